@@ -11,6 +11,7 @@ use model::filter::Filter;
 use model::record::Exchange;
 use protocol::ConnId;
 
+use crate::context::ids::SessionId;
 use crate::routing::router::{RouteTarget, Router};
 
 /// The state of one connection.
@@ -35,22 +36,22 @@ impl ConnectionState {
     }
 
     /// Returns the attached session.
-    pub(crate) fn session(&self) -> Option<u64> {
-        self.session.filter(|_| !self.attaching).map(NonZero::get)
+    pub(crate) fn session(&self) -> Option<SessionId> {
+        self.session.filter(|_| !self.attaching).map(|id| SessionId(id.get()))
     }
 
     /// Returns the session that the connection is waiting to take over.
-    pub(crate) fn pending_session(&self) -> Option<u64> {
-        self.session.filter(|_| self.attaching).map(NonZero::get)
+    pub(crate) fn pending_session(&self) -> Option<SessionId> {
+        self.session.filter(|_| self.attaching).map(|id| SessionId(id.get()))
     }
 
     /// Records that the connection is attached to a session, or is waiting for it.
-    pub(crate) fn attach(&mut self, session: u64, attaching: bool) {
-        (self.session, self.attaching) = (NonZero::new(session), attaching);
+    pub(crate) fn attach(&mut self, session: SessionId, attaching: bool) {
+        (self.session, self.attaching) = (NonZero::new(session.0), attaching);
     }
 
     /// Detaches the connection from its session and returns the session id.
-    pub(crate) fn detach(&mut self) -> Option<u64> {
+    pub(crate) fn detach(&mut self) -> Option<SessionId> {
         let owned = self.session();
         if owned.is_some() {
             self.session = None;
@@ -172,7 +173,10 @@ impl ConnectionStates {
     }
 
     /// Returns the connections that `of` selects, each with its session.
-    pub(crate) fn with_sessions(&self, of: impl Fn(ConnId) -> bool) -> Vec<(ConnId, Option<u64>)> {
+    pub(crate) fn with_sessions(
+        &self,
+        of: impl Fn(ConnId) -> bool,
+    ) -> Vec<(ConnId, Option<SessionId>)> {
         let subscription = self.table.iter().filter(|conn| of(conn.id));
         subscription.map(|conn| (conn.id, conn.session())).collect()
     }

@@ -33,6 +33,7 @@ use storage::{LogId, Op};
 
 use self::pending::PendingAcks;
 use crate::connections::ConnectionStates;
+use crate::context::ids::ConsumerId;
 use crate::context::tables::table;
 use crate::context::timers::{TimerId, add_ms};
 
@@ -119,16 +120,16 @@ impl SharedConsumer {
         self.read_to = self.acks.next();
     }
 
-    fn state_op(&self, number: u64, without: Option<u64>) -> Op {
+    fn state_op(&self, id: ConsumerId, without: Option<u64>) -> Op {
         let state = Some(self.acks.state(without));
-        Op::Cursor { name: consumer_cursor_name(number), log: self.log, state }
+        Op::Cursor { name: consumer_cursor_name(id), log: self.log, state }
     }
 
-    fn row(&self, number: u64) -> Op {
+    fn row(&self, id: ConsumerId) -> Op {
         let policy = &self.policy;
         let filter = policy.filter.as_ref().map(Filter::to_bytes).unwrap_or_default();
         let row = Writer::default()
-            .number(number)
+            .number(id.0)
             .number(self.log.0)
             .optional_number(policy.ack_wait_ms)
             .optional_number(policy.max_deliveries.map(u64::from))
@@ -138,9 +139,9 @@ impl SharedConsumer {
         Op::Put { table: table::CURSORS, key: self.name.clone(), value }
     }
 
-    fn read(name: Bytes, value: Bytes) -> Option<(u64, Self)> {
+    fn read(name: Bytes, value: Bytes) -> Option<(ConsumerId, Self)> {
         let mut row = Reader::new(value).ok()?;
-        let number = row.number().ok()?;
+        let id = ConsumerId(row.number().ok()?);
         let log = LogId(row.number().ok()?);
         let ack_wait_ms = row.optional_number().ok()?;
         let max_deliveries = row.optional_number().ok()?.map(u32::try_from).transpose().ok()?;
@@ -152,30 +153,30 @@ impl SharedConsumer {
         };
         let dead_letter = meta::read_destination(&mut row).ok()?;
         let policy = CursorPolicy { ack_wait_ms, max_deliveries, max_pending, filter, dead_letter };
-        Some((number, Self::new(name, log, policy, PendingAcks::default())))
+        Some((id, Self::new(name, log, policy, PendingAcks::default())))
     }
 }
 
 /// All shared consumers.
 #[derive(Debug, Default)]
 pub(crate) struct SharedConsumers {
-    by_name: HashMap<Bytes, u64>,
-    map: HashMap<u64, SharedConsumer>,
-    by_log: HashMap<LogId, Vec<u64>>,
-    dirty: BTreeSet<u64>,
+    by_name: HashMap<Bytes, ConsumerId>,
+    map: HashMap<ConsumerId, SharedConsumer>,
+    by_log: HashMap<LogId, Vec<ConsumerId>>,
+    dirty: BTreeSet<ConsumerId>,
     /// For each connection, the consumer that it has joined under each number.
-    by_connection: HashMap<ConnId, HashMap<u32, u64>>,
+    by_connection: HashMap<ConnId, HashMap<u32, ConsumerId>>,
 }
 
 impl SharedConsumers {
     /// Returns `true` if this delivery-tag source is a shared consumer.
-    pub(crate) fn contains(&self, number: u64) -> bool {
-        self.map.contains_key(&number)
+    pub(crate) fn contains(&self, id: ConsumerId) -> bool {
+        self.map.contains_key(&id)
     }
 
     /// Returns the name, log and filter of a shared consumer.
-    pub(crate) fn describe(&self, number: u64) -> Option<(&Bytes, LogId, Option<&Filter>)> {
-        let consumer = self.map.get(&number)?;
+    pub(crate) fn describe(&self, id: ConsumerId) -> Option<(&Bytes, LogId, Option<&Filter>)> {
+        let consumer = self.map.get(&id)?;
         Some((&consumer.name, consumer.log, consumer.policy.filter.as_ref()))
     }
 
@@ -193,19 +194,19 @@ impl SharedConsumers {
         self.map.values().map(of).sum()
     }
 
-    fn insert(&mut self, number: u64, consumer: SharedConsumer) {
-        self.by_name.insert(consumer.name.clone(), number);
-        self.by_log.entry(consumer.log).or_default().push(number);
-        self.map.insert(number, consumer);
+    fn insert(&mut self, id: ConsumerId, consumer: SharedConsumer) {
+        self.by_name.insert(consumer.name.clone(), id);
+        self.by_log.entry(consumer.log).or_default().push(id);
+        self.map.insert(id, consumer);
     }
 
-    fn remove(&mut self, number: u64) -> Option<SharedConsumer> {
-        let consumer = self.map.remove(&number)?;
+    fn remove(&mut self, id: ConsumerId) -> Option<SharedConsumer> {
+        let consumer = self.map.remove(&id)?;
         self.by_name.remove(&consumer.name);
-        self.dirty.remove(&number);
-        if let Some(numbers) = self.by_log.get_mut(&consumer.log) {
-            numbers.retain(|other| *other != number);
-            if numbers.is_empty() {
+        self.dirty.remove(&id);
+        if let Some(ids) = self.by_log.get_mut(&consumer.log) {
+            ids.retain(|other| *other != id);
+            if ids.is_empty() {
                 self.by_log.remove(&consumer.log);
             }
         }
@@ -215,13 +216,13 @@ impl SharedConsumers {
     /// Restores a shared consumer from its row. Returns `false` if the row is malformed.
     pub(crate) fn restore(&mut self, name: Bytes, value: Bytes) -> bool {
         let read = SharedConsumer::read(name, value);
-        read.map(|(number, consumer)| self.insert(number, consumer)).is_some()
+        read.map(|(id, consumer)| self.insert(id, consumer)).is_some()
     }
 
     /// Restores the position of a shared consumer. Cursors of sessions are ignored.
     pub(crate) fn restore_state(&mut self, name: &[u8], state: &storage::CursorState) {
-        let Some(number) = consumer_id_of(name) else { return };
-        if let Some(consumer) = self.map.get_mut(&number) {
+        let Some(id) = consumer_id_of(name) else { return };
+        if let Some(consumer) = self.map.get_mut(&id) {
             consumer.acks = PendingAcks::restored(state);
             (consumer.read_to, consumer.persisted_next) =
                 (consumer.acks.next(), consumer.acks.next());
@@ -230,23 +231,23 @@ impl SharedConsumers {
 
     /// Adds write operations for the cursors that have changed.
     pub(crate) fn take_changes(&mut self, ops: &mut Vec<Op>) {
-        for number in std::mem::take(&mut self.dirty) {
-            let Some(consumer) = self.map.get_mut(&number) else { continue };
+        for id in std::mem::take(&mut self.dirty) {
+            let Some(consumer) = self.map.get_mut(&id) else { continue };
             if consumer.dead_letter_in_flight {
-                self.dirty.insert(number);
+                self.dirty.insert(id);
             } else {
                 consumer.persisted_next = consumer.acks.next();
-                ops.push(consumer.state_op(number, None));
+                ops.push(consumer.state_op(id, None));
             }
         }
     }
 
     /// Marks cursors as changed again after their write failed.
-    pub(crate) fn mark_dirty(&mut self, numbers: Vec<u64>) {
-        self.dirty.extend(numbers);
+    pub(crate) fn mark_dirty(&mut self, ids: Vec<ConsumerId>) {
+        self.dirty.extend(ids);
     }
 
-    pub(crate) fn id(&self, name: &Bytes) -> Option<u64> {
+    pub(crate) fn id(&self, name: &Bytes) -> Option<ConsumerId> {
         self.by_name.get(name).copied()
     }
 
@@ -255,7 +256,7 @@ impl SharedConsumers {
     }
 
     /// Returns the consumer that a connection has joined under `number`.
-    pub(crate) fn joined_as(&self, conn: ConnId, number: u32) -> Option<u64> {
+    pub(crate) fn joined_as(&self, conn: ConnId, number: u32) -> Option<ConsumerId> {
         self.by_connection.get(&conn)?.get(&number).copied()
     }
 
@@ -269,7 +270,7 @@ impl SharedConsumers {
     /// Creates a consumer that starts at offset `next`, and adds its rows to `ops`.
     pub(crate) fn create(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         name: &[u8],
         (log, next): (LogId, u64),
         policy: CursorPolicy,
@@ -283,7 +284,12 @@ impl SharedConsumers {
     }
 
     /// Adds a member without credit.
-    pub(crate) fn join(&mut self, id: u64, conn: ConnId, number: u32) -> Result<(), RequestError> {
+    pub(crate) fn join(
+        &mut self,
+        id: ConsumerId,
+        conn: ConnId,
+        number: u32,
+    ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(RequestError::NotFound)?;
         if consumer.members.len() >= MEMBERS_MAX {
             return Err(RequestError::Limit("members per shared consumer"));
@@ -298,24 +304,24 @@ impl SharedConsumers {
 #[derive(Debug)]
 pub(crate) enum ConsumerEvent {
     /// The consumer continues to dispatch records.
-    Dispatch(u64),
+    Dispatch(ConsumerId),
     /// The consumer has a record to dead-letter.
-    DeadLetter(u64),
+    DeadLetter(ConsumerId),
 }
 
 /// The timer of a shared consumer: a record is due for redelivery, or a failed read is retried.
 #[derive(Debug)]
-pub(crate) struct ConsumerTimer(pub(crate) u64);
+pub(crate) struct ConsumerTimer(pub(crate) ConsumerId);
 
 /// Returns the engine's cursor name for a shared consumer. It has nine bytes, so it cannot collide
 /// with the eight-byte name of a session's cursor.
-fn consumer_cursor_name(number: u64) -> Bytes {
+fn consumer_cursor_name(id: ConsumerId) -> Bytes {
     let mut name = BytesMut::with_capacity(9);
     name.put_u8(b'g');
-    name.put_u64(number);
+    name.put_u64(id.0);
     name.freeze()
 }
 
-pub(crate) fn consumer_id_of(name: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(name.strip_prefix(b"g")?.try_into().ok()?))
+pub(crate) fn consumer_id_of(name: &[u8]) -> Option<ConsumerId> {
+    Some(ConsumerId(u64::from_be_bytes(name.strip_prefix(b"g")?.try_into().ok()?)))
 }

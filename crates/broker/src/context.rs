@@ -6,6 +6,7 @@
 //! implementation, so all calls are resolved at compile time.
 
 pub(crate) mod durable_timers;
+pub(crate) mod ids;
 pub(crate) mod lazy_map;
 pub(crate) mod message;
 pub(crate) mod metrics;
@@ -18,6 +19,7 @@ use model::budget::MemoryAccount;
 use protocol::{Now, Reply, RequestError};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
+use self::ids::SessionId;
 use self::metrics::Counters;
 use self::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
@@ -88,5 +90,5 @@ pub(crate) struct DeferredWork {
     /// Queues have dead letters for this worker to publish.
     pub(crate) dead_letters: bool,
     /// Sessions that must read from their logs to catch up.
-    pub(crate) lagging_sessions: Vec<u64>,
+    pub(crate) lagging_sessions: Vec<SessionId>,
 }

@@ -43,7 +43,7 @@ impl Coordinators {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         let mut effects = Effects::default();
-        let from = Requester { conn: reply_to.conn, request_id };
+        let from = Requester { conn, request_id };
         let coordinator = &mut self.0[index].coordinator;
         coordinator.on_command(cx.now(), from, command.key, command.command, &mut effects);
         self.apply_effects(cx, timers, index, effects);

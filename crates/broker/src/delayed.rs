@@ -10,6 +10,7 @@ use storage::{Engine, Op};
 use crate::auth::authorizer::Authorizer;
 use crate::context::Context;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::ids::SessionId;
 use crate::will::Will;
 
 /// Maximum total size of delayed messages, in bytes and as a percentage of the memory budget. They
@@ -22,7 +23,7 @@ const SHARE: u64 = 10;
 pub(crate) struct DelayedMessages {
     bytes: usize,
     /// Messages that have fired and whose timer rows are not yet removed. They must not fire again.
-    fired: HashSet<u64>,
+    fired: HashSet<SessionId>,
 }
 
 impl DelayedMessages {
@@ -41,7 +42,7 @@ impl DelayedMessages {
         &mut self,
         cx: &impl Context,
         authorizer: &Authorizer,
-        id: u64,
+        id: SessionId,
         will: &Will,
     ) -> Result<(Op, Deadline), RequestError> {
         let row = will.row(id, true, authorizer).ok_or(RequestError::InvalidName)?;
@@ -51,15 +52,15 @@ impl DelayedMessages {
             return Err(RequestError::Limit("bytes of delayed messages"));
         }
         self.bytes += value.len();
-        Ok((row, Deadline { at_ms: will.at_ms, kind: DeadlineKind::Will, object: id }))
+        Ok((row, Deadline { at_ms: will.at_ms, kind: DeadlineKind::Will, object: id.0 }))
     }
 
     /// Returns the message of a deadline that has fired, or `None` if it is stale or has fired before.
     pub(crate) fn take_due(&mut self, engine: &dyn Engine, due: Deadline) -> Option<Will> {
-        let row = Will::find(engine, due.object)?;
+        let row = Will::find(engine, SessionId(due.object))?;
         let length = row.len();
         let (will, is_delayed) = Will::read(row)?;
-        if !is_delayed || will.at_ms != due.at_ms || !self.fired.insert(due.object) {
+        if !is_delayed || will.at_ms != due.at_ms || !self.fired.insert(SessionId(due.object)) {
             return None;
         }
         self.bytes = self.bytes.saturating_sub(length);

@@ -12,6 +12,7 @@ use storage::{Committed, LogId, Op, SubmitError};
 
 use crate::auth::principal::Principal;
 use crate::consumers::dead_letters::DeadLetterWrite;
+use crate::context::ids::{ConsumerId, QueueId, SessionId};
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
 use crate::queues::dead_letters::PendingDeadLetter;
@@ -22,9 +23,9 @@ use crate::routing::router::{Route, count_receivers};
 #[derive(Debug)]
 pub(crate) struct PendingFlush {
     pub(crate) flush: u64,
-    pub(crate) sessions: Vec<u64>,
+    pub(crate) sessions: Vec<SessionId>,
     /// The ids of shared consumers.
-    pub(crate) consumers: Vec<u64>,
+    pub(crate) consumers: Vec<ConsumerId>,
     /// The operations on queue references.
     pub(crate) queues: Vec<Op>,
 }
@@ -35,7 +36,7 @@ pub(crate) struct PendingPublish {
     /// `None` for a message that the server originates.
     pub(crate) reply_to: Option<ReplyTo>,
     /// The publisher's session, if the route includes sessions.
-    pub(crate) session: Option<u64>,
+    pub(crate) session: Option<SessionId>,
 
     pub(crate) message: Arc<Message>,
     pub(crate) route: Arc<Route>,
@@ -45,7 +46,7 @@ pub(crate) struct PendingPublish {
     /// The queues that keep the message in memory.
     pub(crate) transient: Vec<QueueTarget>,
     /// The full queues that reject the message and dead-letter it.
-    pub(crate) dead_lettered: Vec<u64>,
+    pub(crate) dead_lettered: Vec<QueueId>,
     /// At least one full queue rejected the message.
     pub(crate) rejected: bool,
     /// The original, if this message is a dead letter.
@@ -103,7 +104,7 @@ pub(crate) struct PublishOptions {
     /// The publish was blocked and is being retried.
     pub(crate) was_blocked: bool,
     /// The session whose will this is. The will's row is removed in the same write.
-    pub(crate) will_of: Option<u64>,
+    pub(crate) will_of: Option<SessionId>,
     /// The principal of a will.
     pub(crate) principal: Option<Arc<Principal>>,
 }
@@ -141,7 +142,7 @@ pub(crate) struct PendingAppend {
     pub(crate) subject: Subject,
     pub(crate) batch: Bytes,
     pub(crate) route: Arc<Route>,
-    pub(crate) durable: Vec<u64>,
+    pub(crate) durable: Vec<QueueId>,
     pub(crate) result: Result<Committed, SubmitError>,
 }
 
@@ -158,7 +159,7 @@ impl DeadLetterSource {
         match self {
             Self::Queue(dead) => {
                 let queue_offsets = vec![dead.entry.queue_offset()?];
-                Some(Op::Settle { queue: LogId(dead.queue), queue_offsets })
+                Some(Op::Settle { queue: dead.queue.log(), queue_offsets })
             }
             Self::Consumer(write) => Some(write.settle_op()),
         }

@@ -21,10 +21,11 @@ use storage::{Bounds, Engine, LogId, Op, Reference, WriteMode};
 
 use self::scan::UnpinScanner;
 use crate::context::Context;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::metrics::add;
 use crate::context::tables::SPOOL;
 use crate::context::timers::Timers;
-use crate::queues::{Queue, Queues, is_durable};
+use crate::queues::{Queue, Queues};
 use crate::sessions::Sessions;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::retention::max_age;
@@ -139,7 +140,7 @@ impl PinLimiter {
             return;
         }
         let processed = |log: &LogId| commits.get(*log);
-        let mut lagging: Vec<(u64, LogId, u64)> = Vec::new();
+        let mut lagging: Vec<(SessionId, LogId, u64)> = Vec::new();
         for (id, session) in sessions.iter() {
             for (log, cursor) in session.cursors.iter() {
                 let Some(limit) = limits.get(log) else { continue };
@@ -161,7 +162,7 @@ impl PinLimiter {
         &mut self,
         commits: &CommitOffsets,
         sessions: &mut Sessions,
-        id: u64,
+        id: SessionId,
         log: LogId,
         upto: u64,
     ) -> Option<(String, u64)> {
@@ -182,17 +183,19 @@ impl PinLimiter {
     ) {
         let engine = cx.engine();
         let from = self.last_queue.take();
-        let durable: Vec<(u64, Bytes)> = catalog
+        let durable: Vec<(QueueId, Bytes)> = catalog
             .queues()
-            .filter(|queue| is_durable(queue.log) && Some(&queue.declaration.name) > from.as_ref())
-            .map(|queue| (queue.log, queue.declaration.name.clone()))
+            .filter(|queue| {
+                QueueId(queue.log).is_durable() && Some(&queue.declaration.name) > from.as_ref()
+            })
+            .map(|queue| (QueueId(queue.log), queue.declaration.name.clone()))
             .collect();
         let mut left = REFS_PER_TICK;
         for (id, name) in durable {
             if left == 0 {
                 break;
             }
-            let refs = engine.refs(LogId(id), 0, left);
+            let refs = engine.refs(id.log(), 0, left);
             left -= refs.len();
             self.last_queue = (left == 0).then(|| name.clone());
             let waiting = queues.get(id).map_or(0, Queue::len);
@@ -217,7 +220,7 @@ impl PinLimiter {
             }
             let lost = queues.drop_unpinned(id, &is_lost, &refs).max(queue_offsets.len());
             self.count_dropped(cx, format!("queue {}", name.escape_ascii()), lost as u64);
-            let ops = vec![Op::Settle { queue: LogId(id), queue_offsets }];
+            let ops = vec![Op::Settle { queue: id.log(), queue_offsets }];
             cx.submit_detached(ops, WriteMode::Async);
         }
     }

@@ -37,12 +37,11 @@ use self::consumers::QueueConsumers;
 use self::dead_letters::DeadLetterBuffer;
 use self::delayed::{PageOutBatch, PageOutWrite, PagedDelays};
 use self::entry::QueueEntry;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::TimerId;
 use crate::routing::balance::BalanceStrategy;
 use crate::routing::groups::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
 
-/// The id bit that marks an in-memory queue. Log ids never have it.
-const TRANSIENT: u64 = 1 << 63;
 /// Maximum number of messages over all queues.
 const ENTRIES_MAX: usize = 100_000_000;
 /// Maximum memory of transient messages over all queues. Further ones are rejected.
@@ -161,12 +160,12 @@ impl Queue {
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     /// Ordered by name, for listings.
-    by_name: BTreeMap<Bytes, u64>,
-    map: HashMap<u64, Queue>,
+    by_name: BTreeMap<Bytes, QueueId>,
+    map: HashMap<QueueId, Queue>,
     /// Settled references that are not yet written, per queue.
-    settled: HashMap<u64, Vec<u64>>,
+    settled: HashMap<QueueId, Vec<u64>>,
     /// Changes of delivery count or delay that are not yet written, per queue and queue offset.
-    released: HashMap<u64, HashMap<u64, RefState>>,
+    released: HashMap<QueueId, HashMap<u64, RefState>>,
     /// Delayed messages that are waiting to be paged out.
     page_out: PageOutBatch,
     next_transient: u64,
@@ -180,7 +179,7 @@ pub(crate) struct Queues {
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
     /// Unacknowledged deliveries that are reserved for the next connection of a session.
-    held: HashMap<u64, Vec<(DeliveryTag, UnackedDelivery)>>,
+    held: HashMap<SessionId, Vec<(DeliveryTag, UnackedDelivery)>>,
     /// Bytes in the reorder buffers, which count towards the memory of queues.
     reorder_bytes: usize,
     /// State of the random number generator for the `random` balance strategy.
@@ -200,7 +199,7 @@ impl Queues {
 
     /// Recomputes the bytes that durable queues cache.
     pub(crate) fn measure_memory(&mut self) {
-        let durable = self.map.iter().filter(|(id, _)| is_durable(**id));
+        let durable = self.map.iter().filter(|(id, _)| id.is_durable());
         self.resident = durable.map(|(_, queue)| queue.backlog.resident()).sum();
         self.account();
     }
@@ -221,7 +220,7 @@ impl Queues {
         kept + self.entries * size_of::<QueueEntry>()
     }
 
-    pub(crate) fn id(&self, name: &Bytes) -> Option<u64> {
+    pub(crate) fn id(&self, name: &Bytes) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
 
@@ -231,11 +230,11 @@ impl Queues {
         names.filter_map(|(_, id)| self.map.get(id))
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<&Queue> {
+    pub(crate) fn get(&self, id: QueueId) -> Option<&Queue> {
         self.map.get(&id)
     }
 
-    fn get_mut(&mut self, id: u64) -> Option<&mut Queue> {
+    fn get_mut(&mut self, id: QueueId) -> Option<&mut Queue> {
         self.map.get_mut(&id)
     }
 
@@ -252,12 +251,12 @@ impl Queues {
         self.entries
     }
 
-    fn insert(&mut self, id: u64, queue: Queue) {
+    fn insert(&mut self, id: QueueId, queue: Queue) {
         self.by_name.insert(queue.declaration.name.clone(), id);
         self.map.insert(id, queue);
     }
 
-    fn remove(&mut self, id: u64) -> Option<Queue> {
+    fn remove(&mut self, id: QueueId) -> Option<Queue> {
         let mut queue = self.map.remove(&id)?;
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
@@ -270,9 +269,9 @@ impl Queues {
     }
 
     /// Allocates the id of an in-memory queue.
-    pub(crate) fn take_transient(&mut self) -> u64 {
+    pub(crate) fn take_transient(&mut self) -> QueueId {
         self.next_transient += 1;
-        TRANSIENT | self.next_transient
+        QueueId::transient(self.next_transient)
     }
 
     /// Takes the settlements and delivery-state changes since the last call, as operations.
@@ -284,7 +283,7 @@ impl Queues {
         for (queue, states) in self.released.drain() {
             let states: Vec<RefState> = states.into_values().collect();
             for states in states.chunks(OFFSETS_PER_OP) {
-                ops.push(Op::UpdateRefs { queue: LogId(queue), states: states.to_vec() });
+                ops.push(Op::UpdateRefs { queue: queue.log(), states: states.to_vec() });
             }
         }
         ops
@@ -294,13 +293,14 @@ impl Queues {
     pub(crate) fn restore_changes(&mut self, ops: Vec<Op>) {
         for op in ops {
             if let Op::Settle { queue: LogId(id), queue_offsets: offsets } = op {
+                let id = QueueId(id);
                 if self.map.contains_key(&id) {
                     self.settled.entry(id).or_default().extend(offsets);
                 }
             } else if let Op::UpdateRefs { queue: LogId(id), states } = op
-                && self.map.contains_key(&id)
+                && self.map.contains_key(&QueueId(id))
             {
-                let newer = self.released.entry(id).or_default();
+                let newer = self.released.entry(QueueId(id)).or_default();
                 for state in states {
                     newer.entry(state.queue_offset).or_insert(state);
                 }
@@ -313,7 +313,7 @@ impl Queues {
     /// messages.
     pub(crate) fn drop_unpinned(
         &mut self,
-        id: u64,
+        id: QueueId,
         is_lost: &dyn Fn(LogId, u64) -> bool,
         refs: &[Reference],
     ) -> usize {
@@ -334,10 +334,10 @@ impl Queues {
     /// may have received them before the restart.
     fn take_restored(
         &mut self,
-        sent: &HashMap<DeliveryTag, u64>,
+        sent: &HashMap<DeliveryTag, SessionId>,
     ) -> Vec<(DeliveryTag, UnackedDelivery)> {
         let mut taken = Vec::new();
-        let sources: HashSet<u64> = sent.keys().map(|tag| tag.source).collect();
+        let sources: HashSet<QueueId> = sent.keys().map(|tag| QueueId(tag.source)).collect();
         for id in sources {
             let Some(queue) = self.map.get_mut(&id) else { continue };
             // Take them in one pass, because the queue may be long.
@@ -355,7 +355,7 @@ impl Queues {
     ///
     /// A queue cannot use more than the memory that is still free. One queue without consumers
     /// therefore leaves half of the memory free, and two leave a third.
-    fn reserve(&mut self, id: u64, entry: &QueueEntry) -> bool {
+    fn reserve(&mut self, id: QueueId, entry: &QueueEntry) -> bool {
         if entry.queue_offset().is_none() {
             let free = self.transient_max().saturating_sub(self.transient_bytes);
             let Some(queue) = self.map.get_mut(&id) else { return false };
@@ -371,7 +371,7 @@ impl Queues {
     }
 
     /// Accounts for a message that has left its queue, without scheduling a settlement.
-    pub(crate) fn release(&mut self, queue: u64, entry: &QueueEntry) {
+    pub(crate) fn release(&mut self, queue: QueueId, entry: &QueueEntry) {
         self.entries = self.entries.saturating_sub(1);
         match entry.queue_offset() {
             None => {
@@ -391,7 +391,7 @@ impl Queues {
 
     /// Accounts for a message that has left its queue, and schedules its settlement for the next
     /// flush.
-    fn acknowledge(&mut self, queue: u64, entry: &QueueEntry) {
+    fn acknowledge(&mut self, queue: QueueId, entry: &QueueEntry) {
         self.release(queue, entry);
         // The references of a deleted queue were deleted with it.
         if let Some(place) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
@@ -400,7 +400,7 @@ impl Queues {
     }
 
     /// Schedules a message's delivery count and delay for the next flush.
-    fn record_state(&mut self, queue: u64, entry: &QueueEntry, not_before_ms: i64) {
+    fn record_state(&mut self, queue: QueueId, entry: &QueueEntry, not_before_ms: i64) {
         let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue))
         else {
             return;
@@ -419,31 +419,26 @@ impl Queues {
 #[derive(Debug)]
 pub(crate) enum QueueEvent {
     /// The queue continues to dispatch messages.
-    Dispatch(u64),
+    Dispatch(QueueId),
     /// A message has entered an empty queue, and a consumer on this worker is ready for it.
-    DispatchNew(u64),
+    DispatchNew(QueueId),
     /// The queue continues to expire messages.
-    Expire(u64),
+    Expire(QueueId),
     /// This worker has dead letters to publish.
     PublishDeadLetters,
     /// The write that pages out delayed entries has completed.
     PagedOut(Box<PageOutWrite>),
     /// A page-in continues. The fields are the queue and the number of the page-in.
-    PageIn(u64, u64),
+    PageIn(QueueId, u64),
 }
 
 /// Timers of queues.
 #[derive(Debug)]
 pub(crate) enum QueueTimer {
     /// A message of this queue expires or ends its delay, or the queue has been unused for too long.
-    Queue(u64),
+    Queue(QueueId),
     /// Dead letters that storage rejected are tried again.
     RetryDeadLetters,
-}
-
-/// Returns `true` if the queue with this id survives a restart.
-pub(crate) fn is_durable(queue: u64) -> bool {
-    queue & TRANSIENT == 0
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include
@@ -452,15 +447,16 @@ pub(crate) fn is_durable(queue: u64) -> bool {
 /// It is needed for a deleted queue too, because the write can overtake the one that deletes the
 /// queue.
 pub(crate) fn settle_op(tag: DeliveryTag) -> Option<Op> {
-    is_durable(tag.source)
+    QueueId(tag.source)
+        .is_durable()
         .then(|| Op::Settle { queue: LogId(tag.source), queue_offsets: vec![tag.offset] })
 }
 
-fn push_settles(queue: u64, mut offsets: Vec<u64>, ops: &mut Vec<Op>) {
+fn push_settles(queue: QueueId, mut offsets: Vec<u64>, ops: &mut Vec<Op>) {
     while offsets.len() > OFFSETS_PER_OP {
         let rest = offsets.split_off(OFFSETS_PER_OP);
-        ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
+        ops.push(Op::Settle { queue: queue.log(), queue_offsets: offsets });
         offsets = rest;
     }
-    ops.push(Op::Settle { queue: LogId(queue), queue_offsets: offsets });
+    ops.push(Op::Settle { queue: queue.log(), queue_offsets: offsets });
 }

@@ -34,6 +34,7 @@ use self::offline::OfflineSessions;
 use self::restore::StoredSession;
 use self::subscription::StoredSubscription;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::ids::SessionId;
 use crate::context::lazy_map::LazyMap;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::session_cursor_name;
@@ -116,21 +117,21 @@ impl Session {
     }
 
     /// Returns the timers of an offline session: its expiry and its will.
-    pub(crate) fn deadlines(&self, id: u64) -> impl Iterator<Item = Deadline> {
-        let of = move |kind| move |at_ms| Deadline { at_ms, kind, object: id };
+    pub(crate) fn deadlines(&self, id: SessionId) -> impl Iterator<Item = Deadline> {
+        let of = move |kind| move |at_ms| Deadline { at_ms, kind, object: id.0 };
         let end = self.expires_ms().map(of(DeadlineKind::SessionEnd));
         let will = self.will.as_ref().map(|will| will.at_ms).map(of(DeadlineKind::Will));
         end.into_iter().chain(will)
     }
 
     /// Cancels the session's timers.
-    fn take_deadlines(&mut self, id: u64, ops: &mut Vec<Op>) {
+    fn take_deadlines(&mut self, id: SessionId, ops: &mut Vec<Op>) {
         ops.extend(self.deadlines(id).map(Deadline::remove));
         self.expires_ms = None;
     }
 
     /// Returns the operation that stores the session.
-    pub(crate) fn row(&self, id: u64) -> Op {
+    pub(crate) fn row(&self, id: SessionId) -> Op {
         session_row(id, self, self.expires_ms())
     }
 
@@ -181,11 +182,11 @@ impl Session {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// Session ids, hashed by the names that are stored in `map`.
-    by_name: HashTable<u64>,
+    by_name: HashTable<SessionId>,
     hasher: DefaultHashBuilder,
-    map: HashMap<u64, Box<Session>>,
+    map: HashMap<SessionId, Box<Session>>,
     next: u64,
-    dirty: HashSet<u64>,
+    dirty: HashSet<SessionId>,
     offline: OfflineSessions,
     /// The number of cursor flushes so far.
     flushes: u64,
@@ -202,7 +203,7 @@ impl Sessions {
     }
 
     /// Returns `true` if a session has a durable subscription with this number.
-    pub(crate) fn has_subscription(&self, id: u64, number: u32) -> bool {
+    pub(crate) fn has_subscription(&self, id: SessionId, number: u32) -> bool {
         self.map.get(&id).is_some_and(|session| session.subscriptions.contains_key(&number))
     }
 
@@ -215,19 +216,19 @@ impl Sessions {
         !self.dirty.is_empty()
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<&Session> {
+    pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
         self.map.get(&id).map(Box::as_ref)
     }
 
-    fn get_mut(&mut self, id: u64) -> Option<&mut Session> {
+    fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
         self.map.get_mut(&id).map(Box::as_mut)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &Session)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.map.iter().map(|(id, session)| (*id, session.as_ref()))
     }
 
-    fn iter_mut(&mut self) -> impl Iterator<Item = (u64, &mut Session)> {
+    fn iter_mut(&mut self) -> impl Iterator<Item = (SessionId, &mut Session)> {
         self.map.iter_mut().map(|(id, session)| (*id, session.as_mut()))
     }
 
@@ -242,12 +243,12 @@ impl Sessions {
         self.offline.forget_log(log);
     }
 
-    fn mark_dirty(&mut self, id: u64) {
+    fn mark_dirty(&mut self, id: SessionId) {
         self.dirty.insert(id);
     }
 
     /// Cancels the pending takeover of a connection that has closed.
-    pub(crate) fn forget_waiting(&mut self, id: u64, conn: ConnId) {
+    pub(crate) fn forget_waiting(&mut self, id: SessionId, conn: ConnId) {
         if let Some(session) = self.map.get_mut(&id)
             && session.waiting.as_ref().is_some_and(|waiting| waiting.0.conn == conn)
         {
@@ -256,7 +257,7 @@ impl Sessions {
     }
 
     /// Returns the number of a session's durable subscriptions.
-    pub(crate) fn subscriptions(&self, id: u64) -> usize {
+    pub(crate) fn subscriptions(&self, id: SessionId) -> usize {
         self.map.get(&id).map_or(0, |session| session.subscriptions.len())
     }
 
@@ -289,7 +290,12 @@ impl Sessions {
     }
 
     /// Adds write operations for a session's cursors whose current state is not known to be stored.
-    pub(crate) fn take_cursors_of(&mut self, id: u64, commits: &CommitOffsets, ops: &mut Vec<Op>) {
+    pub(crate) fn take_cursors_of(
+        &mut self,
+        id: SessionId,
+        commits: &CommitOffsets,
+        ops: &mut Vec<Op>,
+    ) {
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
             let state = cursor.state(commits.get(*log));
@@ -304,7 +310,7 @@ impl Sessions {
     }
 
     /// Records the result of a flush for the cursors of these sessions.
-    pub(crate) fn on_flushed(&mut self, flush: u64, ids: &[u64], written: bool) {
+    pub(crate) fn on_flushed(&mut self, flush: u64, ids: &[SessionId], written: bool) {
         for id in ids {
             let Some(session) = self.map.get_mut(id) else { continue };
             let cursors = session.cursors.iter_mut().map(|(_, cursor)| cursor);
@@ -320,7 +326,7 @@ impl Sessions {
 
     /// Restores a stored session. Returns the id of an older generation with the same name, if the
     /// deletion of that one was lost.
-    fn restore(&mut self, id: u64, stored: StoredSession) -> Option<u64> {
+    fn restore(&mut self, id: SessionId, stored: StoredSession) -> Option<SessionId> {
         self.reserve_id(id);
         let name: Box<[u8]> = Box::from(&stored.name[..]);
         let before = self.id_of(&name);
@@ -337,20 +343,20 @@ impl Sessions {
     }
 
     /// Returns the id of the named session.
-    pub(crate) fn id_of(&self, name: &[u8]) -> Option<u64> {
-        let is = |id: &u64| self.map.get(id).is_some_and(|session| *session.name == *name);
+    pub(crate) fn id_of(&self, name: &[u8]) -> Option<SessionId> {
+        let is = |id: &SessionId| self.map.get(id).is_some_and(|session| *session.name == *name);
         self.by_name.find(self.hasher.hash_one(name), is).copied()
     }
 
     /// Adds a session. Its name must be unused.
-    fn insert(&mut self, id: u64, session: Session) {
+    fn insert(&mut self, id: SessionId, session: Session) {
         let hash = self.hasher.hash_one(&*session.name);
         self.map.insert(id, Box::new(session));
-        let rehash = |id: &u64| self.hasher.hash_one(&*self.map[id].name);
+        let rehash = |id: &SessionId| self.hasher.hash_one(&*self.map[id].name);
         self.by_name.insert_unique(hash, id, rehash);
     }
 
-    fn remove(&mut self, id: u64) -> Option<Box<Session>> {
+    fn remove(&mut self, id: SessionId) -> Option<Box<Session>> {
         let session = self.map.remove(&id)?;
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         let hash = self.hasher.hash_one(&*session.name);
@@ -361,7 +367,7 @@ impl Sessions {
     }
 
     /// Assigns a session to a user and updates the per-user counts.
-    pub(crate) fn set_user(&mut self, id: u64, user: Option<Arc<str>>) {
+    pub(crate) fn set_user(&mut self, id: SessionId, user: Option<Arc<str>>) {
         let Some(session) = self.map.get_mut(&id) else { return };
         if session.user == user {
             return;
@@ -385,21 +391,21 @@ impl Sessions {
     }
 
     /// Marks an id as used in storage, so that it is not assigned again.
-    fn reserve_id(&mut self, id: u64) {
-        self.next = self.next.max(id);
+    fn reserve_id(&mut self, id: SessionId) {
+        self.next = self.next.max(id.0);
     }
 
     /// Allocates a session id for a delayed message.
-    pub(crate) fn allocate_id(&mut self) -> u64 {
+    pub(crate) fn allocate_id(&mut self) -> SessionId {
         self.next += 1;
-        self.next
+        SessionId(self.next)
     }
 
     /// Starts a new session generation with this name and returns its id.
-    pub(crate) fn begin_generation(&mut self, name: &Bytes, expiry: Expiry) -> u64 {
-        self.next += 1;
-        self.insert(self.next, Session::new(Box::from(&name[..]), expiry));
-        self.next
+    pub(crate) fn begin_generation(&mut self, name: &Bytes, expiry: Expiry) -> SessionId {
+        let id = self.allocate_id();
+        self.insert(id, Session::new(Box::from(&name[..]), expiry));
+        id
     }
 
     /// Returns the number of the latest flush.
@@ -418,7 +424,7 @@ impl Sessions {
     pub(crate) fn add_subscription(
         &mut self,
         commits: &CommitOffsets,
-        (id, number): (u64, u32),
+        (id, number): (SessionId, u32),
         subscription: StoredSubscription,
         is_new: bool,
         ops: &mut Vec<Op>,
@@ -434,7 +440,7 @@ impl Sessions {
 
     pub(crate) fn remove_subscription(
         &mut self,
-        id: u64,
+        id: SessionId,
         number: u32,
     ) -> Option<StoredSubscription> {
         self.get_mut(id)?.subscriptions.remove(&number)
@@ -444,7 +450,7 @@ impl Sessions {
     /// not acknowledged.
     pub(crate) fn drop_pinned(
         &mut self,
-        id: u64,
+        id: SessionId,
         log: LogId,
         upto: u64,
         processed: u64,
@@ -459,11 +465,11 @@ impl Sessions {
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
     /// The attachment is durable: the reply can be sent, followed by the waiting messages.
-    Attached { reply_to: ReplyTo, attached: Box<SessionAttached>, session: u64 },
+    Attached { reply_to: ReplyTo, attached: Box<SessionAttached>, session: SessionId },
     /// A session generation has ended and has no more writes in flight.
-    GenerationEnded(u64),
+    GenerationEnded(SessionId),
     /// The session continues to deliver from its logs.
-    Resume(u64),
+    Resume(SessionId),
 }
 
 #[cfg(test)]

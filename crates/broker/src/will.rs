@@ -1,4 +1,5 @@
-//! Stores the wills of offline sessions, so that a will and its delay survive a crash.
+//! The row format of wills and delayed messages. The will of an offline session is stored, so that
+//! the will and its delay survive a crash.
 //!
 //! ```text
 //! key = [session: u64 BE]
@@ -21,6 +22,7 @@ use storage::{Engine, Op};
 
 use crate::auth::authorizer::Authorizer;
 use crate::auth::principal::Principal;
+use crate::context::ids::SessionId;
 use crate::context::message::record_of;
 use crate::context::tables::{session_cursor_name, table};
 
@@ -31,7 +33,7 @@ pub(crate) struct DueWill {
     /// The principal of the client that set the will.
     pub(crate) principal: Option<Arc<Principal>>,
     /// The session id of the will's row, which is removed when the will is published.
-    pub(crate) session: Option<u64>,
+    pub(crate) session: Option<SessionId>,
 }
 
 /// A will that is not yet due.
@@ -46,7 +48,12 @@ pub(crate) struct Will {
 impl Will {
     /// Returns the operation that stores the will. The flag marks a delayed message, which has no
     /// session.
-    pub(crate) fn row(&self, id: u64, is_delayed: bool, authorizer: &Authorizer) -> Option<Op> {
+    pub(crate) fn row(
+        &self,
+        id: SessionId,
+        is_delayed: bool,
+        authorizer: &Authorizer,
+    ) -> Option<Op> {
         let Self { publish: will, principal, at_ms } = self;
         // Only subject addresses can be stored.
         let Address::Subject(exchange, subject) = &will.to else { return None };
@@ -66,7 +73,7 @@ impl Will {
     }
 
     /// Reads the row with this id.
-    pub(crate) fn find(engine: &dyn Engine, id: u64) -> Option<Bytes> {
+    pub(crate) fn find(engine: &dyn Engine, id: SessionId) -> Option<Bytes> {
         engine.get(table::WILLS, &session_cursor_name(id))
     }
 
@@ -97,6 +104,6 @@ impl Will {
 }
 
 /// Returns the operation that removes the row of a will.
-pub(crate) fn remove_will_op(session: u64) -> Op {
+pub(crate) fn remove_will_op(session: SessionId) -> Op {
     Op::Remove { table: table::WILLS, key: session_cursor_name(session) }
 }

@@ -21,6 +21,7 @@ use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, Reso
 
 use super::permissions::{can_receive, resource_of};
 use super::principal::Principal;
+use crate::context::ids::SessionId;
 use crate::routing::router::Route;
 
 /// The authentication state of a connection.
@@ -32,7 +33,7 @@ struct ConnectionAuth {
     /// The connection's quota.
     quota: Arc<Quota>,
     /// The attached session.
-    session: Option<u64>,
+    session: Option<SessionId>,
     /// The connection counts towards its user's connection quota. HTTP requests do not, so that an
     /// administrator whose quota is used up can still use the admin API.
     counts: bool,
@@ -82,7 +83,7 @@ struct AuthState {
     /// The number of counted connections over all users.
     authenticated: u64,
     /// Maps sessions to their connections, for connections with an authentication state.
-    owners: HashMap<u64, ConnId>,
+    owners: HashMap<SessionId, ConnId>,
     /// The number of connections that need per-subject checks, plus one if anonymous clients do.
     restricted: usize,
 }
@@ -481,7 +482,7 @@ impl Authorizer {
 
     /// Records the connection that is attached to a session. Returns `true` if cached routes must
     /// be invalidated.
-    pub(crate) fn set_session_owner(&self, session: u64, conn: ConnId) -> bool {
+    pub(crate) fn set_session_owner(&self, session: SessionId, conn: ConnId) -> bool {
         let affected = |state: &AuthState| {
             state.connections.contains_key(&conn) || state.owners.contains_key(&session)
         };

@@ -1,4 +1,4 @@
-//! Bans. They are stored in a table and take effect immediately, also for connected clients.
+//! The table rows of bans.
 //!
 //! ```text
 //! address   checked for each new connection, before its first byte is read

@@ -10,6 +10,7 @@ use storage::{Engine, LogId, Op};
 use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::state::BrokerState;
 use crate::context::durable_timers::store_deadlines;
+use crate::context::ids::QueueId;
 use crate::context::random::next_random;
 use crate::context::sink::NullSink;
 use crate::context::tables::{
@@ -52,7 +53,7 @@ impl BrokerState {
             }
         }
         let queues: Vec<_> =
-            self.catalog.queues().map(|q| (q.log, q.declaration.clone())).collect();
+            self.catalog.queues().map(|q| (QueueId(q.log), q.declaration.clone())).collect();
         for (log, declaration) in queues {
             self.queues.restore(
                 cx,

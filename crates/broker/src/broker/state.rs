@@ -13,6 +13,7 @@ use storage::{LogId, Op};
 use crate::connections::ConnectionStates;
 use crate::consumers::SharedConsumers;
 use crate::context::durable_timers::DurableTimers;
+use crate::context::ids::SessionId;
 use crate::context::random::next_random;
 use crate::context::tables::catalog_ops;
 use crate::context::timers::Timers;
@@ -137,7 +138,7 @@ impl BrokerState {
     }
 
     /// Returns the session that a connection is attached to.
-    pub(crate) fn session_of(&self, conn: ConnId) -> Option<u64> {
+    pub(crate) fn session_of(&self, conn: ConnId) -> Option<SessionId> {
         self.connections.get(conn)?.session()
     }
 }

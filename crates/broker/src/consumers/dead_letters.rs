@@ -12,6 +12,7 @@ use protocol::{DeadLetter, Message};
 use storage::Op;
 
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumer, SharedConsumers};
+use crate::context::ids::ConsumerId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -25,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct DeadLetterWrite {
     /// The id of the shared consumer.
-    pub(crate) number: u64,
+    pub(crate) id: ConsumerId,
     pub(crate) offset: u64,
     pub(crate) reason: DeadLetterReason,
     /// The cursor state with the record acknowledged.
@@ -52,13 +53,13 @@ impl SharedConsumers {
     pub(super) fn schedule_dead_letter(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
-        number: u64,
+        id: ConsumerId,
     ) {
         let waits = |consumer: &SharedConsumer| {
             !consumer.dead_letters.is_empty() && !consumer.dead_letter_in_flight
         };
-        if self.map.get(&number).is_some_and(waits) {
-            cx.post(cx.worker(), ConsumerEvent::DeadLetter(number));
+        if self.map.get(&id).is_some_and(waits) {
+            cx.post(cx.worker(), ConsumerEvent::DeadLetter(id));
         }
     }
 
@@ -68,39 +69,39 @@ impl SharedConsumers {
         cx: &impl Context,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         catalog: &Catalog,
-        number: u64,
+        id: ConsumerId,
     ) -> Option<DeadLetterRecord> {
         loop {
             let consumer =
-                self.map.get_mut(&number).filter(|consumer| !consumer.dead_letter_in_flight)?;
+                self.map.get_mut(&id).filter(|consumer| !consumer.dead_letter_in_flight)?;
             let (offset, reason) = consumer.dead_letters.pop_front()?;
             let to = consumer.policy.dead_letter.clone()?;
             let message = match load_at(cx, consumer.log, offset, false) {
                 LoadResult::Found(message, _) => message,
                 LoadResult::Unreadable => {
                     consumer.dead_letters.push_front((offset, reason));
-                    timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer(number));
+                    timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer(id));
                     return None;
                 }
                 LoadResult::Missing => {
                     consumer.acks.complete(offset);
-                    self.mark_changed(cx, timers, number);
+                    self.mark_changed(cx, timers, id);
                     continue;
                 }
             };
             let name = consumer.name.clone();
             if destination_exists(catalog, &to) {
-                let consumer = self.map.get_mut(&number)?;
+                let consumer = self.map.get_mut(&id)?;
                 consumer.dead_letter_in_flight = true;
-                let state_op = consumer.state_op(number, Some(offset));
-                let write = DeadLetterWrite { number, offset, reason, state_op };
+                let state_op = consumer.state_op(id, Some(offset));
+                let write = DeadLetterWrite { id, offset, reason, state_op };
                 return Some(DeadLetterRecord { write, message, name, to });
             }
             add(&cx.counters().dead_letters_lost, 1);
-            if let Some(consumer) = self.map.get_mut(&number) {
+            if let Some(consumer) = self.map.get_mut(&id) {
                 consumer.acks.complete(offset);
             }
-            self.mark_changed(cx, timers, number);
+            self.mark_changed(cx, timers, id);
         }
     }
 
@@ -114,14 +115,14 @@ impl SharedConsumers {
     ) {
         let counters = cx.counters();
         add(if copied { &counters.dead_lettered } else { &counters.dead_letters_lost }, 1);
-        if let Some(consumer) = self.map.get_mut(&write.number) {
+        if let Some(consumer) = self.map.get_mut(&write.id) {
             consumer.dead_letter_in_flight = false;
             consumer.acks.complete(write.offset);
         }
-        self.mark_changed(cx, timers, write.number);
-        self.schedule_dead_letter(cx, write.number);
+        self.mark_changed(cx, timers, write.id);
+        self.schedule_dead_letter(cx, write.id);
         // The consumer is now below its pending limit and can deliver another record.
-        cx.post(cx.worker(), ConsumerEvent::Dispatch(write.number));
+        cx.post(cx.worker(), ConsumerEvent::Dispatch(write.id));
     }
 
     /// Schedules a retry after the dead-letter write failed.
@@ -131,10 +132,10 @@ impl SharedConsumers {
         timers: &mut Timers<impl From<ConsumerTimer>>,
         write: &DeadLetterWrite,
     ) {
-        if let Some(consumer) = self.map.get_mut(&write.number) {
+        if let Some(consumer) = self.map.get_mut(&write.id) {
             consumer.dead_letter_in_flight = false;
             consumer.dead_letters.push_front((write.offset, write.reason));
         }
-        timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer(write.number));
+        timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer(write.id));
     }
 }

@@ -1,4 +1,4 @@
-//! Opens and closes shared consumers, dispatches records to their members, and settles them.
+//! Dispatches the records of shared consumers to their members, settles them, and removes members.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::{
     SharedConsumers, consumer_cursor_name,
 };
 use crate::connections::ConnectionStates;
+use crate::context::ids::ConsumerId;
 use crate::context::message::messages_of_batch;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -53,21 +54,21 @@ impl SharedConsumers {
         pull: PullCursor,
     ) {
         let conn = reply_to.conn;
-        let number = self.joined_as(conn, pull.number);
-        let consumer = number.and_then(|number| self.map.get_mut(&number));
+        let id = self.joined_as(conn, pull.number);
+        let consumer = id.and_then(|id| self.map.get_mut(&id));
         let member = consumer.and_then(|consumer| {
             let own =
                 |member: &&mut ConsumerMember| (member.conn, member.number) == (conn, pull.number);
             consumer.members.iter_mut().find(own)
         });
-        let (Some(number), Some(member)) = (number, member) else {
+        let (Some(id), Some(member)) = (id, member) else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         member.credit = match pull.records {
             0 => 0,
             more => member.credit.saturating_add(more),
         };
-        self.dispatch(cx, timers, connections, number);
+        self.dispatch(cx, timers, connections, id);
         cx.reply(reply_to, Reply::Done);
     }
 
@@ -76,12 +77,12 @@ impl SharedConsumers {
         &mut self,
         cx: &mut impl Context,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        number: u64,
+        id: ConsumerId,
         ops: &mut Vec<Op>,
     ) {
-        let Some(consumer) = self.remove(number) else { return };
+        let Some(consumer) = self.remove(id) else { return };
         ops.push(Op::Remove { table: table::CURSORS, key: consumer.name.clone() });
-        ops.push(Op::Cursor { name: consumer_cursor_name(number), log: consumer.log, state: None });
+        ops.push(Op::Cursor { name: consumer_cursor_name(id), log: consumer.log, state: None });
         if let Some(timer) = consumer.timer {
             timers.cancel(timer);
         }
@@ -102,8 +103,8 @@ impl SharedConsumers {
         ops: &mut Vec<Op>,
     ) {
         for log in logs {
-            for number in self.by_log.get(&LogId(*log)).cloned().unwrap_or_default() {
-                self.delete(cx, timers, number, ops);
+            for id in self.by_log.get(&LogId(*log)).cloned().unwrap_or_default() {
+                self.delete(cx, timers, id, ops);
             }
         }
     }
@@ -117,11 +118,11 @@ impl SharedConsumers {
         conn: ConnId,
     ) {
         let Some(joined) = self.by_connection.remove(&conn) else { return };
-        let mut numbers: Vec<u64> = joined.into_values().collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        for number in numbers {
-            self.leave(cx, timers, connections, number, |(own, _)| own == conn);
+        let mut ids: Vec<ConsumerId> = joined.into_values().collect();
+        ids.sort_unstable();
+        ids.dedup();
+        for id in ids {
+            self.leave(cx, timers, connections, id, |(own, _)| own == conn);
         }
     }
 
@@ -130,11 +131,11 @@ impl SharedConsumers {
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         connections: &ConnectionStates,
-        number: u64,
+        id: ConsumerId,
         is_leaving: impl Fn((ConnId, u32)) -> bool,
     ) {
         let clock = cx.engine().clock_ms().max(1);
-        let Some(consumer) = self.map.get_mut(&number) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else { return };
         consumer.members.retain(|member| !is_leaving((member.conn, member.number)));
         consumer.round_robin = 0;
         for offset in consumer.acks.assigned_to(&is_leaving) {
@@ -143,8 +144,8 @@ impl SharedConsumers {
         if consumer.members.is_empty() {
             consumer.clear_read_ahead();
         }
-        self.mark_changed(cx, timers, number);
-        self.redeliver_due(cx, timers, connections, number);
+        self.mark_changed(cx, timers, id);
+        self.redeliver_due(cx, timers, connections, id);
     }
 
     /// Settles records. Returns `false` if the connection was not entitled to settle all of them.
@@ -159,10 +160,10 @@ impl SharedConsumers {
     ) -> bool {
         let clock = cx.engine().clock_ms().max(1);
         let mut all = true;
-        let mut touched: Vec<u64> = tags.iter().map(|tag| tag.source).collect();
+        let mut touched: Vec<ConsumerId> = tags.iter().map(|tag| ConsumerId(tag.source)).collect();
         touched.dedup();
         for tag in tags {
-            let Some(consumer) = self.map.get_mut(&tag.source) else { continue };
+            let Some(consumer) = self.map.get_mut(&ConsumerId(tag.source)) else { continue };
             if !consumer.acks.can_settle(tag.offset, conn, how == Settlement::Ack) {
                 all = false;
                 continue;
@@ -183,9 +184,9 @@ impl SharedConsumers {
                 Settlement::Extend(ms) => consumer.acks.extend(tag.offset, add_ms(clock, ms)),
             }
         }
-        for number in touched {
-            self.mark_changed(cx, timers, number);
-            self.redeliver_due(cx, timers, connections, number);
+        for id in touched {
+            self.mark_changed(cx, timers, id);
+            self.redeliver_due(cx, timers, connections, id);
         }
         all
     }
@@ -196,10 +197,10 @@ impl SharedConsumers {
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         connections: &ConnectionStates,
-        number: u64,
+        id: ConsumerId,
     ) {
         let clock = cx.engine().clock_ms();
-        let Some(consumer) = self.map.get_mut(&number) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else { return };
         if consumer.timer.is_some_and(|(at, _)| at <= cx.now().instant) {
             consumer.timer = None;
         }
@@ -215,10 +216,10 @@ impl SharedConsumers {
             }
         }
         if any {
-            self.mark_changed(cx, timers, number);
+            self.mark_changed(cx, timers, id);
         }
-        self.schedule_dead_letter(cx, number);
-        self.dispatch(cx, timers, connections, number);
+        self.schedule_dead_letter(cx, id);
+        self.dispatch(cx, timers, connections, id);
     }
 
     /// Dispatches the shared consumers of a log that has new records.
@@ -229,9 +230,9 @@ impl SharedConsumers {
         connections: &ConnectionStates,
         log: LogId,
     ) {
-        let Some(numbers) = self.by_log.get(&log) else { return };
-        for number in numbers.clone() {
-            self.dispatch(cx, timers, connections, number);
+        let Some(ids) = self.by_log.get(&log) else { return };
+        for id in ids.clone() {
+            self.dispatch(cx, timers, connections, id);
         }
     }
 
@@ -244,8 +245,8 @@ impl SharedConsumers {
         conn: ConnId,
     ) {
         let Some(joined) = self.by_connection.get(&conn) else { return };
-        for number in joined.values().copied().collect::<Vec<_>>() {
-            self.dispatch(cx, timers, connections, number);
+        for id in joined.values().copied().collect::<Vec<_>>() {
+            self.dispatch(cx, timers, connections, id);
         }
     }
 
@@ -255,31 +256,27 @@ impl SharedConsumers {
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         connections: &ConnectionStates,
-        number: u64,
+        id: ConsumerId,
     ) {
         for _ in 0..DISPATCH_MAX {
-            let Some(consumer) = self.map.get_mut(&number) else { return };
+            let Some(consumer) = self.map.get_mut(&id) else { return };
             let Some(at) = consumer.next_member(connections) else {
-                return self.arm_timer(cx, timers, number);
+                return self.arm_timer(cx, timers, id);
             };
             let ConsumerMember { conn, number: own, .. } = consumer.members[at];
             if conn.worker != cx.worker() {
                 // Only the connection's own worker delivers, because two paths could reorder
                 // deliveries.
-                cx.post(conn.worker, ConsumerEvent::Dispatch(number));
-                return self.arm_timer(cx, timers, number);
+                cx.post(conn.worker, ConsumerEvent::Dispatch(id));
+                return self.arm_timer(cx, timers, id);
             }
             let (offset, message) = match consumer.next_record(cx) {
                 NextRecord::Record(offset, message) => (offset, message),
-                NextRecord::Nothing => return self.arm_timer(cx, timers, number),
+                NextRecord::Nothing => return self.arm_timer(cx, timers, id),
                 NextRecord::Yield => break,
                 NextRecord::Unreadable => {
-                    timers.schedule(
-                        cx,
-                        cx.now().instant + READ_RETRY_INTERVAL,
-                        ConsumerTimer(number),
-                    );
-                    return self.arm_timer(cx, timers, number);
+                    timers.schedule(cx, cx.now().instant + READ_RETRY_INTERVAL, ConsumerTimer(id));
+                    return self.arm_timer(cx, timers, id);
                 }
             };
             let until = consumer.deadline(cx.engine().clock_ms());
@@ -291,7 +288,7 @@ impl SharedConsumers {
                 Delivery {
                     message,
                     matched: Matched::One(own),
-                    tag: Some(DeliveryTag { source: number, offset }),
+                    tag: Some(DeliveryTag { source: id.0, offset }),
                     redelivered: before > 0,
                     deliveries: Some(before),
                     retained: false,
@@ -299,10 +296,10 @@ impl SharedConsumers {
                 },
             );
             add(&cx.counters().deliveries, 1);
-            self.mark_changed(cx, timers, number);
+            self.mark_changed(cx, timers, id);
         }
-        cx.post(cx.worker(), ConsumerEvent::Dispatch(number));
-        self.arm_timer(cx, timers, number);
+        cx.post(cx.worker(), ConsumerEvent::Dispatch(id));
+        self.arm_timer(cx, timers, id);
     }
 
     /// Ends a dispatch round and sets the timer for the earliest ack deadline.
@@ -310,9 +307,9 @@ impl SharedConsumers {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        number: u64,
+        id: ConsumerId,
     ) {
-        let Some(consumer) = self.map.get_mut(&number) else { return };
+        let Some(consumer) = self.map.get_mut(&id) else { return };
         if consumer.read_ahead_bytes > READ_AHEAD_BYTES {
             consumer.clear_read_ahead();
         }
@@ -326,8 +323,8 @@ impl SharedConsumers {
         if let Some(armed) = armed {
             timers.cancel(armed);
         }
-        let timer = timers.schedule(cx, at, ConsumerTimer(number));
-        if let Some(consumer) = self.map.get_mut(&number) {
+        let timer = timers.schedule(cx, at, ConsumerTimer(id));
+        if let Some(consumer) = self.map.get_mut(&id) {
             consumer.timer = Some(timer);
         }
     }
@@ -338,17 +335,17 @@ impl SharedConsumers {
         cx: &impl Context,
         timers: &mut Timers<impl From<ConsumerTimer>>,
     ) {
-        for number in self.map.keys().copied().collect::<Vec<_>>() {
-            self.arm_timer(cx, timers, number);
+        for id in self.map.keys().copied().collect::<Vec<_>>() {
+            self.arm_timer(cx, timers, id);
         }
     }
 
     /// Advances shared consumers past expired records.
     pub(crate) fn trim(&mut self, cx: &impl Context) {
-        for (number, consumer) in &mut self.map {
+        for (id, consumer) in &mut self.map {
             let first = cx.engine().bounds(consumer.log).map_or(0, |bounds| bounds.first);
             if consumer.acks.trim(first) || consumer.persisted_next != consumer.acks.next() {
-                self.dirty.insert(*number);
+                self.dirty.insert(*id);
             }
         }
     }
@@ -358,10 +355,10 @@ impl SharedConsumers {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        number: u64,
+        id: ConsumerId,
     ) {
-        if self.contains(number) {
-            self.dirty.insert(number);
+        if self.contains(id) {
+            self.dirty.insert(id);
             timers.flush_soon(cx);
         }
     }
@@ -378,12 +375,12 @@ impl SharedConsumers {
         ops: &mut Vec<Op>,
     ) -> bool {
         let joined = self.by_connection.get_mut(&conn);
-        let Some(number) = joined.and_then(|joined| joined.remove(&close.number)) else {
+        let Some(id) = joined.and_then(|joined| joined.remove(&close.number)) else {
             return false;
         };
-        self.leave(cx, timers, connections, number, |member| member == (conn, close.number));
+        self.leave(cx, timers, connections, id, |member| member == (conn, close.number));
         if close.delete {
-            self.delete(cx, timers, number, ops);
+            self.delete(cx, timers, id, ops);
         }
         true
     }

@@ -6,6 +6,8 @@ use protocol::RequestError;
 use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
 use thiserror::Error;
 
+use super::ids::SessionId;
+
 /// Rows per read during recovery.
 pub(crate) const SCAN_PAGE_ROWS: usize = 10_000;
 /// The name of the default stream, which stores persistent messages that no other stream captures.
@@ -128,14 +130,14 @@ pub(crate) fn catalog_ops(changes: impl IntoIterator<Item = RowChange>) -> Vec<O
 }
 
 /// Returns the row key of an entry of a session's state.
-pub(crate) fn session_key(session: u64, key: &[u8]) -> Bytes {
+pub(crate) fn session_key(session: SessionId, key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(8 + key.len());
-    out.put_u64(session);
+    out.put_u64(session.0);
     out.put_slice(key);
     out.freeze()
 }
 
-pub(crate) fn session_cursor_name(session: u64) -> Bytes {
+pub(crate) fn session_cursor_name(session: SessionId) -> Bytes {
     Bytes::copy_from_slice(&session.to_be_bytes())
 }
 

@@ -26,6 +26,7 @@ use protocol::Message;
 use storage::{LogId, Op, ReadLimits, StoredBatch, SubmitError, WriteMode, ranges};
 
 use super::{PinEvent, PinLimit, PinLimiter, PinTimer};
+use crate::context::ids::SessionId;
 use crate::context::message::{matched_in, messages_of_batch};
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -162,9 +163,9 @@ pub(crate) struct UnpinScan {
     max_bytes: u64,
     interval: Duration,
     /// The sessions whose ack floor is below `upper`.
-    positions: HashMap<u64, SessionPosition>,
+    positions: HashMap<SessionId, SessionPosition>,
     /// The unacknowledged deliveries of those sessions, as offset and session id.
-    open: BTreeSet<(u64, u64)>,
+    open: BTreeSet<(u64, SessionId)>,
     matching: HashMap<(Exchange, Subject), MatchingSessions>,
     /// The number of cached subjects plus their sessions.
     remembered: usize,
@@ -172,9 +173,9 @@ pub(crate) struct UnpinScan {
     looked_at: usize,
     needed_bytes: u64,
     /// The totals per session so far.
-    needed: HashMap<u64, RecordTotals>,
+    needed: HashMap<SessionId, RecordTotals>,
     /// The final totals per session, largest first. It is filled only if a limit may be exceeded.
-    largest: Vec<(u64, RecordTotals)>,
+    largest: Vec<(SessionId, RecordTotals)>,
 }
 
 impl UnpinScan {
@@ -211,7 +212,7 @@ impl UnpinScan {
         message: &Message,
     ) -> bool {
         let mut is_needed = false;
-        let owners = self.open.range((offset, 0)..=(offset, u64::MAX));
+        let owners = self.open.range((offset, SessionId(0))..=(offset, SessionId(u64::MAX)));
         let count = owners.clone().count();
         for (_, session) in owners {
             self.needed.entry(*session).or_default().add(bytes, count);
@@ -247,7 +248,7 @@ impl UnpinScan {
         }
         let sessions = router.read().sessions_of(exchange, subject);
         self.looked_at += sessions.len();
-        let ahead = |session: u64| Some((session, self.positions.get(&session)?.ahead));
+        let ahead = |session: SessionId| Some((session, self.positions.get(&session)?.ahead));
         let matching = MatchingSessions::new(sessions.into_iter().filter_map(ahead));
         self.remembered += 1 + matching.sessions.len();
         self.matching.insert((exchange.clone(), subject.detached()), matching);
@@ -292,7 +293,7 @@ struct MatchingSessions {
 }
 
 impl MatchingSessions {
-    fn new(sessions: impl Iterator<Item = (u64, u64)>) -> Self {
+    fn new(sessions: impl Iterator<Item = (SessionId, u64)>) -> Self {
         let awaiting =
             |(session, from)| PinnedBySession { from, session, before: RecordTotals::default() };
         let mut sessions: Vec<_> = sessions.map(awaiting).collect();
@@ -315,7 +316,7 @@ impl MatchingSessions {
     }
 
     /// Returns each session's totals for this subject.
-    fn shares(&self) -> impl Iterator<Item = (u64, RecordTotals)> {
+    fn shares(&self) -> impl Iterator<Item = (SessionId, RecordTotals)> {
         self.sessions
             .iter()
             .take(self.active)
@@ -326,7 +327,7 @@ impl MatchingSessions {
 #[derive(Debug)]
 struct PinnedBySession {
     from: u64,
-    session: u64,
+    session: SessionId,
     /// The value of the running totals when the scan reached this session's position.
     before: RecordTotals,
 }
@@ -425,7 +426,7 @@ impl PinLimiter {
         let (log, upper, limit) = (scan.log, scan.upper, scan.max_bytes);
         let most = limit.saturating_mul(TOTAL_LIMIT_FACTOR);
         let is_too_much = scan.needed_bytes > most;
-        let over = |(_, needed): &&(u64, RecordTotals)| is_too_much || needed.bytes > limit;
+        let over = |(_, needed): &&(SessionId, RecordTotals)| is_too_much || needed.bytes > limit;
         let mut left = Vec::new();
         for (session, needed) in scan.largest.iter().take_while(over) {
             // The session may have advanced since the scan started.
@@ -462,7 +463,7 @@ impl PinLimiter {
 
     /// Keeps a session's unacknowledged records pinned when one of its subscriptions ends during a
     /// scan, because their deliveries must still complete.
-    pub(crate) fn keep_in_flight_pinned(&mut self, sessions: &Sessions, session: u64) {
+    pub(crate) fn keep_in_flight_pinned(&mut self, sessions: &Sessions, session: SessionId) {
         let scanner = &mut self.scanner;
         let Some((log, upper)) = scanner.running else { return };
         let cursor = sessions.get(session).and_then(|session| session.cursors.get(&log));
@@ -534,7 +535,7 @@ fn with_bytes(stored: &StoredBatch) -> impl Iterator<Item = (u64, Arc<Message>, 
 fn session_floor(
     sessions: &Sessions,
     commits: &CommitOffsets,
-    session: u64,
+    session: SessionId,
     log: LogId,
 ) -> Option<u64> {
     let processed = commits.get(log);
@@ -547,12 +548,17 @@ mod tests {
 
     #[test]
     fn session_is_charged_for_records_from_its_position_on() {
-        let mut matching = MatchingSessions::new([(7, 30), (8, 10), (9, 90)].into_iter());
+        let mut matching = MatchingSessions::new(
+            [(7, 30), (8, 10), (9, 90)].map(|(id, from)| (SessionId(id), from)).into_iter(),
+        );
         let needed: Vec<_> = (0..6).map(|n| matching.add_record(n * 10, 100)).collect();
         assert_eq!(needed, [false, true, true, true, true, true]);
         let of =
             |records, share| RecordTotals { records, bytes: records * 100, share: share * PARTS };
-        assert_eq!(matching.shares().collect::<Vec<_>>(), [(8, of(5, 350)), (7, of(3, 150))]);
+        assert_eq!(
+            matching.shares().collect::<Vec<_>>(),
+            [(SessionId(8), of(5, 350)), (SessionId(7), of(3, 150))]
+        );
     }
 
     #[test]

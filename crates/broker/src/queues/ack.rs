@@ -6,6 +6,7 @@ use protocol::Settlement;
 use super::clients::UnackedDelivery;
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
+use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 
@@ -77,7 +78,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        id: u64,
+        id: QueueId,
     ) {
         self.dispatch(cx, timers, connections, id);
         self.enforce_limits(cx, timers, id);
@@ -88,7 +89,7 @@ impl Queues {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) -> u64 {
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;

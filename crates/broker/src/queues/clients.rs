@@ -8,15 +8,16 @@ use protocol::{ConnId, DeliveryTag};
 
 use super::Queues;
 use super::entry::QueueEntry;
+use crate::context::ids::QueueId;
 
 /// State that only consumers need. It is allocated on first use.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerState {
     /// Maps consumer numbers to queue ids.
-    pub(super) consumers: HashMap<u32, u64>,
+    pub(super) consumers: HashMap<u32, QueueId>,
     pub(super) windows: HashMap<u32, PrefetchWindow>,
     /// Exclusive queues, which are deleted when the connection closes.
-    pub(super) exclusive: BTreeSet<u64>,
+    pub(super) exclusive: BTreeSet<QueueId>,
     pub(super) unsettled: HashMap<DeliveryTag, UnackedDelivery>,
     /// The unacknowledged deliveries that the session carried over from an earlier connection.
     pub(super) inherited: Vec<DeliveryTag>,
@@ -38,7 +39,7 @@ impl PrefetchWindow {
 /// An unacknowledged delivery from a queue.
 #[derive(Debug)]
 pub(crate) struct UnackedDelivery {
-    pub(crate) queue: u64,
+    pub(crate) queue: QueueId,
     pub(super) entry: QueueEntry,
     pub(super) windows: Vec<u32>,
 }
@@ -73,7 +74,7 @@ impl Queues {
     }
 
     /// Returns the number and queue of each consumer of a connection.
-    pub(crate) fn consumers_of(&self, conn: ConnId) -> impl Iterator<Item = (u32, u64)> {
+    pub(crate) fn consumers_of(&self, conn: ConnId) -> impl Iterator<Item = (u32, QueueId)> {
         let consumers = self.clients.get(conn).into_iter().flat_map(|client| &client.consumers);
         consumers.map(|(number, queue)| (*number, *queue))
     }
@@ -118,7 +119,7 @@ impl Queues {
     }
 
     /// Removes and returns the ids of the exclusive queues of a connection.
-    pub(crate) fn take_exclusive(&mut self, conn: ConnId) -> BTreeSet<u64> {
+    pub(crate) fn take_exclusive(&mut self, conn: ConnId) -> BTreeSet<QueueId> {
         self.clients
             .get_mut(conn)
             .map(|client| std::mem::take(&mut client.exclusive))

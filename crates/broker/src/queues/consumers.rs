@@ -10,6 +10,7 @@ use super::clients::QueueClients;
 use super::entry::load_entry;
 use super::{Queue, QueueEvent, QueueTimer, Queues, settle_op};
 use crate::connections::ConnectionStates;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -133,7 +134,7 @@ impl Queues {
     }
 
     /// Returns the consumers of a queue as connection and consumer number.
-    pub(crate) fn members_of(&self, queue: u64) -> Vec<(ConnId, u32)> {
+    pub(crate) fn members_of(&self, queue: QueueId) -> Vec<(ConnId, u32)> {
         let consumers = self.get(queue).into_iter().flat_map(|queue| &queue.consumers.all);
         consumers.map(|consumer| (consumer.conn, consumer.number)).collect()
     }
@@ -155,7 +156,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         conn: ConnId,
-        session: u64,
+        session: SessionId,
     ) {
         for (tag, delivery_state) in self.held.remove(&session).unwrap_or_default() {
             let LoadResult::Found(message, _) = load_entry(cx, &delivery_state.entry) else {
@@ -192,10 +193,10 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         conn: ConnId,
-    ) -> Vec<u64> {
+    ) -> Vec<QueueId> {
         let Some(client) = self.clients.get_mut(conn) else { return Vec::new() };
         let mut unacked: Vec<_> = client.unsettled.drain().map(|(_, delivery)| delivery).collect();
-        let mut queues: Vec<u64> = client.consumers.drain().map(|(_, queue)| queue).collect();
+        let mut queues: Vec<QueueId> = client.consumers.drain().map(|(_, queue)| queue).collect();
         queues.extend(unacked.iter().map(|delivery| delivery.queue));
         queues.sort_unstable();
         queues.dedup();
@@ -215,7 +216,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        session: u64,
+        session: SessionId,
         ops: &mut Vec<Op>,
     ) {
         for (tag, delivery) in self.held.remove(&session).unwrap_or_default() {
@@ -225,14 +226,14 @@ impl Queues {
     }
 
     /// Removes a consumer and returns the id of its queue.
-    pub(crate) fn remove_consumer(&mut self, conn: ConnId, number: u32) -> Option<u64> {
+    pub(crate) fn remove_consumer(&mut self, conn: ConnId, number: u32) -> Option<QueueId> {
         let id = self.clients.get_mut(conn)?.consumers.remove(&number)?;
         self.drop_consumers(id, |of, its| (of, its) == (conn, number));
         Some(id)
     }
 
     /// Removes the consumers that `is_leaving` selects, by connection and number, from a queue.
-    pub(crate) fn drop_consumers(&mut self, id: u64, is_leaving: impl Fn(ConnId, u32) -> bool) {
+    pub(crate) fn drop_consumers(&mut self, id: QueueId, is_leaving: impl Fn(ConnId, u32) -> bool) {
         let Some(queue) = self.get_mut(id) else { return };
         queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
         if queue.consumers.all.is_empty() {
@@ -244,7 +245,12 @@ impl Queues {
     ///
     /// Deliveries inherited from an earlier connection are included, because the client may have
     /// disconnected before it learned of them.
-    pub(crate) fn hold_for_session(&mut self, conn: ConnId, session: u64, tags: &[DeliveryTag]) {
+    pub(crate) fn hold_for_session(
+        &mut self,
+        conn: ConnId,
+        session: SessionId,
+        tags: &[DeliveryTag],
+    ) {
         let Some(client) = self.clients.get_mut(conn) else { return };
         let inherited = std::mem::take(&mut client.inherited);
         let tags = tags.iter().chain(&inherited);
@@ -256,7 +262,7 @@ impl Queues {
     }
 
     /// Reserves restored messages for the sessions that may have received them before the restart.
-    pub(crate) fn hold_restored(&mut self, sent: &HashMap<DeliveryTag, u64>) {
+    pub(crate) fn hold_restored(&mut self, sent: &HashMap<DeliveryTag, SessionId>) {
         for (tag, unacked) in self.take_restored(sent) {
             self.held.entry(sent[&tag]).or_default().push((tag, unacked));
         }

@@ -11,10 +11,11 @@ use bytes::Bytes;
 use meta::Catalog;
 use model::record::DeadLetterReason;
 use protocol::DeadLetter;
-use storage::{LogId, SubmitError};
+use storage::SubmitError;
 
 use super::entry::{QueueEntry, load_entry};
 use super::{QueueEvent, QueueTimer, Queues};
+use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -36,7 +37,7 @@ const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A queue message that is waiting to be dead-lettered.
 #[derive(Debug)]
 pub(crate) struct PendingDeadLetter {
-    pub(crate) queue: u64,
+    pub(crate) queue: QueueId,
     /// The queue's name and dead-letter destination. They are copied because the queue may be
     /// deleted first.
     pub(crate) name: Bytes,
@@ -106,7 +107,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         mut entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
@@ -131,7 +132,7 @@ impl Queues {
         {
             entry.cache(message);
         }
-        let worker = cx.worker_of(LogId(id));
+        let worker = cx.worker_of(id.log());
         let buffer = &mut self.dead_letters;
         buffer.last += 1;
         let number = buffer.last;
@@ -149,7 +150,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         entry: QueueEntry,
     ) {
         if self.reserve(id, &entry) {
@@ -257,7 +258,7 @@ impl Queues {
         dead: PendingDeadLetter,
         wait: Duration,
     ) {
-        let worker = cx.worker_of(LogId(dead.queue));
+        let worker = cx.worker_of(dead.queue.log());
         self.dead_letters.put(worker, dead);
         let until = cx.now().instant + wait;
         if self.dead_letters.paused_until.is_none_or(|paused| paused < until) {

@@ -1,4 +1,4 @@
-//! Declares, describes, restores and deletes queues.
+//! Adds, describes, restores and deletes queues.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use super::delayed::{PagedDelays, page_in_deadline};
 use super::entry::QueueEntry;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::durable_timers::{DeadlineKind, DurableTimers};
+use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -53,7 +54,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         declaration: &QueueDeclaration,
     ) -> Reply {
         let existing = &self.get(id).expect("the name index has only live ids").declaration;
@@ -86,7 +87,7 @@ impl Queues {
     }
 
     /// Returns the id of a queue, unless it is exclusive to another connection.
-    pub(crate) fn usable(&self, conn: ConnId, name: &Bytes) -> Result<u64, RequestError> {
+    pub(crate) fn usable(&self, conn: ConnId, name: &Bytes) -> Result<QueueId, RequestError> {
         let id = self.id(name).ok_or(RequestError::NotFound)?;
         let owner = self.get(id).and_then(|queue| queue.owner);
         if owner.is_some_and(|owner| owner != conn) {
@@ -102,7 +103,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         deadlines: &mut DurableTimers,
         config: &SharedSubscriptionConfig,
-        (id, declaration): (u64, QueueDeclaration),
+        (id, declaration): (QueueId, QueueDeclaration),
     ) {
         let engine = cx.engine();
         let clock = engine.clock_ms();
@@ -113,7 +114,7 @@ impl Queues {
         let mut minutes = BTreeSet::new();
         let mut from = 0;
         loop {
-            let page = engine.refs(LogId(id), from, PAGE);
+            let page = engine.refs(id.log(), from, PAGE);
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
             for reference in &page {
@@ -135,7 +136,7 @@ impl Queues {
                 self.entries += 1;
             }
         }
-        deadlines.expect(engine, DeadlineKind::PageIn, id, minutes);
+        deadlines.expect(engine, DeadlineKind::PageIn, id.0, minutes);
         queue.timed |= !queue.is_empty();
         let waits = !queue.is_empty()
             && (options.message_ttl_ms.is_some() || options.dead_letter.is_some());
@@ -154,7 +155,7 @@ impl Queues {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         declaration: QueueDeclaration,
         owner: Option<ConnId>,
         config: &SharedSubscriptionConfig,
@@ -173,7 +174,7 @@ impl Queues {
         &mut self,
         cx: &mut impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) {
         let Some(queue) = self.remove(id) else { return };
         add(&cx.counters().queues_deleted, 1);

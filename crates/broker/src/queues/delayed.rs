@@ -15,12 +15,13 @@
 use std::collections::BTreeSet;
 
 use hashbrown::{HashMap, HashSet};
-use storage::{LogId, Op, RefState, WriteMode};
+use storage::{Op, RefState, WriteMode};
 
 use super::backlog::Backlog;
 use super::entry::QueueEntry;
-use super::{Queue, QueueEvent, QueueTimer, Queues, is_durable};
+use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 
@@ -112,7 +113,7 @@ pub(crate) struct PageIn {
 /// The result of writing the references of messages that are to be paged out.
 #[derive(Debug)]
 pub(crate) struct PageOutWrite {
-    queue: u64,
+    queue: QueueId,
     /// The due time and queue order of each message.
     keys: Vec<(i64, u64)>,
     minutes: Vec<Deadline>,
@@ -120,7 +121,7 @@ pub(crate) struct PageOutWrite {
 }
 
 /// The due time and queue order of the messages that are waiting to be paged out, per queue.
-pub(super) type PageOutBatch = HashMap<u64, Vec<(i64, u64)>>;
+pub(super) type PageOutBatch = HashMap<QueueId, Vec<(i64, u64)>>;
 
 impl Queue {
     /// Delays a message until `not_before_ms`. Returns `true` if it should be paged out.
@@ -160,9 +161,9 @@ impl Queues {
                     .iter()
                     .map(|state| page_in_deadline(id, state.not_before_ms).at_ms)
                     .collect();
-                let of = |at_ms| Deadline { at_ms, kind: DeadlineKind::PageIn, object: id };
+                let of = |at_ms| Deadline { at_ms, kind: DeadlineKind::PageIn, object: id.0 };
                 let minutes: Vec<Deadline> = starts.into_iter().map(of).collect();
-                let mut ops = vec![Op::UpdateRefs { queue: LogId(id), states }];
+                let mut ops = vec![Op::UpdateRefs { queue: id.log(), states }];
                 ops.extend(minutes.iter().map(|deadline| deadline.put()));
                 cx.submit(ops, WriteMode::Async, cx.worker(), move |result| {
                     let written = result.is_ok();
@@ -204,7 +205,7 @@ impl Queues {
     ///
     /// Returns `true` if the caller must begin a page-in.
     pub(crate) fn on_page_in_due(&mut self, due: Deadline) -> bool {
-        let id = due.object;
+        let id = QueueId(due.object);
         let Some(queue) = self.get_mut(id) else { return false };
         let upto = minute_end(due);
         if upto <= queue.paged.near_ms {
@@ -221,7 +222,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         number: u64,
     ) -> bool {
         let Some(queue) = self.map.get_mut(&id) else { return false };
@@ -230,7 +231,7 @@ impl Queues {
         else {
             return false;
         };
-        let page = cx.engine().refs(LogId(id), page_in.from, PAGE);
+        let page = cx.engine().refs(id.log(), page_in.from, PAGE);
         for reference in &page {
             page_in.from = reference.queue_offset + 1;
             let wanted = page_in.times.contains(&reference.not_before_ms);
@@ -252,8 +253,8 @@ impl Queues {
     }
 
     /// Settles all paged-out messages of a queue.
-    pub(super) fn purge_paged(&mut self, cx: &impl Context, id: u64) {
-        let Some(queue) = self.get_mut(id).filter(|q| is_durable(id) && q.paged.count > 0) else {
+    pub(super) fn purge_paged(&mut self, cx: &impl Context, id: QueueId) {
+        let Some(queue) = self.get_mut(id).filter(|q| id.is_durable() && q.paged.count > 0) else {
             return;
         };
         queue.paged.count = 0;
@@ -262,7 +263,7 @@ impl Queues {
         let near = queue.paged.near_ms.max(cx.engine().clock_ms().saturating_add(1));
         let mut from = 0;
         loop {
-            let page = cx.engine().refs(LogId(id), from, PAGE);
+            let page = cx.engine().refs(id.log(), from, PAGE);
             let paged = page.iter().filter(|reference| reference.not_before_ms >= near);
             let places: Vec<u64> = paged.map(|reference| reference.queue_offset).collect();
             if !places.is_empty() {
@@ -276,7 +277,7 @@ impl Queues {
     }
 
     /// Starts a page-in and returns its number. The caller flushes, then calls [`submit_page_in`].
-    pub(crate) fn start_page_in(&mut self, id: u64) -> Option<u64> {
+    pub(crate) fn start_page_in(&mut self, id: QueueId) -> Option<u64> {
         let Queue { paged, backlog, .. } = self.get_mut(id)?;
         let times = paged.near_ms..paged.wanted_ms;
         paged.near_ms = paged.wanted_ms;
@@ -307,9 +308,9 @@ impl Backlog {
 }
 
 /// Returns the timer that pages in a message with this due time.
-pub(super) fn page_in_deadline(queue: u64, not_before_ms: i64) -> Deadline {
+pub(super) fn page_in_deadline(queue: QueueId, not_before_ms: i64) -> Deadline {
     let start = not_before_ms - not_before_ms.rem_euclid(MINUTE_MS);
-    Deadline { at_ms: start - LEAD_MS, kind: DeadlineKind::PageIn, object: queue }
+    Deadline { at_ms: start - LEAD_MS, kind: DeadlineKind::PageIn, object: queue.0 }
 }
 
 /// Returns the end of the minute that a page-in timer covers.
@@ -318,7 +319,7 @@ fn minute_end(due: Deadline) -> i64 {
 }
 
 /// Submits the write after which a page-in reads its first page.
-pub(crate) fn submit_page_in(cx: &impl EventContext<QueueEvent>, id: u64, number: u64) {
+pub(crate) fn submit_page_in(cx: &impl EventContext<QueueEvent>, id: QueueId, number: u64) {
     let ops = vec![page_in_deadline(id, cx.engine().clock_ms()).put()];
     cx.submit(ops, WriteMode::Async, cx.worker(), move |_| QueueEvent::PageIn(id, number));
 }

@@ -13,8 +13,9 @@ use protocol::{
 use super::backlog::Backlog;
 use super::clients::UnackedDelivery;
 use super::entry::{QueueEntry, load_entry};
-use super::{Queue, QueueEvent, QueueTimer, Queues, is_durable};
+use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
+use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
@@ -32,7 +33,7 @@ const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A queue that accepts a message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueTarget {
-    pub(crate) queue: u64,
+    pub(crate) queue: QueueId,
     /// The message's priority level in that queue.
     pub(crate) priority: u8,
 }
@@ -42,7 +43,7 @@ pub(crate) struct QueueTarget {
 pub(crate) struct QueueTargets {
     pub(crate) accepted: Vec<QueueTarget>,
     /// The full queues that reject the message and dead-letter it.
-    pub(crate) dead_lettered: Vec<u64>,
+    pub(crate) dead_lettered: Vec<QueueId>,
     /// At least one full queue rejects the message.
     pub(crate) rejected: bool,
     /// The message or one of the queues has a TTL.
@@ -77,7 +78,7 @@ impl Queues {
     /// Determines which of the queues accept a message, and its priority level in each.
     pub(crate) fn select_targets(
         &self,
-        queues: &[u64],
+        queues: &[QueueId],
         message: &Message,
     ) -> Result<QueueTargets, RequestError> {
         if !self.has_capacity() {
@@ -109,9 +110,9 @@ impl Queues {
 
     /// Returns the durable queues that accept a batch. Full queues that reject publishes are left
     /// out.
-    pub(crate) fn durable_targets(&self, queues: &[u64]) -> Vec<u64> {
-        let takes = |id: &u64| self.get(*id).is_some_and(|queue| !queue.would_reject(0));
-        queues.iter().copied().filter(|id| is_durable(*id) && takes(id)).collect()
+    pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueId> {
+        let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_reject(0));
+        queues.iter().copied().filter(|id| id.is_durable() && takes(id)).collect()
     }
 
     /// Appends a message to a queue and dispatches it.
@@ -120,7 +121,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        id: u64,
+        id: QueueId,
         mut entry: QueueEntry,
         client_hash: impl FnOnce(ConnId) -> Option<u64>,
     ) -> PushResult {
@@ -167,7 +168,7 @@ impl Queues {
         PushResult::Accepted
     }
 
-    fn is_over(&self, id: u64) -> bool {
+    fn is_over(&self, id: QueueId) -> bool {
         self.get(id).is_some_and(Queue::must_drop_head)
     }
 
@@ -177,7 +178,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        id: u64,
+        id: QueueId,
     ) {
         self.dispatch_ready(cx, timers, connections, id, false);
     }
@@ -188,7 +189,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        id: u64,
+        id: QueueId,
     ) {
         if !self.dispatch_ready(cx, timers, connections, id, true) {
             self.enforce_limits(cx, timers, id);
@@ -202,7 +203,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         connections: &ConnectionStates,
-        id: u64,
+        id: QueueId,
         fresh: bool,
     ) -> bool {
         let mut bytes = 0;
@@ -288,13 +289,13 @@ impl Queues {
         entry.deliveries = entry.deliveries.saturating_add(1);
         entry.evict();
         if entry.queue_offset().is_some() {
-            self.record_state(tag.source, &entry, 0);
+            self.record_state(QueueId(tag.source), &entry, 0);
             timers.flush_soon(cx);
         }
-        if let Some(queue) = self.get_mut(tag.source) {
+        if let Some(queue) = self.get_mut(QueueId(tag.source)) {
             queue.unacked += 1;
         }
-        let unacked = UnackedDelivery { queue: tag.source, entry, windows };
+        let unacked = UnackedDelivery { queue: QueueId(tag.source), entry, windows };
         self.clients.entry(conn).unsettled.insert(tag, unacked);
     }
 
@@ -304,7 +305,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
         fresh: bool,
     ) -> Option<(QueueEntry, Arc<Message>)> {
         let mut fresh = fresh;

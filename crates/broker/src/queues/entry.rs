@@ -6,6 +6,7 @@ use protocol::{DeliveryTag, Message};
 use storage::{LogId, Reference};
 
 use crate::context::Context;
+use crate::context::ids::QueueId;
 use crate::routing::balance::BalanceKey;
 use crate::streams::reader::{LoadResult, load_at};
 
@@ -101,8 +102,8 @@ impl QueueEntry {
 
     /// Returns the delivery tag. Sessions store tags, so a durable message uses its queue offset,
     /// which is stable across restarts. Transient messages count down from the top of the range.
-    pub(super) fn tag(&self, queue: u64) -> DeliveryTag {
-        DeliveryTag { source: queue, offset: self.queue_offset().unwrap_or(!self.order) }
+    pub(super) fn tag(&self, queue: QueueId) -> DeliveryTag {
+        DeliveryTag { source: queue.0, offset: self.queue_offset().unwrap_or(!self.order) }
     }
 
     pub(crate) fn stored_at(&self) -> Option<(LogId, u64)> {

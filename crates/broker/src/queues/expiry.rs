@@ -9,6 +9,7 @@ use model::record::DeadLetterReason;
 
 use super::entry::load_entry;
 use super::{QueueEvent, QueueTimer, Queues};
+use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
@@ -37,7 +38,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) {
         let expired = self.expire_in_queue(cx, timers, id);
         while let Some(queue) = self.get_mut(id)
@@ -58,7 +59,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) -> ExpiryProgress {
         for _ in 0..EXPIRE_MAX {
             if self.dead_letters.is_full() {
@@ -93,7 +94,7 @@ impl Queues {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) {
         let Some(queue) = self.get_mut(id) else { return };
         if queue.declaration.options().unused_ms.is_some() {
@@ -108,7 +109,7 @@ impl Queues {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) {
         let full = self.dead_letters.is_full();
         let Some(queue) = self.map.get_mut(&id) else { return };
@@ -145,7 +146,7 @@ impl Queues {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        id: u64,
+        id: QueueId,
     ) -> Option<bool> {
         let queue = self.get_mut(id)?;
         if queue.timer.is_some_and(|(at, _)| at <= cx.now().instant) {

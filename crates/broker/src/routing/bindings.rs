@@ -1,4 +1,4 @@
-//! Keeps the router in step with the bindings of the catalog.
+//! The ids of bindings in the router, and the names of exchanges.
 
 use bytes::Bytes;
 use hashbrown::HashMap;

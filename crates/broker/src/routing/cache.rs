@@ -11,6 +11,7 @@ use model::record::Exchange;
 use model::subject::Subject;
 
 use super::router::{Route, SharedRouter};
+use crate::context::ids::QueueId;
 
 /// Maximum number of cached routes per worker.
 const ROUTES_MAX: usize = 65_536;
@@ -60,7 +61,7 @@ impl RouteCache {
         router: &SharedRouter,
         budget: &MemoryAccount,
         name: &Bytes,
-        find: impl FnOnce() -> Option<u64>,
+        find: impl FnOnce() -> Option<QueueId>,
     ) -> Arc<Route> {
         self.evict_stale(router, budget);
         if let Some(route) = self.queues.get(name) {

@@ -6,6 +6,8 @@ use model::filter::Filter;
 use model::record::Exchange;
 use protocol::ConnId;
 
+use crate::context::ids::SessionId;
+
 /// Minimum number of entries at which stale entries are swept.
 const SWEEP_AT: usize = 1_000;
 
@@ -13,7 +15,7 @@ const SWEEP_AT: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscriptionOwner {
     Connection(ConnId),
-    Session(u64),
+    Session(SessionId),
 }
 
 /// Identifies a subscription by its owner and number.

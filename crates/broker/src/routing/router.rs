@@ -14,6 +14,7 @@ use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
 
 use super::groups::is_deleted_when_unused;
 use super::target::TargetStream;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::random::next_random;
 
 /// Maximum number of capture leases. Views without a lease contain only persistent messages.
@@ -27,9 +28,9 @@ pub(crate) enum RouteTarget {
     /// A member of the non-durable group with this key. One member receives each message.
     Member { group: Box<Bytes>, member: GroupMember },
     /// A subscription of a durable session.
-    Durable { session: u64, number: u32 },
+    Durable { session: SessionId, number: u32 },
     /// A binding to a queue.
-    Queue { queue: u64, binding: u64 },
+    Queue { queue: QueueId, binding: u64 },
     /// A binding to another exchange.
     Exchange { exchange: Exchange, binding: u64 },
     /// A stream that captures the subject.
@@ -51,8 +52,8 @@ pub(crate) struct GroupMember {
 pub(crate) struct Route {
     pub(crate) live: Vec<LiveTarget>,
     pub(crate) groups: Vec<GroupTarget>,
-    pub(crate) sessions: Vec<(u64, Matched)>,
-    pub(crate) queues: Vec<u64>,
+    pub(crate) sessions: Vec<(SessionId, Matched)>,
+    pub(crate) queues: Vec<QueueId>,
     /// Bindings that also depend on the message's headers.
     pub(crate) conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
     /// The routes of the exchanges that header bindings can lead to. They are separate because the
@@ -98,7 +99,7 @@ pub(crate) struct GroupTarget {
 /// The destination of a header binding.
 #[derive(Debug)]
 pub(crate) enum BindingDestination {
-    Queue(u64),
+    Queue(QueueId),
     Exchange(Exchange),
 }
 
@@ -225,7 +226,7 @@ impl Router {
     /// Returns the numbers of a durable session's subscriptions that match a subject.
     pub(crate) fn subscriptions_of(
         &self,
-        session: u64,
+        session: SessionId,
         exchange: &Exchange,
         subject: &Subject,
     ) -> Vec<u32> {
@@ -238,7 +239,7 @@ impl Router {
     }
 
     /// Returns the durable sessions that have a subscription matching a subject.
-    pub(crate) fn sessions_of(&self, exchange: &Exchange, subject: &Subject) -> Vec<u64> {
+    pub(crate) fn sessions_of(&self, exchange: &Exchange, subject: &Subject) -> Vec<SessionId> {
         let mut sessions = Vec::new();
         self.each_durable(exchange, subject, |session, _| sessions.push(session));
         sessions.sort_unstable();
@@ -247,7 +248,12 @@ impl Router {
     }
 
     /// Calls the closure with the session id and number of each matching durable subscription.
-    fn each_durable(&self, exchange: &Exchange, subject: &Subject, mut take: impl FnMut(u64, u32)) {
+    fn each_durable(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+        mut take: impl FnMut(SessionId, u32),
+    ) {
         let Some(index) = self.exchanges.get(exchange) else { return };
         index.matches(subject, |target| {
             if let RouteTarget::Durable { session, number } = target {
@@ -338,8 +344,8 @@ impl Router {
 struct RouteBuilder {
     live: Vec<(ConnId, u32, bool)>,
     members: HashMap<Bytes, Vec<GroupMember>>,
-    sessions: Vec<(u64, u32)>,
-    queues: Vec<u64>,
+    sessions: Vec<(SessionId, u32)>,
+    queues: Vec<QueueId>,
     conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
 }
 

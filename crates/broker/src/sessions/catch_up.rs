@@ -26,6 +26,7 @@ use super::{Session, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
+use crate::context::ids::SessionId;
 use crate::context::message::{matched_in, messages_of_batch};
 use crate::routing::router::{SharedRouter, matched};
 use crate::streams::commits::CommitOffsets;
@@ -43,7 +44,7 @@ const MATCHED_SINGLY: usize = 512;
 /// The next read of a lagging session.
 #[derive(Debug)]
 pub(crate) struct CatchUpRead {
-    session: u64,
+    session: SessionId,
     owner: ConnId,
     log: LogId,
     from: u64,
@@ -129,7 +130,7 @@ impl Sessions {
         cx: &impl Context,
         connections: &ConnectionStates,
         commits: &CommitOffsets,
-        id: u64,
+        id: SessionId,
         reads: usize,
     ) -> Option<CatchUpRead> {
         let session = self.map.get_mut(&id)?;

@@ -9,6 +9,7 @@ use storage::LogId;
 use super::cursor::SessionCursor;
 use super::{Session, SessionEvent, Sessions};
 use crate::connections::ConnectionStates;
+use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -33,7 +34,7 @@ impl Sessions {
         connections: &ConnectionStates,
         message: &Arc<Message>,
         route: &Route,
-        (stored, from): (Option<(LogId, u64)>, Option<u64>),
+        (stored, from): (Option<(LogId, u64)>, Option<SessionId>),
     ) -> u32 {
         if route.sessions.is_empty() {
             return 0;
@@ -43,11 +44,11 @@ impl Sessions {
         let Self { map, dirty, offline, .. } = self;
         let offline = offline.skip_set(stored.map(|(log, _)| log));
         for (id, numbers) in &route.sessions {
-            if offline.contains(*id) && from != Some(*id) {
+            if offline.contains(id.0) && from != Some(*id) {
                 continue;
             }
             let Some(session) = map.get_mut(id) else { continue };
-            let mut mark_offline = || session.owner.is_none() && offline.insert(*id);
+            let mut mark_offline = || session.owner.is_none() && offline.insert(id.0);
             let is_own = from == Some(*id) || session.is_owned_by(message.publisher);
             let numbers = session.without_no_local(numbers, is_own);
             let owner = session.owner.filter(|_| session.attached);
@@ -119,7 +120,7 @@ impl Sessions {
         cx: &mut impl EventContext<SessionEvent>,
         timers: &mut Timers<impl Sized>,
         commits: &CommitOffsets,
-        id: u64,
+        id: SessionId,
         tags: &[DeliveryTag],
         outcome: Settlement,
     ) -> bool {
@@ -175,7 +176,7 @@ impl Sessions {
         cx: &mut impl EventContext<SessionEvent>,
         connections: &ConnectionStates,
         commits: &CommitOffsets,
-        id: u64,
+        id: SessionId,
     ) {
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
@@ -192,7 +193,7 @@ impl Sessions {
         &mut self,
         cx: &mut impl EventContext<SessionEvent>,
         connections: &ConnectionStates,
-        id: u64,
+        id: SessionId,
     ) {
         let Some(session) = self.map.get_mut(&id) else { return };
         let Some(owner) = session.owner.filter(|_| session.attached) else { return };

@@ -9,6 +9,7 @@ use storage::{Op, WriteMode};
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
+use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, table};
 use crate::context::{Context, EventContext};
@@ -31,7 +32,7 @@ impl Sessions {
     pub(crate) fn begin_takeover(
         &mut self,
         cx: &mut impl Context,
-        id: u64,
+        id: SessionId,
         reply_to: ReplyTo,
         attach: AttachSession,
     ) {
@@ -44,7 +45,7 @@ impl Sessions {
     }
 
     /// Removes and returns the request of the connection that waits to take the session over.
-    pub(crate) fn take_waiting(&mut self, id: u64) -> Option<Box<(ReplyTo, AttachSession)>> {
+    pub(crate) fn take_waiting(&mut self, id: SessionId) -> Option<Box<(ReplyTo, AttachSession)>> {
         self.get_mut(id)?.waiting.take()
     }
 
@@ -55,7 +56,7 @@ impl Sessions {
     /// [`Sessions::confirm_attach`].
     pub(crate) fn attach(
         &mut self,
-        id: u64,
+        id: SessionId,
         conn: ConnId,
         attach: &AttachSession,
         keeps_row: bool,
@@ -90,7 +91,7 @@ impl Sessions {
     pub(crate) fn confirm_attach(
         &mut self,
         authorizer: &Authorizer,
-        id: u64,
+        id: SessionId,
         conn: ConnId,
         reply: &mut SessionAttached,
     ) -> bool {
@@ -114,7 +115,7 @@ impl Sessions {
     pub(crate) fn detach(
         &mut self,
         commits: &CommitOffsets,
-        id: u64,
+        id: SessionId,
         conn: ConnId,
         handover: Option<Box<(u64, Handover)>>,
         expiry: Option<Expiry>,
@@ -146,7 +147,7 @@ impl Sessions {
         &mut self,
         cx: &impl EventContext<DeadlineEvent>,
         authorizer: &Authorizer,
-        id: u64,
+        id: SessionId,
         clock_ms: i64,
     ) {
         let Some(session) = self.get_mut(id) else { return };
@@ -157,7 +158,7 @@ impl Sessions {
     }
 
     /// Marks a session to end as soon as its owner detaches.
-    pub(crate) fn mark_deleted(&mut self, id: u64) {
+    pub(crate) fn mark_deleted(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.deleted = true;
         }
@@ -166,7 +167,11 @@ impl Sessions {
     /// Removes a session, makes its will due, and adds the removal of its deadlines and cursors to `ops`.
     ///
     /// The caller removes the subscriptions and the row of the returned session.
-    pub(crate) fn end_generation(&mut self, id: u64, ops: &mut Vec<Op>) -> Option<Box<Session>> {
+    pub(crate) fn end_generation(
+        &mut self,
+        id: SessionId,
+        ops: &mut Vec<Op>,
+    ) -> Option<Box<Session>> {
         let mut session = self.remove(id)?;
         self.uncount_user(session.user.take());
         session.take_deadlines(id, ops);
@@ -178,7 +183,7 @@ impl Sessions {
     }
 }
 
-pub(super) fn session_row(id: u64, session: &Session, ends_ms: Option<i64>) -> Op {
+pub(super) fn session_row(id: SessionId, session: &Session, ends_ms: Option<i64>) -> Op {
     let ms = match session.expiry {
         Expiry::Never => None,
         Expiry::After(ms) => Some(ms),
@@ -194,13 +199,13 @@ pub(super) fn session_row(id: u64, session: &Session, ends_ms: Option<i64>) -> O
 
 /// Schedules the deletion of an ended generation's state rows. The empty write is a barrier: it
 /// completes after all writes in flight.
-pub(crate) fn schedule_state_removal(cx: &impl EventContext<SessionEvent>, id: u64) {
+pub(crate) fn schedule_state_removal(cx: &impl EventContext<SessionEvent>, id: SessionId) {
     cx.submit(Vec::new(), WriteMode::Async, cx.worker(), move |_| {
         SessionEvent::GenerationEnded(id)
     });
 }
 
-pub(crate) fn read_session_state(cx: &impl Context, id: u64) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn read_session_state(cx: &impl Context, id: SessionId) -> Vec<(Bytes, Bytes)> {
     let prefix = id.to_be_bytes();
     let (mut size, limit) = STATE_PAGE;
     let mut from = prefix.to_vec();

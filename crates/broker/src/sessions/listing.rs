@@ -1,4 +1,4 @@
-//! Lists and deletes sessions and their subscriptions for the admin API.
+//! Lists sessions and their subscriptions for the admin API.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use storage::LogId;
 use super::cursor::SessionCursor;
 use super::subscription::StoredSubscription;
 use super::{Session, Sessions};
+use crate::context::ids::SessionId;
 use crate::routing::groups::group_label;
 
 /// Number of session ids examined per page.
@@ -59,12 +60,13 @@ impl Sessions {
     ) -> (Vec<SessionStatus>, Option<u64>) {
         let end = after.saturating_add(STEP).min(self.next);
         let numbers = after.saturating_add(1)..=end;
-        let found = numbers.filter_map(|id| Some(self.map.get(&id)?.status(id, before)));
+        let found =
+            numbers.map(SessionId).filter_map(|id| Some(self.map.get(&id)?.status(id, before)));
         (found.collect(), (end < self.next).then_some(end))
     }
 
     /// Returns the durable subscriptions of a session.
-    pub(crate) fn subscriptions_of(&self, id: u64) -> Vec<SubscriptionStatus> {
+    pub(crate) fn subscriptions_of(&self, id: SessionId) -> Vec<SubscriptionStatus> {
         let Some(session) = self.map.get(&id) else { return Vec::new() };
         let status = |(number, durable): (&u32, &StoredSubscription)| SubscriptionStatus {
             number: *number,
@@ -76,7 +78,7 @@ impl Sessions {
     }
 
     /// Returns the name of a session.
-    pub(crate) fn name_of(&self, id: u64) -> Option<&[u8]> {
+    pub(crate) fn name_of(&self, id: SessionId) -> Option<&[u8]> {
         Some(&self.map.get(&id)?.name)
     }
 }
@@ -84,11 +86,11 @@ impl Sessions {
 impl Session {
     fn status(
         &self,
-        id: u64,
+        id: SessionId,
         before: &mut dyn FnMut(LogId, &SessionCursor) -> u64,
     ) -> SessionStatus {
         SessionStatus {
-            id,
+            id: id.0,
             name: Bytes::copy_from_slice(&self.name),
             user: self.user.clone(),
             owner: self.owner,

@@ -4,6 +4,8 @@ use hashbrown::HashMap;
 use roaring::RoaringTreemap;
 use storage::LogId;
 
+use crate::context::ids::SessionId;
+
 /// The sessions that delivery can skip. The sets can be incomplete: a missing session is visited
 /// and then added.
 #[derive(Debug, Default)]
@@ -26,11 +28,11 @@ impl OfflineSessions {
     }
 
     /// Removes a session that has reconnected or ended. `logs` are the logs of its cursors.
-    pub(super) fn remove<'a>(&mut self, id: u64, logs: impl Iterator<Item = &'a LogId>) {
-        self.all.remove(id);
+    pub(super) fn remove<'a>(&mut self, id: SessionId, logs: impl Iterator<Item = &'a LogId>) {
+        self.all.remove(id.0);
         for log in logs {
             if let Some(waiting) = self.waiting.get_mut(log) {
-                waiting.remove(id);
+                waiting.remove(id.0);
             }
         }
     }

@@ -11,6 +11,7 @@ use super::Sessions;
 use super::cursor::SessionCursor;
 use super::subscription::read_subscription;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::ids::SessionId;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, session_cursor_name, table};
 use crate::routing::exclusive::{ExclusiveFilters, SubscriptionOwner};
 use crate::routing::groups::SubscriptionGroups;
@@ -47,12 +48,12 @@ impl Sessions {
         orphan_ops: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
         each_row(engine, table::SESSIONS, |key, value| {
-            let id = key[..].try_into().map(u64::from_be_bytes);
+            let id = key[..].try_into().map(SessionId::from_be_bytes);
             let (Ok(id), Some(mut stored)) = (id, StoredSession::read(value)) else { return false };
             // An expiry without a timer row is stale: the session was attached while storage was
             // full, and was still connected when the server stopped.
             let is_stored = |at_ms: &i64| {
-                Deadline { at_ms: *at_ms, kind: DeadlineKind::SessionEnd, object: id }
+                Deadline { at_ms: *at_ms, kind: DeadlineKind::SessionEnd, object: id.0 }
                     .is_stored(engine)
             };
             stored.expires_ms = stored.expires_ms.filter(is_stored);
@@ -71,11 +72,11 @@ impl Sessions {
         engine: &dyn Engine,
         protocols: &[Box<dyn Protocol>],
         orphan_ops: &mut Vec<Op>,
-    ) -> Result<HashMap<DeliveryTag, u64>, OpenError> {
+    ) -> Result<HashMap<DeliveryTag, SessionId>, OpenError> {
         let mut sent = HashMap::new();
         each_row(engine, table::SESSION_STATE, |key, value| {
             let Some((id, own)) = key.split_first_chunk() else { return false };
-            let id = u64::from_be_bytes(*id);
+            let id = SessionId::from_be_bytes(*id);
             self.reserve_id(id);
             if !self.map.contains_key(&id) {
                 orphan_ops.push(Op::Remove { table: table::SESSION_STATE, key });
@@ -142,7 +143,9 @@ impl Sessions {
             let next = last.to_vec();
             for (name, log, state) in &page {
                 on_cursor(name, state);
-                let Some(id) = name[..].try_into().map(u64::from_be_bytes).ok() else { continue };
+                let Some(id) = name[..].try_into().map(SessionId::from_be_bytes).ok() else {
+                    continue;
+                };
                 self.reserve_id(id);
                 match self.map.get_mut(&id) {
                     Some(session) => {

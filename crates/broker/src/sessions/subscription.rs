@@ -9,6 +9,7 @@ use storage::{LogId, Op};
 
 use super::Sessions;
 use super::cursor::SessionCursor;
+use crate::context::ids::SessionId;
 use crate::context::tables::{session_cursor_name, session_key, table};
 use crate::routing::groups::group_key;
 
@@ -77,7 +78,7 @@ impl Sessions {
 
 /// Encodes the row of a durable subscription. An empty group name means a queue subscription.
 pub(crate) fn subscription_row(
-    id: u64,
+    id: SessionId,
     number: u32,
     subscription: &StoredSubscription,
 ) -> (Bytes, Bytes) {
@@ -97,7 +98,7 @@ pub(crate) fn subscription_row(
     (session_key(id, &number.to_be_bytes()), row.finish())
 }
 
-pub(crate) fn remove_subscription_op(session: u64, number: u32) -> Op {
+pub(crate) fn remove_subscription_op(session: SessionId, number: u32) -> Op {
     let key = session_key(session, &number.to_be_bytes());
     Op::Remove { table: table::SUBSCRIPTIONS, key }
 }
@@ -106,10 +107,10 @@ pub(crate) fn remove_subscription_op(session: u64, number: u32) -> Op {
 pub(crate) fn read_subscription(
     key: &[u8],
     value: Bytes,
-) -> Result<(u64, u32, StoredSubscription), meta::row::DecodeError> {
+) -> Result<(SessionId, u32, StoredSubscription), meta::row::DecodeError> {
     use meta::row::{DecodeError, Reader};
     let (id, number) = key.split_at_checked(8).ok_or(DecodeError)?;
-    let id = u64::from_be_bytes(id.try_into().map_err(|_| DecodeError)?);
+    let id = SessionId::from_be_bytes(id.try_into().map_err(|_| DecodeError)?);
     let number = u32::from_be_bytes(number.try_into().map_err(|_| DecodeError)?);
     let mut row = Reader::new(value)?;
     let exchange = row.bytes()?;

@@ -6,24 +6,25 @@ use storage::{Engine, Op};
 use super::{Session, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{Deadline, DeadlineKind, DurableTimers};
+use crate::context::ids::SessionId;
 use crate::context::tables::{OpenError, each_row, table};
 use crate::will::{DueWill, Will, remove_will_op};
 
 impl Session {
     /// Returns the operation that stores the session's will, if it has one.
-    pub(super) fn will_row(&self, id: u64, authorizer: &Authorizer) -> Option<Op> {
+    pub(super) fn will_row(&self, id: SessionId, authorizer: &Authorizer) -> Option<Op> {
         self.will.as_ref()?.row(id, false, authorizer)
     }
 
     /// Cancels the session's will.
-    pub(super) fn drop_will(&mut self, id: u64, ops: &mut Vec<Op>) {
+    pub(super) fn drop_will(&mut self, id: SessionId, ops: &mut Vec<Op>) {
         if self.will.take().is_some() && self.persisted {
             ops.push(remove_will_op(id));
         }
     }
 
     /// Takes the session's will for immediate publication.
-    pub(super) fn take_will(&mut self, id: u64) -> Option<DueWill> {
+    pub(super) fn take_will(&mut self, id: SessionId) -> Option<DueWill> {
         let Will { publish, principal, .. } = *self.will.take()?;
         Some(DueWill { publish, principal, session: self.persisted.then_some(id) })
     }
@@ -36,7 +37,7 @@ impl Sessions {
     }
 
     /// Queues a will or delayed message that has no session for immediate publication.
-    pub(crate) fn push_due_will(&mut self, will: Will, id: u64) {
+    pub(crate) fn push_due_will(&mut self, will: Will, id: SessionId) {
         let Will { publish, principal, .. } = will;
         self.wills.push(DueWill { publish, principal, session: Some(id) });
     }
@@ -67,14 +68,14 @@ impl Sessions {
         mut on_delayed: impl FnMut(&Bytes),
     ) -> Result<(), OpenError> {
         each_row(engine, table::WILLS, |key, value| {
-            let id = key[..].try_into().map(u64::from_be_bytes);
+            let id = key[..].try_into().map(SessionId::from_be_bytes);
             let (Ok(id), Some((will, is_delayed))) = (id, Will::read(value.clone())) else {
                 return false;
             };
             self.reserve_id(id);
             let session = self.map.get_mut(&id);
             if session.is_some() || is_delayed {
-                deadlines.expect(engine, DeadlineKind::Will, id, [will.at_ms]);
+                deadlines.expect(engine, DeadlineKind::Will, id.0, [will.at_ms]);
             }
             match session {
                 Some(session) => session.will = Some(Box::new(will)),
@@ -85,7 +86,7 @@ impl Sessions {
         })
     }
 
-    pub(crate) fn set_will(&mut self, id: u64, will: Option<Box<Will>>) {
+    pub(crate) fn set_will(&mut self, id: SessionId, will: Option<Box<Will>>) {
         if let Some(session) = self.get_mut(id) {
             session.will = will;
         }
@@ -93,9 +94,9 @@ impl Sessions {
 
     /// Makes the will of a session due, unless the deadline is stale.
     pub(crate) fn on_will_due(&mut self, due: Deadline) {
-        let Some(session) = self.map.get_mut(&due.object) else { return };
+        let Some(session) = self.map.get_mut(&SessionId(due.object)) else { return };
         if session.will.as_ref().is_some_and(|will| will.at_ms == due.at_ms) {
-            self.wills.extend(session.take_will(due.object));
+            self.wills.extend(session.take_will(SessionId(due.object)));
         }
     }
 }

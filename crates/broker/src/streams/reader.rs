@@ -1,5 +1,4 @@
-//! Reads the records of a partition together with their subjects. Reads run on the caller's thread,
-//! without the broker lock.
+//! Reads the records of a partition together with their subjects, and loads single records.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Stream retention and the periodic maintenance tick.
+//! Stream retention.
 //!
 //! The engine enforces the limits on bytes, records and records per subject on append, through each
 //! log's policy. The age limit is applied here, to a limited number of logs per tick. It uses the

@@ -15,6 +15,7 @@ use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::connections::ActiveSubscription;
+use crate::context::ids::SessionId;
 use crate::context::sink::ConnectionSink;
 use crate::request_context::RequestContext;
 use crate::routing::groups::{group_label, shared_queue_filter};
@@ -107,7 +108,7 @@ impl Broker {
 
     /// Returns the durable subscriptions of a session.
     pub fn durable_subscriptions(&self, session: u64) -> Vec<SubscriptionStatus> {
-        self.lock().sessions.subscriptions_of(session)
+        self.lock().sessions.subscriptions_of(SessionId(session))
     }
 
     /// Returns a handle for a thread that is not an I/O worker. It handles no log commits and no
@@ -183,7 +184,7 @@ impl BrokerHandle {
     ) -> bool {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let found = broker.lock().delete_session(&mut cx, session);
+        let found = broker.lock().delete_session(&mut cx, SessionId(session));
         self.run_deferred(&mut cx);
         found
     }
@@ -197,7 +198,7 @@ impl BrokerHandle {
     ) -> bool {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let found = broker.lock().delete_subscription(&mut cx, session, number);
+        let found = broker.lock().delete_subscription(&mut cx, SessionId(session), number);
         self.run_deferred(&mut cx);
         found
     }

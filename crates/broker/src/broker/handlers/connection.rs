@@ -3,6 +3,7 @@
 use protocol::{ConnId, DetachSession};
 
 use crate::broker::state::BrokerState;
+use crate::context::ids::QueueId;
 use crate::request_context::RequestContext;
 
 use crate::context::sink::ReplyTo;
@@ -38,7 +39,7 @@ impl BrokerState {
             return;
         }
         let session = state.session();
-        let queues: Vec<u64> = self.queues.consumers_of(conn).map(|(_, queue)| queue).collect();
+        let queues: Vec<QueueId> = self.queues.consumers_of(conn).map(|(_, queue)| queue).collect();
         for queue in queues {
             self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
         }

@@ -21,6 +21,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::consumers::dead_letters::DeadLetterRecord;
 use crate::context::EventContext;
+use crate::context::ids::ConsumerId;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
@@ -73,10 +74,10 @@ impl BrokerHandle {
     }
 
     /// Publishes the next dead letter of a shared consumer.
-    pub(crate) fn dead_letter_record(&mut self, cx: &mut RequestContext<'_>, cursor: u64) {
+    pub(crate) fn dead_letter_record(&mut self, cx: &mut RequestContext<'_>, consumer: ConsumerId) {
         let next = {
             let state = &mut *self.broker.lock();
-            state.consumers.next_dead_record(cx, &mut state.timers, &state.catalog, cursor)
+            state.consumers.next_dead_record(cx, &mut state.timers, &state.catalog, consumer)
         };
         let Some(record) = next else { return };
         let DeadLetterRecord { write, message, name, to } = record;

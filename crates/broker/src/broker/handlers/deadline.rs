@@ -3,6 +3,7 @@
 
 use crate::broker::state::BrokerState;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::ids::QueueId;
 use crate::request_context::RequestContext;
 
 impl BrokerState {
@@ -31,7 +32,7 @@ impl BrokerState {
             DeadlineKind::Will => self.on_will_due(&*cx.shared.engine, deadline),
             DeadlineKind::PageIn => {
                 if self.queues.on_page_in_due(deadline) {
-                    self.begin_page_in(cx, deadline.object);
+                    self.begin_page_in(cx, QueueId(deadline.object));
                 }
             }
         }

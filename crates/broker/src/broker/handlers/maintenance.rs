@@ -10,6 +10,7 @@ use crate::auth::AuthEvent;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::consumers::consumer_id_of;
+use crate::context::ids::SessionId;
 use crate::context::metrics::set;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
@@ -217,7 +218,7 @@ impl BrokerState {
         for op in ops {
             if let Op::Cursor { name, .. } = op {
                 match name[..].try_into() {
-                    Ok(id) => sessions.push(u64::from_be_bytes(id)),
+                    Ok(id) => sessions.push(SessionId::from_be_bytes(id)),
                     Err(_) => consumers.extend(consumer_id_of(name)),
                 }
             } else {

@@ -16,6 +16,7 @@ use storage::{
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::ids::QueueId;
 use crate::context::message::{detached, messages_of_batch};
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -24,7 +25,6 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingAppend;
 use crate::queues::entry::QueueEntry;
-use crate::queues::is_durable;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, hash, subject_of_stream};
 use crate::streams::registry::{StreamOrView, find_stream};
@@ -145,7 +145,7 @@ impl BrokerHandle {
         let targets = (0..checked.count)
             .flat_map(|record| {
                 let target =
-                    move |queue: &u64| RefTarget { record, queue: LogId(*queue), priority: 0 };
+                    move |queue: &QueueId| RefTarget { record, queue: queue.log(), priority: 0 };
                 durable.iter().map(target)
             })
             .collect();
@@ -231,8 +231,8 @@ impl BrokerHandle {
             bytes: batch::patched(&pending.batch, appended.base),
             subjects: Subjects::One(pending.subject.clone()),
         };
-        let transient: Vec<u64> =
-            pending.route.queues.iter().copied().filter(|queue| !is_durable(*queue)).collect();
+        let transient: Vec<QueueId> =
+            pending.route.queues.iter().copied().filter(|queue| !queue.is_durable()).collect();
         for (index, (offset, message)) in messages_of_batch(&stored, 0).into_iter().enumerate() {
             self.deliver(cx, &message, &route, Some((pending.log, offset)));
             if pending.durable.is_empty() && transient.is_empty() {

@@ -10,8 +10,8 @@
 //! queues only           route -> persist (spool) -> deliver   non-durable queues keep it in memory
 //! ```
 //!
-//! [`reject`] handles messages that cannot be stored, and [`reorder`] keeps each publisher's order on
-//! the way into queues. Wills, delayed messages and dead letters join the same path.
+//! [`reject`] handles messages that cannot be stored, and [`reorder`] keeps each publisher's order
+//! on the way into queues. Wills, delayed messages and dead letters join the same path.
 
 pub(crate) mod delayed;
 pub(crate) mod deliver;

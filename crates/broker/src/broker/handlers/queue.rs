@@ -6,10 +6,11 @@ use protocol::{
     BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
     RequestError,
 };
-use storage::{LogId, Op, WriteMode};
+use storage::{Op, WriteMode};
 
 use crate::broker::state::BrokerState;
 use crate::connections::ConnectionStates;
+use crate::context::ids::QueueId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::context::{Context, EventContext};
@@ -17,7 +18,7 @@ use crate::limits::owners::OwnedKind;
 use crate::queues::delayed::submit_page_in;
 use crate::queues::dispatch::{PushResult, QueueTargets};
 use crate::queues::entry::QueueEntry;
-use crate::queues::{OFFSETS_PER_OP, QueueEvent, is_durable};
+use crate::queues::{OFFSETS_PER_OP, QueueEvent};
 use crate::request_context::RequestContext;
 use crate::routing::groups::is_deleted_when_unused;
 use crate::routing::target::hash;
@@ -39,7 +40,7 @@ impl BrokerState {
 
     /// Handles the departure of a consumer or subscription, and deletes the queue if it ends with
     /// its last one.
-    pub(crate) fn on_consumer_left(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    pub(crate) fn on_consumer_left(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         let Some(queue) = self.queues.get(id).filter(|queue| queue.consumers() == 0) else {
             return;
         };
@@ -88,7 +89,7 @@ impl BrokerState {
             &cx.shared.authorizer,
             cx.requester,
             (OwnedKind::Queue, &declaration.name),
-            is_durable(id),
+            id.is_durable(),
             &mut ops,
         );
         if declaration.exclusive {
@@ -123,7 +124,7 @@ impl BrokerState {
         declaration: QueueDeclaration,
         conn: Option<ConnId>,
         ops: &mut Vec<Op>,
-    ) -> u64 {
+    ) -> QueueId {
         let durable = declaration.durable && !declaration.exclusive;
         let id = if durable {
             let log = self.allocate_log(ops);
@@ -132,7 +133,7 @@ impl BrokerState {
             let row = QueueRow { declaration: declaration.clone(), log: log.0 };
             self.catalog.add_queue(row, &mut changes);
             ops.extend(catalog_ops(changes));
-            log.0
+            QueueId(log.0)
         } else {
             self.queues.take_transient()
         };
@@ -180,12 +181,12 @@ impl BrokerState {
         self.catalog.remove_queue(name, &mut changes);
         ops.extend(catalog_ops(changes));
         self.owners.remove(OwnedKind::Queue, name, &mut ops);
-        if is_durable(id) {
+        if id.is_durable() {
             // Dropping the log deletes its references.
-            ops.push(Op::DropLog(LogId(id)));
+            ops.push(Op::DropLog(id.log()));
         }
         let count = self.queues.get(id).map_or(0, |queue| queue.len());
-        if is_durable(id) && count > OFFSETS_PER_OP {
+        if id.is_durable() && count > OFFSETS_PER_OP {
             // Settle a large queue in several writes first, so that one large write does not delay
             // others.
             self.queues.purge(cx, &mut self.timers, id);
@@ -203,7 +204,7 @@ impl BrokerState {
     }
 
     /// Handles a queue's timer.
-    pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         let Some(unused) = self.queues.wake_delayed(cx, &mut self.timers, id) else { return };
         if unused && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
@@ -242,7 +243,7 @@ impl BrokerState {
     pub(crate) fn select_queues(
         &self,
         cx: &RequestContext<'_>,
-        queues: &[u64],
+        queues: &[QueueId],
         message: &Message,
     ) -> Result<QueueTargets, RequestError> {
         let budget = cx.shared.resources.budget();
@@ -254,7 +255,7 @@ impl BrokerState {
     pub(crate) fn push(
         &mut self,
         cx: &mut RequestContext<'_>,
-        id: u64,
+        id: QueueId,
         entry: QueueEntry,
     ) -> PushResult {
         let client = |conn| client_hash(&self.connections, &self.sessions, conn);
@@ -264,7 +265,7 @@ impl BrokerState {
     /// Starts to page in the delayed entries of a queue.
     ///
     /// Acknowledgements are written first, so that the scan does not bring back settled references.
-    pub(crate) fn begin_page_in(&mut self, cx: &RequestContext<'_>, id: u64) {
+    pub(crate) fn begin_page_in(&mut self, cx: &RequestContext<'_>, id: QueueId) {
         let Some(number) = self.queues.start_page_in(id) else { return };
         self.flush(cx);
         submit_page_in(cx, id, number);

@@ -6,6 +6,7 @@ use protocol::RequestError;
 use storage::WriteMode;
 
 use crate::broker::state::BrokerState;
+use crate::context::ids::QueueId;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -44,7 +45,7 @@ impl BrokerState {
             self.unroute(cx, &removed.routes);
         }
         for log in &create.logs {
-            if let Some(queue) = self.queues.get(log.0) {
+            if let Some(queue) = self.queues.get(QueueId(log.0)) {
                 let name = queue.declaration.name.clone();
                 self.revert_to_live_group(cx, &name);
                 ops.extend(self.take_queue(cx, &name).1);

@@ -16,6 +16,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::connections::ActiveSubscription;
 use crate::context::durable_timers::Deadline;
+use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, session_key, table, write_error};
@@ -95,7 +96,7 @@ impl BrokerState {
                     .permissions(conn)
                     .allows(required.0, required.1, required.2);
             if !can_replace {
-                let remedy = format!("robust-ctl session delete {id} ends it");
+                let remedy = format!("robust-ctl session delete {} ends it", id.0);
                 cx.deny(
                     conn,
                     format!("{} of user {creator}; {remedy}", describe_permission(required)),
@@ -142,7 +143,8 @@ impl BrokerState {
         let conn = reply_to.conn;
         let mut ops = Vec::new();
         let known = self.sessions.id_of(&attach.name);
-        let is_durable = |id: &u64| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
+        let is_durable =
+            |id: &SessionId| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
         let resumed = known.filter(|id| !attach.clean && is_durable(id));
         let ended = match (known, resumed) {
             (Some(id), None) => self.end_generation(cx, id, &mut ops),
@@ -194,7 +196,7 @@ impl BrokerState {
     pub(crate) fn on_session_attached(
         &mut self,
         cx: &mut RequestContext<'_>,
-        id: u64,
+        id: SessionId,
         reply_to: ReplyTo,
         mut attached: Box<SessionAttached>,
     ) {
@@ -209,7 +211,7 @@ impl BrokerState {
     }
 
     /// Resumes a session's shared subscriptions and pending deliveries after the attach reply.
-    fn resume_deliveries(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    fn resume_deliveries(&mut self, cx: &mut RequestContext<'_>, id: SessionId) {
         let Some(session) = self.sessions.get(id) else { return };
         let Some(conn) = session.owner else { return };
         let shared = |(number, durable): (&u32, &StoredSubscription)| {
@@ -287,7 +289,7 @@ impl BrokerState {
     }
 
     /// Takes a session offline: it ends now, or its expiry and will timers start.
-    fn go_offline(&mut self, cx: &mut RequestContext<'_>, id: u64, clock_ms: i64) {
+    fn go_offline(&mut self, cx: &mut RequestContext<'_>, id: SessionId, clock_ms: i64) {
         if self.sessions.get(id).is_some_and(|session| session.expiry.is_durable()) {
             self.sessions.store_offline(cx, &cx.shared.authorizer, id, clock_ms);
         } else {
@@ -297,24 +299,24 @@ impl BrokerState {
 
     /// Handles a will timer. It is ignored if a client has attached since.
     pub(crate) fn on_will_due(&mut self, engine: &dyn Engine, due: Deadline) {
-        if self.sessions.get(due.object).is_some() {
+        if self.sessions.get(SessionId(due.object)).is_some() {
             self.sessions.on_will_due(due);
         } else if let Some(will) = self.delayed.take_due(engine, due) {
-            self.sessions.push_due_will(will, due.object);
+            self.sessions.push_due_will(will, SessionId(due.object));
         }
     }
 
     /// Handles a session's expiry timer. It is ignored if a client has attached since.
     pub(crate) fn on_session_expiry(&mut self, cx: &mut RequestContext<'_>, due: Deadline) {
-        let session = self.sessions.get(due.object);
+        let session = self.sessions.get(SessionId(due.object));
         if session.is_some_and(|session| session.expires_ms() == Some(due.at_ms)) {
             add(&cx.shared.counters.sessions_expired, 1);
-            self.end_session(cx, due.object);
+            self.end_session(cx, SessionId(due.object));
         }
     }
 
     /// Ends a session and deletes its stored state.
-    pub(super) fn end_session(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    pub(super) fn end_session(&mut self, cx: &mut RequestContext<'_>, id: SessionId) {
         let mut ops = Vec::new();
         let ended = self.end_generation(cx, id, &mut ops);
         if !ops.is_empty() {
@@ -330,9 +332,9 @@ impl BrokerState {
     fn end_generation(
         &mut self,
         cx: &mut RequestContext<'_>,
-        id: u64,
+        id: SessionId,
         ops: &mut Vec<Op>,
-    ) -> Option<u64> {
+    ) -> Option<SessionId> {
         self.queues.ack_held(cx, &mut self.timers, id, ops);
         let session = self.sessions.end_generation(id, ops)?;
         let mut routes = Vec::new();
@@ -349,7 +351,7 @@ impl BrokerState {
     }
 
     /// Deletes the state rows of an ended generation, after all of its writes have completed.
-    pub(crate) fn delete_session_state(&mut self, cx: &RequestContext<'_>, id: u64) {
+    pub(crate) fn delete_session_state(&mut self, cx: &RequestContext<'_>, id: SessionId) {
         let rows = read_session_state(cx, id).into_iter();
         let ops: Vec<Op> = rows
             .map(|(key, _)| Op::Remove { table: table::SESSION_STATE, key: session_key(id, &key) })
@@ -364,7 +366,7 @@ impl BrokerState {
     pub(crate) fn drop_durable(
         &mut self,
         cx: &mut RequestContext<'_>,
-        id: u64,
+        id: SessionId,
         number: u32,
         subscription: &StoredSubscription,
     ) -> Option<ActiveSubscription> {
@@ -384,7 +386,7 @@ impl BrokerState {
 
     /// Deletes a session. A connected client is kicked, and the session ends when it detaches.
     /// Returns `false` if the session does not exist.
-    pub(crate) fn delete_session(&mut self, cx: &mut RequestContext<'_>, id: u64) -> bool {
+    pub(crate) fn delete_session(&mut self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
         let Some(session) = self.sessions.get(id) else { return false };
         match session.owner {
             Some(owner) => {
@@ -401,7 +403,7 @@ impl BrokerState {
     pub(crate) fn delete_subscription(
         &mut self,
         cx: &mut RequestContext<'_>,
-        id: u64,
+        id: SessionId,
         number: u32,
     ) -> bool {
         let Some(session) = self.sessions.get(id) else { return false };
@@ -429,7 +431,7 @@ impl BrokerHandle {
     }
 
     /// Reads the logs in which a session lags. Returns `true` if there is more to read.
-    fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: u64) -> bool {
+    fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
         let (mut reads, mut bytes, mut more) = (0, 0, false);
         while bytes < ITERATION_BYTES {
             let plan = {

@@ -4,6 +4,7 @@ use protocol::{DeliveryTag, Reply, RequestError, Settle, Settlement};
 
 use crate::broker::state::BrokerState;
 use crate::context::Context;
+use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 
@@ -19,8 +20,10 @@ impl BrokerState {
         let mut touched = Vec::new();
         let mut unknown = false;
         let mut session_tags = Vec::new();
-        let (records, tags): (Vec<DeliveryTag>, Vec<DeliveryTag>) =
-            settle.tags.into_iter().partition(|tag| self.consumers.contains(tag.source));
+        let (records, tags): (Vec<DeliveryTag>, Vec<DeliveryTag>) = settle
+            .tags
+            .into_iter()
+            .partition(|tag| self.consumers.contains(ConsumerId(tag.source)));
         if !records.is_empty() {
             unknown = !self.consumers.settle(
                 cx,

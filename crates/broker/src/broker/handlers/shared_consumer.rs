@@ -6,6 +6,7 @@ use storage::Op;
 use crate::broker::state::BrokerState;
 use crate::consumers::PENDING_MAX;
 use crate::context::Context;
+use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 use crate::streams::offset_lookup::find_position;
@@ -47,7 +48,7 @@ impl BrokerState {
         cx: &RequestContext<'_>,
         open: &OpenCursor,
         ops: &mut Vec<Op>,
-    ) -> Result<u64, RequestError> {
+    ) -> Result<ConsumerId, RequestError> {
         if self.consumers.is_full() {
             return Err(RequestError::Limit("cursors"));
         }
@@ -70,7 +71,7 @@ impl BrokerState {
             Some(found) => found.offset,
             None => engine.bounds(log).map_or(0, |bounds| bounds.end),
         };
-        let number = self.allocate_log(ops).0;
+        let number = ConsumerId(self.allocate_log(ops).0);
         self.consumers.create(number, &open.name, (log, next), policy, ops);
         Ok(number)
     }

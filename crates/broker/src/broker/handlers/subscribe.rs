@@ -8,6 +8,7 @@ use storage::{LogId, Op, WriteMode};
 
 use crate::broker::state::BrokerState;
 use crate::connections::ActiveSubscription;
+use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
@@ -183,7 +184,7 @@ impl BrokerState {
     fn subscribe_durable(
         &mut self,
         cx: &RequestContext<'_>,
-        id: u64,
+        id: SessionId,
         subscribe: Subscribe,
         filter: &Filter,
         replaced: ReplacedSubscription,
@@ -303,7 +304,9 @@ impl BrokerState {
             .as_ref()
             .is_some_and(|removed_ones| removed_ones.routes.iter().any(is_member));
         match request_id {
-            Some(request_id) if left && ops.is_empty() => cx.reply_after_barrier(reply_to, 0),
+            Some(request_id) if left && ops.is_empty() => {
+                cx.reply_after_barrier(conn, request_id, 0)
+            }
             _ if removed_ones.is_some() || was_tailing => {
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
             }

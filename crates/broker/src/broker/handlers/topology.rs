@@ -9,7 +9,6 @@ use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
-use crate::queues::is_durable;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::exchange_named;
 use crate::routing::router::{RouteTarget, Router};
@@ -71,7 +70,7 @@ impl BrokerState {
         let source_durable = source.is_none_or(|s| s.durable || s.builtin);
         let target_durable = match &binding.target {
             BindTarget::Queue(name) => match self.queues.usable(reply_to.conn, name) {
-                Ok(id) => is_durable(id),
+                Ok(id) => id.is_durable(),
                 Err(error) => return cx.reject(reply_to, error),
             },
             // The shared exchange has an empty name and always exists.

@@ -16,12 +16,12 @@ use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::resource_of;
 use crate::broker::handle::BrokerHandle;
 use crate::context::EventContext;
+use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
 use crate::event::EventKind;
 use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTarget;
-use crate::queues::is_durable;
 use crate::request_context::RequestContext;
 use crate::retained::store::retained_op;
 use crate::routing::router::Route;
@@ -61,7 +61,7 @@ impl BrokerHandle {
         let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
         let captured = shared.stream.is_some() && log.is_some();
         let is_durable_target =
-            |target: &QueueTarget| is_durable(target.queue) && (persistent || captured);
+            |target: &QueueTarget| target.queue.is_durable() && (persistent || captured);
         let mut durable = targets.accepted;
         let transient: Vec<QueueTarget> =
             durable.extract_if(.., |target| !is_durable_target(target)).collect();
@@ -192,7 +192,7 @@ impl BrokerHandle {
     }
 
     /// Returns the session of a publisher.
-    fn session_of(&self, conn: Option<ConnId>) -> Option<u64> {
+    fn session_of(&self, conn: Option<ConnId>) -> Option<SessionId> {
         conn.and_then(|conn| self.broker.lock().session_of(conn))
     }
 
@@ -266,7 +266,7 @@ fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
             .iter()
             .map(|target| RefTarget {
                 record: 0,
-                queue: LogId(target.queue),
+                queue: target.queue.log(),
                 priority: target.priority,
             })
             .collect(),

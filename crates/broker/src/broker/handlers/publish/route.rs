@@ -13,6 +13,7 @@ use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
+use crate::context::ids::QueueId;
 use crate::context::message::{detach, detached_address};
 use crate::context::sink::ReplyTo;
 use crate::pending::{DeadLetterSource, PublishOptions};
@@ -173,7 +174,7 @@ impl BrokerHandle {
 pub(crate) fn resolve_header_bindings<'a>(
     route: &'a Route,
     routing_headers: &[(Bytes, Bytes)],
-) -> (Cow<'a, [u64]>, Vec<Arc<Route>>) {
+) -> (Cow<'a, [QueueId]>, Vec<Arc<Route>>) {
     if route.conditional.is_empty() {
         return (Cow::Borrowed(&route.queues), Vec::new());
     }

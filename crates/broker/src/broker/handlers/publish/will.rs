@@ -9,6 +9,7 @@ use super::reply::reject_publish;
 use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
+use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -73,7 +74,7 @@ impl BrokerHandle {
     }
 
     /// Removes the row of a will whose message was not stored.
-    pub(super) fn remove_will(&self, cx: &RequestContext<'_>, session: u64) {
+    pub(super) fn remove_will(&self, cx: &RequestContext<'_>, session: SessionId) {
         let row = remove_will_op(session);
         cx.submit_detached(vec![row], WriteMode::Memory);
     }
