@@ -1,7 +1,7 @@
 //! The broker of one tenant: opens it, and creates a handle for each worker.
 //!
-//! [`dispatch`] is where requests, events and timers enter. It calls [`handlers`], which coordinate the
-//! components in [`state`].
+//! [`dispatch`] is where requests, events and timers enter. It calls [`handlers`], which coordinate
+//! the components in [`state`].
 
 pub(crate) mod admin;
 pub(crate) mod dispatch;
@@ -205,7 +205,7 @@ impl Broker {
         counters.read()
     }
 
-    /// Returns the `most` sessions and queues that have lost the most records to the pin limit.
+    /// Returns the `limit` sessions and queues that have lost the most records to the pin limit.
     pub fn dropped_records(&self, limit: usize) -> Vec<DroppedRecords> {
         self.lock().pins.dropped_records(limit)
     }

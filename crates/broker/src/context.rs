@@ -1,8 +1,8 @@
-//! The interface through which a component reaches time, storage, connections and other workers, and
-//! the building blocks that all components share.
+//! The interface through which a component reaches time, storage, connections and other workers,
+//! and the building blocks that all components share.
 //!
-//! A component takes `cx: &mut impl Context`, or `impl EventContext<E>` if it schedules events of its
-//! own enum `E`. Neither trait gives access to another component. `RequestContext` is the only
+//! A component takes `cx: &mut impl Context`, or `impl EventContext<E>` if it schedules events of
+//! its own enum `E`. Neither trait gives access to another component. `RequestContext` is the only
 //! implementation, so all calls are resolved at compile time.
 
 pub(crate) mod durable_timers;

@@ -37,7 +37,8 @@ impl DelayedMessages {
         self.fired.clear();
     }
 
-    /// Accounts for a new delayed message with the unused session id `id`. Returns its row and deadline.
+    /// Accounts for a new delayed message with the unused session id `id`. Returns its row and
+    /// deadline.
     pub(crate) fn insert(
         &mut self,
         cx: &impl Context,
@@ -55,7 +56,8 @@ impl DelayedMessages {
         Ok((row, Deadline { at_ms: will.at_ms, kind: DeadlineKind::Will, object: id.0 }))
     }
 
-    /// Returns the message of a deadline that has fired, or `None` if it is stale or has fired before.
+    /// Returns the message of a deadline that has fired, or `None` if it is stale or has fired
+    /// before.
     pub(crate) fn take_due(&mut self, engine: &dyn Engine, due: Deadline) -> Option<Will> {
         let row = Will::find(engine, SessionId(due.object))?;
         let length = row.len();

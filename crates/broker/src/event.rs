@@ -1,7 +1,7 @@
 //! Events and timers that continue work on a worker.
 //!
-//! Each component defines its own enums and schedules only those. The enums here wrap them, and add the
-//! events of handlers.
+//! Each component defines its own enums and schedules only those. The enums here wrap them, and add
+//! the events of handlers.
 
 use protocol::{ConnId, Reply, RequestError, RequestId};
 use security::Identity;
@@ -96,7 +96,8 @@ pub(crate) enum EventKind {
         reply_to: ReplyTo,
         reply: Reply,
     },
-    /// A member has left a live group. The reply is sent after this event has visited each worker twice.
+    /// A member has left a live group. The reply is sent after this event has visited each worker
+    /// twice.
     LeaveBarrier {
         conn: ConnId,
         request_id: RequestId,

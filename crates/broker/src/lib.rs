@@ -1,7 +1,8 @@
 //! The broker core: routing, streams, queues and sessions, independent of any protocol.
 //!
-//! The crate does no I/O and reads no clock. Each I/O worker owns a [`BrokerHandle`], passes it requests,
-//! events and the current time, and receives replies and deliveries through a [`ConnectionSink`].
+//! The crate does no I/O and reads no clock. Each I/O worker owns a [`BrokerHandle`], passes it
+//! requests, events and the current time, and receives replies and deliveries through a
+//! [`ConnectionSink`].
 //!
 //! Modules form layers, which `layers.txt` lists. From the top:
 //!
@@ -20,7 +21,8 @@
 //! | `routing` | The subscription index and route caches |
 //! | `context` | The interface through which components reach time, storage and connections |
 //!
-//! To follow a message, start at `broker/handlers/publish.rs`. The lock order is in `broker/state.rs`.
+//! To follow a message, start at `broker/handlers/publish.rs`. The lock order is in
+//! `broker/state.rs`.
 
 mod auth;
 mod broker;

@@ -1,6 +1,7 @@
 //! Operations that wait for a storage write and involve several components.
 //!
-//! A handler creates one of these values, submits the write, and receives the value back in an event.
+//! A handler creates one of these values, submits the write, and receives the value back in an
+//! event.
 
 use std::sync::Arc;
 

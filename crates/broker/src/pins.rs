@@ -240,7 +240,8 @@ impl PinLimiter {
         let lost = dropped.entry(holder.clone()).or_default();
         lost.records += records;
         lost.unlogged += records;
-        let quiet = lost.logged_at.is_some_and(|told| cx.now().instant < told + LOG_INTERVAL);
+        let quiet =
+            lost.logged_at.is_some_and(|logged_at| cx.now().instant < logged_at + LOG_INTERVAL);
         if !quiet {
             lost.logged_at = Some(cx.now().instant);
             let records = std::mem::take(&mut lost.unlogged);
@@ -252,7 +253,7 @@ impl PinLimiter {
         }
     }
 
-    /// Returns the `most` sessions and queues with the most dropped records.
+    /// Returns the `limit` sessions and queues with the most dropped records.
     pub(crate) fn dropped_records(&self, limit: usize) -> Vec<DroppedRecords> {
         let mut all: Vec<DroppedRecords> = self
             .dropped

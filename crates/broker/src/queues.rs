@@ -216,8 +216,8 @@ impl Queues {
 
     /// Estimates the memory of all queued messages in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let kept = self.transient_bytes + self.resident + self.reorder_bytes;
-        kept + self.entries * size_of::<QueueEntry>()
+        let payloads = self.transient_bytes + self.resident + self.reorder_bytes;
+        payloads + self.entries * size_of::<QueueEntry>()
     }
 
     pub(crate) fn id(&self, name: &Bytes) -> Option<QueueId> {
@@ -319,13 +319,13 @@ impl Queues {
     ) -> usize {
         let Some(queue) = self.map.get_mut(&id) else { return 0 };
         let near = (queue.paged.near_ms(), 0);
-        let is_gone =
+        let is_dropped =
             |entry: &QueueEntry| entry.stored_at().is_some_and(|(log, at)| is_lost(log, at));
         let here =
-            queue.backlog.delayed().range(near..).filter(|(_, entry)| is_gone(entry)).count();
+            queue.backlog.delayed().range(near..).filter(|(_, entry)| is_dropped(entry)).count();
         let lost = refs.iter().filter(|r| is_lost(r.log, r.offset)).map(|r| r.not_before_ms);
         queue.drop_paged(lost, here as u64);
-        let removed = queue.backlog.take_if(&is_gone);
+        let removed = queue.backlog.take_if(&is_dropped);
         removed.iter().for_each(|entry| self.acknowledge(id, entry));
         removed.len()
     }
@@ -380,9 +380,9 @@ impl Queues {
                     queue.transient_bytes = queue.transient_bytes.saturating_sub(entry.cost());
                 }
             }
-            Some(place) => {
+            Some(queue_offset) => {
                 if let Some(states) = self.released.get_mut(&queue) {
-                    states.remove(&place);
+                    states.remove(&queue_offset);
                 }
             }
         }
@@ -394,8 +394,8 @@ impl Queues {
     fn acknowledge(&mut self, queue: QueueId, entry: &QueueEntry) {
         self.release(queue, entry);
         // The references of a deleted queue were deleted with it.
-        if let Some(place) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
-            self.settled.entry(queue).or_default().push(place);
+        if let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
+            self.settled.entry(queue).or_default().push(queue_offset);
         }
     }
 
@@ -435,7 +435,8 @@ pub(crate) enum QueueEvent {
 /// Timers of queues.
 #[derive(Debug)]
 pub(crate) enum QueueTimer {
-    /// A message of this queue expires or ends its delay, or the queue has been unused for too long.
+    /// A message of this queue expires or ends its delay, or the queue has been unused for too
+    /// long.
     Queue(QueueId),
     /// Dead letters that storage rejected are tried again.
     RetryDeadLetters,

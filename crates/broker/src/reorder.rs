@@ -47,7 +47,7 @@ impl<T> ReorderBuffers<T> {
         buffer.first + buffer.slots.len() as u64 - 1
     }
 
-    /// Fills a slot with its message, or with `None` if the write failed.
+    /// Fills a slot with its message and size, or with `None` if the write failed.
     pub(crate) fn complete(&mut self, conn: ConnId, sequence: u64, pending: Option<(T, usize)>) {
         let Some(buffer) = self.map.get_mut(&conn) else { return };
         let index = usize::try_from(sequence - buffer.first).unwrap_or(usize::MAX);

@@ -248,7 +248,7 @@ impl Sessions {
     }
 
     /// Cancels the pending takeover of a connection that has closed.
-    pub(crate) fn forget_waiting(&mut self, id: SessionId, conn: ConnId) {
+    pub(crate) fn remove_waiting(&mut self, id: SessionId, conn: ConnId) {
         if let Some(session) = self.map.get_mut(&id)
             && session.waiting.as_ref().is_some_and(|waiting| waiting.0.conn == conn)
         {
@@ -420,7 +420,8 @@ impl Sessions {
 
     /// Adds a durable subscription.
     ///
-    /// If it `is_new`, the session gets a cursor on each of its logs, and their states are added to `ops`.
+    /// If it `is_new`, the session gets a cursor on each of its logs, and their states are added to
+    /// `ops`.
     pub(crate) fn add_subscription(
         &mut self,
         commits: &CommitOffsets,
@@ -446,8 +447,8 @@ impl Sessions {
         self.get_mut(id)?.subscriptions.remove(&number)
     }
 
-    /// Advances a session past the records of `log` below `upto`, and returns how many of them it had
-    /// not acknowledged.
+    /// Advances a session past the records of `log` below `upto`, and returns how many of them it
+    /// had not acknowledged.
     pub(crate) fn drop_pinned(
         &mut self,
         id: SessionId,

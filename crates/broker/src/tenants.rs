@@ -164,12 +164,13 @@ impl Tenants {
         others.brokers.get(others.names.get(name)?).cloned()
     }
 
-    /// Returns up to `most` tenant names that sort after `after`. The default tenant is not listed.
+    /// Returns up to `limit` tenant names that sort after `after`. The default tenant is not
+    /// listed.
     pub fn names(&self, after: &str, limit: usize) -> Vec<Arc<str>> {
         use std::ops::Bound::{Excluded, Unbounded};
         let others = self.read_others();
-        let behind = others.names.range::<str, _>((Excluded(after), Unbounded));
-        behind.take(limit).map(|(name, _)| name.clone()).collect()
+        let names = others.names.range::<str, _>((Excluded(after), Unbounded));
+        names.take(limit).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the tenant of an identity, or `None` if that tenant does not exist.

@@ -217,7 +217,7 @@ impl AuditLog {
         self.events().deny(event);
     }
 
-    /// Returns up to `most` events with greater sequence numbers than `number`, oldest first.
+    /// Returns up to `limit` events with greater sequence numbers than `number`, oldest first.
     pub(crate) fn events_after(
         &self,
         engine: &dyn Engine,

@@ -425,7 +425,7 @@ impl Authorizer {
             let leaving = u64::from(former.as_ref() == Some(&identity.user));
             let all = state.authenticated - u64::from(own.is_some()) - leaving;
             let is_full =
-                |limit: Option<u64>, there| counts && limit.is_some_and(|limit| there >= limit);
+                |limit: Option<u64>, count| counts && limit.is_some_and(|limit| count >= limit);
             if is_full(state.tenant_quota(&state.policy).connections, all) {
                 return Err(RequestError::Limit("connections per tenant"));
             }
@@ -521,9 +521,9 @@ impl Authorizer {
     }
 
     /// Encodes a principal for storage.
-    pub(crate) fn encode_principal(&self, by: &Option<Arc<Principal>>) -> Bytes {
-        let Some(principal) = by else { return Bytes::new() };
-        principal.encode(&self.permissions_of(by))
+    pub(crate) fn encode_principal(&self, stored: &Option<Arc<Principal>>) -> Bytes {
+        let Some(principal) = stored else { return Bytes::new() };
+        principal.encode(&self.permissions_of(stored))
     }
 
     /// Returns the current permissions of a principal.

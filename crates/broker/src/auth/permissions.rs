@@ -114,7 +114,8 @@ pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
 
 /// Returns `true` if the address is a reply inbox.
 pub(crate) fn is_inbox(address: &Address) -> bool {
-    matches!(address, Address::Subject(exchange, subject) if exchange.is_shared() && subject.is_inbox())
+    let Address::Subject(exchange, subject) = address else { return false };
+    exchange.is_shared() && subject.is_inbox()
 }
 
 /// Returns the resource kind and name that grants use for an address. Returns `None` for internal

@@ -238,7 +238,7 @@ impl BrokerHandle {
         self.broker.shared.resources.is_publishing_blocked()
     }
 
-    /// Returns when `timeout` must be called next. Worker 0 runs all timers.
+    /// Returns when `on_timeout` must be called next. Worker 0 runs all timers.
     pub fn deadline(&self) -> Option<Instant> {
         if self.worker == 0 { self.broker.lock().timers.deadline() } else { None }
     }

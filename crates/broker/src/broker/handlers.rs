@@ -1,8 +1,8 @@
 //! Handlers coordinate components. They have no state of their own.
 //!
 //! A method of `BrokerState` runs under the state lock and calls several components. A method of
-//! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage without
-//! holding it.
+//! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage
+//! without holding it.
 
 pub(crate) mod authenticate;
 pub(crate) mod authorize;

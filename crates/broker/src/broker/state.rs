@@ -1,10 +1,10 @@
 //! The components behind the broker's state lock.
 //!
-//! Each component keeps its own fields private. Handlers borrow the components that they need and pass
-//! them to each other as arguments.
+//! Each component keeps its own fields private. Handlers borrow the components that they need and
+//! pass them to each other as arguments.
 //!
-//! Locks are taken in this order: state, router, retained store, authorizer, audit log. A publish that
-//! stores nothing takes only the router's read lock, and only if its route is not cached.
+//! Locks are taken in this order: state, router, retained store, authorizer, audit log. A publish
+//! that stores nothing takes only the router's read lock, and only if its route is not cached.
 
 use meta::Catalog;
 use protocol::ConnId;

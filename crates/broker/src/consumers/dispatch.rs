@@ -363,8 +363,8 @@ impl SharedConsumers {
         }
     }
 
-    /// Removes a member, and deletes its consumer if `close` says so. Returns `false` if the connection
-    /// has no such member.
+    /// Removes a member, and deletes its consumer if `close` says so. Returns `false` if the
+    /// connection has no such member.
     pub(crate) fn close(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,

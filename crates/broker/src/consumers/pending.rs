@@ -192,17 +192,18 @@ impl PendingAcks {
     }
 
     /// Returns the offsets held by the members that the predicate selects.
-    pub(super) fn assigned_to(&self, gone: impl Fn(MemberId) -> bool) -> Vec<u64> {
-        let assigned = self.pending.iter().filter(|(_, record)| record.member.is_some_and(&gone));
+    pub(super) fn assigned_to(&self, matches: impl Fn(MemberId) -> bool) -> Vec<u64> {
+        let assigned =
+            self.pending.iter().filter(|(_, record)| record.member.is_some_and(&matches));
         assigned.map(|(offset, _)| *offset).collect()
     }
 
     /// Drops the pending records below the log's start offset `first`. Returns `true` if the state
     /// changed.
     pub(super) fn trim(&mut self, first: u64) -> bool {
-        let gone: Vec<u64> = self.pending.range(..first).map(|(offset, _)| *offset).collect();
-        let moved = !gone.is_empty() || self.next < first;
-        for offset in gone {
+        let removed: Vec<u64> = self.pending.range(..first).map(|(offset, _)| *offset).collect();
+        let moved = !removed.is_empty() || self.next < first;
+        for offset in removed {
             self.complete(offset);
         }
         self.skip(first);

@@ -17,7 +17,7 @@ pub(crate) struct ConnectRateLimiter(HashMap<Bytes, Instant>);
 
 impl ConnectRateLimiter {
     /// Counts a connect. Returns `false`, without counting it, if the client has already used its
-    /// `most` connects for the period.
+    /// `limit` connects for the period.
     pub(crate) fn try_connect(&mut self, client: &Bytes, limit: u64, now: Instant) -> bool {
         let each = WINDOW / u32::try_from(limit.max(1)).unwrap_or(u32::MAX);
         let until = self.0.get(client).map_or(now, |until| now.max(*until)) + each;

@@ -80,8 +80,8 @@ impl UnpinScanner {
     /// Returns the next log, in round-robin order, that is due for a scan.
     fn next<'a>(&self, limits: &'a BTreeMap<LogId, PinLimit>) -> Option<(LogId, &'a PinLimit)> {
         let due = |(log, limit): &(&LogId, &PinLimit)| self.is_due(**log, limit);
-        let behind = limits.iter().filter(due).find(|(log, _)| Some(**log) > self.last);
-        let next = behind.or_else(|| limits.iter().find(due));
+        let later = limits.iter().filter(due).find(|(log, _)| Some(**log) > self.last);
+        let next = later.or_else(|| limits.iter().find(due));
         next.map(|(log, limit)| (*log, limit))
     }
 
@@ -368,7 +368,7 @@ impl PinLimiter {
             }
         }
         let scanner = &mut self.scanner;
-        let Some(at) = positions.values().map(|behind| behind.floor).min() else {
+        let Some(at) = positions.values().map(|position| position.floor).min() else {
             // Only queues pin records of this log.
             return scanner.end(log, Some(ScanResult { upto: upper, needed_bytes: 0 }));
         };
@@ -435,7 +435,7 @@ impl PinLimiter {
             else {
                 continue;
             };
-            let before = scan.positions.get(session).map_or(floor, |behind| behind.floor);
+            let before = scan.positions.get(session).map_or(floor, |position| position.floor);
             left.push((*session, needed.scaled((upper - floor, upper - before))));
         }
         left.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));

@@ -63,7 +63,8 @@ impl QueueClients {
 }
 
 impl Queues {
-    /// Returns whether the connection has ever consumed, pulled, set a prefetch limit or owned a queue.
+    /// Returns whether the connection has ever consumed, pulled, set a prefetch limit or owned a
+    /// queue.
     pub(crate) fn has_client(&self, conn: ConnId) -> bool {
         self.clients.get(conn).is_some()
     }

@@ -186,8 +186,8 @@ impl Queues {
         }
     }
 
-    /// Requeues all unacknowledged deliveries of a connection. Returns the queues that it consumed or
-    /// had deliveries from; the caller must drop its consumers from them.
+    /// Requeues all unacknowledged deliveries of a connection. Returns the queues that it consumed
+    /// or had deliveries from; the caller must drop its consumers from them.
     pub(crate) fn requeue_connection(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -210,8 +210,8 @@ impl Queues {
 
     /// Acknowledges the deliveries that were reserved for a session that has ended.
     ///
-    /// The operations belong in the write that ends the session. Otherwise a crash between two writes
-    /// would give these messages to other consumers.
+    /// The operations belong in the write that ends the session. Otherwise a crash between two
+    /// writes would give these messages to other consumers.
     pub(crate) fn ack_held(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,

@@ -78,10 +78,10 @@ impl PagedDelays {
 
     /// Notes that a delayed message is in memory, so that an active scan does not page it in again.
     pub(super) fn track(&mut self, entry: &QueueEntry, not_before_ms: i64) {
-        if let (Some(page_in), Some(place)) = (&mut self.page_in, entry.queue_offset())
+        if let (Some(page_in), Some(queue_offset)) = (&mut self.page_in, entry.queue_offset())
             && page_in.times.contains(&not_before_ms)
         {
-            page_in.resident.insert(place);
+            page_in.resident.insert(queue_offset);
         }
     }
 
@@ -139,8 +139,8 @@ impl Queue {
     /// memory.
     pub(super) fn drop_paged(&mut self, lost: impl Iterator<Item = i64>, resident: u64) {
         let near = self.paged.near_ms;
-        let gone = lost.filter(|not_before| *not_before >= near).count() as u64;
-        self.paged.subtract(gone.saturating_sub(resident));
+        let dropped = lost.filter(|not_before| *not_before >= near).count() as u64;
+        self.paged.subtract(dropped.saturating_sub(resident));
     }
 }
 
@@ -265,9 +265,9 @@ impl Queues {
         loop {
             let page = cx.engine().refs(id.log(), from, PAGE);
             let paged = page.iter().filter(|reference| reference.not_before_ms >= near);
-            let places: Vec<u64> = paged.map(|reference| reference.queue_offset).collect();
-            if !places.is_empty() {
-                self.settled.entry(id).or_default().extend(places);
+            let offsets: Vec<u64> = paged.map(|reference| reference.queue_offset).collect();
+            if !offsets.is_empty() {
+                self.settled.entry(id).or_default().extend(offsets);
             }
             match page.last() {
                 Some(last) if page.len() == PAGE => from = last.queue_offset + 1,

@@ -141,7 +141,8 @@ impl Queues {
 
     /// Makes the entries whose delay has ended ready again.
     ///
-    /// Returns whether the queue has been unused for longer than it allows, or `None` if it is gone.
+    /// Returns whether the queue has been unused for longer than it allows, or `None` if it is
+    /// gone.
     pub(crate) fn wake_delayed(
         &mut self,
         cx: &impl Context,

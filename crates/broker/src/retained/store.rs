@@ -98,10 +98,10 @@ impl RetainedStore {
 
     /// Registers a write that sets or clears a retained message. `end` must follow.
     ///
-    /// `shown_by` is the worker that makes the message visible on commit, or `None` if it could be
-    /// visible immediately. Such a message must not overtake an earlier one that is waiting for its
-    /// commit, so it then waits on the same worker. Returns the publish order and the effective
-    /// `shown_by`.
+    /// `delivering_worker` is the worker that makes the message visible on commit, or `None` if it
+    /// could be visible immediately. Such a message must not overtake an earlier one that is
+    /// waiting for its commit, so it then waits on the same worker. Returns the publish order and
+    /// the effective `delivering_worker`.
     pub(crate) fn begin_write(
         &self,
         (exchange, subject): (&Exchange, &Subject),
@@ -208,7 +208,7 @@ impl RetainedStore {
         let pending = self.pending();
         let mut values = self.values.write().expect("lock is not poisoned");
         let values = &mut *values;
-        let expired = values.expiries.range(..=(unix_ms, u64::MAX)).map(|(_, place)| place);
+        let expired = values.expiries.range(..=(unix_ms, u64::MAX)).map(|(_, key)| key);
         // Skip subjects with a write in flight, because the row may already hold the new message.
         let expired = expired
             .filter(|(exchange, subject)| !pending.contains_key(&subject_hash(exchange, subject)));

@@ -141,11 +141,12 @@ impl Sessions {
         {
             return None;
         }
-        let behind = |index: u32| {
+        let next_lagging = |index: u32| {
             let mut logs = session.cursors.iter().zip(0..).skip(index as usize);
             logs.find(|((_, cursor), _)| cursor.is_behind())
         };
-        let ((log, cursor), index) = behind(session.round_robin).or_else(|| behind(0))?;
+        let ((log, cursor), index) =
+            next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
         let (log, from) = (*log, cursor.next);
         // Do not skip a pending redelivery, even if it matches no current subscription.
         let begun = cursor.returned.range(from..).next().copied();

@@ -49,8 +49,8 @@ impl Sessions {
         self.get_mut(id)?.waiting.take()
     }
 
-    /// Makes `conn` the owner of a session, and adds the changed rows to `ops`. The session's own row is
-    /// left out if `keeps_row` is set.
+    /// Makes `conn` the owner of a session, and adds the changed rows to `ops`. The session's own
+    /// row is left out if `keeps_row` is set.
     ///
     /// Returns whether the session is persisted, and its subscriptions. Nothing is delivered before
     /// [`Sessions::confirm_attach`].
@@ -86,8 +86,8 @@ impl Sessions {
 
     /// Enables deliveries to the new owner, and moves the previous owner's handover into `reply`.
     ///
-    /// Returns `false` if `conn` has disconnected or is being taken over. The handover then stays for the
-    /// next owner.
+    /// Returns `false` if `conn` has disconnected or is being taken over. The handover then stays
+    /// for the next owner.
     pub(crate) fn confirm_attach(
         &mut self,
         authorizer: &Authorizer,
@@ -100,8 +100,8 @@ impl Sessions {
             return false;
         }
         session.attached = true;
-        // The messages in a handover are not authorized again, so a restricted client receives them only if
-        // the policy has not changed since.
+        // The messages in a handover are not authorized again, so a restricted client receives them
+        // only if the policy has not changed since.
         let left = session.handover.take();
         let left =
             left.filter(|left| left.0 == authorizer.epoch() || !authorizer.is_restricted(conn));
@@ -111,7 +111,8 @@ impl Sessions {
 
     /// Removes the owner of a session and rewinds its cursors to the unacknowledged records.
     ///
-    /// `handover` is paired with the current policy epoch. Returns `false` if `conn` is not the owner.
+    /// `handover` is paired with the current policy epoch. Returns `false` if `conn` is not the
+    /// owner.
     pub(crate) fn detach(
         &mut self,
         commits: &CommitOffsets,
@@ -164,7 +165,8 @@ impl Sessions {
         }
     }
 
-    /// Removes a session, makes its will due, and adds the removal of its deadlines and cursors to `ops`.
+    /// Removes a session, makes its will due, and adds the removal of its deadlines and cursors to
+    /// `ops`.
     ///
     /// The caller removes the subscriptions and the row of the returned session.
     pub(crate) fn end_generation(

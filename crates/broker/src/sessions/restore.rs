@@ -41,7 +41,8 @@ impl StoredSession {
 }
 
 impl Sessions {
-    /// Restores all sessions. Operations that remove orphaned rows are added to `left`.
+    /// Restores the rows of all sessions. Operations that remove orphaned rows are added to
+    /// `orphan_ops`.
     pub(crate) fn restore_rows(
         &mut self,
         engine: &dyn Engine,
@@ -65,8 +66,8 @@ impl Sessions {
         })
     }
 
-    /// Scans the key-value state of all sessions. Returns the queue deliveries that clients may have
-    /// received before the restart, each with the id of its session.
+    /// Scans the key-value state of all sessions. Returns the queue deliveries that clients may
+    /// have received before the restart, each with the id of its session.
     pub(crate) fn restore_session_state(
         &mut self,
         engine: &dyn Engine,
@@ -128,7 +129,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Restores the cursors of sessions. `on_cursor` sees every cursor, also those of shared consumers.
+    /// Restores the cursors of sessions. `on_cursor` sees every cursor, also those of shared
+    /// consumers.
     pub(crate) fn restore_cursors(
         &mut self,
         engine: &dyn Engine,
@@ -166,12 +168,12 @@ impl Sessions {
             }
         }
         orphans.dedup();
-        let gone = orphans.into_iter();
-        orphan_ops.extend(gone.map(|(name, log)| Op::Cursor { name, log, state: None }));
+        let orphans = orphans.into_iter();
+        orphan_ops.extend(orphans.map(|(name, log)| Op::Cursor { name, log, state: None }));
     }
 
-    /// Starts the expiry of the sessions that were connected when the server stopped, and returns their
-    /// rows. Their deadlines are added to `deadlines`.
+    /// Starts the expiry of the sessions that were connected when the server stopped, and returns
+    /// their rows. Their deadlines are added to `deadlines`.
     pub(crate) fn start_missing_expiries(
         &mut self,
         clock_ms: i64,

@@ -113,7 +113,7 @@ pub(crate) struct Compactor {
     checkpoints: BTreeMap<LogId, (CleanerCheckpoint, u64)>,
     /// The last stream that was checked in this round.
     last_stream: Option<Bytes>,
-    /// A run is active. Its state is in `pass`, except while a step executes.
+    /// A run is active. Its state is in `run`, except while a step executes.
     running: bool,
     run: Option<Box<CompactionRun>>,
 }
@@ -240,7 +240,7 @@ impl Compactor {
         }
     }
 
-    /// Ends the run on a log. `progress` is the new checkpoint, or `None` if the run failed.
+    /// Ends the run on a log. `checkpoint` is `None` if the run failed.
     fn end_run(&mut self, log: LogId, checkpoint: Option<CleanerCheckpoint>) {
         self.running = false;
         self.run = None;

@@ -114,8 +114,8 @@ impl DelayedFetches {
         }
     }
 
-    /// Registers a fetch that waits until `min_bytes` are available or the time `until`, and returns
-    /// its id.
+    /// Registers a fetch that waits until `min_bytes` are available or the time `until`, and
+    /// returns its id.
     pub(crate) fn delay(
         &mut self,
         cx: &impl Context,
@@ -145,15 +145,16 @@ impl DelayedFetches {
         self.map.iter().map(|(id, fetch)| (*id, fetch.conn))
     }
 
-    /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted anew.
+    /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted
+    /// anew.
     pub(crate) fn begin_attempt(&mut self, id: u64) -> Option<&DelayedFetch> {
         let fetch = self.map.get_mut(&id)?;
         fetch.missing = fetch.min_bytes;
         Some(fetch)
     }
 
-    /// Ends an attempt that found only `bytes`. Returns `true` if enough was committed in the meantime
-    /// to justify another attempt.
+    /// Ends an attempt that found only `bytes`. Returns `true` if enough was committed in the
+    /// meantime to justify another attempt.
     pub(crate) fn end_attempt(&mut self, id: u64, bytes: usize) -> bool {
         self.map.get_mut(&id).is_some_and(|fetch| fetch.is_due_after(bytes))
     }

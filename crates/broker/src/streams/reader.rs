@@ -34,7 +34,7 @@ impl PartitionReader {
         self.source.bounds(&*self.engine).unwrap_or_default()
     }
 
-    /// Returns up to `most` records starting at `from`, and the offset to continue from.
+    /// Returns up to `limit` records starting at `from`, and the offset to continue from.
     ///
     /// # Errors
     ///
@@ -68,8 +68,8 @@ impl PartitionReader {
         Ok((found, from))
     }
 
-    /// Returns the last `most` records. It returns fewer if they are large, but at least one if the
-    /// partition is not empty.
+    /// Returns the last `limit` records. It returns fewer if they are large, but at least one if
+    /// the partition is not empty.
     ///
     /// # Errors
     ///

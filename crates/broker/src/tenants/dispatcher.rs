@@ -126,8 +126,8 @@ impl TenantDispatcher {
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
-        let there = self.tenants.read_others().names.get(name).copied();
-        let tenant = there.ok_or(RequestError::NotFound)?;
+        let registered = self.tenants.read_others().names.get(name).copied();
+        let tenant = registered.ok_or(RequestError::NotFound)?;
         match self.tenant_by_conn.get(&conn) {
             Some(own) if *own == tenant => return Ok(()),
             Some(_) => return Err(RequestError::PermissionDenied),
@@ -267,11 +267,11 @@ impl TenantDispatcher {
 
     /// Kicks the clients of a removed tenant, and drops its handle if it has none.
     fn kick_removed_tenant(&mut self, tenant: TenantId, sink: &mut dyn ConnectionSink) {
-        let there = self.tenants.read_others();
-        if there.brokers.contains_key(&tenant) {
+        let registered = self.tenants.read_others();
+        if registered.brokers.contains_key(&tenant) {
             return;
         }
-        drop(there);
+        drop(registered);
         for conn in self.clients(tenant, sink) {
             sink.notice(conn, Notice::Kicked);
         }
@@ -280,10 +280,10 @@ impl TenantDispatcher {
 
     /// Drops the handle of a removed tenant that has no connections on this worker.
     fn drop_removed_tenant(&mut self, tenant: TenantId) {
-        let there = self.tenants.read_others();
+        let registered = self.tenants.read_others();
         let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
         if unused
-            && !there.brokers.contains_key(&tenant)
+            && !registered.brokers.contains_key(&tenant)
             && let Some(TenantHandle { due: Some(due), .. }) = self.others.remove(&tenant)
         {
             self.due.remove(&(due, tenant));
@@ -403,9 +403,9 @@ impl TenantDispatcher {
     }
 
     /// Reports to all tenants whether this worker is overloaded.
-    pub fn set_overloaded(&self, behind: bool) {
-        self.first.set_overloaded(behind);
-        self.others.values().for_each(|other| other.handle.set_overloaded(behind));
+    pub fn set_overloaded(&self, overloaded: bool) {
+        self.first.set_overloaded(overloaded);
+        self.others.values().for_each(|other| other.handle.set_overloaded(overloaded));
     }
 
     /// Returns `true` if publishing is blocked in a connection's tenant.
@@ -418,7 +418,7 @@ impl TenantDispatcher {
         sink.notice(conn, Notice::PublishingBlocked(self.is_publishing_blocked(conn)));
     }
 
-    /// Returns when `timeout` must be called next.
+    /// Returns when `on_timeout` must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         let other = self.due.first().map(|(due, _)| *due);
         [self.first.deadline(), other].into_iter().flatten().min()

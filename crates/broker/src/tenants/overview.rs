@@ -40,7 +40,7 @@ pub struct TenantStats {
 }
 
 impl Tenants {
-    /// Returns the statistics of all tenants. Each ranked list has at most `most` entries.
+    /// Returns the statistics of all tenants. Each ranked list has at most `limit` entries.
     pub fn overview(&self, limit: usize) -> TenantStats {
         let publishing_blocked = self.first().blocked_reason().is_some();
         let mut all = TenantStats { publishing_blocked, ..TenantStats::default() };
@@ -93,7 +93,7 @@ impl Tenants {
     }
 }
 
-/// Keeps the `most` entries with the highest values.
+/// Keeps the `limit` entries with the highest values.
 fn keep_largest<T>(all: &mut Vec<PerTenant<T>>, limit: usize, has: impl Fn(&T) -> u64) {
     all.sort_by_key(|(_, one)| Reverse(has(one)));
     all.truncate(limit);

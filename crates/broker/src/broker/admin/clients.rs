@@ -219,8 +219,8 @@ impl BrokerHandle {
         if self.can_administer(conn, action, area) {
             return Ok(());
         }
-        let what = describe_permission((action, ResourceKind::Admin, area.as_bytes()));
-        RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, what);
+        let denied_action = describe_permission((action, ResourceKind::Admin, area.as_bytes()));
+        RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, denied_action);
         Err(RequestError::PermissionDenied)
     }
 

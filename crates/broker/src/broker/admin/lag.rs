@@ -78,7 +78,7 @@ pub struct LogBounds {
 }
 
 impl Broker {
-    /// Returns the queue totals and the `most` queues with the most ready messages.
+    /// Returns the queue totals and the `limit` queues with the most ready messages.
     pub fn queue_depths(&self, limit: usize) -> QueueDepths {
         let state = self.lock();
         let mut depths = QueueDepths::default();
@@ -97,7 +97,7 @@ impl Broker {
         depths
     }
 
-    /// Returns the total consumer lag and the `most` partitions with the largest lag.
+    /// Returns the total consumer lag and the `limit` partitions with the largest lag.
     pub fn consumer_lags(&self, limit: usize) -> ConsumerLags {
         let engine = &*self.shared.engine;
         let (mut lags, logs) = self.lock().consumer_lags(&self.shared, limit);
@@ -107,7 +107,7 @@ impl Broker {
         lags
     }
 
-    /// Returns the offsets of the first `most` partitions, ordered by stream name.
+    /// Returns the offsets of the first `limit` partitions, ordered by stream name.
     pub fn log_bounds(&self, limit: usize) -> Vec<LogBounds> {
         let state = self.lock();
         let streams = state.catalog.streams().filter(|stream| stream.name != SPOOL);
@@ -210,7 +210,7 @@ fn publish_time(engine: &dyn Engine, log: LogId, offset: u64) -> Option<i64> {
     Some(header.base_timestamp_ms)
 }
 
-/// Returns the `most` items with the highest first key component, highest first. The second
+/// Returns the `limit` items with the highest first key component, highest first. The second
 /// component breaks ties.
 fn top_n<T, K: Ord, F: Fn(&T) -> (u64, K)>(mut all: Vec<T>, limit: usize, key: F) -> Vec<T> {
     let order = |a: &T, b: &T| {

@@ -159,7 +159,7 @@ impl Broker {
         self.shared.audit.deny(event);
     }
 
-    /// Returns up to `most` audit events with sequence numbers greater than `after`, oldest first.
+    /// Returns up to `limit` audit events with sequence numbers greater than `after`, oldest first.
     pub fn audit(&self, after: u64, limit: usize) -> Vec<AuditEvent> {
         self.shared.audit.events_after(&*self.shared.engine, after, limit)
     }

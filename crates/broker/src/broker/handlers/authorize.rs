@@ -65,18 +65,7 @@ impl BrokerHandle {
                     })
             }
             Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
-            // Every authenticated client can have a session unless a grant or a ban denies it.
-            Request::AttachSession(attach) => {
-                let required = (Action::Consume, ResourceKind::Session, &attach.name[..]);
-                let denied = permissions.decide(required.0, required.1, required.2)
-                    == Decision::Denied
-                    || authorizer.is_banned(|bans| bans.has_client(required.2, cx.now.unix_ms));
-                if denied || !authorizer.is_authenticated(conn) {
-                    Err(describe_permission(required))
-                } else {
-                    Ok(())
-                }
-            }
+            Request::AttachSession(attach) => check_attach(cx, conn, &permissions, &attach.name),
             Request::Declare(Declare::Stream(stream)) => {
                 check(Action::Create, ResourceKind::Stream, &stream.name)
                     .and_then(|()| check_capture(&permissions, &stream.filters))
@@ -245,8 +234,9 @@ fn is_own_inbox(
     subscribe: &Subscribe,
 ) -> bool {
     let mut tokens = subscribe.filter.tokens();
+    let is_long = |name: &[u8]| name.len() >= INBOX_NAME_MIN;
     let named = tokens.next() == Some(FilterToken::Literal(INBOX))
-        && matches!(tokens.next(), Some(FilterToken::Literal(name)) if name.len() >= INBOX_NAME_MIN);
+        && matches!(tokens.next(), Some(FilterToken::Literal(name)) if is_long(name));
     if !named || subscribe.group.is_some() || subscribe.durable {
         return false;
     }
@@ -377,5 +367,23 @@ fn check_exchange(
         }
         None if permissions.allows_all(action, ResourceKind::Subject) => Ok(()),
         None => Err(describe_permission((action, ResourceKind::Subject, b"**"))),
+    }
+}
+
+/// Allows every authenticated client to attach a session, unless a grant or a ban denies it.
+fn check_attach(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    permissions: &Permissions,
+    name: &[u8],
+) -> Result<(), String> {
+    let authorizer = &cx.shared.authorizer;
+    let required = (Action::Consume, ResourceKind::Session, name);
+    let denied = permissions.decide(required.0, required.1, required.2) == Decision::Denied
+        || authorizer.is_banned(|bans| bans.has_client(required.2, cx.now.unix_ms));
+    if denied || !authorizer.is_authenticated(conn) {
+        Err(describe_permission(required))
+    } else {
+        Ok(())
     }
 }

@@ -20,7 +20,7 @@ impl BrokerState {
         self.tail_readers.remove_connection(conn);
         self.drop_blocked(cx, conn);
         if let Some(claiming) = self.connections.get(conn).and_then(|c| c.pending_session()) {
-            self.sessions.forget_waiting(claiming, conn);
+            self.sessions.remove_waiting(claiming, conn);
         }
         self.queues.remove_connection(conn);
         self.retained.remove_connection(conn);

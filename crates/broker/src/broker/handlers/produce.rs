@@ -278,10 +278,11 @@ impl BrokerState {
             StreamOrView::Stream(stream) => stream,
             StreamOrView::View(_) if append.partition != 0 => return Err(RequestError::NotFound),
             StreamOrView::View(view) => {
-                if let Some(home) = cx.shared.router.target_stream(&view.subject) {
+                if let Some(capturing) = cx.shared.router.target_stream(&view.subject) {
                     // Another stream captures the subject, so the records go to that stream.
-                    let log = home.log(&view.subject, None, None);
-                    let stream = self.catalog.stream(&home.name).ok_or(RequestError::NotFound)?;
+                    let log = capturing.log(&view.subject, None, None);
+                    let stream =
+                        self.catalog.stream(&capturing.name).ok_or(RequestError::NotFound)?;
                     self.owners.check_bytes(&stream.name)?;
                     let partition = PartitionTarget::new(log, view.subject, &stream.retention);
                     return Ok(PartitionTarget { is_view: true, ..partition });

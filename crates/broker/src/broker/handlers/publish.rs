@@ -37,7 +37,7 @@ use crate::request_context::RequestContext;
 use crate::routing::reply_alias::ReplyTarget;
 
 impl BrokerHandle {
-    /// Publishes a message. `conn` is `None` for a message that the server originates.
+    /// Publishes a message. `reply_to` is `None` for a message that the server originates.
     pub(crate) fn publish(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -33,7 +33,8 @@ impl BrokerState {
         let Some(id) = self.queues.remove_consumer(conn, number) else { return };
         self.on_consumer_left(cx, id);
         if self.queues.get(id).is_some_and(|q| q.declaration.options().single_active) {
-            // The next consumer starts in a later iteration, after this one has requeued its deliveries.
+            // The next consumer starts in a later iteration, after this one has requeued its
+            // deliveries.
             cx.post(cx.worker, QueueEvent::Dispatch(id));
         }
     }

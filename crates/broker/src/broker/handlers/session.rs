@@ -153,8 +153,8 @@ impl BrokerState {
         let id =
             resumed.unwrap_or_else(|| self.sessions.begin_generation(&attach.name, attach.expiry));
         self.sessions.set_user(id, user_of(cx, conn));
-        // While storage rejects writes, a resumed session keeps its existing row, so that the client can
-        // connect and free space by consuming.
+        // While storage rejects writes, a resumed session keeps its existing row, so that the
+        // client can connect and free space by consuming.
         let keeps_row = resumed.is_some()
             && cx.shared.resources.storage_error().is_some()
             && cx.shared.engine.get(table::SESSIONS, &session_cursor_name(id)).is_some();

@@ -70,15 +70,15 @@ impl BrokerState {
         let owned = self.session_of(conn);
         let durable = owned.map_or(0, |id| self.sessions.subscriptions(id));
         let number = subscribe.number;
-        let kept = owned.filter(|id| self.sessions.has_subscription(*id, number));
-        let is_new = kept.is_none()
+        let durable_owner = owned.filter(|id| self.sessions.has_subscription(*id, number));
+        let is_new = durable_owner.is_none()
             && !self.connections.get(conn).is_some_and(|c| c.has_subscription(number));
         if is_new && active + durable >= limit {
             return cx.reject(reply_to, RequestError::Limit("subscriptions per connection"));
         }
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
-        let session = owned.filter(|_| subscribe.durable).or(kept);
+        let session = owned.filter(|_| subscribe.durable).or(durable_owner);
         let filter = subscribe.filter.detached();
         let exchange = subscribe.exchange.clone();
         let owner = session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);

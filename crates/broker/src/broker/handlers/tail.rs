@@ -191,8 +191,8 @@ impl BrokerHandle {
                 self.check_tail(&permissions, &reader.stream, &reader.filter)
             {
                 cx.deny(key.0, denied_action);
-                let refused = Reply::Error(RequestError::PermissionDenied);
-                self.broker.lock().tail_readers.end(cx, key, refused);
+                let denied = Reply::Error(RequestError::PermissionDenied);
+                self.broker.lock().tail_readers.end(cx, key, denied);
             }
         }
     }

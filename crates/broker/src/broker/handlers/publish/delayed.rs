@@ -104,12 +104,12 @@ impl BrokerState {
         if cx.shared.resources.is_over_quota() {
             return Err(RequestError::ResourceExhausted);
         }
-        let home = match to {
+        let target = match to {
             Address::Subject(exchange, subject) if exchange.is_shared() => {
                 cx.shared.router.target_stream(subject)
             }
             Address::Subject(..) | Address::Queue(_) => None,
         };
-        home.map_or(Ok(()), |home| self.owners.check_bytes(&home.name))
+        target.map_or(Ok(()), |target| self.owners.check_bytes(&target.name))
     }
 }

@@ -46,7 +46,7 @@ impl BrokerHandle {
         {
             return self.handle_no_capacity(cx, routed, options, rejection);
         }
-        let Ok(place) = self.retained_subject(cx, &routed, &options) else {
+        let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
             let rejection = RequestError::Limit("retained messages");
             return reject_publish(cx, routed.reply_to, rejection);
         };
@@ -73,7 +73,7 @@ impl BrokerHandle {
         if let Some(log) = log {
             ops.push(append_op(log, &message, &durable));
         }
-        if let Some((exchange, subject)) = &place {
+        if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
             ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
         }
@@ -97,7 +97,7 @@ impl BrokerHandle {
         // message must not overtake an earlier one with the same subject.
         let worker = cx.shared.worker_of(log.unwrap_or(LogId(0)));
         let delivering_worker = (persistent || captured).then_some(worker);
-        let (retained_order, delivering_worker) = match &place {
+        let (retained_order, delivering_worker) = match &retained {
             Some((exchange, subject)) => {
                 cx.shared.retained.begin_write((exchange, subject), delivering_worker)
             }
@@ -138,8 +138,8 @@ impl BrokerHandle {
         self.submit_publish(cx, pending, (ops, mode, worker), needs_ordering, early);
     }
 
-    /// Submits the write of a publish, if it needs one. A message that need not wait for the commit is
-    /// delivered first. `early` is the request to answer without waiting for the commit.
+    /// Submits the write of a publish, if it needs one. A message that need not wait for the commit
+    /// is delivered first. `early` is the request to answer without waiting for the commit.
     fn submit_publish(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -69,11 +69,12 @@ impl BrokerState {
             PushResult::NoMemory => full = true,
         };
         for (index, target) in pending.durable.iter().enumerate() {
-            let place = pending.appended().and_then(|a| a.queue_offsets.get(index).copied()?);
+            let queue_offset =
+                pending.appended().and_then(|a| a.queue_offsets.get(index).copied()?);
             note(self.push(
                 cx,
                 target.queue,
-                QueueEntry::stored(&message, stored, place, target.priority),
+                QueueEntry::stored(&message, stored, queue_offset, target.priority),
             ));
         }
         for target in &pending.transient {
