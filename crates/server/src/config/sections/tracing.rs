@@ -1,6 +1,6 @@
 //! `[tracing]`: OpenTelemetry tracing of messages.
 
-use driver::otel::Endpoint;
+use driver::otel::{self, Endpoint};
 
 use crate::config::schema::{Key, key};
 use crate::config::{Config, ConfigError, LoadedConfig};
@@ -20,6 +20,11 @@ impl LoadedConfig {
         let url = self.config.tracing.endpoint.as_str();
         if url.is_empty() {
             return Ok(None);
+        }
+        if !otel::IS_AVAILABLE {
+            let message = "this build cannot export traces; remove the setting, or use a build \
+                           with the Cargo feature otlp";
+            return Err(self.invalid("tracing.endpoint", message));
         }
         let bad = || {
             let message = format!(
