@@ -75,7 +75,7 @@ fn relay(fault: fn(u64) -> Fault) -> String {
 }
 
 fn serve(mut stream: TcpStream, relay: &Mutex<Relay>, fault: fn(u64) -> Fault) {
-    stream.write_all(b"the client is connected").expect("the client listens");
+    stream.write_all(b"INFO {}\r\n").expect("the client is connected");
     let (mut decoder, mut input) = (ClientDecoder::default(), BytesMut::new());
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = stream.read(&mut buffer) {

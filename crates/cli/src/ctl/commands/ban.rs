@@ -46,7 +46,8 @@ impl BanCommand {
         match self {
             Self::List(part) => cx.list(&Resource::new(["bans"]), part, BANS),
             Self::Add { id, duration, reason } => {
-                let body = json!({ "expires_in": duration.map(|duration| duration.as_secs()), "reason": reason });
+                let seconds = duration.as_ref().map(Duration::as_secs);
+                let body = json!({ "expires_in": seconds, "reason": reason });
                 cx.change(Method::PUT, &at(id), Some(&body), &format!("banned {id}"))
             }
             Self::Remove { id } => cx.delete(&at(id), &format!("the ban of {id}")),
