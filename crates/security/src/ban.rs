@@ -290,7 +290,8 @@ mod tests {
         let mut bans = Bans::default();
         for name in names {
             let who = name.parse().expect(name);
-            bans.put(Ban { who, until_ms: Some(10), reason: String::new() }).expect("room");
+            bans.put(Ban { who, until_ms: Some(10), reason: String::new() })
+                .expect("below the limit");
         }
         bans
     }
@@ -310,9 +311,10 @@ mod tests {
         ] {
             assert_eq!(bans.has_address(address.parse().expect(address), 9), banned, "{address}");
         }
-        assert!(!bans.has_address("10.1.2.3".parse().expect("one"), 10), "the ban has expired");
+        assert!(!bans.has_address("10.1.2.3".parse().expect("valid"), 10), "the ban has expired");
         assert!(
-            IpNet::of("1.2.3.4".parse().expect("one"), 0).contains("9.9.9.9".parse().expect("one"))
+            IpNet::of("1.2.3.4".parse().expect("valid"), 0)
+                .contains("9.9.9.9".parse().expect("valid"))
         );
     }
 
@@ -322,13 +324,14 @@ mod tests {
             assert_eq!(name.parse::<BanTarget>().expect(name).to_string(), name);
         }
         assert_eq!(
-            "address:10.1.2.3/16".parse::<BanTarget>().expect("one").to_string(),
+            "address:10.1.2.3/16".parse::<BanTarget>().expect("valid").to_string(),
             "address:10.1.0.0/16"
         );
         for wrong in ["ada", "user:", "role:x", "address:10.0.0.0/33", "address:here"] {
             assert!(wrong.parse::<BanTarget>().is_err(), "{wrong}");
         }
-        let one = Ban { who: "user:ada".parse().expect("one"), until_ms: None, reason: "x".into() };
+        let one =
+            Ban { who: "user:ada".parse().expect("valid"), until_ms: None, reason: "x".into() };
         assert_eq!(Ban::decode(&one.encode()), Ok(one));
     }
 

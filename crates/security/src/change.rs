@@ -276,14 +276,14 @@ mod tests {
         for grantee in [Grantee::User("ada".to_owned()), Grantee::Role("r".to_owned())] {
             let one = grant("allow publish subject a");
             for _ in 0..2 {
-                policy.change(Change::Grant(grantee.clone(), one.clone())).expect("given");
+                policy.change(Change::Grant(grantee.clone(), one.clone())).expect("granted");
             }
             policy
                 .change(Change::Grant(grantee.clone(), grant("deny publish subject b")))
-                .expect("given");
+                .expect("granted");
             let count = match &grantee {
-                Grantee::User(name) => policy.user(name).expect("made").grants.len(),
-                Grantee::Role(name) => policy.role(name).expect("made").grants.len(),
+                Grantee::User(name) => policy.user(name).expect("created").grants.len(),
+                Grantee::Role(name) => policy.role(name).expect("created").grants.len(),
                 Grantee::Tenant(_) => unreachable!("the test has no tenant"),
             };
             assert_eq!(count, 2, "a duplicate grant is ignored");
@@ -362,11 +362,11 @@ mod tests {
         let by = Identity { roles, builtin: false, ..Identity::builtin("ada") };
         let password = Credential::scram(Mechanism::Sha256, "secret", b"a salt of 8", 4096);
         let password = password.expect("within the limits");
-        for (name, wanted) in [("ada", Err(PolicyError::SelfLockout)), ("ben", Ok(()))] {
+        for (name, expected) in [("ada", Err(PolicyError::SelfLockout)), ("ben", Ok(()))] {
             let mut after = before.clone();
             let change = Change::PutScram(name.to_owned(), vec![password.clone()]);
             after.change(change).expect("the change is valid");
-            assert_eq!(after.check_self_lockout(&by, &before), wanted, "{name}");
+            assert_eq!(after.check_self_lockout(&by, &before), expected, "{name}");
         }
     }
 
@@ -402,7 +402,7 @@ mod tests {
         let authenticates = |policy: &Policy, password: &[u8]| {
             policy
                 .user("ada")
-                .expect("there")
+                .expect("the user exists")
                 .credentials
                 .iter()
                 .any(|one| one.is_password(password))
@@ -415,7 +415,11 @@ mod tests {
         let put = |credentials| Change::PutScram("ada".to_owned(), credentials);
         policy.change(put(vec![scram(Mechanism::Sha256, "new")])).expect("set");
         assert!(authenticates(&policy, b"new") && !authenticates(&policy, b"old"));
-        assert_eq!(policy.user("ada").expect("there").credentials.len(), 2, "the token is kept");
+        assert_eq!(
+            policy.user("ada").expect("the user exists").credentials.len(),
+            2,
+            "the token is kept"
+        );
         let twice = vec![scram(Mechanism::Sha256, "a"), scram(Mechanism::Sha256, "b")];
         assert!(matches!(policy.change(put(twice)), Err(ChangeError::Invalid(_))));
 
@@ -424,7 +428,7 @@ mod tests {
         policy.change(Change::PutUser(User { credentials, ..User::new("ada") })).expect("put");
         let remove = |mechanism| Change::RemoveScram("ada".to_owned(), mechanism);
         policy.change(remove(Mechanism::Sha512)).expect("the credential exists");
-        let left = &policy.user("ada").expect("there").credentials;
+        let left = &policy.user("ada").expect("the user exists").credentials;
         assert_eq!(
             left,
             &[scram(Mechanism::Sha256, "new")],

@@ -88,10 +88,10 @@ impl Edit {
 
 /// Returns the index of the token that expires first among those with the same name as `token`.
 fn first_to_expire(credentials: &[Credential], token: &Credential) -> Option<usize> {
-    let Credential::Token { name: wanted, .. } = token else { return None };
+    let Credential::Token { name: expected, .. } = token else { return None };
     let end = |(index, one): (usize, &Credential)| {
         let Credential::Token { name, expires_ms: Some(end), .. } = one else { return None };
-        (name == wanted).then_some((*end, index))
+        (name == expected).then_some((*end, index))
     };
     credentials.iter().enumerate().filter_map(end).min().map(|(_, index)| index)
 }
@@ -113,19 +113,19 @@ mod tests {
             Edit::Password(vec![Credential::password(text, &[1; 16]).expect("a password")])
         };
         assert!(password(b"x").apply("ada", None).is_none());
-        let ada = permissions(true).apply("ada", None).expect("made");
-        let ada = password(b"one").apply("ada", Some(&ada)).expect("there");
+        let ada = permissions(true).apply("ada", None).expect("created");
+        let ada = password(b"one").apply("ada", Some(&ada)).expect("the user exists");
         let brief = Credential::token("brief", b"brief", Some(10));
-        let ada = Edit::AddToken(brief, 0).apply("ada", Some(&ada)).expect("there");
-        let permanent = Credential::token("lasting", b"lasting", None);
-        let ada = Edit::AddToken(permanent, 10).apply("ada", Some(&ada)).expect("there");
-        let ada = password(b"two").apply("ada", Some(&ada)).expect("there");
-        let ada = permissions(false).apply("ada", Some(&ada)).expect("there");
+        let ada = Edit::AddToken(brief, 0).apply("ada", Some(&ada)).expect("the user exists");
+        let permanent = Credential::token("permanent", b"permanent", None);
+        let ada = Edit::AddToken(permanent, 10).apply("ada", Some(&ada)).expect("the user exists");
+        let ada = password(b"two").apply("ada", Some(&ada)).expect("the user exists");
+        let ada = permissions(false).apply("ada", Some(&ada)).expect("the user exists");
         assert_eq!(ada.credentials.len(), 2, "the expired token was removed");
         assert!(!ada.enabled && ada.credentials.iter().any(|one| one.is_password(b"two")));
         let digest = ada.credentials.iter().find_map(Credential::digest);
         let remove = Edit::RemoveToken(digest.expect("a token"));
-        let ada = remove.clone().apply("ada", Some(&ada)).expect("there");
+        let ada = remove.clone().apply("ada", Some(&ada)).expect("the user exists");
         assert_eq!(ada.credentials.len(), 1);
         assert!(remove.apply("ada", Some(&ada)).is_none());
     }
@@ -136,7 +136,7 @@ mod tests {
             Credential::token(name, format!("{name} {end}").as_bytes(), Some(end))
         };
         let add = |ada: &User, token: Credential| {
-            Edit::AddToken(token, 0).apply("ada", Some(ada)).expect("there")
+            Edit::AddToken(token, 0).apply("ada", Some(ada)).expect("the user exists")
         };
         let mut ada = add(&User::new("ada"), token("phone", 1));
         for end in (2..).take(CREDENTIALS_MAX) {

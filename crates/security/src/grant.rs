@@ -314,11 +314,8 @@ mod tests {
     fn grant_errors_show_the_correct_syntax() {
         let error = |text: &str| text.parse::<Grant>().expect_err(text).to_string();
         assert!(error("allow publish subject").contains("allow|deny ACTIONS KIND PATTERN"));
-        assert!(
-            error("unknown action \"write\"; expected")
-                .contains("\"write\" is no action; they are")
-        );
-        assert!(error("unknown resource kind \"topic\"").contains("\"topic\" is no kind"));
+        assert!(error("allow write subject a").contains("unknown action \"write\"; expected"));
+        assert!(error("allow publish topic a").contains("unknown resource kind \"topic\""));
         assert_eq!(
             error("allow create subject a"),
             "resource kind subject does not support the action create"

@@ -314,7 +314,7 @@ impl Glob {
             match (self.atoms.get(atom), next) {
                 (None, None) | (Some(Atom::Below), None) => return true,
                 (Some(Atom::Below), Some(byte)) if byte == self.separator => return true,
-                (Some(Atom::Byte(wanted)), Some(byte)) if *wanted == byte => {
+                (Some(Atom::Byte(expected)), Some(byte)) if *expected == byte => {
                     (at, atom) = (at + 1, atom + 1);
                     continue;
                 }
@@ -363,7 +363,9 @@ impl Glob {
             for at in states.iter() {
                 let Some(atom) = self.atoms.get(at) else { continue };
                 match (atom, symbol) {
-                    (Atom::Byte(wanted), Symbol::Byte(byte)) if *wanted == byte => next.add(at + 1),
+                    (Atom::Byte(expected), Symbol::Byte(byte)) if *expected == byte => {
+                        next.add(at + 1)
+                    }
                     (Atom::Run, Symbol::Byte(byte)) if byte != self.separator => next.add(at),
                     (Atom::Run, Symbol::One) | (Atom::All, _) | (Atom::Below, Symbol::Rest) => {
                         next.add(at);
@@ -396,7 +398,7 @@ impl Glob {
             for at in states.iter() {
                 match symbol {
                     Symbol::Byte(byte) => match self.atoms.get(at) {
-                        Some(Atom::Byte(wanted)) if wanted == byte => next.add(at + 1),
+                        Some(Atom::Byte(expected)) if expected == byte => next.add(at + 1),
                         Some(Atom::Below) if *byte == self.separator => next.add(at + 1),
                         Some(Atom::Run) if *byte != self.separator => next.add(at),
                         Some(Atom::All) => next.add(at),

@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn permissions_default_to_no_match() {
         let mut policy = Policy::default();
-        policy.put_user(user("ada", &[])).expect("room");
+        policy.put_user(user("ada", &[])).expect("below the limit");
         let permissions = policy.permissions(&Identity::builtin("ada"), b"");
         for kind in ResourceKind::ALL {
             for action in [Action::Publish, Action::Consume, Action::Describe] {
@@ -397,7 +397,7 @@ mod tests {
     fn deleted_or_disabled_user_has_no_permissions() {
         let mut policy = Policy::default();
         let ada = User { enabled: false, ..user("ada", &["allow all subject **"]) };
-        policy.put_user(ada).expect("room");
+        policy.put_user(ada).expect("below the limit");
         for name in ["ada", "bob"] {
             assert!(!policy.is_active(&Identity::builtin(name)));
             let permissions = policy.permissions(&Identity::builtin(name), b"");
@@ -412,7 +412,7 @@ mod tests {
             credentials: vec![Credential::token("", token, Some(1000))],
             ..user("ada", &[])
         };
-        policy.put_user(with(b"one")).expect("room");
+        policy.put_user(with(b"one")).expect("below the limit");
         let name = |policy: &Policy, token: &[u8], at| {
             policy.user_with_token(token, at).map(|(user, _)| user.name.clone())
         };
@@ -423,7 +423,7 @@ mod tests {
         let identity =
             Identity { credential_digest: digest_bytes.map(Arc::from), ..Identity::builtin("ada") };
         assert!(policy.is_active(&identity));
-        policy.put_user(with(b"two")).expect("room");
+        policy.put_user(with(b"two")).expect("below the limit");
         assert_eq!(name(&policy, b"one", 0), None, "it was replaced");
         assert!(policy.is_active(&Identity::builtin("ada")) && !policy.is_active(&identity));
         assert!(policy.remove_user("ada") && name(&policy, b"two", 0).is_none());
@@ -436,12 +436,12 @@ mod tests {
             name: name.to_owned(),
             grants: vec![grant.parse().expect(grant)],
         };
-        policy.put_role(role("read", "allow consume subject **")).expect("room");
-        policy.put_role(role("write", "allow publish subject **")).expect("room");
-        policy.put_role(role("other", "allow purge queue **")).expect("room");
+        policy.put_role(role("read", "allow consume subject **")).expect("below the limit");
+        policy.put_role(role("write", "allow publish subject **")).expect("below the limit");
+        policy.put_role(role("other", "allow purge queue **")).expect("below the limit");
         let roles = vec!["read".to_owned(), "write".to_owned()];
         let grants = ["deny consume subject secret", "allow create queue **"];
-        policy.put_user(User { roles, ..user("ada", &grants) }).expect("room");
+        policy.put_user(User { roles, ..user("ada", &grants) }).expect("below the limit");
         let scope = Some(vec!["read".to_owned(), "other".to_owned()].into());
         let permissions = policy.permissions(&Identity { scope, ..Identity::builtin("ada") }, b"");
         assert!(permissions.allows(Action::Consume, ResourceKind::Subject, b"a"));
@@ -467,22 +467,25 @@ mod tests {
     fn change_affects_only_related_identities() {
         let mut policy = Policy::default();
         let reader = || Role { name: "reader".to_owned(), grants: Vec::new() };
-        policy.put_role(reader()).expect("room");
+        policy.put_role(reader()).expect("below the limit");
         policy
             .put_user(User { roles: vec!["reader".to_owned()], ..user("ada", &[]) })
-            .expect("room");
-        policy.put_user(user("bob", &[])).expect("room");
+            .expect("below the limit");
+        policy.put_user(user("bob", &[])).expect("below the limit");
         let affected = |change: &dyn Fn(&mut Policy)| {
             let mut changed = policy.clone();
             change(&mut changed);
             ["ada", "bob"].map(|name| !changed.is_unchanged_for(&Identity::builtin(name), &policy))
         };
         assert_eq!(
-            affected(&|policy| policy.put_user(user("eve", &[])).expect("room")),
+            affected(&|policy| policy.put_user(user("eve", &[])).expect("below the limit")),
             [false; 2]
         );
         assert_eq!(affected(&|policy| assert!(policy.remove_user("bob"))), [false, true]);
-        assert_eq!(affected(&|policy| policy.put_role(reader()).expect("room")), [true, false]);
+        assert_eq!(
+            affected(&|policy| policy.put_role(reader()).expect("below the limit")),
+            [true, false]
+        );
         let quota = Quota { connections: Some(1), ..Quota::default() };
         let limit = |policy: &mut Policy| policy.put_quota(Grantee::User("ada".to_owned()), quota);
         assert_eq!(affected(&limit), [true; 2], "any quota change affects all identities");
@@ -496,7 +499,7 @@ mod tests {
         assert!(!anonymous.allows(Action::Alter, ResourceKind::Admin, b"users"));
         let mut root = user("root", &[]);
         root.roles.push(ADMIN.to_owned());
-        policy.put_user(root).expect("room");
+        policy.put_user(root).expect("below the limit");
         let root = policy.permissions(&Identity::builtin("root"), b"");
         assert!(root.allows(Action::Alter, ResourceKind::Admin, b"users"));
         let none = Role { name: ADMIN.to_owned(), grants: Vec::new() };
@@ -510,7 +513,7 @@ mod tests {
     fn explain_reports_the_deciding_grant() {
         let mut policy = Policy::default();
         let grants = ["allow publish subject a/**", "deny publish subject a/secret"];
-        policy.put_user(user("ada", &grants)).expect("room");
+        policy.put_user(user("ada", &grants)).expect("below the limit");
         let permissions = policy.permissions(&Identity::builtin("ada"), b"");
         let why = permissions.explain(Action::Publish, ResourceKind::Subject, b"a/secret");
         assert_eq!(why.decision, Decision::Denied);
@@ -523,7 +526,7 @@ mod tests {
     fn invalid_substitution_makes_deny_grant_match_everything() {
         let mut policy = Policy::default();
         let grants = ["allow publish subject **", "deny publish subject c/${client}/**"];
-        policy.put_user(user("ada", &grants)).expect("room");
+        policy.put_user(user("ada", &grants)).expect("below the limit");
         let permissions = policy.permissions(&Identity::builtin("ada"), b"#");
         assert!(!permissions.allows(Action::Publish, ResourceKind::Subject, b"c/x"));
         let permissions = policy.permissions(&Identity::builtin("ada"), b"x");
@@ -547,7 +550,7 @@ mod tests {
             let decision = |grants: &[String]| {
                 let mut policy = Policy::default();
                 let texts: Vec<&str> = grants.iter().map(String::as_str).collect();
-                policy.put_user(user("ada", &texts)).expect("room");
+                policy.put_user(user("ada", &texts)).expect("below the limit");
                 let permissions = policy.permissions(&Identity::builtin("ada"), b"");
                 permissions.decide(Action::Publish, ResourceKind::Subject, name.as_bytes())
             };

@@ -79,7 +79,7 @@ impl Engine for MemoryEngine {
             state.begin(committer.commits);
             for step in &plan.steps {
                 match step {
-                    PlanStep::Mutation(image) => state.apply(image),
+                    PlanStep::Mutation(mutation) => state.apply(mutation),
                     PlanStep::Batch { meta, payload, .. } => {
                         state.apply_batch(meta, payload.to_bytes(meta.base));
                     }

@@ -46,14 +46,14 @@ pub fn subtract(set: &[Range<u64>], other: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut other = other.iter().peekable();
     for range in set {
         let mut from = range.start;
-        while let Some(gone) = other.next_if(|gone| gone.end <= range.end) {
-            if from < gone.start {
-                left.push(from..gone.start);
+        while let Some(removed) = other.next_if(|removed| removed.end <= range.end) {
+            if from < removed.start {
+                left.push(from..removed.start);
             }
-            from = from.max(gone.end);
+            from = from.max(removed.end);
         }
         // The next range of `other` can also overlap later ranges, so do not consume it.
-        let end = other.peek().map_or(range.end, |gone| gone.start.min(range.end));
+        let end = other.peek().map_or(range.end, |removed| removed.start.min(range.end));
         if from < end {
             left.push(from..end);
         }

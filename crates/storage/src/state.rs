@@ -207,8 +207,8 @@ impl<P: Location> State<P> {
     }
 
     /// Applies a mutation other than a batch.
-    pub fn apply(&mut self, meta: &Mutation) {
-        match meta {
+    pub fn apply(&mut self, mutation: &Mutation) {
+        match mutation {
             Mutation::Log(row) => self.apply_log(row),
             Mutation::SetRetention { log, policy } => self.apply_policy(*log, policy),
             Mutation::Batch(_) => debug_assert!(false, "batches are applied with apply_batch"),
@@ -238,11 +238,11 @@ impl<P: Location> State<P> {
     }
 
     /// Applies an appended batch that is stored at the given location.
-    pub fn apply_batch(&mut self, meta: &BatchMeta, place: P) {
-        let segment_id = place.segment_id();
+    pub fn apply_batch(&mut self, meta: &BatchMeta, location: P) {
+        let segment_id = location.segment_id();
         let log = self.log_mut(meta.log);
         let before = log.subjects.heap_subjects();
-        let inserted = log.insert(meta, place, false);
+        let inserted = log.insert(meta, location, false);
         let slots = if inserted { log.index_subjects(meta) } else { Vec::new() };
         let after = log.subjects.heap_subjects();
         adjust(&mut self.usage.subjects, before, after);
@@ -291,11 +291,11 @@ impl<P: Location> State<P> {
     }
 
     /// Restores the location of a WAL batch whose other effects the checkpoint already includes.
-    pub fn restore_batch_location(&mut self, meta: &BatchMeta, place: P) {
-        let segment_id = place.segment_id();
+    pub fn restore_batch_location(&mut self, meta: &BatchMeta, location: P) {
+        let segment_id = location.segment_id();
         let Some(log) = self.logs.get_mut(meta.log) else { return };
         let before = log.subjects.heap_subjects();
-        let inserted = log.insert(meta, place, true);
+        let inserted = log.insert(meta, location, true);
         adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
         if inserted {
             self.note_segment(segment_id, meta);
@@ -350,11 +350,11 @@ impl<P: Location> State<P> {
         self.log_mut(id).extra_mut().refs = refs;
     }
 
-    fn load_ref(&mut self, queue: LogId, place: u64, reference: StoredRef) {
+    fn load_ref(&mut self, queue: LogId, queue_offset: u64, reference: StoredRef) {
         if !self.logs.contains(queue) {
             return;
         }
-        let new = self.log_mut(queue).extra_mut().refs.insert(place, reference).is_none();
+        let new = self.log_mut(queue).extra_mut().refs.insert(queue_offset, reference).is_none();
         self.usage.refs += u64::from(new);
         if let Some(log) = self.logs.get_mut(reference.log) {
             log.add_ref(reference.offset);
@@ -529,7 +529,7 @@ impl<P: Location> State<P> {
         let key = (name.clone(), id);
         let before = match state {
             Some(state) => match self.cursors.get_mut(&key) {
-                Some(place) => Some(std::mem::replace(place, state.clone())),
+                Some(existing) => Some(std::mem::replace(existing, state.clone())),
                 None => {
                     let key = (Bytes::copy_from_slice(name), id);
                     self.cursors.insert(key, state.clone())
@@ -590,14 +590,14 @@ impl<P: Location> State<P> {
     }
 
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
-        for place in queue_offsets {
+        for queue_offset in queue_offsets {
             let Some(log) = self.logs.get_mut(queue) else { return };
             if log.extra().refs.is_empty() {
                 return;
             }
-            let Some(reference) = log.extra_mut().refs.remove(place) else { continue };
+            let Some(reference) = log.extra_mut().refs.remove(queue_offset) else { continue };
             self.usage.refs -= 1;
-            self.dirty.add(RowKey::Refs(queue, refs_block(*place)));
+            self.dirty.add(RowKey::Refs(queue, refs_block(*queue_offset)));
             let Some(log) = self.logs.get_mut(reference.log) else { continue };
             if log.remove_ref(reference.offset) {
                 self.free(reference.log, (reference.offset, reference.offset + 1));
@@ -627,9 +627,9 @@ impl<P: Location> State<P> {
                 let row = Row { value: Bytes::copy_from_slice(value), dirty: true };
                 self.usage.add_row(key.len(), value.len());
                 match rows.get_mut(key) {
-                    Some(place) => {
-                        self.usage.remove_row(key.len(), place.value.len());
-                        !std::mem::replace(place, row).dirty
+                    Some(existing) => {
+                        self.usage.remove_row(key.len(), existing.value.len());
+                        !std::mem::replace(existing, row).dirty
                     }
                     None => rows.insert(Bytes::copy_from_slice(key), row).is_none(),
                 }
@@ -715,7 +715,7 @@ impl<P: Location> State<P> {
             let refs = log.extra().refs.iter();
             let removed = refs
                 .filter(|(_, reference)| lost(&self.logs, id) || lost(&self.logs, reference.log));
-            let queue_offsets: Vec<_> = removed.map(|(place, _)| *place).collect();
+            let queue_offsets: Vec<_> = removed.map(|(queue_offset, _)| *queue_offset).collect();
             self.apply_settle(id, &queue_offsets);
             if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == WriteMode::Memory) {
                 let row = LogRow { first: log.row.next, ..log.row() };
@@ -805,8 +805,8 @@ impl<P: Location> State<P> {
     pub fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
         let Some(queue) = self.existing(queue) else { return Vec::new() };
         let refs = queue.extra().refs.range(from..).take(limit);
-        refs.map(|(place, reference)| Reference {
-            queue_offset: *place,
+        refs.map(|(queue_offset, reference)| Reference {
+            queue_offset: *queue_offset,
             log: reference.log,
             offset: reference.offset,
             priority: reference.priority,

@@ -63,13 +63,13 @@ impl<P: Location> State<P> {
     ) -> Option<FlushCandidate<P>> {
         let log = self.logs.get(id)?;
         let batch = log.index.at(base).filter(|batch| batch.base == base)?;
-        let place = batch.location;
-        ((1..=segment_id).contains(&place.segment_id())).then(|| FlushCandidate {
+        let location = batch.location;
+        ((1..=segment_id).contains(&location.segment_id())).then(|| FlushCandidate {
             base,
             last: batch.last,
             max_timestamp_ms: batch.max_timestamp_ms,
             appended_ms: batch.appended_ms,
-            location: place.clone(),
+            location: location.clone(),
             subjects: log.subjects.subjects(&batch.column),
         })
     }

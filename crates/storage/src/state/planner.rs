@@ -414,8 +414,8 @@ impl<'a, P: Location> Planner<'a, P> {
         })
     }
 
-    pub(super) fn push_mutation(&mut self, meta: Mutation) {
-        self.plan.steps.push(PlanStep::Mutation(meta));
+    pub(super) fn push_mutation(&mut self, mutation: Mutation) {
+        self.plan.steps.push(PlanStep::Mutation(mutation));
     }
 
     /// Changes the row of a log and emits it as a mutation.

@@ -555,8 +555,8 @@ mod tests {
                 let committed = before.replace((plan, pending_state, records));
                 let Some((plan, _, records)) = committed else { continue };
                 for step in &plan.steps {
-                    if let PlanStep::Mutation(meta) = step {
-                        state.apply(meta);
+                    if let PlanStep::Mutation(mutation) = step {
+                        state.apply(mutation);
                     }
                 }
                 let bounds = state.bounds(LOG).expect("the log exists");

@@ -415,7 +415,7 @@ mod tests {
         assert!(table.add_record(0, 5, 0, &hidden), "the slot becomes dirty");
         assert!(!table.add_record(0, 6, 0, &hidden));
         assert!(matches!(table.0, Repr::Single { .. }) && table.heap_subjects() == 0);
-        for weight in [2, 2] {
+        for expected in [2, 2] {
             assert_eq!(span_of(&table, "a"), Some((5, Some(6))));
             let matching = |filter: &[u8]| {
                 let filter = Filter::mqtt(&filter.to_vec().into()).unwrap();
@@ -423,7 +423,7 @@ mod tests {
             };
             assert_eq!((matching(b"+")[0], matching(b"a")), (0, vec![0]));
             table.intern(&Subjects::One(subject("b")), 1);
-            assert_eq!(table.heap_subjects(), weight);
+            assert_eq!(table.heap_subjects(), expected);
         }
         assert!(!table.add_record(0, 7, 0, &hidden), "the slot is still dirty");
         table.remove_if_idle(0, 100);

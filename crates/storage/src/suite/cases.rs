@@ -291,7 +291,7 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
     none(Op::DropLog(LOG));
     // Operations that only release data are ignored for a missing log, so they do not fail the
     // write.
-    let gone = [
+    let ignored = [
         Op::Cursor { name: Bytes::from("c"), log: LOG, state: Some(Default::default()) },
         Op::Settle { queue: LOG, queue_offsets: vec![1] },
         Op::UpdateRefs {
@@ -299,7 +299,7 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
             states: vec![RefState { queue_offset: 1, deliveries: 1, not_before_ms: 0 }],
         },
     ];
-    assert!(commit(engine, write(gone)).is_ok());
+    assert!(commit(engine, write(ignored)).is_ok());
     assert_eq!(engine.cursors(b"", 10), []);
     assert_eq!(engine.bounds(LOG), None);
     assert_eq!(engine.read(LOG, 0, READ).map(|batches| batches.len()), Err(ReadError::NoLog));

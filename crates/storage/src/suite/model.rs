@@ -240,9 +240,9 @@ impl Model {
             Op::UpdateRefs { queue, states } => {
                 let Ok(queue) = self.log(*queue) else { return Ok(()) };
                 for state in states {
-                    if let Some(held) = queue.refs.get_mut(&state.queue_offset) {
-                        held.deliveries = state.deliveries;
-                        held.not_before_ms = state.not_before_ms;
+                    if let Some(reference) = queue.refs.get_mut(&state.queue_offset) {
+                        reference.deliveries = state.deliveries;
+                        reference.not_before_ms = state.not_before_ms;
                     }
                 }
             }
@@ -272,16 +272,16 @@ impl Model {
             log.records.retain(|offset, record| {
                 let visible = !dropped && *offset >= first && !record.deleted;
                 let awaited = *offset >= floor && !log.unpinned.contains(offset);
-                let held = awaited || persistent.contains(&(*id, *offset));
-                record.volatile |= !visible && !held;
-                visible || held || referred.contains(&(*id, *offset))
+                let pinned = awaited || persistent.contains(&(*id, *offset));
+                record.volatile |= !visible && !pinned;
+                visible || pinned || referred.contains(&(*id, *offset))
             });
         }
     }
 
     fn create(&mut self, id: LogId, mode: WriteMode, first: Offset) -> Result<(), SubmitError> {
         match self.logs.get(&id) {
-            Some(log) if log.dropped && self.is_held(id) => {
+            Some(log) if log.dropped && self.is_referenced(id) => {
                 Err(SubmitError::Bound("the id of a dropped log cannot be reused"))
             }
             Some(log) if !log.dropped => Ok(()),
@@ -307,8 +307,8 @@ impl Model {
         }
     }
 
-    fn is_held(&self, id: LogId) -> bool {
-        self.logs.values().any(|queue| queue.refs.values().any(|held| held.log == id))
+    fn is_referenced(&self, id: LogId) -> bool {
+        self.logs.values().any(|queue| queue.refs.values().any(|reference| reference.log == id))
     }
 
     fn log(&mut self, id: LogId) -> Result<&mut Log, SubmitError> {
@@ -461,7 +461,7 @@ impl Model {
                 log.records.clear();
                 log.refs.clear();
             }
-            log.refs.retain(|_, held| !volatile.contains(&held.log));
+            log.refs.retain(|_, reference| !volatile.contains(&reference.log));
             log.records.retain(|_, record| !record.volatile);
             if volatile.contains(id) {
                 log.windows.clear();
@@ -673,7 +673,7 @@ fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<Stri
                 .last()
                 .map(|last| SubjectSpan { first: got.map_or(0, |span| span.first), last: *last });
             if got != expected || !bound {
-                return Some(format!("span of {subject}: got {got:?}, wanted {expected:?}"));
+                return Some(format!("span of {subject}: got {got:?}, expected {expected:?}"));
             }
         }
     }

@@ -112,7 +112,7 @@ fn check_accepts_every_codec_and_reports_timestamps() {
 #[test]
 fn check_reports_the_specific_error() {
     let rejected = |change: fn(&mut Vec<u8>)| {
-        checked(&client(Codec::None, &[b"one", b"two"], change)).expect_err("refused")
+        checked(&client(Codec::None, &[b"one", b"two"], change)).expect_err("rejected")
     };
     assert_eq!(rejected(|bytes| bytes[16] = 1), BatchError::Magic(1));
     assert_eq!(rejected(|bytes| bytes[22] = 5), BatchError::Codec);
