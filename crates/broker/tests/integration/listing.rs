@@ -39,7 +39,8 @@ fn visible_names(broker: &TestBroker, conn: ConnId) -> [Vec<String>; 3] {
 
 #[test]
 fn listings_show_only_permitted_resources() {
-    let (broker, ada) = setup_as_ada(&["allow describe stream st.*", "allow describe space sp.b"]);
+    let (broker, ada) =
+        setup_as_ada(&["allow describe stream st.*", "allow describe exchange sp.b"]);
     assert_eq!(
         visible_names(&broker, ada),
         [vec!["st.a".to_owned()], vec![], vec!["sp.b".to_owned()]]
