@@ -100,8 +100,8 @@ STORAGE = [
         ("robust_storage_flush_backlog_bytes", "flush backlog"),
     ]),
     ("Writes rejected", "cps", [
-        (f"rate(robust_storage_refused_busy_total{RATE})", "busy"),
-        (f"rate(robust_storage_refused_full_total{RATE})", "full"),
+        (f"rate(robust_storage_rejected_busy_total{RATE})", "busy"),
+        (f"rate(robust_storage_rejected_full_total{RATE})", "full"),
     ]),
     ("State", "short", [
         ("robust_storage_full", "full"),
