@@ -551,7 +551,8 @@ mod tests {
     fn inequivalent_arguments_get_rabbitmq_errors() {
         let differs = |requested: &QueueDeclaration, current: &QueueDeclaration| {
             let error = queue_difference(requested, current).expect("differs");
-            let (_, text) = error.text.split_once("the error names the queue").expect("its form");
+            let (_, text) =
+                error.text.split_once("'pq' in vhost '/': ").expect("the error names the queue");
             text.to_owned()
         };
         let plain = declaration(&TableWriter::new());

@@ -261,8 +261,8 @@ fn broker_errors_map_to_rabbitmq_errors() {
             declare("q").into(),
             RequestError::Limit("queues per user"),
             406,
-            "PRECONDITION_FAILED - queue 'q' in vhost '/': the limit of queues per user is \
-             reached; use fewer, or have it raised",
+            "PRECONDITION_FAILED - queue 'q' in vhost '/': limit of queues per user \
+             reached; use fewer or raise the limit",
         ),
         (
             bind("q", "amq.topic", "k").into(),
