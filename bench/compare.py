@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Measures robust-server beside mosquitto, nats-server, Kafka's broker and rabbitmq-server.
+"""Compares robust-server with mosquitto, nats-server, Kafka and RabbitMQ.
 
-    bench/compare [--rounds 7] [--seconds 10] [--only mqtt,nats,kafka,amqp,footprint]
+    bench/compare.py [--rounds 7] [--seconds 10] [--only mqtt,nats,kafka,amqp,footprint]
 
-Installs what is missing into ~/.cache/robustmq-bench (ROBUSTMQ_BENCH_CACHE), starts each server
-itself on loopback ports that are free, measures ours and theirs in turn, and writes
-docs/benchmarks.md and bench/results/<date>-<commit>.json. Nothing is started as a service.
+The program installs missing servers with apt or into ~/.cache/robustmq-bench (ROBUSTMQ_BENCH_CACHE), starts them on
+free loopback ports and measures them alternately. It writes docs/benchmarks.md and
+bench/results/<date>-<commit>.json. No server is started as a service.
 """
 
 import argparse
@@ -30,14 +30,24 @@ import time
 import urllib.request
 import zipfile
 
-sys.dont_write_bytecode = True
-from section import ROOT, put_head
+from environment import ROOT, commit, machine, output_of
+from section import put_head, save_results
 
-# What the page has from here.
-SECTIONS = {"Rates", "Ours over theirs", "Footprint", "Targets", "Runs that failed"}
-CACHE = pathlib.Path(
-    os.environ.get("ROBUSTMQ_BENCH_CACHE", pathlib.Path.home() / ".cache" / "robustmq-bench")
-)
+# The sections of the page that this program writes.
+SECTIONS = {"Rates", "Ratios", "Footprint", "Targets", "Failed runs"}
+
+ABOUT = """\
+The figures dated 2026-12-24 and 2026-12-25 come from a build with profile-guided optimization (PGO,
+[ADR 33](adr/0033-profile-guided-optimization.md)). Packaged releases are built with PGO, but `make build` is not, so
+expect lower rates from a local build.
+
+Run `make bench` (`bench/compare.py`) to measure the first four sections on your machine. The server and the load
+generator (`robust-bench`) share one machine and connect over loopback, so the generator's CPU use limits the rates.
+Messages per CPU second of the server depend less on the generator, and the targets use that measure. Cases with a
+fixed rate run in an open loop and measure latency from the intended send time. The other cases run in a closed loop,
+where latency mostly reflects the number of messages in flight."""
+
+CACHE = pathlib.Path(os.environ.get("ROBUSTMQ_BENCH_CACHE", pathlib.Path.home() / ".cache" / "robustmq-bench"))
 KAFKA_VERSION = "4.3.1"
 GO_VERSION = "1.26.8"
 
@@ -48,34 +58,23 @@ READY_MAX_MS = 100
 BINARY_MAX = 20 * MEGABYTE
 
 
-def say(text):
+def log_progress(text):
     print(text, file=sys.stderr, flush=True)
 
 
 def run(*command, **options):
-    """Runs a command to its end; its output goes to ours."""
+    """Runs a command and raises an exception if it fails."""
     return subprocess.run([str(part) for part in command], check=True, stdin=subprocess.DEVNULL, **options)
 
 
-def output_of(*command):
-    """What a command prints, on either channel; empty if it cannot be run."""
-    try:
-        done = subprocess.run(
-            [str(part) for part in command],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=60,
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return done.stdout.decode(errors="replace").strip()
+# Installation.
 
-
-# Installing. ------------------------------------------------------------------------------------
 
 def on_path(program):
     return shutil.which(program, path=os.environ["PATH"] + ":/usr/sbin:/usr/lib/rabbitmq/bin")
 
 
-# Debian starts the service of a new package unless a policy says no.
+# Debian starts the service of a new package unless policy-rc.d forbids it.
 INSTALL = """
 set -e
 . "$1"
@@ -90,39 +89,39 @@ install_packages "$2"
 """
 
 
-def debian(program, package):
-    """A program of a Debian package, installed if it is missing."""
+def require_program(program, package):
+    """Returns the path of a program, after installing its Debian package if necessary."""
     if not on_path(program):
-        say(f"installing {package}")
+        log_progress(f"installing {package}")
         run("bash", "-c", INSTALL, "install", ROOT / "scripts" / "packages.sh", package, stdout=sys.stderr)
     return on_path(program) or sys.exit(f"{program} is not on the path after installing {package}")
 
 
 def go():
-    """A Go that can build the current nats-server, through the Go proxy if need be."""
-    found = on_path("go") or shutil.which("go", path="/usr/local/go/bin")
-    version = output_of(found, "env", "GOVERSION") if found else ""
+    """Returns a Go toolchain that can build nats-server, downloading it from the Go proxy if necessary."""
+    installed = on_path("go") or shutil.which("go", path="/usr/local/go/bin")
+    version = output_of(installed, "env", "GOVERSION") if installed else ""
     with contextlib.suppress(IndexError, ValueError):
-        # From 1.21 on, Go fetches the release that a module asks for by itself.
+        # Go 1.21 and later download the toolchain that a module requires.
         if int(version.split(".")[1]) >= 21:
-            return found
-    machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
-    name = f"v0.0.1-go{GO_VERSION}.linux-{machine}"
+            return installed
+    architecture = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    name = f"v0.0.1-go{GO_VERSION}.linux-{architecture}"
     tree = CACHE / "go" / f"golang.org/toolchain@{name}"
     if not (tree / "bin" / "go").exists():
-        say(f"fetching Go {GO_VERSION}")
-        # What go itself would ask.
-        proxies = os.environ.get("GOPROXY") or (output_of(found, "env", "GOPROXY") if found else "")
+        log_progress(f"fetching Go {GO_VERSION}")
+        # Use the same proxy as the go command.
+        proxies = os.environ.get("GOPROXY") or (output_of(installed, "env", "GOPROXY") if installed else "")
         if not proxies:
-            sys.exit("no Go here: install golang-go, or say in GOPROXY where to fetch one")
+            sys.exit("Go is not installed: install golang-go, or set GOPROXY to download a toolchain")
         proxy = proxies.split(",")[0].rstrip("/")
         archive = CACHE / "go.zip"
         urllib.request.urlretrieve(f"{proxy}/golang.org/toolchain/@v/{name}.zip", archive)
         with zipfile.ZipFile(archive) as file:
             file.extractall(CACHE / "go")
         archive.unlink()
-        for folder in ("bin", "pkg/tool"):
-            for path in (tree / folder).rglob("*"):
+        for directory in ("bin", "pkg/tool"):
+            for path in (tree / directory).rglob("*"):
                 path.chmod(0o755)
     return tree / "bin" / "go"
 
@@ -130,7 +129,7 @@ def go():
 def nats_server():
     binary = CACHE / "bin" / "nats-server"
     if not binary.exists():
-        say("installing nats-server")
+        log_progress("installing nats-server")
         environment = dict(os.environ, GOBIN=str(CACHE / "bin"))
         module = "github.com/nats-io/nats-server/v2@v2.15.2"
         run(go(), "install", module, env=environment, cwd="/", stdout=sys.stderr)
@@ -138,35 +137,43 @@ def nats_server():
 
 
 def kafka_classpath():
-    """The jars of Kafka's broker and its storage tool, from Maven Central."""
-    folder = CACHE / f"kafka-{KAFKA_VERSION}"
-    if not (folder / ".complete").exists():
-        say(f"installing Kafka {KAFKA_VERSION}")
-        debian("java", "default-jre-headless")
-        maven = debian("mvn", "maven")
-        folder.mkdir(parents=True, exist_ok=True)
+    """Returns the classpath of the Kafka broker and its storage tool, downloaded from Maven Central."""
+    directory = CACHE / f"kafka-{KAFKA_VERSION}"
+    if not (directory / ".complete").exists():
+        log_progress(f"installing Kafka {KAFKA_VERSION}")
+        require_program("java", "default-jre-headless")
+        maven = require_program("mvn", "maven")
+        directory.mkdir(parents=True, exist_ok=True)
         dependencies = "".join(
             f"<dependency><groupId>org.apache.kafka</groupId><artifactId>{artifact}</artifactId>"
             f"<version>{KAFKA_VERSION}</version></dependency>"
             for artifact in ("kafka_2.13", "kafka-tools")
         )
-        (folder / "pom.xml").write_text(
+        (directory / "pom.xml").write_text(
             '<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>'
             "<groupId>robustmq</groupId><artifactId>bench</artifactId><version>1</version>"
             f"<dependencies>{dependencies}</dependencies></project>"
         )
         run(
-            maven, "-B", "-q", "-f", folder / "pom.xml", "dependency:copy-dependencies",
-            "-DincludeScope=runtime", f"-DoutputDirectory={folder}", stdout=sys.stderr,
+            maven,
+            "-B",
+            "-q",
+            "-f",
+            directory / "pom.xml",
+            "dependency:copy-dependencies",
+            "-DincludeScope=runtime",
+            f"-DoutputDirectory={directory}",
+            stdout=sys.stderr,
         )
-        (folder / ".complete").touch()
-    return f"{folder}/*"
+        (directory / ".complete").touch()
+    return f"{directory}/*"
 
 
-# Servers. ---------------------------------------------------------------------------------------
+# Servers.
+
 
 def free_ports(count):
-    """Ports that nobody listens on now."""
+    """Returns ports that are currently unused."""
     sockets = []
     for _ in range(count):
         one = socket.socket()
@@ -185,30 +192,30 @@ def is_open(port):
 
 
 def listener_pid(port):
-    """The process that listens on a port."""
+    """Returns the id of the process that listens on a port, or None."""
     inodes = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         for line in pathlib.Path(table).read_text().splitlines()[1:]:
             fields = line.split()
             if fields[3] == "0A" and int(fields[1].rsplit(":", 1)[1], 16) == port:
                 inodes.add(f"socket:[{fields[9]}]")
-    for folder in pathlib.Path("/proc").iterdir():
-        if not folder.name.isdigit():
+    for directory in pathlib.Path("/proc").iterdir():
+        if not directory.name.isdigit():
             continue
         with contextlib.suppress(OSError):
-            for descriptor in (folder / "fd").iterdir():
+            for descriptor in (directory / "fd").iterdir():
                 with contextlib.suppress(OSError):
                     if os.readlink(descriptor) in inodes:
-                        return int(folder.name)
+                        return int(directory.name)
     return None
 
 
 class Server:
-    """A running server: its port, the process that does the work, and what must be stopped."""
+    """A running server. Processes that still listen on `helper_ports` after it exits are stopped too."""
 
-    def __init__(self, name, command, port, scratch, environment=None, patience=60, leftovers=()):
-        self.name, self.port, self.leftovers = name, port, leftovers
-        self.command, self.scratch, self.patience = [str(part) for part in command], scratch, patience
+    def __init__(self, name, command, port, scratch, environment=None, start_timeout=60, helper_ports=()):
+        self.name, self.port, self.helper_ports = name, port, helper_ports
+        self.command, self.scratch, self.start_timeout = [str(part) for part in command], scratch, start_timeout
         self.environment = dict(os.environ, **(environment or {}))
         self.log = scratch / f"{name}.log"
         self.start()
@@ -216,10 +223,14 @@ class Server:
     def start(self):
         with open(self.log, "wb") as log:
             self.process = subprocess.Popen(
-                self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.scratch,
+                self.command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self.scratch,
                 env=self.environment,
             )
-        end = time.monotonic() + self.patience
+        end = time.monotonic() + self.start_timeout
         while not is_open(self.port):
             if self.process.poll() is not None or time.monotonic() > end:
                 tail = self.log.read_text(errors="replace")[-2000:]
@@ -236,8 +247,8 @@ class Server:
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait()
-        for port in self.leftovers:
-            # A helper that the server started and left behind on a port of ours.
+        for port in self.helper_ports:
+            # The server left a helper process behind, such as Erlang's epmd.
             pid = listener_pid(port)
             if pid:
                 with contextlib.suppress(ProcessLookupError):
@@ -254,7 +265,7 @@ def start_robust(binary, protocol, scratch, environment=None):
     names = ["mqtt", "kafka", "nats", "amqp"]
     *ports, admin = free_ports(5)
     data = pathlib.Path(tempfile.mkdtemp(prefix="robust-", dir=scratch))
-    lines = [f'data = "{data}/data"', "[node]", 'log = "warn"']
+    lines = [f'data_dir = "{data}/data"', "[node]", 'log_level = "warn"']
     lines += ["[http]", f'listen = ["127.0.0.1:{admin}"]']
     for name, port in zip(names, ports):
         lines += [f"[{name}]", f'listen = ["127.0.0.1:{port}"]']
@@ -270,13 +281,13 @@ def start_robust(binary, protocol, scratch, environment=None):
 def start_mosquitto(scratch, more=()):
     (port,) = free_ports(1)
     config = scratch / "mosquitto.conf"
-    # Without TCP_NODELAY its messages wait for the timer; with it, it is at its best here.
+    # TCP_NODELAY gives mosquitto its best results. Without it, Nagle's algorithm delays its messages.
     config.write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\n"
-        # Else it becomes a user who cannot read what is in our folders.
+        # By default mosquitto switches to a user that cannot read the scratch directory.
         f"set_tcp_nodelay true\nlog_type error\nuser {getpass.getuser()}\n" + "".join(f"{line}\n" for line in more)
     )
-    return Server("mosquitto", [debian("mosquitto", "mosquitto"), "-c", config], port, scratch)
+    return Server("mosquitto", [require_program("mosquitto", "mosquitto"), "-c", config], port, scratch)
 
 
 def start_nats(scratch):
@@ -295,20 +306,22 @@ def start_kafka(scratch):
         f"controller.listener.names=CONTROLLER\nlog.dirs={scratch}/kafka\n"
         "offsets.topic.replication.factor=1\noffsets.topic.num.partitions=1\n"
     )
-    java = [debian("java", "default-jre-headless"), "-Xmx1g", "-cp", kafka_classpath()]
+    java = [require_program("java", "default-jre-headless"), "-Xmx1g", "-cp", kafka_classpath()]
     cluster = base64.urlsafe_b64encode(os.urandom(16)).decode()[:22]
     for tool in ("kafka.tools.StorageTool", "org.apache.kafka.tools.StorageTool"):
         done = subprocess.run(
             [*map(str, java), tool, "format", "-t", cluster, "-c", str(config)],
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
         )
         if done.returncode == 0:
             break
-    return Server("kafka", [*java, "kafka.Kafka", config], port, scratch, patience=120)
+    return Server("kafka", [*java, "kafka.Kafka", config], port, scratch, start_timeout=120)
 
 
 def start_rabbitmq(scratch):
-    debian("rabbitmq-server", "rabbitmq-server")
+    require_program("rabbitmq-server", "rabbitmq-server")
     found = sorted(pathlib.Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server"))
     program = found[-1] if found else on_path("rabbitmq-server")
     port, distribution, epmd = free_ports(3)
@@ -325,11 +338,14 @@ def start_rabbitmq(scratch):
         "RABBITMQ_LOG_BASE": str(home),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(home / "plugins"),
     }
-    return Server("rabbitmq", [program], port, scratch, environment, 120, leftovers=(epmd,))
+    return Server("rabbitmq", [program], port, scratch, environment, 120, helper_ports=(epmd,))
 
 
-RIVALS = {
-    "mqtt": start_mosquitto, "nats": start_nats, "kafka": start_kafka, "amqp": start_rabbitmq,
+REFERENCE_SERVERS = {
+    "mqtt": start_mosquitto,
+    "nats": start_nats,
+    "kafka": start_kafka,
+    "amqp": start_rabbitmq,
 }
 
 
@@ -346,9 +362,9 @@ def versions(server_binary):
     }
 
 
-# Measuring. -------------------------------------------------------------------------------------
+# Measurement.
 
-# Protocol, name, title, arguments of robust-bench, and whether a target stands on it.
+# Each case is (protocol, name, title, robust-bench arguments, whether the case has a target).
 CASES = [
     ("mqtt", "mqtt-1to1", "MQTT QoS 0, 8 pairs", "pairs --publishers 8 --window 200", True),
     ("mqtt", "mqtt-fanout", "MQTT QoS 0, 1 to 50", "fan-out --subscribers 50 --window 100", True),
@@ -358,58 +374,84 @@ CASES = [
     ("nats", "nats-fanout", "NATS, 1 to 50", "fan-out --subscribers 50 --window 100", True),
     ("nats", "nats-latency", "NATS, 1 to 10 at 1,000/s", "fan-out --rate 1000", False),
     ("kafka", "kafka-produce", "Kafka produce, acks=all", "publish --publishers 4 --window 2000", False),
-    ("amqp", "amqp-publish", "AMQP publish, persistent, confirms",
-     "publish --publishers 4 --window 500 --persistent", False),
+    (
+        "amqp",
+        "amqp-publish",
+        "AMQP publish, persistent, confirms",
+        "publish --publishers 4 --window 500 --persistent",
+        False,
+    ),
     ("amqp", "amqp-1to1", "AMQP, 4 pairs, transient", "pairs --publishers 4 --window 200", False),
 ]
 
 
 def bench(binary, protocol, arguments, server, options):
-    """One run of the load generator against one server."""
+    """Runs the load generator once and returns its JSON report, or {"error": ...}."""
     command = [
-        binary, *arguments.split(), "--protocol", protocol, "--json",
-        "--address", f"127.0.0.1:{server.port}", "--server-pid", server.pid,
-        "--duration", options.seconds, "--threads", options.threads,
+        binary,
+        *arguments.split(),
+        "--protocol",
+        protocol,
+        "--json",
+        "--address",
+        f"127.0.0.1:{server.port}",
+        "--server-pid",
+        server.pid,
+        "--duration",
+        options.seconds,
+        "--threads",
+        options.threads,
     ]
     limit = options.seconds + 120
     try:
         done = subprocess.run(
             [str(part) for part in command],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=limit,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=limit,
         )
     except subprocess.TimeoutExpired:
-        return {"error": f"not done after {limit:g} s"}
+        return {"error": f"timed out after {limit:g} s"}
     if done.returncode != 0:
         return {"error": done.stderr.decode(errors="replace").strip()}
     return json.loads(done.stdout)
 
 
 def measure_protocol(protocol, options, scratch):
-    """All cases of a protocol, ours and theirs in turn."""
-    folder = pathlib.Path(tempfile.mkdtemp(prefix=f"{protocol}-", dir=scratch))
+    """Runs all cases of a protocol, alternating between robust-server and the reference server."""
+    directory = pathlib.Path(tempfile.mkdtemp(prefix=f"{protocol}-", dir=scratch))
     results = []
     with contextlib.ExitStack() as stack:
         servers = []
-        for start in (lambda: start_robust(options.server, protocol, folder),
-                      lambda: RIVALS[protocol](folder)):
+        for start in (
+            lambda: start_robust(options.server, protocol, directory),
+            lambda: REFERENCE_SERVERS[protocol](directory),
+        ):
             server = start()
             stack.callback(server.stop)
             servers.append(server)
         cases = [case for case in CASES if case[0] == protocol]
         runs = {case[1]: {server.name: [] for server in servers} for case in cases}
         for number in range(options.rounds):
-            # The other one begins in each round.
+            # Reverse the order in every other round.
             order = servers if number % 2 == 0 else servers[::-1]
-            for _, name, title, arguments, _ in cases:
+            for _, name, _, arguments, _ in cases:
                 for server in order:
                     result = bench(options.bench, protocol, arguments, server, options)
                     runs[name][server.name].append(result)
-                    say(f"  round {number + 1} {name} {server.name}: {brief(result)}")
+                    log_progress(f"  round {number + 1} {name} {server.name}: {brief(result)}")
         for _, name, title, arguments, target in cases:
-            results.append({
-                "name": name, "title": title, "arguments": arguments, "target": target,
-                "ours": servers[0].name, "theirs": servers[1].name, "runs": runs[name],
-            })
+            results.append(
+                {
+                    "name": name,
+                    "title": title,
+                    "arguments": arguments,
+                    "target": target,
+                    "ours": servers[0].name,
+                    "theirs": servers[1].name,
+                    "runs": runs[name],
+                }
+            )
     return results
 
 
@@ -423,17 +465,17 @@ def brief(result):
 
 
 def measure_footprint(options, scratch):
-    """Start, idle memory, memory per connection, size of the binary."""
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="footprint-", dir=scratch))
+    """Measures startup time, idle memory, memory per connection and binary size."""
+    directory = pathlib.Path(tempfile.mkdtemp(prefix="footprint-", dir=scratch))
     found = {"binary_bytes": os.stat(options.server).st_size}
-    ready = [time_to_ready(options.server, folder) for _ in range(options.rounds)]
+    ready = [time_to_ready(options.server, directory) for _ in range(options.rounds)]
     found["ready_ms"] = ready
     idle = {}
     connections = {}
     starts = {
-        "robust-server": lambda: start_robust(options.server, "mqtt", folder),
-        "mosquitto": lambda: start_mosquitto(folder),
-        "nats-server": lambda: start_nats(folder),
+        "robust-server": lambda: start_robust(options.server, "mqtt", directory),
+        "mosquitto": lambda: start_mosquitto(directory),
+        "nats-server": lambda: start_nats(directory),
     }
     for name, start in starts.items():
         idle[name], connections[name] = [], []
@@ -448,20 +490,20 @@ def measure_footprint(options, scratch):
             finally:
                 server.stop()
             if "error" in result:
-                say(f"  connections {name}: {result['error']}")
+                log_progress(f"  connections {name}: {result['error']}")
                 continue
             each = result["connections"]["bytes_per_connection"]
             connections[name].append(each)
-            say(f"  {name}: idle {idle[name][-1]:,} bytes, {each:,.0f} bytes per connection")
+            log_progress(f"  {name}: idle {idle[name][-1]:,} bytes, {each:,.0f} bytes per connection")
     found.update(idle_bytes=idle, connection_bytes=connections, connections=options.connections)
     return found
 
 
 def time_to_ready(binary, scratch):
-    """Milliseconds from the start of the process until /health/ready says so."""
+    """Returns the milliseconds from process start until /health/ready succeeds."""
     admin, *ports = free_ports(5)
     data = pathlib.Path(tempfile.mkdtemp(prefix="start-", dir=scratch))
-    lines = [f'data = "{data}/data"', "[http]", f'listen = ["127.0.0.1:{admin}"]']
+    lines = [f'data_dir = "{data}/data"', "[http]", f'listen = ["127.0.0.1:{admin}"]']
     for name, port in zip(["mqtt", "kafka", "nats", "amqp"], ports):
         lines += [f"[{name}]", f'listen = ["127.0.0.1:{port}"]']
     config = data / "robust.toml"
@@ -469,7 +511,10 @@ def time_to_ready(binary, scratch):
     begin = time.monotonic()
     process = subprocess.Popen(
         [str(binary), "start", "--config", str(config)],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=data,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        cwd=data,
     )
     try:
         while time.monotonic() < begin + 10:
@@ -485,10 +530,11 @@ def time_to_ready(binary, scratch):
         process.wait()
 
 
-# Reporting. -------------------------------------------------------------------------------------
+# Reporting.
+
 
 def values(runs, pick):
-    """One number of each good run."""
+    """Returns the value that `pick` extracts from each successful run."""
     found = []
     for one in runs:
         with contextlib.suppress(KeyError, TypeError):
@@ -501,10 +547,10 @@ def values(runs, pick):
 def spread(numbers, form="{:,.0f}"):
     if not numbers:
         return "failed"
-    middle = form.format(statistics.median(numbers))
+    median = form.format(statistics.median(numbers))
     if len(numbers) == 1:
-        return middle
-    return f"{middle} ({form.format(min(numbers))} to {form.format(max(numbers))})"
+        return median
+    return f"{median} ({form.format(min(numbers))} to {form.format(max(numbers))})"
 
 
 def rate(one):
@@ -520,7 +566,7 @@ def latency(key):
 
 
 def ratios(ours, theirs, pick):
-    """Ours over theirs, round by round."""
+    """Returns the ratio of robust-server to the reference server for each round."""
     found = []
     for mine, other in zip(ours, theirs):
         pair = values([mine, other], pick)
@@ -529,62 +575,64 @@ def ratios(ours, theirs, pick):
     return found
 
 
-def verdict(good, text):
-    return f"{'reached' if good else 'MISSED'}: {text}"
+def verdict(reached, text):
+    return f"{'reached' if reached else 'MISSED'}: {text}"
 
 
-def report(found, options):
-    """The Markdown page and the lines for the terminal."""
-    machine = found["machine"]
+def report(found):
+    """Returns this program's part of the page as Markdown."""
+    host = found["machine"]
     lines = [
         "# Benchmarks",
         "",
-        "Written by `bench/compare`; run it to get these numbers for your machine. Servers and load",
-        "generator (`robust-bench`) share one machine and talk over loopback, so rates include the",
-        "generator's core. Ratios are taken per CPU second of the server, which they do not distort",
-        "as much. Closed loop: latencies there tell of the window. Open loop (the lines with a rate):",
-        "latencies count from the intended time of sending.",
+        ABOUT,
         "",
         f"- {found['date']}, commit {found['commit']}, {found['rounds']} rounds of"
         f" {found['seconds']:g} s, median (lowest to highest)",
-        f"- {machine['cpu']}, {machine['cores']} cores, {machine['memory_gb']} GB, {machine['system']}",
+        f"- {host['cpu']}, {host['cores']} cores, {host['memory_gb']} GB, {host['system']}",
     ]
     for name, version in found["versions"].items():
         if version:
             lines.append(f"- {name}: {version}")
     lines += ["", "## Rates", ""]
-    lines += ["| case | server | messages/s | messages per CPU s | p50 us | p99 us | lost | duplicates |",
-              "|---|---|---|---|---|---|---|---|"]
+    lines += [
+        "| case | server | messages/s | messages per CPU s | p50 us | p99 us | lost | duplicates |",
+        "|---|---|---|---|---|---|---|---|",
+    ]
     verdicts = []
     summary = []
     for case in found["cases"]:
         ours, theirs = case["runs"][case["ours"]], case["runs"][case["theirs"]]
         for name, runs in ((case["ours"], ours), (case["theirs"], theirs)):
             lost = sum(values(runs, lambda one: one["traffic"]["lost"]))
-            twice = sum(values(runs, lambda one: one["traffic"]["duplicates"]))
+            duplicates = sum(values(runs, lambda one: one["traffic"]["duplicates"]))
             lines.append(
                 f"| {case['title']} | {name} | {spread(values(runs, rate))}"
                 f" | {spread(values(runs, per_cpu))}"
                 f" | {spread(values(runs, latency('p50_us')))}"
-                f" | {spread(values(runs, latency('p99_us')))} | {lost:,} | {twice:,} |"
+                f" | {spread(values(runs, latency('p99_us')))} | {lost:,} | {duplicates:,} |"
             )
         cpu_ratio = ratios(ours, theirs, per_cpu)
         rate_ratio = ratios(ours, theirs, rate)
         summary.append(
-            f"| {case['title']} | {case['theirs']} | {spread(cpu_ratio, '{:.2f}')}"
-            f" | {spread(rate_ratio, '{:.2f}')} |"
+            f"| {case['title']} | {case['theirs']} | {spread(cpu_ratio, '{:.2f}')} | {spread(rate_ratio, '{:.2f}')} |"
         )
         if case["target"]:
-            middle = statistics.median(cpu_ratio) if cpu_ratio else 0
-            text = f"{case['title']}: {middle:.2f} times {case['theirs']} per CPU second (at least 1)"
-            verdicts.append(verdict(middle >= 1, text))
-    lines += ["", "## Ours over theirs", ""]
-    lines += ["| case | beside | per CPU second | rate |", "|---|---|---|---|", *summary]
+            median = statistics.median(cpu_ratio) if cpu_ratio else 0
+            text = f"{case['title']}: {median:.2f} times {case['theirs']} per CPU second (at least 1)"
+            verdicts.append(verdict(median >= 1, text))
+    lines += [
+        "",
+        "## Ratios",
+        "",
+        "Each value is the result of robust-server divided by that of the reference server.",
+        "",
+    ]
+    lines += ["| case | reference server | per CPU second | rate |", "|---|---|---|---|", *summary]
     footprint = found.get("footprint")
     if footprint:
         lines += ["", "## Footprint", ""]
-        lines += ["| server | idle bytes | bytes per idle connection with one subscription |",
-                  "|---|---|---|"]
+        lines += ["| server | idle bytes | bytes per idle connection with one subscription |", "|---|---|---|"]
         for name, idle in footprint["idle_bytes"].items():
             lines.append(f"| {name} | {spread(idle)} | {spread(footprint['connection_bytes'][name])} |")
         lines += [
@@ -595,66 +643,53 @@ def report(found, options):
             f"- ready after {spread(footprint['ready_ms'], '{:.0f}')} ms",
             f"- stripped binary: {footprint['binary_bytes']:,} bytes",
         ]
-        middle = lambda numbers: statistics.median(numbers) if numbers else float("inf")
-        idle = middle(footprint["idle_bytes"]["robust-server"])
-        each = middle(footprint["connection_bytes"]["robust-server"])
-        ready = middle(footprint["ready_ms"])
+
+        def median(numbers):
+            return statistics.median(numbers) if numbers else float("inf")
+
+        idle = median(footprint["idle_bytes"]["robust-server"])
+        each = median(footprint["connection_bytes"]["robust-server"])
+        ready = median(footprint["ready_ms"])
         size = footprint["binary_bytes"]
         verdicts += [
             verdict(idle <= IDLE_MAX, f"idle memory {idle:,.0f} bytes (at most {IDLE_MAX:,})"),
-            verdict(each <= CONNECTION_MAX,
-                    f"idle MQTT connection {each:,.0f} bytes (at most {CONNECTION_MAX:,})"),
+            verdict(each <= CONNECTION_MAX, f"idle MQTT connection {each:,.0f} bytes (at most {CONNECTION_MAX:,})"),
             verdict(ready <= READY_MAX_MS, f"ready after {ready:.0f} ms (at most {READY_MAX_MS})"),
             verdict(size <= BINARY_MAX, f"binary {size:,} bytes (at most {BINARY_MAX:,})"),
         ]
     if verdicts:
         lines += ["", "## Targets", "", *[f"- {line}" for line in verdicts]]
-    failures = sorted({
-        f"{case['title']}, {name}: {one['error']}"
-        for case in found["cases"] for name, runs in case["runs"].items()
-        for one in runs if "error" in one
-    })
+    failures = sorted(
+        {
+            f"{case['title']}, {name}: {one['error']}"
+            for case in found["cases"]
+            for name, runs in case["runs"].items()
+            for one in runs
+            if "error" in one
+        }
+    )
     if failures:
-        lines += ["", "## Runs that failed", "", *[f"- {line}" for line in failures]]
+        lines += ["", "## Failed runs", "", *[f"- {line}" for line in failures]]
     return "\n".join(lines) + "\n"
 
 
-def machine():
-    cpu = "unknown processor"
-    for line in pathlib.Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            cpu = line.split(":", 1)[1].strip()
-            break
-    pages = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return {
-        "cpu": cpu, "cores": os.cpu_count(), "memory_gb": round(pages / 2**30),
-        "system": f"{platform.system()} {platform.release()}",
-    }
-
-
-def commit():
-    name = output_of("git", "-C", ROOT, "rev-parse", "--short", "HEAD")
-    changed = output_of("git", "-C", ROOT, "status", "--porcelain", "--untracked-files=no")
-    return f"{name}-dirty" if changed else name
-
-
-def release():
-    """Where `make build` puts the binaries."""
+def release_directory():
+    """Returns Cargo's release directory, which `make build` uses."""
     cache = os.environ.get("ROBUSTMQ_CACHE", pathlib.Path.home() / ".cache" / "robustmq")
     target = os.environ.get("CARGO_TARGET_DIR", pathlib.Path(cache) / "target")
     return pathlib.Path(target) / "release"
 
 
 def build(options):
-    """Sees to the binaries that are measured."""
+    """Builds the binaries unless the options name them, and resolves their paths."""
     if not (options.server and options.bench):
         run("make", "build", cwd=ROOT, stdout=sys.stderr)
-    options.server = pathlib.Path(options.server or release() / "robust-server").resolve()
-    options.bench = pathlib.Path(options.bench or release() / "robust-bench").resolve()
+    options.server = pathlib.Path(options.server or release_directory() / "robust-server").resolve()
+    options.bench = pathlib.Path(options.bench or release_directory() / "robust-bench").resolve()
 
 
 def raise_descriptor_limit(options):
-    """As many descriptors as may be; a server needs some besides those of its connections."""
+    """Raises the file descriptor limit to its maximum, and caps the connection count to leave some spare."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     options.connections = min(options.connections, hard - 1_100)
@@ -664,7 +699,7 @@ def parse():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=10)
-    parser.add_argument("--threads", type=int, default=1, help="of the load generator")
+    parser.add_argument("--threads", type=int, default=1, help="threads of the load generator")
     parser.add_argument("--connections", type=int, default=20_000)
     parser.add_argument("--only", default="mqtt,nats,kafka,amqp,footprint")
     parser.add_argument("--server", help="a robust-server binary, instead of building one")
@@ -682,32 +717,32 @@ def main():
     (CACHE / "bin").mkdir(parents=True, exist_ok=True)
     raise_descriptor_limit(options)
     parts = options.only.split(",")
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     found = {
-        "date": now.strftime("%Y-%m-%d"), "commit": commit(), "machine": machine(),
-        "rounds": options.rounds, "seconds": options.seconds, "cases": [],
+        "date": now.strftime("%Y-%m-%d"),
+        "commit": commit(),
+        "machine": machine(),
+        "rounds": options.rounds,
+        "seconds": options.seconds,
+        "cases": [],
     }
     scratch = pathlib.Path(tempfile.mkdtemp(prefix="robustmq-bench-"))
     try:
-        for protocol in RIVALS:
+        for protocol in REFERENCE_SERVERS:
             if protocol in parts:
-                say(f"{protocol}:")
+                log_progress(f"{protocol}:")
                 found["cases"] += measure_protocol(protocol, options, scratch)
         if "footprint" in parts:
-            say("footprint:")
+            log_progress("footprint:")
             found["footprint"] = measure_footprint(options, scratch)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     found["versions"] = versions(options.server)
-    page = report(found, options)
+    page = report(found)
     print(page)
     if not options.print:
         put_head(page, SECTIONS)
-        results = ROOT / "bench" / "results"
-        results.mkdir(exist_ok=True)
-        name = f"{now.strftime('%Y%m%d')}-{found['commit']}.json"
-        (results / name).write_text(json.dumps(found, indent=1) + "\n")
-        say(f"wrote docs/benchmarks.md and bench/results/{name}")
+        log_progress(f"wrote docs/benchmarks.md and {save_results(found)}")
 
 
 if __name__ == "__main__":

@@ -15,22 +15,18 @@ import json
 import os
 import pathlib
 import re
-import sys
 import tempfile
 import time
 
-sys.dont_write_bytecode = True
-from section import load
-
-compare = load("compare")
-mqtt = load("mqtt")
+import compare
+import mqtt
 
 ASYNC = {"ROBUST_SERVER_DEFAULT_STREAM_DURABILITY": "async"}
-KEY = "what the loads' token is signed with"
+KEY = "signing key for the training tokens"
 USERS = {"ROBUST_SERVER_JWT_SECRET": KEY}
 GRANTS = ["allow publish,consume subject bench/**", "allow consume subject notices/*", "deny publish subject */*/stop"]
 
-# Protocol, arguments of robust-bench, settings of the server.
+# Each load is (protocol, robust-bench arguments, server settings).
 LOADS = [
     ("mqtt", "fan-out --subscribers 1000 --window 20", {}),
     ("mqtt", "fan-in --publishers 1000 --window 10", {}),
@@ -53,7 +49,7 @@ LOADS = [
 
 
 def token():
-    """What a client with narrow rights brings as its password (RFC 7519)."""
+    """Returns a JWT (RFC 7519) with narrow permissions, which clients send as their password."""
     claims = {"sub": "ada", "exp": int(time.time()) + 3600, "grants": GRANTS}
     parts = [json.dumps(part).encode() for part in ({"alg": "HS256"}, claims)]
     signed = b".".join(base64.urlsafe_b64encode(part).rstrip(b"=") for part in parts)
@@ -61,32 +57,32 @@ def token():
     return (signed + b"." + base64.urlsafe_b64encode(signature).rstrip(b"=")).decode()
 
 
-def start_with_much(counting, scratch, settings):
-    """Retained messages are written, and loaded by two starts."""
-    server = compare.start_robust(counting, "mqtt", scratch, settings)
+def train_recovery(binary, scratch, settings):
+    """Writes 200,000 retained messages and restarts the server twice, to train recovery."""
+    server = compare.start_robust(binary, "mqtt", scratch, settings)
     writer = mqtt.Client(server.port, "writer")
     for group in range(200):
-        batch = (mqtt.publish(f"kept/{group}/{at}", b"x" * 64, retain=True) for at in range(1000))
+        batch = (mqtt.publish(f"retained/{group}/{at}", b"x" * 64, retain=True) for at in range(1000))
         writer.socket.sendall(b"".join(batch))
-    writer.is_through()
+    writer.flush()
     writer.close()
     for _ in range(2):
         server.stop()
         server.start()
-        mqtt.ask(server, "kept/7/+")
+        mqtt.time_retained_delivery(server, "retained/7/+")
     server.stop()
 
 
 def llvm_profdata():
-    """LLVM's tool of the version that rustc has inside."""
+    """Returns the llvm-profdata that matches the LLVM version of rustc."""
     version = re.search(r"LLVM version: (\d+)", compare.output_of("rustc", "-vV")).group(1)
-    return compare.debian(f"llvm-profdata-{version}", f"llvm-{version}")
+    return compare.require_program(f"llvm-profdata-{version}", f"llvm-{version}")
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=3, help="of each load")
-    parser.add_argument("--threads", type=int, default=1, help="of the load generator")
+    parser.add_argument("--seconds", type=float, default=3, help="duration of each load")
+    parser.add_argument("--threads", type=int, default=1, help="threads of the load generator")
     parser.add_argument("--server", required=True, help="an instrumented robust-server binary")
     parser.add_argument("--bench", required=True, help="a robust-bench binary")
     parser.add_argument("--output", required=True, type=pathlib.Path, help="the profile to write")
@@ -96,20 +92,20 @@ def main():
     os.environ["ROBUST_PASSWORD"] = token()
     # The load generator may be instrumented too. Its counts must not enter the profile.
     os.environ["LLVM_PROFILE_FILE"] = os.devnull
-    with tempfile.TemporaryDirectory(prefix="profile-") as folder:
-        scratch = pathlib.Path(folder)
+    with tempfile.TemporaryDirectory(prefix="profile-") as directory:
+        scratch = pathlib.Path(directory)
         for protocol, arguments, settings in LOADS:
-            compare.say(f"{protocol}: {arguments}")
+            compare.log_progress(f"{protocol}: {arguments}")
             settings = dict(settings, LLVM_PROFILE_FILE=scratch / "%p.profraw")
             server = compare.start_robust(options.server, protocol, scratch, settings)
             result = compare.bench(options.bench, protocol, arguments, server, options)
             server.stop()
             if "error" in result:
                 raise SystemExit(result["error"])
-        compare.say("starts with much to load")
-        start_with_much(options.server, scratch, {"LLVM_PROFILE_FILE": scratch / "%p.profraw"})
+        compare.log_progress("recovery of retained messages")
+        train_recovery(options.server, scratch, {"LLVM_PROFILE_FILE": scratch / "%p.profraw"})
         compare.run(tool, "merge", "--sparse", "-o", options.output, *scratch.glob("*.profraw"))
-    compare.say(f"wrote {options.output}: {options.output.stat().st_size / 1e6:.1f} MB")
+    compare.log_progress(f"wrote {options.output}: {options.output.stat().st_size / 1e6:.1f} MB")
 
 
 if __name__ == "__main__":

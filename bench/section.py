@@ -1,20 +1,17 @@
-"""What the programs here share: each other as modules, sections of the page."""
+"""Writes benchmark results to the sections of docs/benchmarks.md and to bench/results."""
 
 import datetime
-import importlib
-import pathlib
+import json
+import re
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+from environment import ROOT, commit, machine
+
 PAGE = ROOT / "docs" / "benchmarks.md"
-
-
-def load(name):
-    """Imports a program of this directory. The import is late because compare.py imports this module."""
-    return importlib.import_module(name)
+RESULTS = ROOT / "bench" / "results"
 
 
 def read_page():
-    """What the page begins with, and its sections by their titles."""
+    """Returns the introduction of the page and its sections by title."""
     head, *sections = PAGE.read_text().rstrip().split("\n\n## ")
     return head, {section.partition("\n")[0]: section for section in sections}
 
@@ -24,21 +21,38 @@ def write_page(head, sections):
 
 
 def put_section(title, text):
-    """Puts a section at the end of the page; one with its title goes."""
+    """Appends a section to the page and removes any earlier section with the same title."""
     head, sections = read_page()
     sections.pop(title, None)
     write_page(head, {**sections, title: f"{title}\n\n{text.rstrip()}"})
 
 
 def put_head(text, own):
-    """Puts what the page begins with; of its sections only those with titles of their `own` go."""
+    """Replaces the start of the page with `text`. Sections are kept unless their title is in `own`."""
     _, sections = read_page()
     write_page(text.rstrip(), {title: section for title, section in sections.items() if title not in own})
 
 
 def put_measured(title, about, table):
-    """Puts a section of what was measured just now, with the day, the commit and the machine."""
-    compare = load("compare")
-    now = datetime.datetime.now(datetime.timezone.utc)
-    machine = "{cpu}, {cores} cores, {memory_gb} GB, {system}".format(**compare.machine())
-    put_section(title, f"{about}\n\n- {now:%Y-%m-%d}, commit {compare.commit()}\n- {machine}\n\n{table}")
+    """Appends a section with a table, the current date, the commit and the machine."""
+    now = datetime.datetime.now(datetime.UTC)
+    host = "{cpu}, {cores} cores, {memory_gb} GB, {system}".format(**machine())
+    put_section(title, f"{about}\n\n- {now:%Y-%m-%d}, commit {commit()}\n- {host}\n\n{table}")
+
+
+def results_path(results, kind=""):
+    """Returns the file name for these results. `kind` names the benchmark and is empty for compare.py."""
+    parts = [results["date"].replace("-", ""), results["commit"], kind]
+    return RESULTS / ("-".join(filter(None, parts)) + ".json")
+
+
+def save_results(results, kind=""):
+    """Replaces the stored results of a benchmark and returns the path of the new file in the repository."""
+    RESULTS.mkdir(exist_ok=True)
+    for earlier in RESULTS.iterdir():
+        name = re.fullmatch(r"\d+-[0-9a-f]+(?:-dirty)?-?(.*)\.json", earlier.name)
+        if name and name[1] == kind:
+            earlier.unlink()
+    path = results_path(results, kind)
+    path.write_text(json.dumps(results, indent=1) + "\n")
+    return path.relative_to(ROOT)

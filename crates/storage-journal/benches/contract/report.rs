@@ -197,7 +197,7 @@ pub(crate) fn median(mut numbers: Vec<f64>) -> f64 {
 /// The table, as Markdown.
 pub(crate) fn table(lines: &[Line]) -> String {
     let mut out = String::from(
-        "| case | figure | engine | probe before, after | engine / probe | target | reached |\n\
+        "| case | metric | engine | probe before, after | engine / probe | target | reached |\n\
          |---|---|---|---|---|---|---|\n",
     );
     for line in lines {
