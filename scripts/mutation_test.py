@@ -71,7 +71,9 @@ def mutations():
         for entry in tomllib.loads(path.read_text()).get("mutation", []):
             unknown = set(entry) - {"name", "why", "edit"}
             if unknown or not entry.get("edit") or not entry.get("why"):
-                sys.exit(f"{path.name}: {entry.get('name')}: expected the keys name, why and edit; unknown keys: {unknown}")
+                sys.exit(
+                    f"{path.name}: {entry.get('name')}: expected the keys name, why and edit; unknown keys: {unknown}"
+                )
             found.append(entry)
     names = [entry["name"] for entry in found]
     for name in names:
@@ -84,7 +86,9 @@ def copy_to(work):
     """Updates the copy. Unchanged files keep their modification time, so cargo does not rebuild them."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT, check=True, capture_output=True,
+        cwd=ROOT,
+        check=True,
+        capture_output=True,
     )
     names = [name for name in listed.stdout.decode().split("\0") if name]
     wanted = set()
@@ -136,8 +140,12 @@ class Suite:
         before = shlex.split(os.environ.get("MUTATIONS_BUILD", ""))
         built = subprocess.run(
             [*before, "cargo", "test", "--offline", "-q", "-p", package, *arguments, "--no-run"],
-            cwd=self.work, env=self.environment, text=True, errors="replace",
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            cwd=self.work,
+            env=self.environment,
+            text=True,
+            errors="replace",
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
         )
         return built.stdout if built.returncode != 0 else None
 
@@ -146,8 +154,14 @@ class Suite:
         package, arguments = suite
         command = ["cargo", "test", "--offline", "-p", package, *arguments, "--no-fail-fast"]
         with subprocess.Popen(
-            command, cwd=self.work, env=self.environment, text=True, errors="replace",
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+            command,
+            cwd=self.work,
+            env=self.environment,
+            text=True,
+            errors="replace",
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
         ) as running:
             watchdog = threading.Timer(1800, stop, [running])
             watchdog.start()

@@ -92,7 +92,7 @@ systemctl is-active robustmq
 robust-server healthcheck --ready --config /etc/robust/robust.toml
 robust-ctl metrics | grep -q '^robust_process_start_time_seconds [1-9]'
 systemctl reload robustmq
-timeout 10 sh -c 'until journalctl -u robustmq | grep "was loaded again"; do sleep 0.1; done'
+timeout 10 sh -c 'until journalctl -u robustmq | grep "configuration reloaded"; do sleep 0.1; done'
 systemctl restart robustmq
 systemctl stop robustmq
 [ "$(systemctl show -P Result robustmq)" = success ]

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Records what real clients say, as seeds for the fuzz targets.
+"""Records the traffic of real clients as seeds for the fuzz targets.
 
-Each client talks to a server through a proxy that writes down both directions:
+Each client connects to a server through a proxy that records both directions:
 
     tests/capture.py --mqtt 127.0.0.1:1883 --nats 127.0.0.1:4222 --kafka .. --amqp .. [--out fuzz/seeds]
 
-Run it with the interop tests' Python. Any server will do; the checked-in seeds were recorded against
-mosquitto, nats-server, Kafka and RabbitMQ.
+Run it with .venv/bin/python. Any server works; the seeds in the repository were recorded with mosquitto,
+nats-server, Kafka and RabbitMQ.
 """
 
 import argparse
@@ -23,11 +23,11 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE / "interop"))
-LARGEST = 8_192
+MAX_SEED_BYTES = 8_192
 
 
 class Proxy:
-    """Passes connections on to `target` and keeps the bytes of each, by direction."""
+    """Forwards connections to `target` and records the bytes of each connection in both directions."""
 
     def __init__(self, target):
         self.target, self.streams = target, []
@@ -42,27 +42,27 @@ class Proxy:
             except OSError:
                 return
             server = socket.create_connection(self.target)
-            said, heard = bytearray(), bytearray()
-            self.streams.append((said, heard))
-            for source, sink, record in ((client, server, said), (server, client, heard)):
+            sent, received = bytearray(), bytearray()
+            self.streams.append((sent, received))
+            for source, sink, record in ((client, server, sent), (server, client, received)):
                 threading.Thread(target=self._pump, args=(source, sink, record), daemon=True).start()
 
     def _pump(self, source, sink, record):
-        # A Kafka broker tells clients where it is: [host][port: i32]. They are to come here instead.
-        there, here = (
+        # A Kafka broker advertises its address as [host][port: i32]. Replace it with the address of the proxy.
+        upstream, local = (
             address[0].encode() + struct.pack(">i", address[1]) for address in (self.target, self.address)
         )
         try:
             while data := source.recv(1 << 20):
                 record += data
-                sink.sendall(data.replace(there, here))
+                sink.sendall(data.replace(upstream, local))
         except OSError:
             pass
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_WR)
 
     def close(self):
-        # Also for the thread that waits there.
+        # The shutdown also wakes the thread that is blocked in accept().
         self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
 
@@ -121,7 +121,7 @@ def nats_clients():
             await subscription.next_msg(5)
             await subscription.unsubscribe(3)
             try:
-                await connection.request("nobody", b"", timeout=5)
+                await connection.request("unanswered", b"", timeout=5)
             except nats.errors.NoRespondersError:
                 pass
             await connection.close()
@@ -139,7 +139,7 @@ def nats_clients():
 
 
 def kafka_wire_clients(topic):
-    # Versions that today's clients do not send, with the definitions of kafka-python.
+    # Uses the message definitions of kafka-python to send API versions that current clients no longer use.
     from harness import kafka as k
 
     def run(address):
@@ -157,19 +157,38 @@ def kafka_wire_clients(topic):
                 k.fetch(wire, topic, version=version, wait_ms=0)
             wire.call("FindCoordinator", 2, key="g", key_type=0)
             wire.call("FindCoordinator", 4, key_type=0, coordinator_keys=["g"])
-            protocol = k.REQUESTS["JoinGroupRequest"].JoinGroupRequestProtocol(name="range", metadata=b"\0\1\0\0\0\0\0\0\0\0")
+            protocol = k.REQUESTS["JoinGroupRequest"].JoinGroupRequestProtocol(
+                name="range", metadata=b"\0\1\0\0\0\0\0\0\0\0"
+            )
             joined = wire.call(
-                "JoinGroup", 3, group_id=topic, session_timeout_ms=6_000, rebalance_timeout_ms=100,
-                member_id="", protocol_type="consumer", protocols=[protocol],
+                "JoinGroup",
+                3,
+                group_id=topic,
+                session_timeout_ms=6_000,
+                rebalance_timeout_ms=100,
+                member_id="",
+                protocol_type="consumer",
+                protocols=[protocol],
             )
-            assignment = k.REQUESTS["SyncGroupRequest"].SyncGroupRequestAssignment(member_id=joined.member_id, assignment=b"a")
-            wire.call(
-                "SyncGroup", 3, group_id=topic, generation_id=joined.generation_id,
-                member_id=joined.member_id, group_instance_id=None, assignments=[assignment],
+            assignment = k.REQUESTS["SyncGroupRequest"].SyncGroupRequestAssignment(
+                member_id=joined.member_id, assignment=b"a"
             )
             wire.call(
-                "Heartbeat", 4, group_id=topic, generation_id=joined.generation_id,
-                member_id=joined.member_id, group_instance_id=None,
+                "SyncGroup",
+                3,
+                group_id=topic,
+                generation_id=joined.generation_id,
+                member_id=joined.member_id,
+                group_instance_id=None,
+                assignments=[assignment],
+            )
+            wire.call(
+                "Heartbeat",
+                4,
+                group_id=topic,
+                generation_id=joined.generation_id,
+                member_id=joined.member_id,
+                group_instance_id=None,
             )
             wire.call("DescribeGroups", 5, groups=[topic], include_authorized_operations=False)
             wire.call("ListGroups", 4, states_filter=[])
@@ -257,7 +276,19 @@ def amqp_clients():
         channel.queue_bind(queue, "amq.topic", "a.*.#")
         channel.basic_qos(prefetch_count=5)
         properties = pika.BasicProperties(
-            "text/plain", "gzip", {"a": 1, "t": {"n": None, "l": [1, True]}}, 2, 3, "c", "r", "60000", "m", 1, "t", "guest", "app"
+            "text/plain",
+            "gzip",
+            {"a": 1, "t": {"n": None, "l": [1, True]}},
+            2,
+            3,
+            "c",
+            "r",
+            "60000",
+            "m",
+            1,
+            "t",
+            "guest",
+            "app",
         )
         for key in ("a.b", "a.b.c", "none"):
             channel.basic_publish("amq.topic", key, b"body", properties)
@@ -298,8 +329,8 @@ def main():
         target = getattr(options, protocol)
         if not target:
             continue
-        folder = options.out / f"{protocol}_decode"
-        folder.mkdir(parents=True, exist_ok=True)
+        directory = options.out / f"{protocol}_decode"
+        directory.mkdir(parents=True, exist_ok=True)
         host, port = target.rsplit(":", 1)
         for name, run in clients().items():
             proxy = Proxy((host, int(port)))
@@ -307,7 +338,7 @@ def main():
             for number, streams in enumerate(proxy.streams):
                 for side, data in zip(("client", "server"), streams):
                     if data:
-                        (folder / f"{name}-{number}-{side}").write_bytes(data[:LARGEST])
+                        (directory / f"{name}-{number}-{side}").write_bytes(data[:MAX_SEED_BYTES])
             proxy.close()
             print(f"{protocol} {name}: {len(proxy.streams)} connections")
 

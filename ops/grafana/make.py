@@ -69,7 +69,10 @@ STORAGE = [
         "Commit latency",
         "s",
         [
-            (f"histogram_quantile({q}, sum by (le) (rate(robust_storage_commit_seconds_bucket{RATE})))", f"p{q * 100:g}")
+            (
+                f"histogram_quantile({q}, sum by (le) (rate(robust_storage_commit_seconds_bucket{RATE})))",
+                f"p{q * 100:g}",
+            )
             for q in (0.5, 0.99)
         ],
     ),
@@ -81,39 +84,67 @@ STORAGE = [
             for q in (0.5, 0.99)
         ],
     ),
-    ("Commits and fsyncs", "cps", [
-        (f"rate(robust_storage_commits_total{RATE})", "commits"),
-        (f"rate(robust_storage_syncs_total{RATE})", "fsyncs"),
-    ]),
-    ("Bytes written", "Bps", [
-        (f"rate(robust_storage_written_bytes_total{RATE})", "WAL"),
-        (f"rate(robust_storage_flushed_bytes_total{RATE})", "data files"),
-    ]),
-    ("Disk", "bytes", [
-        ("robust_disk_free_bytes", "free"),
-        ("robust_storage_disk_bytes", "used by storage"),
-        ("robust_storage_data_file_bytes", "data files"),
-        ("robust_storage_wal_bytes", "WAL"),
-    ]),
-    ("Backlog", "bytes", [
-        ("robust_storage_pending_bytes", "write queue"),
-        ("robust_storage_flush_backlog_bytes", "flush backlog"),
-    ]),
-    ("Writes rejected", "cps", [
-        (f"rate(robust_storage_rejected_busy_total{RATE})", "busy"),
-        (f"rate(robust_storage_rejected_full_total{RATE})", "full"),
-    ]),
-    ("State", "short", [
-        ("robust_storage_full", "full"),
-        ("robust_storage_poisoned", "poisoned"),
-        ("robust_publishing_blocked", "publishing blocked"),
-        ("robust_storage_stalled_seconds", "stalled (seconds)"),
-    ]),
-    ("Records removed", "cps", [
-        (f"rate(robust_broker_purged_total{RATE})", "purged"),
-        (f"rate(robust_broker_compacted_total{RATE})", "compacted"),
-        (f"rate(robust_pinned_records_dropped_total{RATE})", "dropped at the pin limit"),
-    ]),
+    (
+        "Commits and fsyncs",
+        "cps",
+        [
+            (f"rate(robust_storage_commits_total{RATE})", "commits"),
+            (f"rate(robust_storage_syncs_total{RATE})", "fsyncs"),
+        ],
+    ),
+    (
+        "Bytes written",
+        "Bps",
+        [
+            (f"rate(robust_storage_written_bytes_total{RATE})", "WAL"),
+            (f"rate(robust_storage_flushed_bytes_total{RATE})", "data files"),
+        ],
+    ),
+    (
+        "Disk",
+        "bytes",
+        [
+            ("robust_disk_free_bytes", "free"),
+            ("robust_storage_disk_bytes", "used by storage"),
+            ("robust_storage_data_file_bytes", "data files"),
+            ("robust_storage_wal_bytes", "WAL"),
+        ],
+    ),
+    (
+        "Backlog",
+        "bytes",
+        [
+            ("robust_storage_pending_bytes", "write queue"),
+            ("robust_storage_flush_backlog_bytes", "flush backlog"),
+        ],
+    ),
+    (
+        "Writes rejected",
+        "cps",
+        [
+            (f"rate(robust_storage_rejected_busy_total{RATE})", "busy"),
+            (f"rate(robust_storage_rejected_full_total{RATE})", "full"),
+        ],
+    ),
+    (
+        "State",
+        "short",
+        [
+            ("robust_storage_full", "full"),
+            ("robust_storage_poisoned", "poisoned"),
+            ("robust_publishing_blocked", "publishing blocked"),
+            ("robust_storage_stalled_seconds", "stalled (seconds)"),
+        ],
+    ),
+    (
+        "Records removed",
+        "cps",
+        [
+            (f"rate(robust_broker_purged_total{RATE})", "purged"),
+            (f"rate(robust_broker_compacted_total{RATE})", "compacted"),
+            (f"rate(robust_pinned_records_dropped_total{RATE})", "dropped at the pin limit"),
+        ],
+    ),
 ]
 
 
@@ -124,16 +155,24 @@ def of_protocol(protocol, *more):
         ("Connections", "short", [(f"robust_connections{of}", "open")]),
         ("Connections closed", "cps", [(f"rate(robust_connections_closed_total{of}{RATE}) > 0", "{{reason}}")]),
         ("Published", "cps", [(f"rate(robust_published_messages_total{of}{RATE})", "{{guarantee}}")]),
-        ("Delivered", "cps", [
-            (f"rate(robust_deliveries_total{of}{RATE})", "delivered"),
-            (f"rate(robust_redeliveries_total{of}{RATE})", "redelivered"),
-            (f"rate(robust_dropped_deliveries_total{of}{RATE})", "dropped: slow consumers"),
-        ]),
+        (
+            "Delivered",
+            "cps",
+            [
+                (f"rate(robust_deliveries_total{of}{RATE})", "delivered"),
+                (f"rate(robust_redeliveries_total{of}{RATE})", "redelivered"),
+                (f"rate(robust_dropped_deliveries_total{of}{RATE})", "dropped: slow consumers"),
+            ],
+        ),
         ("Settled", "cps", [(f"rate(robust_settled_deliveries_total{of}{RATE})", "{{outcome}}")]),
-        ("Traffic", "Bps", [
-            (f"rate(robust_received_bytes_total{of}{RATE})", "in"),
-            (f"rate(robust_sent_bytes_total{of}{RATE})", "out"),
-        ]),
+        (
+            "Traffic",
+            "Bps",
+            [
+                (f"rate(robust_received_bytes_total{of}{RATE})", "in"),
+                (f"rate(robust_sent_bytes_total{of}{RATE})", "out"),
+            ],
+        ),
         ("Requests rejected", "cps", [(f"rate(robust_requests_rejected_total{of}{RATE}) > 0", "{{reason}}")]),
         ("Logins", "cps", [(f"rate(robust_logins_total{of}{RATE})", "{{result}}")]),
         *more,
@@ -143,31 +182,52 @@ def of_protocol(protocol, *more):
 DASHBOARDS = {
     "overview": ("RobustMQ", OVERVIEW),
     "storage": ("RobustMQ storage", STORAGE),
-    "mqtt": ("RobustMQ MQTT", of_protocol(
-        "mqtt",
-        ("Sessions and retained messages", "short", [
-            ("robust_broker_sessions", "sessions"),
-            ("robust_retained_messages", "retained messages"),
-            ("robust_broker_subscriptions", "subscriptions"),
-        ]),
-    )),
-    "kafka": ("RobustMQ Kafka", of_protocol(
-        "kafka",
-        ("Records read", "cps", [(f'rate(robust_read_records_total{{protocol="kafka"}}{RATE})', "read")]),
-        ("Total consumer lag", "short", [("robust_consumer_lag_records", "records")]),
-        ("Highest consumer group lag", "short", [("topk(10, robust_consumer_group_lag)", "{{group}} {{stream}}/{{partition}}")]),
-    )),
+    "mqtt": (
+        "RobustMQ MQTT",
+        of_protocol(
+            "mqtt",
+            (
+                "Sessions and retained messages",
+                "short",
+                [
+                    ("robust_broker_sessions", "sessions"),
+                    ("robust_retained_messages", "retained messages"),
+                    ("robust_broker_subscriptions", "subscriptions"),
+                ],
+            ),
+        ),
+    ),
+    "kafka": (
+        "RobustMQ Kafka",
+        of_protocol(
+            "kafka",
+            ("Records read", "cps", [(f'rate(robust_read_records_total{{protocol="kafka"}}{RATE})', "read")]),
+            ("Total consumer lag", "short", [("robust_consumer_lag_records", "records")]),
+            (
+                "Highest consumer group lag",
+                "short",
+                [("topk(10, robust_consumer_group_lag)", "{{group}} {{stream}}/{{partition}}")],
+            ),
+        ),
+    ),
     "nats": ("RobustMQ NATS", of_protocol("nats")),
-    "amqp": ("RobustMQ AMQP", of_protocol(
-        "amqp",
-        ("Messages in queues", "short", [("robust_queued_messages", "{{state}}")]),
-        ("Messages dropped or dead-lettered", "cps", [
-            (f"rate(robust_broker_queue_expired_total{RATE})", "expired"),
-            (f"rate(robust_broker_queue_length_dropped_total{RATE})", "length limit"),
-            (f"rate(robust_broker_queue_delivery_limited_total{RATE})", "delivery limit"),
-            (f"rate(robust_broker_dead_letters_lost_total{RATE})", "undeliverable dead letters"),
-        ]),
-    )),
+    "amqp": (
+        "RobustMQ AMQP",
+        of_protocol(
+            "amqp",
+            ("Messages in queues", "short", [("robust_queued_messages", "{{state}}")]),
+            (
+                "Messages dropped or dead-lettered",
+                "cps",
+                [
+                    (f"rate(robust_broker_queue_expired_total{RATE})", "expired"),
+                    (f"rate(robust_broker_queue_length_dropped_total{RATE})", "length limit"),
+                    (f"rate(robust_broker_queue_delivery_limited_total{RATE})", "delivery limit"),
+                    (f"rate(robust_broker_dead_letters_lost_total{RATE})", "undeliverable dead letters"),
+                ],
+            ),
+        ),
+    ),
 }
 
 

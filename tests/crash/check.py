@@ -1,27 +1,32 @@
-"""Judges a recorded history: what clients sent, what they were told, what they were shown.
+"""Checks a recorded history of sends, acknowledgements, deliveries and reads against the delivery guarantees.
 
-A history is a sequence of events, dicts with the key "e". Nothing here talks to a server, so that
-the judge itself is tested on small histories with planted faults (test_check.py).
+A history is a sequence of events. Each event is a dict whose key "e" gives its type. This module does not use a
+server, so test_check.py can test it on small histories with injected faults.
 
-    producer   p, repeats: it may send a message twice (MQTT QoS 1); the others may not be stored twice
-    receiver   r, kind "session" or "queue", takes {producer: "once" or "least"}
-    invoke     p, n, log: message n of p is about to be sent; log is null where no log can be read
-    acked      p, n, offset (where the protocol tells it)
-    refused    p, n, why: it is surely stored nowhere        unknown: the connection was lost
-    delivered  r, c(onsumer), conn, id, tag, redelivered
-    released   c, conn, tag: given back to the queue
-    settled    c, conn, tags: acknowledgements were sent     asked, answered: c, conn; a question on
-               the same channel and its answer, so what was settled before it has been processed
-    read       log, from, to, at [[offset, id], ..]: a reader went from one position to the other
-    reread     log, from, to, count, sum: the same, condensed (see `digest`)
-    end        log, to: the reader stands at the end of the log
-    commit     g(roup), log, offset: about to be committed   committed: acknowledged
-    ask        g, log: the position is about to be asked for, and this is the answer: position
-    session    r, present: what CONNACK said                 fatal: c, why; a client gave up
-    left       c, how: "cut"; "takeover": it comes back while the server believes it there
-    mark       what: "kill", "restart", "drained"
+    producer   p, repeats               declares a producer; with `repeats` it may send duplicates (MQTT QoS 1)
+    receiver   r, kind, takes           declares a "session" or "queue"; takes is {producer: "once" or "least"}
+    invoke     p, n, log                message n of p is about to be sent; log is null if no log is readable
+    acked      p, n, offset             the message was acknowledged; offset is present if the protocol gives it
+    rejected   p, n, why                the message was rejected and must not be stored
+    unknown    p, n, why                the connection was lost, so the outcome is unknown
+    delivered  r, c, conn, id, tag, redelivered       consumer c received a message
+    released   c, conn, tag             the message was requeued
+    settled    c, conn, tags            acknowledgements were sent
+    barrier    c, conn                  a synchronous request was sent on the same channel
+    barrier_ok c, conn                  its reply arrived, so the server has processed the earlier acknowledgements
+    read       log, from, to, at        a reader covered an offset range; at is [[offset, id], ..]
+    reread     log, from, to, count, sum              a repeated read, condensed to a checksum (see `digest`)
+    end        log, to                  the reader reached the end of the log
+    commit     g, log, offset           group g is about to commit an offset
+    committed  g, log, offset           the commit was acknowledged
+    fetch      g, log                   the committed offset is about to be fetched
+    position   g, log, offset           the result of that fetch
+    session    r, present               the Session Present flag of a CONNACK
+    fatal      c, why                   a client failed permanently
+    left       c, how                   "cut" closes the connection; "takeover" reconnects while it is still open
+    mark       kind                     "kill", "restart" or "drained"
 
-An id is "producer/number", or "!.." for a payload whose checksum does not hold.
+An id is "producer/number". It starts with "!" if the checksum of the payload is wrong.
 """
 
 import bisect
@@ -32,18 +37,18 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
 RULES = {
-    0: "incomplete",  # the history or a client ends before the end
-    1: "lost",  # acknowledged, and not there
-    2: "two values",  # an offset that was shown shows something else, or nothing
+    0: "incomplete",  # The history or a client ended early.
+    1: "lost",  # An acknowledged message is missing.
+    2: "changed offset",  # An offset that was read now holds another record, or none.
     3: "order",
-    4: "repeated",
-    5: "invented",  # nobody sent it, or not there, or it was refused
-    6: "unflagged",  # a queue's redelivery that does not say so, or that no crash excuses
-    7: "went back",  # a group's position
+    4: "duplicate",
+    5: "phantom",  # A message was never sent, was sent elsewhere, or was rejected.
+    6: "redelivery",  # A queue redelivered without the flag, or after an acknowledgement without a crash.
+    7: "offset rollback",  # A group's committed offset is older than its last acknowledged commit.
 }
-SHOWN_MAX = 50
-# How long a processed acknowledgement can be lost: the engine may write it a little later.
-AGE = "ms at most from such an ack to its kill"
+MAX_REPORTED = 50
+# The longest time for which a processed acknowledgement stayed volatile. The engine may delay writing it.
+ACK_AGE = "ms at most between such an ack and the kill"
 
 
 @dataclass(frozen=True)
@@ -63,18 +68,18 @@ class Verdict:
     counts: Counter
 
     @property
-    def holds(self):
+    def ok(self):
         return not self.violations
 
 
 def digest(offset, ident):
-    """What one record adds to the sum of a `reread`."""
+    """Returns the contribution of one record to the checksum of a `reread` event."""
     return zlib.crc32(b"%d:%s" % (offset, ident.encode()))
 
 
 @dataclass(slots=True)
-class Sent:
-    """One message, as its producer sees it."""
+class SentMessage:
+    """One message from the point of view of its producer."""
 
     log: str | None
     state: str = "open"
@@ -84,7 +89,7 @@ class Sent:
 
 @dataclass
 class Log:
-    """What was ever read of a log, and how far somebody read without a break from the start."""
+    """All records ever read from a log. `covered` is the end of the range that was read from the start without gaps."""
 
     values: dict = field(default_factory=dict)
     offsets: list = field(default_factory=list)
@@ -110,34 +115,34 @@ class Log:
 class Receiver:
     kind: str
     takes: dict
-    got: Counter = field(default_factory=Counter)
+    deliveries: Counter = field(default_factory=Counter)
     unflagged: Counter = field(default_factory=Counter)
-    # Where a message came last: the run of the server and the connection.
+    # The server run and the connection of each message's last delivery.
     last_at: dict = field(default_factory=dict)
-    # Of each producer, log and connection, the highest number that came there.
-    here: dict = field(default_factory=dict)
+    # The highest number delivered for each producer, log and connection.
+    highest_on_connection: dict = field(default_factory=dict)
     highest: dict = field(default_factory=dict)
-    # Messages whose acknowledgement was processed: the run of the server that did, and when.
+    # For each message whose acknowledgement was processed, the server run and the time.
     settled: dict = field(default_factory=dict)
     sessions: int = 0
 
 
 @dataclass
-class Position:
-    """A group's committed offset of one log: the last acknowledged one, and all asked for since."""
+class GroupOffset:
+    """A group's offset for one log: the last acknowledged commit, and all commits attempted since."""
 
     acked: int | None = None
     since: list = field(default_factory=list)
     ever: set = field(default_factory=set)
-    asked: list = field(default_factory=list)
+    valid_at_fetch: list = field(default_factory=list)
 
 
 class Checker:
     def __init__(self):
         self.violations, self.found, self.counts = [], Counter(), Counter()
         self.repeats, self.sent = {}, defaultdict(dict)
-        self.logs, self.receivers, self.positions = defaultdict(Log), {}, defaultdict(Position)
-        self.tags, self.acks, self.asked = {}, defaultdict(list), {}
+        self.logs, self.receivers, self.positions = defaultdict(Log), {}, defaultdict(GroupOffset)
+        self.tags, self.acks, self.barriers = {}, defaultdict(list), {}
         self.line, self.run, self.drained = 0, 0, False
         self.ended, self.killed = set(), {}
 
@@ -145,9 +150,9 @@ class Checker:
         self.line += 1
         getattr(self, "on_" + event["e"])(event)
 
-    def wrong(self, rule, text, *about):
+    def violate(self, rule, text, *about):
         self.found[rule] += 1
-        if self.found[rule] <= SHOWN_MAX:
+        if self.found[rule] <= MAX_REPORTED:
             self.violations.append(Violation(rule, text, about, self.line))
 
     # Producers.
@@ -157,72 +162,72 @@ class Checker:
 
     def on_invoke(self, event):
         self.counts["invoked"] += 1
-        self.sent[event["p"]][event["n"]] = Sent(event["log"])
+        self.sent[event["p"]][event["n"]] = SentMessage(event["log"])
 
-    def answer(self, event, state):
+    def on_reply(self, event, state):
         sent = self.sent[event["p"]].get(event["n"])
         ident = f"{event['p']}/{event['n']}"
         if sent is None:
-            self.wrong(5, f"an answer to {ident}, which was never sent", ident)
+            self.violate(5, f"a reply for {ident}, which was never sent", ident)
             return None
         self.counts[state] += 1
         sent.state = state
         return sent
 
     def on_acked(self, event):
-        sent = self.answer(event, "acked")
+        sent = self.on_reply(event, "acked")
         if sent is not None:
             sent.offset = event.get("offset")
 
-    def on_refused(self, event):
-        self.answer(event, "refused")
+    def on_rejected(self, event):
+        self.on_reply(event, "rejected")
 
     def on_unknown(self, event):
-        self.answer(event, "unknown")
+        self.on_reply(event, "unknown")
 
-    def known(self, ident, where):
-        """(producer, number, what was sent) of an id, or None when nobody sent it."""
+    def lookup(self, ident, where):
+        """Returns (producer, number, message) for an id. Reports a violation and returns None if it was never sent."""
         producer, _, number = ident.partition("/")
         numbers = self.sent.get(producer)
         sent = numbers.get(int(number)) if numbers and number.isdigit() else None
         if sent is None:
-            what = "a damaged payload" if ident.startswith("!") else "a message that nobody sent"
-            self.wrong(5, f"{what} in {where}: {ident}", ident)
+            problem = "a corrupt payload" if ident.startswith("!") else "a message that was never sent"
+            self.violate(5, f"{problem} in {where}: {ident}", ident)
             return None
         return producer, int(number), sent
 
     # Logs.
 
     def on_read(self, event):
-        name, log, given = event["log"], self.logs[event["log"]], dict(event["at"])
+        name, log, records = event["log"], self.logs[event["log"]], dict(event["at"])
         first, last = log.between(event["from"], event["to"])
         for offset in log.offsets[first:last]:
-            if offset not in given:
-                self.vanished(name, offset)
+            if offset not in records:
+                self.report_vanished(name, offset)
         for offset, ident in event["at"]:
-            self.shown(name, log, offset, ident)
+            self.record_read(name, log, offset, ident)
         if event["from"] <= log.covered:
             log.covered = max(log.covered, event["to"])
 
-    def vanished(self, name, offset):
+    def report_vanished(self, name, offset):
         ident = self.logs[name].values[offset]
-        self.wrong(2, f"{name} showed {ident} at offset {offset}, and now nothing there", ident, f"{name}@{offset}")
+        self.violate(2, f"{name} held {ident} at offset {offset}, which is now empty", ident, f"{name}@{offset}")
 
-    def shown(self, name, log, offset, ident):
+    def record_read(self, name, log, offset, ident):
         before = log.values.get(offset)
         if before is not None:
             if before != ident:
-                text = f"offset {offset} of {name} held {before} and holds {ident}"
-                self.wrong(2, text, before, ident, f"{name}@{offset}")
+                text = f"offset {offset} of {name} held {before} and now holds {ident}"
+                self.violate(2, text, before, ident, f"{name}@{offset}")
             return
         self.counts["stored"] += 1
         if offset < log.covered:
-            text = f"{ident} appeared at offset {offset} of {name}, where a reader had passed ({log.covered})"
-            self.wrong(3, text, ident, f"{name}@{offset}")
+            text = f"{ident} appeared at offset {offset} of {name}, which a reader had already passed ({log.covered})"
+            self.violate(3, text, ident, f"{name}@{offset}")
         log.add(offset, ident)
-        found = self.known(ident, f"{name} at offset {offset}")
+        found = self.lookup(ident, f"{name} at offset {offset}")
         if found and found[2].log != name:
-            self.wrong(5, f"{ident} was sent to {found[2].log} and is in {name} at {offset}", ident)
+            self.violate(5, f"{ident} was sent to {found[2].log} and is in {name} at {offset}", ident)
 
     def on_reread(self, event):
         self.counts["reread"] += event["count"]
@@ -233,12 +238,12 @@ class Checker:
                 f"{event['log']} from {event['from']} to {event['to']} had {last - first} records"
                 f" and reads differently now ({event['count']} records)"
             )
-            self.wrong(2, text, event["log"])
+            self.violate(2, text, event["log"])
 
     def on_end(self, event):
         log = self.logs[event["log"]]
         for offset in log.offsets[log.between(event["to"], event["to"])[0] :]:
-            self.vanished(event["log"], offset)
+            self.report_vanished(event["log"], offset)
         if self.drained:
             self.ended.add(event["log"])
 
@@ -250,50 +255,50 @@ class Checker:
     def on_session(self, event):
         receiver = self.receivers[event["r"]]
         if receiver.sessions and not event["present"]:
-            self.wrong(1, f"the session of {event['r']} is gone", event["r"])
+            self.violate(1, f"the session of {event['r']} is gone", event["r"])
         receiver.sessions += 1
 
     def on_delivered(self, event):
         self.counts["delivered"] += 1
         name, ident = event["r"], event["id"]
         receiver = self.receivers[name]
-        found = self.known(ident, f"a delivery to {name}")
+        found = self.lookup(ident, f"a delivery to {name}")
         if found is None:
             return
         producer, number, sent = found
         if producer not in receiver.takes:
-            self.wrong(5, f"{ident} came to {name}, which is not for it", ident)
-        if sent.state == "refused":
-            self.wrong(5, f"{ident} was refused and came to {name}", ident)
+            self.violate(5, f"{ident} was delivered to {name}, which does not subscribe to it", ident)
+        if sent.state == "rejected":
+            self.violate(5, f"{ident} was rejected but delivered to {name}", ident)
         if event.get("tag") is not None:
             self.tags[event["c"], event["conn"], event["tag"]] = name, ident
         if receiver.kind == "queue":
             self.from_queue(event, receiver, found)
         else:
             self.from_session(event, receiver, found)
-        receiver.got[ident] += 1
+        receiver.deliveries[ident] += 1
 
     def from_session(self, event, receiver, found):
         producer, number, sent = found
         ident, name = event["id"], event["r"]
         at = self.run, event["conn"]
         before, receiver.last_at[ident] = receiver.last_at.get(ident), at
-        place = producer, sent.log, at
-        highest = receiver.here.get(place, -1)
-        receiver.here[place] = max(highest, number)
-        if ident not in receiver.got:
+        route = producer, sent.log, at
+        highest = receiver.highest_on_connection.get(route, -1)
+        receiver.highest_on_connection[route] = max(highest, number)
+        if ident not in receiver.deliveries:
             self.in_order(receiver, (producer, sent.log), number, name)
             return
         self.counts["redelivered"] += 1
         if receiver.takes.get(producer) == "once":
-            self.wrong(4, f"{ident} came to {name} {receiver.got[ident] + 1} times", ident)
+            self.violate(4, f"{ident} was delivered to {name} {receiver.deliveries[ident] + 1} times", ident)
         elif self.repeats[producer]:
-            return  # There may be two of it.
+            return  # The producer may have sent it twice.
         elif before == at:
-            self.wrong(4, f"{ident} came to {name} again on one connection", ident)
+            self.violate(4, f"{ident} was delivered to {name} again on one connection", ident)
         elif number < highest:
-            text = f"{ident} came to {name} again after {producer}/{highest}, which was sent later"
-            self.wrong(3, text, ident, f"{producer}/{highest}")
+            text = f"{ident} was delivered to {name} again after {producer}/{highest}, which was sent later"
+            self.violate(3, text, ident, f"{producer}/{highest}")
 
     def from_queue(self, event, receiver, found):
         producer, number, sent = found
@@ -302,27 +307,27 @@ class Checker:
             self.counts["redelivered"] += 1
         else:
             receiver.unflagged[ident] += 1
-            if ident not in receiver.got:
+            if ident not in receiver.deliveries:
                 self.in_order(receiver, (event["c"], producer, sent.log), number, name)
         if self.repeats[producer]:
-            return  # There may be two of it: counted at the end.
+            return  # The producer may have sent it twice. check_receiver compares the counts.
         settled_in, settled_at = receiver.settled.get(ident, (None, 0))
         if settled_in == self.run:
-            text = f"{ident} came from {name} again after its acknowledgement, without a crash between"
-            self.wrong(6, text, ident)
-        elif ident in receiver.got and not event["redelivered"]:
-            self.wrong(6, f"{ident} came from {name} again without the redelivered flag", ident)
+            text = f"{ident} was delivered from {name} again after its acknowledgement, without a crash in between"
+            self.violate(6, text, ident)
+        elif ident in receiver.deliveries and not event["redelivered"]:
+            self.violate(6, f"{ident} was delivered from {name} again without the redelivered flag", ident)
         elif settled_in is not None:
             self.counts["redelivered after a processed ack"] += 1
             age = round(1_000 * (self.killed.get(settled_in, 0) - settled_at))
-            self.counts[AGE] = max(age, self.counts[AGE])
+            self.counts[ACK_AGE] = max(age, self.counts[ACK_AGE])
 
     def in_order(self, receiver, key, number, name):
         before = receiver.highest.get(key, -1)
         if number < before:
             producer = key[-2]
-            text = f"{producer}/{number} came to {name} for the first time after {producer}/{before}"
-            self.wrong(3, text, f"{producer}/{number}", f"{producer}/{before}")
+            text = f"{producer}/{number} was delivered to {name} for the first time after {producer}/{before}"
+            self.violate(3, text, f"{producer}/{number}", f"{producer}/{before}")
         receiver.highest[key] = max(before, number)
 
     def on_released(self, event):
@@ -335,14 +340,14 @@ class Checker:
                 self.counts["settled"] += 1
                 self.acks[event["c"], event["conn"]].append(entry)
 
-    def on_asked(self, event):
-        self.asked[event["c"], event["conn"]] = len(self.acks[event["c"], event["conn"]])
+    def on_barrier(self, event):
+        self.barriers[event["c"], event["conn"]] = len(self.acks[event["c"], event["conn"]])
 
-    def on_answered(self, event):
+    def on_barrier_ok(self, event):
         key = event["c"], event["conn"]
-        processed = self.asked.pop(key, 0)
+        processed = self.barriers.pop(key, 0)
         for name, ident in self.acks[key][:processed]:
-            self.counts["surely processed acks"] += 1
+            self.counts["processed acks"] += 1
             self.receivers[name].settled[ident] = self.run, event.get("t", 0)
         del self.acks[key][:processed]
 
@@ -361,104 +366,106 @@ class Checker:
             at = len(position.since) - 1 - position.since[::-1].index(event["offset"])
             del position.since[: at + 1]
 
-    def on_ask(self, event):
+    def on_fetch(self, event):
         position = self.positions[event["g"], event["log"]]
-        position.asked = [position.acked, *position.since]
+        position.valid_at_fetch = [position.acked, *position.since]
 
     def on_position(self, event):
         position = self.positions[event["g"], event["log"]]
-        allowed = {*position.asked, *position.since, position.acked}
+        allowed = {*position.valid_at_fetch, *position.since, position.acked}
         self.counts["positions"] += 1
         where = f"{event['g']} in {event['log']}"
         if event["offset"] is not None and event["offset"] not in position.ever:
-            self.wrong(5, f"the position of {where} is {event['offset']}, which nobody committed", event["log"])
+            self.violate(5, f"the position of {where} is {event['offset']}, which was never committed", event["log"])
         elif event["offset"] not in allowed:
-            text = f"the position of {where} is {event['offset']} after {position.asked[0]} was acknowledged"
-            self.wrong(7, text, event["g"], event["log"])
+            text = f"the position of {where} is {event['offset']} after {position.valid_at_fetch[0]} was acknowledged"
+            self.violate(7, text, event["g"], event["log"])
 
-    # The rest.
+    # Other events.
 
     def on_fatal(self, event):
-        self.wrong(0, f"{event['c']} gave up: {event['why']}", event["why"])
+        self.violate(0, f"{event['c']} failed: {event['why']}", event["why"])
 
     def on_left(self, event):
         self.counts[event["how"] + "s"] += 1
 
     def on_mark(self, event):
-        self.counts[event["what"] + "s"] += 1
-        if event["what"] == "kill":
+        self.counts[event["kind"] + "s"] += 1
+        if event["kind"] == "kill":
             self.killed[self.run] = event.get("t", 0)
-        if event["what"] == "restart":
+        if event["kind"] == "restart":
             self.run += 1
-        if event["what"] == "drained":
+        if event["kind"] == "drained":
             self.drained = True
 
     def finish(self):
         self.line = 0
         if not self.drained:
-            self.wrong(0, "the history ends before everything was drained")
+            self.violate(0, "the history ends before everything was drained")
         for name, log in self.logs.items():
-            self.judge_log(name, log)
-        # What is still on its way is not lost yet.
+            self.check_log(name, log)
+        # Before the drain, a missing message may still be in flight.
         for producer, numbers in self.sent.items() if self.drained else ():
-            self.judge_producer(producer, numbers)
+            self.check_producer(producer, numbers)
         for name, receiver in self.receivers.items() if self.drained else ():
-            self.judge_receiver(name, receiver)
+            self.check_receiver(name, receiver)
         hidden = sum(self.found.values()) - len(self.violations)
         self.counts["violations"] = len(self.violations) + hidden
         return Verdict(self.violations, self.counts)
 
-    def judge_log(self, name, log):
+    def check_log(self, name, log):
         if self.drained and name not in self.ended:
-            self.wrong(0, f"{name} was not read to its end after everything was drained", name)
+            self.violate(0, f"{name} was not read to its end after everything was drained", name)
         highest, seen = {}, set()
         for offset in log.offsets:
             ident = log.values[offset]
             producer, _, number = ident.partition("/")
             sent = self.sent.get(producer, {}).get(int(number)) if number.isdigit() else None
             if sent is None:
-                continue  # Invented: said when it was read.
+                continue  # The phantom record was reported when it was read.
             sent.stored += 1
             where = f"{name} at offset {offset}"
-            if sent.state == "refused":
-                self.wrong(5, f"{ident} was refused and is in {where}", ident)
+            if sent.state == "rejected":
+                self.violate(5, f"{ident} was rejected but is in {where}", ident)
             if ident in seen:
                 if not self.repeats[producer]:
-                    self.wrong(4, f"{ident} is stored again in {where}", ident, f"{name}@{offset}")
+                    self.violate(4, f"{ident} is stored again in {where}", ident, f"{name}@{offset}")
                 continue
             seen.add(ident)
             before = highest.get(producer, -1)
             if int(number) < before:
-                self.wrong(3, f"{ident} is behind {producer}/{before} in {where}", ident, f"{producer}/{before}")
+                self.violate(
+                    3, f"{ident} is stored after {producer}/{before} in {where}", ident, f"{producer}/{before}"
+                )
             highest[producer] = max(before, int(number))
 
-    def judge_producer(self, producer, numbers):
+    def check_producer(self, producer, numbers):
         for number, sent in numbers.items():
             if sent.state != "acked" or sent.log is None:
                 continue
             ident = f"{producer}/{number}"
             if not sent.stored:
-                self.wrong(1, f"{ident} was acknowledged and is not in {sent.log}", ident)
+                self.violate(1, f"{ident} was acknowledged but is not in {sent.log}", ident)
             elif sent.offset is not None and self.logs[sent.log].values.get(sent.offset) != ident:
-                there = self.logs[sent.log].values.get(sent.offset)
-                text = f"{ident} was acknowledged at offset {sent.offset} of {sent.log}, where {there} is"
-                self.wrong(2, text, ident, f"{sent.log}@{sent.offset}")
+                actual = self.logs[sent.log].values.get(sent.offset)
+                text = f"{ident} was acknowledged at offset {sent.offset} of {sent.log}, which holds {actual}"
+                self.violate(2, text, ident, f"{sent.log}@{sent.offset}")
 
-    def judge_receiver(self, name, receiver):
+    def check_receiver(self, name, receiver):
         for producer in receiver.takes:
             for number, sent in self.sent[producer].items():
                 ident = f"{producer}/{number}"
-                if sent.state == "acked" and ident not in receiver.got:
-                    self.wrong(1, f"{ident} was acknowledged and never came to {name}", ident)
+                if sent.state == "acked" and ident not in receiver.deliveries:
+                    self.violate(1, f"{ident} was acknowledged but never delivered to {name}", ident)
                 if receiver.kind != "queue" or not self.repeats[producer] or sent.log is None:
                     continue
                 if receiver.unflagged[ident] > max(sent.stored, 1):
-                    text = f"{ident} is stored {sent.stored} times and came from {name} more often unflagged"
-                    self.wrong(6, text, ident)
+                    text = f"{ident} is stored {sent.stored} times but {name} delivered it more often without the flag"
+                    self.violate(6, text, ident)
 
 
 def check(events):
-    """The verdict on a history."""
+    """Checks a history and returns the verdict."""
     checker = Checker()
     for event in events:
         checker.feed(event)
@@ -466,22 +473,22 @@ def check(events):
 
 
 def mentions(event, about):
-    """Whether an event concerns one of the ids, logs ("name@offset"), groups or receivers."""
-    for what in about:
-        name, _, offset = what.rpartition("@")
-        if what == event.get("id") or what == f"{event.get('p')}/{event.get('n')}":
+    """Returns whether an event concerns one of the given ids, records ("log@offset"), groups or receivers."""
+    for item in about:
+        name, _, offset = item.rpartition("@")
+        if item == event.get("id") or item == f"{event.get('p')}/{event.get('n')}":
             return True
         if event["e"] == "read":
-            here = name == event["log"]
-            if any(what == ident or (here and offset == str(at)) for at, ident in event["at"]):
+            same_log = name == event["log"]
+            if any(item == ident or (same_log and offset == str(at)) for at, ident in event["at"]):
                 return True
-        if event["e"] in ("commit", "committed", "position", "session", "end") and what in event.values():
+        if event["e"] in ("commit", "committed", "position", "session", "end") and item in event.values():
             return True
     return event["e"] == "mark" or (event["e"] == "fatal" and event["why"] in about)
 
 
-def context(events, violation, most=24):
-    """The events that a violation is about, with the marks between them, as lines of text."""
+def context(events, violation, limit=24):
+    """Returns the events that concern a violation, and the marks between them, as lines of text."""
     lines, marks = [], []
     for event in events:
         if not mentions(event, violation.about):
@@ -491,29 +498,29 @@ def context(events, violation, most=24):
             continue
         if event["e"] == "read":
             about, log = violation.about, event["log"]
-            wanted = [[at, ident] for at, ident in event["at"] if ident in about or f"{log}@{at}" in about]
-            event = event | {"at": wanted}
+            relevant = [[at, ident] for at, ident in event["at"] if ident in about or f"{log}@{at}" in about]
+            event = event | {"at": relevant}
         lines += [json.dumps(each) for each in (*marks, event)]
         marks = []
-    if len(lines) > most:
-        lines = [*lines[: most // 2], f"... {len(lines) - most} more", *lines[-most // 2 :]]
+    if len(lines) > limit:
+        lines = [*lines[: limit // 2], f"... {len(lines) - limit} more", *lines[-limit // 2 :]]
     return lines
 
 
 def load(path):
-    """The events of a file of JSON lines."""
+    """Yields the events of a JSON Lines file."""
     with open(path, encoding="utf-8") as lines:
         for line in lines:
             yield json.loads(line)
 
 
-def report(path, verdict, most=2):
-    """A text on the first violations of each rule, each with its events."""
+def report(path, verdict, limit=2):
+    """Describes the first violations of each rule, each with its events."""
     rules = Counter(violation.rule for violation in verdict.violations)
     kinds = ", ".join(f"rule {rule} ({RULES[rule]}) {count} times" for rule, count in sorted(rules.items()))
     out = [f"{verdict.counts['violations']} violations in {path}: {kinds}"]
     for rule in sorted(rules):
-        for violation in [each for each in verdict.violations if each.rule == rule][:most]:
+        for violation in [each for each in verdict.violations if each.rule == rule][:limit]:
             out += [str(violation), *("    " + line for line in context(load(path), violation))]
     return "\n".join(out)
 
@@ -522,7 +529,7 @@ def main():
     path = sys.argv[1]
     verdict = check(load(path))
     print(", ".join(f"{value} {key}" for key, value in verdict.counts.items()))
-    if not verdict.holds:
+    if not verdict.ok:
         sys.exit(report(path, verdict))
 
 

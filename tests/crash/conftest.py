@@ -1,4 +1,4 @@
-"""How many rounds of kills, and with which seed."""
+"""Command-line options for the number of kills and the random seed."""
 
 import os
 import random
@@ -7,9 +7,9 @@ import pytest
 
 
 def pytest_addoption(parser):
-    parser.addoption("--rounds", type=int, default=int(os.environ.get("KILL_ROUNDS", "20")), help="rounds of kills")
+    parser.addoption("--rounds", type=int, default=int(os.environ.get("KILL_ROUNDS", "20")), help="number of kills")
     seed = int(os.environ.get("KILL_SEED") or random.randrange(1_000_000))
-    parser.addoption("--seed", type=int, default=seed, help="seed of the kills")
+    parser.addoption("--seed", type=int, default=seed, help="random seed")
 
 
 @pytest.hookimpl(hookwrapper=True)

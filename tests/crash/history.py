@@ -1,4 +1,4 @@
-"""What clients do and see, written down as it happens, one JSON line for each event (see check.py)."""
+"""Records the events of all clients as JSON Lines. check.py describes the events."""
 
 import json
 import threading
@@ -12,7 +12,7 @@ FILLER = bytes(range(32, 127)) * 900
 
 
 def payload(producer, number, size):
-    """Bytes that say who sent them, as which number, and whether they are whole."""
+    """Returns a payload that contains the producer, the message number and a checksum."""
     head = b"%s/%d/" % (producer.encode(), number)
     start = number % 95
     body = head + FILLER[start : start + max(0, size - len(head) - 9)]
@@ -20,7 +20,7 @@ def payload(producer, number, size):
 
 
 def ident(data):
-    """The id in a payload, or "!.." if it is damaged."""
+    """Returns the id of a payload. The id starts with "!" if the payload is corrupt."""
     data = bytes(data or b"")
     producer, _, rest = data[:-9].partition(b"/")
     if data[-9:] != b"/%08x" % zlib.crc32(data[:-9]):
@@ -29,7 +29,7 @@ def ident(data):
 
 
 class History:
-    """Threads add events; the order of the lines is the order in which they did."""
+    """A thread-safe event log. The order of the lines is the order of the calls."""
 
     def __init__(self, path):
         self.path = path
@@ -38,10 +38,9 @@ class History:
         self.begin = time.monotonic()
         self.counts = Counter()
         self.numbers = Counter()
-        # For those who wait until everything has arrived; the judge does not ask them.
-        self.acked, self.got = defaultdict(set), defaultdict(set)
-        self.shown = defaultdict(dict)
-        self.shown_to = Counter()
+        # The runner uses these to wait for outstanding messages. The checker does not use them.
+        self.acked, self.received = defaultdict(set), defaultdict(set)
+        self.records = defaultdict(dict)
 
     def add(self, event, **fields):
         with self.lock:
@@ -53,7 +52,7 @@ class History:
         self.counts[event] += 1
 
     def invoke(self, producer, log, size):
-        """Begins one more message of a producer: its number and its payload."""
+        """Records that a producer is about to send a message, and returns its number and payload."""
         with self.lock:
             number = self.numbers[producer]
             self.numbers[producer] += 1
@@ -66,8 +65,8 @@ class History:
             self.acked[producer].add(number)
             self._write("acked", {"p": producer, "n": number, **more})
 
-    def lost(self, producer, number, why):
-        """Nobody knows what became of it."""
+    def unknown(self, producer, number, why):
+        """Records that the outcome of a message is unknown."""
         self.add("unknown", p=producer, n=number, why=why)
 
     def delivered(self, receiver, consumer, connection, data, tag=None, redelivered=False, dup=False):
@@ -76,21 +75,21 @@ class History:
         if tag is not None:
             fields["tag"] = tag
         with self.lock:
-            self.counts["redelivered"] += found in self.got[receiver]
-            self.got[receiver].add(found)
+            self.counts["redelivered"] += found in self.received[receiver]
+            self.received[receiver].add(found)
             self._write("delivered", fields | {"redelivered": redelivered, "dup": dup})
         return found
 
     def read(self, log, position, pairs):
-        """A reader went from `position` over these (offset, id) in a row, which begin there or later.
+        """Records that a reader at `position` read these consecutive (offset, id) pairs.
 
-        What was written down before and is the same again is condensed.
+        Leading pairs that are identical to an earlier read are condensed into a `reread` event.
         """
         with self.lock:
-            shown = self.shown[log]
+            records = self.records[log]
             same, new = [], []
             for offset, found in pairs:
-                if not new and shown.get(offset) == found:
+                if not new and records.get(offset) == found:
                     same.append((offset, found))
                 else:
                     new.append((offset, found))
@@ -101,24 +100,24 @@ class History:
                 self._write("reread", fields)
                 position = end
             if new:
-                added = sum(offset not in shown for offset, _ in new)
-                shown.update(new)
+                added = sum(offset not in records for offset, _ in new)
+                records.update(new)
                 self._write("read", {"log": log, "from": position, "to": new[-1][0] + 1, "at": new})
                 self.counts["stored"] += added
 
     def missing(self, takes):
-        """How many acknowledged messages have not come yet, by receiver."""
+        """Returns the number of acknowledged messages that each receiver has not received yet."""
         with self.lock:
             left = {}
             for receiver, producers in takes.items():
-                got = self.got[receiver]
-                left[receiver] = sum(f"{p}/{n}" not in got for p in producers for n in self.acked[p])
+                received = self.received[receiver]
+                left[receiver] = sum(f"{p}/{n}" not in received for p in producers for n in self.acked[p])
             return {receiver: count for receiver, count in left.items() if count}
 
-    def news(self):
-        """How many answers and messages came, without those that came again."""
+    def progress(self):
+        """Returns the number of distinct acknowledgements and deliveries so far."""
         with self.lock:
-            return sum(map(len, [*self.acked.values(), *self.got.values()]))
+            return sum(map(len, [*self.acked.values(), *self.received.values()]))
 
     def flush(self):
         with self.lock:

@@ -1,25 +1,30 @@
-"""Kills under load, judged (see runner.py): KILL_ROUNDS or --rounds of them, KILL_SEED or --seed."""
+"""Runs the crash test of runner.py. Set the rounds with --rounds or KILL_ROUNDS, the seed with --seed or KILL_SEED."""
 
 import os
 
 import pytest
 
-from runner import Options, kills
+from runner import Options, crash_test
 
 
-# In most rounds clients catch up before the kill; in a storm most owe and are owed everything. Restless
-# MQTT clients lose their connections and take over from themselves all the time.
-REGIMES = {"load": {}, "storm": {"quick": 0.9, "rate": 2.0}, "restless": {"restless": 2.0, "only_mqtt": True}}
-# What must have happened: a run in which nothing did proves nothing.
+WORKLOADS = {
+    # In most rounds, the clients catch up before the kill.
+    "load": {},
+    # Most kills happen while the clients are still retransmitting and catching up.
+    "storm": {"quick": 0.9, "rate": 2.0},
+    # MQTT clients constantly drop their connections and take over their own sessions.
+    "takeovers": {"disconnect_rate": 2.0, "only_mqtt": True},
+}
+# These counters must be above zero, or the run has not exercised the guarantees.
 ALWAYS = ["redelivered", "reread"]
-WITH_OTHERS = ["commits", "positions", "surely processed acks"]
-WHEN_RESTLESS = ["cuts", "takeovers"]
+WITH_ALL_PROTOCOLS = ["commits", "positions", "processed acks"]
+WITH_DISCONNECTS = ["cuts", "takeovers"]
 
 
-@pytest.mark.parametrize("regime", REGIMES)
-def test_nothing_acknowledged_is_lost_moved_reordered_or_repeated_by_kills(request, capsys, regime):
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_kills_do_not_lose_move_reorder_or_duplicate_acknowledged_messages(request, capsys, workload):
     options = Options(
-        **REGIMES[regime],
+        **WORKLOADS[workload],
         rounds=request.config.getoption("--rounds"),
         seed=request.config.getoption("--seed"),
         keep=os.environ.get("KILL_KEEP", ""),
@@ -27,11 +32,15 @@ def test_nothing_acknowledged_is_lost_moved_reordered_or_repeated_by_kills(reque
     with capsys.disabled():
         print()
         try:
-            verdict = kills(options)
+            verdict = crash_test(options)
         except AssertionError as error:
             pytest.fail(str(error), pytrace=False)
     counts = verdict.counts
     assert counts["kills"] == options.rounds + 1
     assert counts["acked"] > 100 * options.rounds
-    expected = ALWAYS + (WHEN_RESTLESS if options.restless else []) + ([] if options.only_mqtt else WITH_OTHERS)
-    assert all(counts[what] for what in expected), counts
+    expected = (
+        ALWAYS
+        + (WITH_DISCONNECTS if options.disconnect_rate else [])
+        + ([] if options.only_mqtt else WITH_ALL_PROTOCOLS)
+    )
+    assert all(counts[name] for name in expected), counts

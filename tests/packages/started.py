@@ -1,4 +1,4 @@
-"""A server that is started by the command of a package, on ports that it picks itself."""
+"""Starts a server with the command of a package and finds the ports that it listens on."""
 
 import re
 import signal
@@ -11,7 +11,7 @@ from harness.waiting import wait_until
 
 @contextmanager
 def started(command, environment, log):
-    """The process and its ports, by protocol and way (`mqtt`, `mqtt tls`)."""
+    """Yields the process and its ports, keyed by protocol and transport (`mqtt`, `mqtt tls`)."""
     with log.open("wb") as output:
         process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stderr=output)
 
@@ -23,7 +23,7 @@ def started(command, environment, log):
         return "ready in" in text()
 
     try:
-        wait_until(is_ready, "it is ready", 30)
+        wait_until(is_ready, "the server is ready", 30)
         found = filter(None, map(LISTENING.search, text().splitlines()))
         yield process, {f"{one[1]} {one[3] or ''}".strip().lower(): int(one[2]) for one in found}
         process.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""The Helm chart: what it renders is valid Kubernetes, and says what its values say."""
+"""Checks that the Helm chart renders valid Kubernetes resources that reflect its values."""
 
 import base64
 import os
@@ -20,7 +20,7 @@ CHART = PACKAGING / "helm/robustmq"
 CACHE = Path(os.environ.get("ROBUSTMQ_CACHE", Path.home() / ".cache/robustmq"))
 HELM = shutil.which("helm") or CACHE / "bin/helm"
 KUBERNETES = "1.37"
-EVERYTHING = (
+ALL_OPTIONS = (
     "podDisruptionBudget.enabled=true",
     "networkPolicy.enabled=true",
     "serviceMonitor.enabled=true",
@@ -42,7 +42,7 @@ def helm(*arguments):
 
 
 def rendered(*values):
-    """What a release with these values holds, by kind."""
+    """Returns the resources of a release with these values, by kind."""
     done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", *(f"--set={value}" for value in values))
     assert done.returncode == 0, done.stderr
     return {document["kind"]: document for document in yaml.safe_load_all(done.stdout) if document}
@@ -56,13 +56,13 @@ def environment(documents):
     return {variable["name"]: variable["value"] for variable in pod(documents)["containers"][0]["env"]}
 
 
-def test_lint_finds_nothing():
+def test_chart_passes_lint():
     done = helm("lint", "--strict", CHART)
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.parametrize("values", [(), EVERYTHING], ids=["defaults", "everything"])
-def test_it_is_valid(values):
+@pytest.mark.parametrize("values", [(), ALL_OPTIONS], ids=["defaults", "everything"])
+def test_rendered_resources_are_valid(values):
     documents = rendered(*values)
     assert {"StatefulSet", "Service", "ConfigMap"} <= documents.keys()
     for kind, document in documents.items():
@@ -70,7 +70,7 @@ def test_it_is_valid(values):
             kubernetes_validate.validate(document, KUBERNETES, strict=True)
 
 
-def test_the_pod_fits_the_restricted_standard():
+def test_pod_meets_restricted_security_standard():
     spec = pod(rendered())
     assert spec["securityContext"]["runAsNonRoot"] and spec["securityContext"]["runAsUser"] != 0
     assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -81,63 +81,69 @@ def test_the_pod_fits_the_restricted_standard():
         assert context["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_nobody_is_let_in_without_a_user_unless_the_values_say_so():
+def test_authentication_is_required_by_default():
     name = "ROBUST_SERVER_SECURITY_ALLOW_REMOTE_WITHOUT_AUTHENTICATION"
     assert name not in environment(rendered())
     assert environment(rendered("allowRemoteWithoutAuthentication=true"))[name] == "true"
 
 
-def test_an_open_release_has_no_user():
-    # Once there is one, the placeholders that clients send as passwords are refused.
+def test_release_without_authentication_creates_no_user():
+    # If a user existed, the server would reject the default credentials that some clients send.
     documents = rendered("allowRemoteWithoutAuthentication=true")
     assert "Secret" not in documents and "initContainers" not in pod(documents)
     assert [volume["name"] for volume in pod(documents)["volumes"]] == ["config"]
 
 
-def test_prometheus_logs_in_as_a_secret_says():
+def test_service_monitor_uses_login_secret():
     documents = rendered("serviceMonitor.enabled=true", "serviceMonitor.loginSecret=prometheus")
     (endpoint,) = documents["ServiceMonitor"]["spec"]["endpoints"]
     assert endpoint["basicAuth"]["username"] == {"name": "prometheus", "key": "username"}
     assert endpoint["basicAuth"]["password"] == {"name": "prometheus", "key": "password"}
 
 
-def in_pod(container, folder):
-    """The command and the environment of a container: its mounts are folders here, its ports any that are free."""
-    mounts = {mount["mountPath"]: str(folder / mount["name"]) for mount in container["volumeMounts"]}
+def in_pod(container, directory):
+    """Returns the command and environment of a container, with local directories for mounts and with free ports."""
+    mounts = {mount["mountPath"]: str(directory / mount["name"]) for mount in container["volumeMounts"]}
 
-    def here(text):
-        for path, place in mounts.items():
-            text = re.sub(f"^{path}(?=/|$)", place, text)
+    def localize(text):
+        for path, local_path in mounts.items():
+            text = re.sub(f"^{path}(?=/|$)", local_path, text)
         return re.sub(r"^0\.0\.0\.0:\d+$", "0.0.0.0:0", text)
 
-    of_image = re.search(r"^ENV (.*?)\n\n", (PACKAGING / "Dockerfile").read_text(), re.MULTILINE | re.DOTALL)[1]
-    variables = dict(re.findall(r"(\w+)=(\S+)", of_image))
+    image_env = re.search(r"^ENV (.*?)\n\n", (PACKAGING / "Dockerfile").read_text(), re.MULTILINE | re.DOTALL)[1]
+    variables = dict(re.findall(r"(\w+)=(\S+)", image_env))
     variables |= {variable["name"]: variable["value"] for variable in container["env"]}
-    command = [binary(), *map(here, container["args"])]
-    return command, plain_environment() | {name: here(value) for name, value in variables.items()}
+    command = [binary(), *map(localize, container["args"])]
+    return command, plain_environment() | {name: localize(value) for name, value in variables.items()}
 
 
-def test_the_default_release_starts_and_its_first_user_logs_in(tmp_path):
+def test_default_release_starts_and_admin_authenticates(tmp_path):
     documents = rendered()
     password = base64.b64decode(documents["Secret"]["data"]["password"]).decode()
-    for volume, files in {"data": {}, "config": documents["ConfigMap"]["data"], "admin": {"password": password}}.items():
+    for volume, files in {
+        "data": {},
+        "config": documents["ConfigMap"]["data"],
+        "admin": {"password": password},
+    }.items():
         (tmp_path / volume).mkdir()
         for name, text in files.items():
             (tmp_path / volume / name).write_text(text)
     (init,), (server,) = pod(documents)["initContainers"], pod(documents)["containers"]
-    # A pod that is made anew finds the user.
-    for said in ("may do everything", "there is a user already"):
+    # The second run is that of a recreated pod, which finds the existing user.
+    for expected in ("created user admin", "a user already exists"):
         command, variables = in_pod(init, tmp_path)
         done = subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-        assert done.returncode == 0 and said in done.stdout, done
+        assert done.returncode == 0 and expected in done.stdout, done
     with started(*in_pod(server, tmp_path), tmp_path / "log") as (_, ports):
         assert MqttProbe((HOST, ports["mqtt"]), "admin", password).publish("a/b")
 
 
-def test_a_password_and_certificates_come_from_secrets_that_are_there():
+def test_existing_secrets_supply_password_and_certificates():
     documents = rendered("admin.existingSecret=ours", "tls.secretName=certificate", "tls.ports.nats=0")
     assert "Secret" not in documents
-    secrets = {volume["name"]: volume["secret"]["secretName"] for volume in pod(documents)["volumes"] if "secret" in volume}
+    secrets = {
+        volume["name"]: volume["secret"]["secretName"] for volume in pod(documents)["volumes"] if "secret" in volume
+    }
     assert secrets == {"admin": "ours", "tls": "certificate"}
     variables = environment(documents)
     assert variables["ROBUST_SERVER_MQTT_TLS_LISTEN"] == "0.0.0.0:8883"
@@ -145,11 +151,11 @@ def test_a_password_and_certificates_come_from_secrets_that_are_there():
     assert "mqtt-tls" in [port["name"] for port in documents["Service"]["spec"]["ports"]]
 
 
-def test_a_pod_that_is_not_ready_is_reached_all_the_same():
+def test_service_includes_pod_that_is_not_ready():
     assert rendered()["Service"]["spec"]["publishNotReadyAddresses"] is True
 
 
-def test_a_port_of_zero_is_a_protocol_that_is_off():
+def test_port_zero_disables_protocol():
     documents = rendered("ports.kafka=0", "ports.mqtt=2883")
     assert [port["name"] for port in documents["Service"]["spec"]["ports"]] == ["amqp", "http", "mqtt", "nats"]
     variables = environment(documents)
@@ -158,7 +164,7 @@ def test_a_port_of_zero_is_a_protocol_that_is_off():
 
 
 @pytest.mark.parametrize("value", ["ports.mqtt=70000", "prots.mqtt=1", "storage.size=lots", "service.type=Open"])
-def test_a_wrong_value_is_refused_by_the_schema(value):
+def test_schema_rejects_invalid_value(value):
     done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", f"--set={value}")
     assert done.returncode != 0
     assert "schema" in done.stderr

@@ -1,6 +1,7 @@
-"""The edge build, named by ROBUST_EDGE_BIN: small, frugal, and a message from MQTT reaches NATS.
+"""Tests the size, resource use and protocols of the edge build that ROBUST_EDGE_BIN names.
 
-One for another machine is run by qemu-user."""
+A binary for another architecture runs under qemu-user.
+"""
 
 import os
 import platform
@@ -28,21 +29,31 @@ IDLE_S = 20
 
 
 def command():
-    """How to run it: the machine it is for stands in byte 18 of the file."""
+    """Returns the command that runs the binary. Byte 18 of the ELF header gives its architecture."""
     machine = {0x3E: "x86_64", 0xB7: "aarch64"}[BINARY.read_bytes()[18]]
     return [BINARY] if machine == platform.machine() else [f"qemu-{machine}-static", BINARY]
 
 
-ANY_PORT = [f"--set={name}.{way}={HOST}:0" for name in ("mqtt", "nats", "http") for way in ("listen", "tls_listen")]
+ANY_PORT = [
+    f"--set={name}.{suffix}={HOST}:0" for name in ("mqtt", "nats", "http") for suffix in ("listen", "tls_listen")
+]
 
 
 @pytest.fixture(scope="module")
 def edge(tmp_path_factory):
-    """The running server and its ports."""
-    folder = tmp_path_factory.mktemp("edge")
-    certificate, key = CertificateAuthority(folder).sign("server", "localhost", "DNS:localhost")
-    options = ["--data", folder / "data", *ANY_PORT, f"--set=tls.certificates={certificate}", f"--set=tls.keys={key}"]
-    with started([*command(), "start", "--profile", "edge", *options], plain_environment(), folder / "log") as server:
+    """Yields the running server and its ports."""
+    directory = tmp_path_factory.mktemp("edge")
+    certificate, key = CertificateAuthority(directory).sign("server", "localhost", "DNS:localhost")
+    options = [
+        "--data-dir",
+        directory / "data",
+        *ANY_PORT,
+        f"--set=tls.certificates={certificate}",
+        f"--set=tls.keys={key}",
+    ]
+    with started(
+        [*command(), "start", "--profile", "edge", *options], plain_environment(), directory / "log"
+    ) as server:
         yield server
 
 
@@ -51,31 +62,31 @@ def resident(process):
     return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
 
 
-def test_it_takes_little_room(edge):
+def test_binary_and_idle_memory_are_small(edge):
     process, _ = edge
-    # What the start alone needed is given back after a second.
+    # The server releases its startup memory after a second.
     time.sleep(SETTLED_S)
     size, memory = BINARY.stat().st_size, resident(process)
     print(f"binary {size / MB:.2f} MB, idle memory {memory / MB:.2f} MB")
     assert size <= 8 * MB
-    assert memory <= 10 * MB or len(command()) > 1, "the emulator takes most of it"
+    assert memory <= 10 * MB or len(command()) > 1, "idle memory exceeds 10 MB without an emulator"
 
 
-def test_it_speaks_mqtt_and_nats_only(edge):
+def test_only_mqtt_nats_and_http_listen(edge):
     _, ports = edge
-    assert set(ports) == {f"{name}{way}" for name in ("mqtt", "nats", "http") for way in ("", " tls")}
+    assert set(ports) == {f"{name}{suffix}" for name in ("mqtt", "nats", "http") for suffix in ("", " tls")}
 
 
-def test_a_message_from_mqtt_reaches_nats(edge):
+def test_mqtt_message_reaches_nats(edge):
     _, ports = edge
     reader = RawClient((HOST, ports["nats"]))
     reader.send("SUB edge.*.temp 1\r\n").ping()
     writer = Client((HOST, ports["mqtt"])).connect()
     writer.publish("edge/line1/temp", b"21.5", qos=1)
-    assert reader.answer().startswith(b"MSG edge.line1.temp 1 ") or reader.buffer.startswith(b"21.5")
+    assert reader.next_line().startswith(b"MSG edge.line1.temp 1 ") or reader.buffer.startswith(b"21.5")
 
 
-def test_it_speaks_tls(edge):
+def test_mqtt_works_over_tls(edge):
     _, ports = edge
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -88,29 +99,31 @@ def count(process, name):
     return int(re.search(rf"^{name}: (\d+)", Path(f"/proc/{process.pid}/io").read_text(), re.MULTILINE)[1])
 
 
-def test_it_is_gentle_on_flash(edge):
+def test_disk_writes_are_small_and_stop_when_idle(edge):
     process, ports = edge
     writer = Client((HOST, ports["mqtt"])).connect()
     written = {}
     for qos in (0, 1):
-        # What the process hands over. The kernel's count for the disk has the whole of large pages in it.
+        # wchar counts the bytes passed to write(). write_bytes would count whole pages, which can be large.
         before = count(process, "wchar")
         for _ in range(MESSAGES):
             writer.publish("edge/line1/temp", b"21.5", qos=qos)
         written[qos] = (count(process, "wchar") - before) / MESSAGES
-    # The log is closed behind the last message.
+    # Wait for the commit marker that follows the last message in the WAL.
     time.sleep(SETTLED_S)
     before = count(process, "write_bytes")
     time.sleep(IDLE_S)
     idle = count(process, "write_bytes") - before
-    print(f"written: {written[0]:.0f} bytes for a message with QoS 0, {written[1]:.0f} with QoS 1, {idle} in {IDLE_S} s without any")
+    print(
+        f"written: {written[0]:.0f} bytes per message with QoS 0, {written[1]:.0f} with QoS 1, {idle} in {IDLE_S} s of idle time"
+    )
     assert written[0] < 16
     assert written[1] <= 16 * 1024
     assert idle == 0
 
 
-def test_the_profile_is_a_default_that_the_configuration_overrides(tmp_path):
-    def shown(*more):
+def test_configuration_overrides_profile(tmp_path):
+    def show_config(*more):
         done = subprocess.run(
             [*command(), "config", "show", "--profile", "edge", *more],
             env=plain_environment(),
@@ -120,15 +133,15 @@ def test_the_profile_is_a_default_that_the_configuration_overrides(tmp_path):
         )
         return done.stdout
 
-    assert re.search(r"segment_bytes = 8388608 +# profile edge:\d+", shown())
-    assert tomllib.loads(shown("--set=storage.segment_bytes=16MiB"))["storage"]["segment_bytes"] == 16 << 20
+    assert re.search(r"segment_bytes = 8388608 +# profile edge:\d+", show_config())
+    assert tomllib.loads(show_config("--set=storage.segment_bytes=16MiB"))["storage"]["segment_bytes"] == 16 << 20
 
 
 @pytest.mark.parametrize(
-    ("left_out", "key"), [("amqp", 'listen = ["127.0.0.1:5672"]'), ("ldap", 'url = "ldaps://directory"')]
+    ("section", "key"), [("amqp", 'listen = ["127.0.0.1:5672"]'), ("ldap", 'url = "ldaps://directory"')]
 )
-def test_what_was_left_out_is_named(tmp_path, left_out, key):
-    (tmp_path / "robust.toml").write_text(f"[{left_out}]\n{key}\n")
+def test_section_of_omitted_feature_is_rejected(tmp_path, section, key):
+    (tmp_path / "robust.toml").write_text(f"[{section}]\n{key}\n")
     done = subprocess.run(
         [*command(), "config", "check", "--config", tmp_path / "robust.toml"],
         env=plain_environment(),
@@ -136,4 +149,4 @@ def test_what_was_left_out_is_named(tmp_path, left_out, key):
         text=True,
     )
     assert done.returncode != 0
-    assert f"this build of the server does without {left_out}" in done.stderr
+    assert f"this build of the server does not include {section}" in done.stderr

@@ -1,4 +1,4 @@
-"""scripts/install.sh with a release that is served on loopback, and with one that was tampered with."""
+"""Tests scripts/install.sh with intact and tampered releases that are served on loopback."""
 
 import functools
 import hashlib
@@ -23,27 +23,27 @@ SHELLS = [shell for shell in ("dash", "bash", "busybox") if shutil.which(shell)]
 
 @pytest.fixture
 def release(tmp_path):
-    """A folder as scripts/release.sh leaves it, with the tested binary."""
-    folder, content = tmp_path / "release", tmp_path / NAME
-    folder.mkdir()
+    """Returns a release directory like that of scripts/release.sh, with the binary under test."""
+    directory, content = tmp_path / "release", tmp_path / NAME
+    directory.mkdir()
     (content / "bin").mkdir(parents=True)
     (content / "share/man/man1").mkdir(parents=True)
     shutil.copy(binary(), content / "bin/robust-server")
     (content / "share/man/man1/robust-server.1").write_text(".TH robust-server 1\n")
-    with tarfile.open(folder / f"{NAME}.tar.gz", "w:gz", compresslevel=1) as archive:
+    with tarfile.open(directory / f"{NAME}.tar.gz", "w:gz", compresslevel=1) as archive:
         archive.add(content, NAME)
-    sum_up(folder)
-    return folder
+    write_checksums(directory)
+    return directory
 
 
-def sum_up(folder):
-    archive = folder / f"{NAME}.tar.gz"
-    (folder / "SHA256SUMS").write_text(f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n")
+def write_checksums(directory):
+    archive = directory / f"{NAME}.tar.gz"
+    (directory / "SHA256SUMS").write_text(f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n")
 
 
 @pytest.fixture
 def address(release):
-    """Where the release is served."""
+    """Serves the release over HTTP and yields its URL."""
 
     class Quiet(http.server.SimpleHTTPRequestHandler):
         def log_message(self, *_):
@@ -68,15 +68,15 @@ def install(home, *options, shell="sh"):
     )
 
 
-def refused(home, done, *words):
+def assert_failed(home, done, *words):
     assert done.returncode != 0, done.stdout
     for word in words:
         assert word in done.stderr, done.stderr
-    assert not (home / "prefix").exists(), "nothing was installed"
+    assert not (home / "prefix").exists(), "a failed installation must leave no files"
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_it_installs_from_an_address(tmp_path, address, shell):
+def test_installs_from_url(tmp_path, address, shell):
     done = install(tmp_path, "--from", address, shell=shell)
     assert done.returncode == 0, done.stderr
     assert "start it:" in done.stdout
@@ -85,11 +85,11 @@ def test_it_installs_from_an_address(tmp_path, address, shell):
     assert (tmp_path / "prefix/share/man/man1/robust-server.1").exists()
 
 
-def test_it_installs_from_a_folder_and_over_a_running_server(tmp_path, release):
+def test_installs_from_directory_over_running_server(tmp_path, release):
     assert install(tmp_path, "--from", release).returncode == 0
     server = tmp_path / "prefix/bin/robust-server"
     running = subprocess.Popen(
-        [server, "start", "--data", tmp_path / "data", *(f"--set={p}.listen={HOST}:0" for p in ("mqtt", "http"))]
+        [server, "start", "--data-dir", tmp_path / "data", *(f"--set={p}.listen={HOST}:0" for p in ("mqtt", "http"))]
         + [f"--set={p}.listen=" for p in ("kafka", "nats", "amqp")],
         env=plain_environment(),
         stderr=subprocess.DEVNULL,
@@ -103,24 +103,24 @@ def test_it_installs_from_a_folder_and_over_a_running_server(tmp_path, release):
         running.wait()
 
 
-def test_a_tampered_archive_is_refused(tmp_path, release, address):
+def test_tampered_archive_is_rejected(tmp_path, release, address):
     with (release / f"{NAME}.tar.gz").open("ab") as archive:
         archive.write(b"\0")
-    refused(tmp_path, install(tmp_path, "--from", address), "checksum mismatch", NAME)
+    assert_failed(tmp_path, install(tmp_path, "--from", address), "checksum mismatch", NAME)
 
 
-def test_an_archive_without_a_checksum_is_refused(tmp_path, release, address):
+def test_archive_without_checksum_is_rejected(tmp_path, release, address):
     (release / "SHA256SUMS").write_text(f"{'0' * 64}  other.tar.gz\n")
-    refused(tmp_path, install(tmp_path, "--from", address), "has no entry")
+    assert_failed(tmp_path, install(tmp_path, "--from", address), "has no entry")
 
 
 def test_missing_release_is_reported(tmp_path, address):
-    refused(tmp_path, install(tmp_path, "--from", f"{address}/nowhere"), "failed to fetch", "SHA256SUMS")
+    assert_failed(tmp_path, install(tmp_path, "--from", f"{address}/nowhere"), "failed to fetch", "SHA256SUMS")
 
 
 def test_release_address_comes_from_the_environment(tmp_path, release, address, monkeypatch):
     monkeypatch.delenv("ROBUSTMQ_RELEASE_URL", raising=False)
-    refused(tmp_path, install(tmp_path), "set ROBUSTMQ_RELEASE_URL")
+    assert_failed(tmp_path, install(tmp_path), "set ROBUSTMQ_RELEASE_URL")
     shutil.copytree(release, tmp_path / "latest/download")
     shutil.move(tmp_path / "latest", release)
     monkeypatch.setenv("ROBUSTMQ_RELEASE_URL", address)
@@ -129,7 +129,7 @@ def test_release_address_comes_from_the_environment(tmp_path, release, address, 
 
 
 @pytest.mark.skipif(shutil.which("ssh-keygen") is None, reason="needs ssh-keygen")
-def test_a_signature_is_checked_when_a_key_is_given(tmp_path, release, address):
+def test_signature_is_verified_when_key_is_given(tmp_path, release, address):
     def key(name):
         path = tmp_path / name
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True)
@@ -140,34 +140,34 @@ def test_a_signature_is_checked_when_a_key_is_given(tmp_path, release, address):
         command = ["ssh-keygen", "-q", "-Y", "sign", "-f", key, "-n", "robustmq", release / "SHA256SUMS"]
         subprocess.run(command, check=True, capture_output=True)
 
-    ours, foreign = key("ours"), key("foreign")
-    asked = ("--from", address, "--key", f"{ours}.pub")
-    refused(tmp_path, install(tmp_path, *asked), "failed to fetch", "SHA256SUMS.sig")
-    sign(foreign)
-    refused(tmp_path, install(tmp_path, *asked), "was not signed by")
-    sign(ours)
-    done = install(tmp_path, *asked)
+    trusted, untrusted = key("ours"), key("foreign")
+    options = ("--from", address, "--key", f"{trusted}.pub")
+    assert_failed(tmp_path, install(tmp_path, *options), "failed to fetch", "SHA256SUMS.sig")
+    sign(untrusted)
+    assert_failed(tmp_path, install(tmp_path, *options), "was not signed by")
+    sign(trusted)
+    done = install(tmp_path, *options)
     assert done.returncode == 0, done.stderr
-    # Checksums that were made to fit a tampered archive do not carry the signature.
+    # The signature does not match checksums that were recomputed for a tampered archive.
     with (release / f"{NAME}.tar.gz").open("ab") as archive:
         archive.write(b"\0")
-    sum_up(release)
+    write_checksums(release)
     shutil.rmtree(tmp_path / "prefix")
-    refused(tmp_path, install(tmp_path, *asked), "was not signed by")
+    assert_failed(tmp_path, install(tmp_path, *options), "was not signed by")
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="the other tests show it")
-def test_it_needs_no_root(release):
-    # Not below tmp_path, which is root's alone.
-    with tempfile.TemporaryDirectory() as folder:
-        home = Path(folder)
+@pytest.mark.skipif(os.getuid() != 0, reason="the other tests already run without root")
+def test_installs_without_root(release):
+    # Only root can access tmp_path.
+    with tempfile.TemporaryDirectory() as directory:
+        home = Path(directory)
         shutil.copytree(release, home / "release")
         shutil.copy(SCRIPT, home / "install.sh")
         shutil.chown(home, "nobody")
         done = subprocess.run(
             ["sh", home / "install.sh", "--from", home / "release"],
             user="nobody",
-            env={"PATH": os.environ["PATH"], "HOME": folder},
+            env={"PATH": os.environ["PATH"], "HOME": directory},
             capture_output=True,
             text=True,
         )

@@ -1,4 +1,4 @@
-"""The commands of the documentation that build from the source or run tests; long runs are made short."""
+"""Runs the build and test commands of the documentation, with long runs shortened."""
 
 import re
 import subprocess
@@ -6,28 +6,34 @@ import subprocess
 import pytest
 
 from harness.server import plain_environment
-from pages import DOCS, INSTALLING, blocks, pages
+from pages import DOCS, INSTALL_PAGE, blocks, pages
 
 ROOT = DOCS.parent
-INSTEAD = {
+REPLACEMENTS = {
     r"SEEDS=\d+": "SEEDS=40",
     r"(--rounds |fuzz\.sh )\d+": r"\g<1>3",
     r"scripts/mutation_test\.py": "scripts/mutation_test.py --seeds 3 row-without-its-settle",
 }
-SHORT = {"FUZZ_SECONDS": "3", "KILL_ROUNDS": "3"}
-SHOWN = {
+SHORT_RUNS = {"FUZZ_SECONDS": "3", "KILL_ROUNDS": "3"}
+SH_BLOCKS = {
     f"{page}:{block.line}": block.text
-    for page in pages() if page != INSTALLING
-    for block in blocks(page) if block.language == "sh"
+    for page in pages()
+    if page != INSTALL_PAGE
+    for block in blocks(page)
+    if block.language == "sh"
 }
 
 
-@pytest.mark.parametrize("place", SHOWN)
-def test_the_commands_of_a_block_succeed(place):
-    commands = SHOWN[place]
-    for pattern, instead in INSTEAD.items():
-        commands = re.sub(pattern, instead, commands)
+@pytest.mark.parametrize("location", SH_BLOCKS)
+def test_sh_block_succeeds(location):
+    commands = SH_BLOCKS[location]
+    for pattern, replacement in REPLACEMENTS.items():
+        commands = re.sub(pattern, replacement, commands)
     subprocess.run(
-        ["bash", "-exo", "pipefail", "-c", commands], cwd=ROOT, stdin=subprocess.DEVNULL, check=True, timeout=3600,
-        env=plain_environment() | SHORT,
+        ["bash", "-exo", "pipefail", "-c", commands],
+        cwd=ROOT,
+        stdin=subprocess.DEVNULL,
+        check=True,
+        timeout=3600,
+        env=plain_environment() | SHORT_RUNS,
     )

@@ -1,4 +1,4 @@
-"""A release is installed by the commands of the page about it. scripts/test-release.sh runs this."""
+"""Installs a release with the commands of the installation page. scripts/test-release.sh runs these tests."""
 
 import base64
 import json
@@ -17,32 +17,38 @@ from harness.nats import RawClient
 from harness.probes import MqttProbe
 from harness.server import HOST, plain_environment
 from harness.waiting import wait_until
-from pages import DOCS, INSTALLING, blocks
+from pages import DOCS, INSTALL_PAGE, blocks
 from started import started
 
 DIST = Path(os.environ["CARGO_TARGET_DIR"]) / "dist"
 REGISTRY = f"{HOST}:5000"
 RELEASES = f"http://{HOST}:8000"
 KUBERNETES = f"https://{HOST}:6443"
-TOKEN = "of-this-test"
+TOKEN = "test-token"
 
 
 @pytest.fixture(autouse=True, scope="module")
-def apart():
-    assert socket.if_nameindex() == [(1, "lo")], "run scripts/test-release.sh, which keeps this apart from the machine"
+def require_isolation():
+    assert socket.if_nameindex() == [(1, "lo")], "run scripts/test-release.sh, which isolates these tests from the host"
 
 
-def shown(section):
-    """The commands of a section of the page."""
-    found = [block for block in blocks(INSTALLING) if (block.language, block.section) == ("sh", section)]
+def commands_of(section):
+    """Returns the commands in a section of the installation page."""
+    found = [block for block in blocks(INSTALL_PAGE) if (block.language, block.section) == ("sh", section)]
     return [line for block in found for line in block.text.splitlines()]
 
 
 def run(command, cwd=DOCS.parent, **environment):
-    """What a command prints that has to succeed."""
+    """Runs a command, asserts that it succeeds, and returns its output."""
     done = subprocess.run(
-        ["bash", "-eo", "pipefail", "-c", command], cwd=cwd, env=plain_environment() | environment, timeout=300,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        ["bash", "-eo", "pipefail", "-c", command],
+        cwd=cwd,
+        env=plain_environment() | environment,
+        timeout=300,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
     )
     assert done.returncode == 0, f"{command}\n{done.stdout}"
     return done.stdout
@@ -50,18 +56,18 @@ def run(command, cwd=DOCS.parent, **environment):
 
 @pytest.fixture
 def serve(tmp_path):
-    """Starts a program for the time of a test, and waits until a second command succeeds."""
+    """Yields a function that starts a program for the duration of the test and waits until a probe succeeds."""
     running = []
 
     def start(command, probe):
         process = subprocess.Popen(f"exec {command}", shell=True, cwd=tmp_path, stdin=subprocess.DEVNULL)
         running.append(process)
 
-        def answers():
-            assert process.poll() is None, f"{command} has ended"
+        def is_ready():
+            assert process.poll() is None, f"{command} exited"
             return subprocess.run(probe, shell=True, capture_output=True).returncode == 0
 
-        wait_until(answers, probe, 120)
+        wait_until(is_ready, probe, 120)
 
     yield start
     for process in reversed(running):
@@ -71,40 +77,51 @@ def serve(tmp_path):
 
 @pytest.fixture(scope="module")
 def image():
-    """The image is in buildah's store."""
-    run(shown("Containers")[0])
+    """Builds the image into buildah's local store."""
+    run(commands_of("Containers")[0])
 
 
-def passes_a_message_on():
+def assert_routes_message():
     reader = RawClient((HOST, 4222))
     reader.send("SUB plant.* 1\r\n").ping()
     assert MqttProbe((HOST, 1883), None, None).publish("plant/temp")
-    assert reader.answer().startswith(b"MSG plant.temp 1 ")
+    assert reader.next_line().startswith(b"MSG plant.temp 1 ")
 
 
-def test_no_section_with_commands_is_left_out():
-    sections = {block.section for block in blocks(INSTALLING) if block.language == "sh"}
-    # scripts/test-deb.sh runs the second.
+def test_every_section_with_commands_is_tested():
+    sections = {block.section for block in blocks(INSTALL_PAGE) if block.language == "sh"}
+    # scripts/test-deb.sh runs the Debian section.
     assert sections == {"For one user, without root", "Debian and Ubuntu", "Containers", "Kubernetes"}
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-def test_the_programs_of_an_archive_are_static_and_work(machine, tmp_path):
+def test_archive_programs_are_static_and_work(machine, tmp_path):
     run(f"tar -xzf {DIST}/robustmq-{machine}-linux.tar.gz --strip-components=1", tmp_path)
     for program in ("robust-server", "robust-ctl", "robust-bench"):
         assert "NEEDED" not in run(f"readelf --dynamic bin/{program}", tmp_path)
     qemu = f"qemu-{machine}-static"
-    command = [qemu, tmp_path / "bin/robust-server", "start", "--data", tmp_path / "data"]
+    command = [qemu, tmp_path / "bin/robust-server", "start", "--data-dir", tmp_path / "data"]
     with started(command, plain_environment(), tmp_path / "log"):
-        passes_a_message_on()
+        assert_routes_message()
         assert "plant/temp" in run(f"{qemu} bin/robust-ctl subject list", tmp_path, HOME=str(tmp_path))
 
 
-def test_a_user_installs_it_from_the_network_and_from_a_folder(serve, tmp_path):
-    online, start, offline = shown("For one user, without root")
+def test_user_installs_from_url_and_from_directory(serve, tmp_path):
+    online, start, offline = commands_of("For one user, without root")
     home = Path("/run/home")
     run(f"install -d -o nobody {home} && cp -r {DIST} {home}/release && cp {DIST}/install.sh {home}")
-    as_user = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env", "-C", home, f"HOME={home}", "bash", "-c"]
+    as_user = [
+        "setpriv",
+        "--reuid=nobody",
+        "--regid=nogroup",
+        "--clear-groups",
+        "env",
+        "-C",
+        home,
+        f"HOME={home}",
+        "bash",
+        "-c",
+    ]
 
     run(f"mkdir latest && cp -r {DIST} latest/download", tmp_path)
     serve(f"python3 -m http.server --bind {HOST} 8000", f"curl -f {RELEASES}")
@@ -113,16 +130,16 @@ def test_a_user_installs_it_from_the_network_and_from_a_folder(serve, tmp_path):
         subprocess.run([*as_user, f"rm -rf .local && {install}"], check=True)
         assert (home / ".local/share/man/man1/robust-ctl.1").exists()
         with started([*as_user, start], plain_environment(), tmp_path / "log"):
-            passes_a_message_on()
+            assert_routes_message()
 
 
-def test_docker_runs_the_image_for_its_first_user_only(image, serve, tmp_path):
-    _, push, init, start = shown("Containers")
+def test_docker_image_requires_authentication_and_becomes_healthy(image, serve, tmp_path):
+    _, push, init, start = commands_of("Containers")
     serve("dockerd --iptables=false --storage-driver=vfs", "docker info")
     run(push)
-    said = run(init)
+    output = run(init)
     password = Path("/var/lib/docker/volumes/robust/_data/initial-admin").read_text().strip()
-    assert password in said
+    assert password in output
     with started(start.split(), plain_environment(), tmp_path / "log"):
         assert MqttProbe((HOST, 1883), "admin", password).publish("plant/temp")
         with pytest.raises(AssertionError, match="CONNACK"):
@@ -132,12 +149,12 @@ def test_docker_runs_the_image_for_its_first_user_only(image, serve, tmp_path):
             return json.loads(run("docker inspect $(docker ps -q)"))[0]["State"]
 
         assert Path(f"/proc/{state()['Pid']}").stat().st_uid == 65532
-        wait_until(lambda: state()["Health"]["Status"] == "healthy", "its own check passes", 60)
+        wait_until(lambda: state()["Health"]["Status"] == "healthy", "the container is healthy", 60)
 
 
-def test_kubernetes_takes_the_chart_as_restricted_and_an_upgrade_keeps_the_password(image, serve, tmp_path):
-    """There is an API server but no node: tests/packages/test_chart.py runs the commands of the pod."""
-    push, install = (line.replace("registry.example", REGISTRY) for line in shown("Kubernetes"))
+def test_chart_installs_in_restricted_namespace_and_upgrade_keeps_password(image, serve, tmp_path):
+    """Uses an API server without a node. tests/packages/test_chart.py runs the commands of the pod."""
+    push, install = (line.replace("registry.example", REGISTRY) for line in commands_of("Kubernetes"))
     registry = {"version": "0.1", "storage": {"filesystem": {"rootdirectory": "images"}}, "http": {"addr": REGISTRY}}
     (tmp_path / "registry.json").write_text(json.dumps(registry))
     (tmp_path / "registries.conf").write_text(f'[[registry]]\nlocation = "{REGISTRY}"\ninsecure = true\n')
@@ -147,32 +164,36 @@ def test_kubernetes_takes_the_chart_as_restricted_and_an_upgrade_keeps_the_passw
 
     start_kubernetes(serve, tmp_path)
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-    ask("api/v1/namespaces", {"metadata": {"name": "strict", "labels": labels}})
+    kubernetes_request("api/v1/namespaces", {"metadata": {"name": "strict", "labels": labels}})
     helm = {
-        "HELM_KUBEAPISERVER": KUBERNETES, "HELM_KUBETOKEN": TOKEN, "HELM_NAMESPACE": "strict",
-        "HELM_KUBEINSECURE_SKIP_TLS_VERIFY": "true", "KUBECONFIG": os.devnull, "HOME": str(tmp_path),
+        "HELM_KUBEAPISERVER": KUBERNETES,
+        "HELM_KUBETOKEN": TOKEN,
+        "HELM_NAMESPACE": "strict",
+        "HELM_KUBEINSECURE_SKIP_TLS_VERIFY": "true",
+        "KUBECONFIG": os.devnull,
+        "HOME": str(tmp_path),
     }
     notes = run(install, **helm)
 
-    (made,) = ask("apis/apps/v1/namespaces/strict/statefulsets")["items"]
-    (claim,) = made["spec"]["volumeClaimTemplates"]
+    (stateful_set,) = kubernetes_request("apis/apps/v1/namespaces/strict/statefulsets")["items"]
+    (claim,) = stateful_set["spec"]["volumeClaimTemplates"]
     assert claim["spec"]["resources"]["requests"]["storage"] == "50Gi"
-    pod = made["spec"]["template"]["spec"]
+    pod = stateful_set["spec"]["template"]["spec"]
     run(f"buildah pull --policy always {pod['containers'][0]['image']}", **plain_http)
-    # As its controller would make it. One that does not fit the standard is refused.
+    # Create the pod as the StatefulSet controller would. Admission rejects a pod that violates the standard.
     pod["volumes"].append({"name": claim["metadata"]["name"], "persistentVolumeClaim": {"claimName": "first"}})
-    ask("api/v1/namespaces/strict/pods", {"metadata": {"name": "first"}, "spec": pod})
+    kubernetes_request("api/v1/namespaces/strict/pods", {"metadata": {"name": "first"}, "spec": pod})
 
     secret = "api/v1/namespaces/strict/secrets/" + re.search(r"get secret --namespace strict (\S+)", notes)[1]
-    password = ask(secret)["data"]["password"]
+    password = kubernetes_request(secret)["data"]["password"]
     assert len(base64.b64decode(password)) >= 24
     run(install.replace("helm install", "helm upgrade"), **helm)
-    assert ask(secret)["data"]["password"] == password
+    assert kubernetes_request(secret)["data"]["password"] == password
 
 
-def start_kubernetes(serve, folder):
-    certificate, key = CertificateAuthority(folder).sign("kubernetes", "localhost", "DNS:localhost")
-    (folder / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
+def start_kubernetes(serve, directory):
+    certificate, key = CertificateAuthority(directory).sign("kubernetes", "localhost", "DNS:localhost")
+    (directory / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
     serve("etcd --log-level=error", f"curl -f http://{HOST}:2379/health")
     serve(
         f"kube-apiserver --etcd-servers=http://{HOST}:2379 --advertise-address={HOST} --endpoint-reconciler-type=none"
@@ -183,8 +204,8 @@ def start_kubernetes(serve, folder):
     )
 
 
-def ask(path, body=None):
-    """Gets something from Kubernetes, or makes it."""
+def kubernetes_request(path, body=None):
+    """Sends a GET request to the Kubernetes API, or a POST request if there is a body."""
     headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"}
     request = urllib.request.Request(f"{KUBERNETES}/{path}", body and json.dumps(body).encode(), headers)
     context = ssl.create_default_context()

@@ -1,4 +1,4 @@
-"""Where the clients of the examples are."""
+"""Fixtures for the documentation tests."""
 
 import os
 import sys
@@ -11,8 +11,10 @@ from terminal import Terminal
 
 @pytest.fixture(scope="session")
 def cache():
-    """What scripts/install-clients.sh has installed."""
-    return Path(os.environ.get("ROBUSTMQ_CACHE") or Path.home() / ".cache/robustmq")
+    """Returns the directory into which `scripts/install-clients.sh docs` installs mdBook and the example clients."""
+    directory = Path(os.environ.get("ROBUSTMQ_CACHE") or Path.home() / ".cache/robustmq")
+    assert (directory / "go-examples.stamp").exists(), "run `scripts/install-clients.sh docs`, or use `make site`"
+    return directory
 
 
 @pytest.fixture

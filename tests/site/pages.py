@@ -1,11 +1,13 @@
-"""The pages of the documentation, and what in them can be run.
+"""Parses the documentation pages and their code blocks.
 
-A `console` block is a session at a terminal: lines after `$ ` are commands (`> ` goes on with one),
-the others are what they print. `...` stands for anything: alone on a line for any lines, within one
-for any text. A `toml` block is a configuration of the server. A `sh` block builds or installs:
-tests/release runs it. A block in another language than these
-is included from docs/examples, where it is run as a program, or it is only shown: `text`, and
-`json` and `yaml` of other programs.
+The language of a block decides how it is tested:
+
+    console           A terminal session. Commands follow `$ ` and continue after `> `; other lines are output.
+                      `...` matches any text within a line, or any number of lines if it stands alone.
+    toml              A server configuration, which must be valid.
+    sh                Build or installation commands, which tests/release runs.
+    text, json, yaml  Not tested.
+    any other         Must be included from docs/examples, where it is run as a program.
 """
 
 import re
@@ -13,15 +15,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-INSTALLING = "operations/install.md"
-SHOWN = ("text", "json", "yaml")
+INSTALL_PAGE = "operations/install.md"
+UNTESTED_LANGUAGES = ("text", "json", "yaml")
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INCLUDE = re.compile(r"\{\{#include ([^}]+)\}\}")
 
 
 @dataclass
 class Block:
-    """A fenced block: its language, its text, the line that it begins on, and the heading above it."""
+    """A fenced code block with its language, its text, its first line number and the heading above it."""
 
     language: str
     text: str
@@ -31,7 +33,7 @@ class Block:
 
 @dataclass
 class Step:
-    """A command and the lines that it should print."""
+    """A command and its expected output."""
 
     command: str
     line: int
@@ -39,7 +41,7 @@ class Step:
 
 
 def pages():
-    """All pages, in the order of the table of contents."""
+    """Returns all pages in the order of the table of contents."""
     return re.findall(r"\]\(([^)]+\.md)\)", (DOCS / "SUMMARY.md").read_text())
 
 
@@ -54,7 +56,7 @@ def blocks(page):
 
 
 def steps(block):
-    """The commands of a console block."""
+    """Returns the commands of a console block."""
     found = []
     for number, line in enumerate(block.text.splitlines(), block.line):
         if line.startswith("$ "):
@@ -68,7 +70,7 @@ def steps(block):
 
 
 def write_output(page, step, output):
-    """Puts what a command printed in the place of what its page shows."""
+    """Replaces the expected output of a command on its page."""
     path = DOCS / page
     lines = path.read_text().splitlines()
     first = step.line + step.command.count("\n")
@@ -76,13 +78,13 @@ def write_output(page, step, output):
     path.write_text("\n".join(lines) + "\n")
 
 
-def matches(expected, got):
-    """Whether lines are as a page shows them."""
+def matches(expected, actual):
+    """Returns whether the actual lines match the expected lines, which may contain `...`."""
     pattern = []
     for line in expected:
         if line.strip() == "...":
             pattern.append(r"(?:[^\n]*\n)*?")
         else:
             pattern.append(r"[^\n]*?".join(re.escape(part) for part in line.rstrip().split("...")) + r"[ ]*\n")
-    text = "".join(line.rstrip() + "\n" for line in got)
+    text = "".join(line.rstrip() + "\n" for line in actual)
     return re.fullmatch("".join(pattern), text) is not None

@@ -1,7 +1,7 @@
-"""A terminal as the pages show it, on ports that are free.
+"""A shell that runs the commands of the documentation on free ports.
 
-The pages name the usual ports. Here a server listens elsewhere: the environment says so to servers
-that a page starts, numbers in commands are replaced, and those in their output are put back.
+The pages use the default ports. Environment variables move the servers to free ports, port numbers in commands are
+replaced accordingly, and port numbers in the output are changed back.
 """
 
 import os
@@ -17,34 +17,34 @@ import uuid
 from harness.server import binary, plain_environment
 
 LISTEN = {"mqtt": 1883, "kafka": 9092, "nats": 4222, "amqp": 5672, "http": 8088}
-USUAL = LISTEN | {"mqtt with TLS": 8883, "another MQTT server": 1884}
-PATIENCE_S = 90
+DEFAULT_PORTS = LISTEN | {"mqtt with TLS": 8883, "another MQTT server": 1884}
+TIMEOUT_S = 90
 
 
 def free_ports():
-    """A free port for each of the usual ones."""
-    sockets = {name: socket.create_server(("127.0.0.1", 0)) for name in USUAL}
+    """Returns a free port for each default port."""
+    sockets = {name: socket.create_server(("127.0.0.1", 0)) for name in DEFAULT_PORTS}
     ports = {name: one.getsockname()[1] for name, one in sockets.items()}
     for one in sockets.values():
         one.close()
     return ports
 
 
-def to_free(text, ports):
-    """The text with the ports of this run in place of the usual ones."""
-    here = {str(USUAL[name]): str(port) for name, port in ports.items()}
-    return re.sub(r"\b(" + "|".join(here) + r")\b", lambda found: here[found[1]], text)
+def to_free_ports(text, ports):
+    """Replaces the default ports in a text with the ports of this run."""
+    replacements = {str(DEFAULT_PORTS[name]): str(port) for name, port in ports.items()}
+    return re.sub(r"\b(" + "|".join(replacements) + r")\b", lambda found: replacements[found[1]], text)
 
 
-def to_usual(text, ports):
-    """What a command printed, as a reader with the usual ports sees it."""
+def to_default_ports(text, ports):
+    """Replaces the ports of this run in a text with the default ports."""
     for name, port in ports.items():
-        text = re.sub(rf"\b{port}\b", str(USUAL[name]), text)
+        text = re.sub(rf"\b{port}\b", str(DEFAULT_PORTS[name]), text)
     return text
 
 
 class Terminal:
-    """One shell with a home folder of its own."""
+    """A shell with its own home directory."""
 
     def __init__(self, home, python):
         self.ports = free_ports()
@@ -54,8 +54,12 @@ class Terminal:
         for client in ("mosquitto_pub", "mosquitto_sub"):
             (config / client).write_text(f"-p {self.ports['mqtt']}\n")
         url = {"ROBUST_URL": f"http://127.0.0.1:{self.ports['http']}"}
-        listen = {f"ROBUST_SERVER_{name.upper()}_LISTEN": f"127.0.0.1:{port}" for name, port in self.ports.items() if name in LISTEN}
-        # Debian puts servers such as mosquitto where only root looks.
+        listen = {
+            f"ROBUST_SERVER_{name.upper()}_LISTEN": f"127.0.0.1:{port}"
+            for name, port in self.ports.items()
+            if name in LISTEN
+        }
+        # Debian installs mosquitto in /usr/sbin, which is only on the PATH of root.
         path = os.pathsep.join([str(binary().resolve().parent), str(python.parent), os.environ["PATH"], "/usr/sbin"])
         self.shell = subprocess.Popen(
             ["bash", "--norc"],
@@ -76,33 +80,33 @@ class Terminal:
         self.lines.put(None)
 
     def run(self, command):
-        """Runs a command; gives its lines and its exit status."""
-        command = to_free(command, self.ports)
-        mark = uuid.uuid4().hex
+        """Runs a command and returns its output lines and its exit status."""
+        command = to_free_ports(command, self.ports)
+        marker = uuid.uuid4().hex
         if command.endswith("&"):
-            # What a server logs would stand between the lines of others. Braces would put a shell
-            # between it and `kill %1`.
+            # Redirect the server's log, which would mix with the output of later commands. Braces would add a subshell,
+            # and `kill %1` would then miss the server.
             command = f"{command[:-1]} 2>>background.log </dev/null &"
         else:
             command = f"{{ {command}\n}} </dev/null"
-        self.shell.stdin.write(f'{command}\nprintf "\\n%s %s\\n" {mark} $?\n')
+        self.shell.stdin.write(f'{command}\nprintf "\\n%s %s\\n" {marker} $?\n')
         self.shell.stdin.flush()
-        lines, end = [], time.monotonic() + PATIENCE_S
+        lines, end = [], time.monotonic() + TIMEOUT_S
         while True:
             try:
                 line = self.lines.get(timeout=max(0.0, end - time.monotonic()))
             except queue.Empty:
-                raise AssertionError(f"no end after {PATIENCE_S} s, so far: {lines}") from None
-            assert line is not None, f"the shell ended: {lines}"
-            if line.startswith(mark):
-                # The mark begins a line of its own, after output with or without an end of line.
+                raise AssertionError(f"timed out after {TIMEOUT_S} s; output so far: {lines}") from None
+            assert line is not None, f"the shell exited: {lines}"
+            if line.startswith(marker):
+                # The marker is preceded by a newline, because the output may not end with one.
                 while lines and not lines[-1]:
                     lines.pop()
-                return [to_usual(one, self.ports) for one in lines], int(line.split()[1])
+                return [to_default_ports(one, self.ports) for one in lines], int(line.split()[1])
             lines.append(line)
 
     def close(self):
-        """Ends the shell and all that was started in it."""
+        """Kills the shell and all processes that it started."""
         try:
             os.killpg(self.shell.pid, signal.SIGKILL)
         except ProcessLookupError:

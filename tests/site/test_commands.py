@@ -1,7 +1,7 @@
-"""Every command and every configuration of the documentation does what its page says.
+"""Runs every command and validates every configuration in the documentation.
 
-A command may fail only where the page shows what it says then.
-With SITE_WRITE=1 a page that shows something else is corrected instead.
+A command may fail only if its page shows the error message. With SITE_WRITE=1, the test updates outdated output on
+the pages instead of failing.
 """
 
 import os
@@ -9,12 +9,12 @@ import os
 import pytest
 
 from harness.server import run_cli
-from pages import SHOWN, blocks, matches, pages, steps, write_output
+from pages import UNTESTED_LANGUAGES, blocks, matches, pages, steps, write_output
 
 READY = "curl -s --retry 50 --retry-delay 1 --retry-connrefused http://127.0.0.1:8088/health/ready"
 
 
-def test_lines_are_compared_with_room_for_what_changes():
+def test_ellipsis_matches_variable_output():
     assert matches(["a ... c", "...", "z"], ["a b c", "1", "2", "z "])
     assert matches(["a", "..."], ["a"])
     assert not matches(["a"], ["a", "b"])
@@ -22,12 +22,12 @@ def test_lines_are_compared_with_room_for_what_changes():
 
 
 @pytest.mark.parametrize("page", pages())
-def test_the_commands_of_a_page_print_what_it_shows(page, terminal):
+def test_commands_print_documented_output(page, terminal):
     found = [step for block in blocks(page) if block.language == "console" for step in steps(block)]
     if not found:
         return
     if not any(step.command.startswith("robust-server start") for step in found):
-        terminal.run("robust-server start --set node.log=warn &")
+        terminal.run("robust-server start --set node.log_level=warn &")
         assert terminal.run(READY)[1] == 0
     moved = 0
     for step in found:
@@ -37,17 +37,17 @@ def test_the_commands_of_a_page_print_what_it_shows(page, terminal):
             moved += len(output) - len(step.output)
             write_output(page, step, output)
             continue
-        shown, printed = "\n".join(step.output), "\n".join(output)
+        expected, actual = "\n".join(step.output), "\n".join(output)
         assert matches(step.output, output), (
-            f"docs/{page}:{step.line}: {step.command}\n--- shown\n{shown}\n--- printed\n{printed}"
+            f"docs/{page}:{step.line}: {step.command}\n--- expected\n{expected}\n--- actual\n{actual}"
         )
         assert status == 0 or any(line.strip() != "..." for line in step.output), (
-            f"docs/{page}:{step.line}: {step.command}\nended with {status}, and the page does not show why:\n{printed}"
+            f"docs/{page}:{step.line}: {step.command}\nexited with {status}, and the page does not show why:\n{actual}"
         )
 
 
 @pytest.mark.parametrize("page", pages())
-def test_the_configurations_of_a_page_are_valid(page, tmp_path):
+def test_configurations_are_valid(page, tmp_path):
     for block in blocks(page):
         if block.language == "toml":
             path = tmp_path / "robust.toml"
@@ -57,9 +57,9 @@ def test_the_configurations_of_a_page_are_valid(page, tmp_path):
 
 
 @pytest.mark.parametrize("page", pages())
-def test_nothing_on_a_page_is_left_untested(page):
+def test_every_code_block_has_a_known_language(page):
     for block in blocks(page):
         included = block.text.startswith("{{#include ../examples/")
-        assert block.language in ("console", "sh", "toml", *SHOWN) or included, (
-            f"docs/{page}:{block.line}: a block of {block.language or 'no language'} that no test runs"
+        assert block.language in ("console", "sh", "toml", *UNTESTED_LANGUAGES) or included, (
+            f"docs/{page}:{block.line}: no test runs blocks of language {block.language!r}"
         )

@@ -1,4 +1,4 @@
-"""The programs of docs/examples, which the pages include, print what the pages say."""
+"""Runs the programs in docs/examples and compares their output with the pages that include them."""
 
 import os
 import shutil
@@ -9,10 +9,10 @@ import pytest
 from harness.config import PROTOCOLS
 from harness.server import Server
 from pages import DOCS, INCLUDE, blocks, pages
-from terminal import to_free
+from terminal import to_free_ports
 
 EXAMPLES = DOCS / "examples"
-PRINTS = {
+EXPECTED_OUTPUT = {
     "mqtt": "factory/line1/temp 21.5",
     "kafka": "42 one shirt",
     "nats": "hello anna",
@@ -20,32 +20,32 @@ PRINTS = {
 }
 
 
-def command(language, folder, cache):
-    """How a program of this language is run."""
+def command(language, directory, cache):
+    """Returns the command that runs the example in this language."""
     clients = cache / "examples"
     return {
-        "py": [cache / "venv/bin/python", folder / "example.py"],
-        "go": [go(cache), "run", "./" + folder.name],
-        "java": ["java", "-cp", f"{clients}/jars/*", folder / "Example.java"],
-        "js": ["node", folder / "example.js"],
+        "py": [cache / "venv/bin/python", directory / "example.py"],
+        "go": [go(cache), "run", "./" + directory.name],
+        "java": ["java", "-cp", f"{clients}/jars/*", directory / "Example.java"],
+        "js": ["node", directory / "example.js"],
     }[language]
 
 
 def go(cache):
-    """The release that go.mod names, where an old one cannot fetch it by itself."""
+    """Returns the Go toolchain that install-clients.sh downloaded if the system's Go is too old, or else `go`."""
     found = sorted((cache / "bin").glob("go1.*"))
     return found[-1] if found else "go"
 
 
 @pytest.mark.parametrize("language", ["py", "go", "java", "js"])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_an_example_prints_what_its_page_says(protocol, language, cache, tmp_path):
+def test_example_prints_expected_output(protocol, language, cache, tmp_path):
     server = Server(tmp_path)
     try:
         examples = tmp_path / "examples"
         shutil.copytree(EXAMPLES, examples)
         for path in (examples / protocol).iterdir():
-            path.write_text(to_free(path.read_text(), server.ports))
+            path.write_text(to_free_ports(path.read_text(), server.ports))
         done = subprocess.run(
             [str(part) for part in command(language, examples / protocol, cache)],
             cwd=examples,
@@ -55,19 +55,19 @@ def test_an_example_prints_what_its_page_says(protocol, language, cache, tmp_pat
             text=True,
             timeout=300,
         )
-        assert (done.returncode, done.stdout.strip()) == (0, PRINTS[protocol]), done.stderr
+        assert (done.returncode, done.stdout.strip()) == (0, EXPECTED_OUTPUT[protocol]), done.stderr
     finally:
         server.close()
 
 
-def test_every_example_is_on_the_page_of_its_protocol():
-    shown = set()
+def test_every_example_is_included_in_a_page():
+    included = set()
     for page in pages():
         for block in blocks(page):
-            shown |= {(DOCS / page).parent.joinpath(path).resolve() for path in INCLUDE.findall(block.text)}
-    assert {path.resolve() for path in EXAMPLES.glob("*/?xample.*")} <= shown
+            included |= {(DOCS / page).parent.joinpath(path).resolve() for path in INCLUDE.findall(block.text)}
+    assert {path.resolve() for path in EXAMPLES.glob("*/?xample.*")} <= included
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_the_page_says_what_its_examples_print(protocol):
-    assert PRINTS[protocol] in (DOCS / "protocols" / f"{protocol}.md").read_text()
+def test_protocol_page_shows_example_output(protocol):
+    assert EXPECTED_OUTPUT[protocol] in (DOCS / "protocols" / f"{protocol}.md").read_text()

@@ -1,4 +1,4 @@
-"""The site is built without a warning, and each of its links leads somewhere."""
+"""Checks that the documentation builds without warnings and has no broken links."""
 
 import subprocess
 from html.parser import HTMLParser
@@ -27,18 +27,21 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def site(cache, tmp_path_factory):
-    """The folder of the built site."""
-    folder = tmp_path_factory.mktemp("site")
+    """Builds the site and returns its directory."""
+    directory = tmp_path_factory.mktemp("site")
     done = subprocess.run(
-        [cache / "book/bin/mdbook", "build", DOCS, "--dest-dir", folder],
-        stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120,
+        [cache / "book/bin/mdbook", "build", DOCS, "--dest-dir", directory],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=120,
     )
-    said = done.stdout + done.stderr
-    assert done.returncode == 0 and "WARN" not in said and "ERROR" not in said, said
-    return folder
+    output = done.stdout + done.stderr
+    assert done.returncode == 0 and "WARN" not in output and "ERROR" not in output, output
+    return directory
 
 
-def test_every_link_leads_somewhere(site):
+def test_links_are_not_broken(site):
     built = {path: Page(path.read_text()) for path in site.rglob("*.html") if path.name != "404.html"}
     assert len(built) > len(pages())
     broken = []
@@ -55,7 +58,7 @@ def test_every_link_leads_somewhere(site):
     assert not broken, "\n".join(broken)
 
 
-def test_every_page_can_be_reached(site):
+def test_summary_lists_every_page(site):
     written = {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md")}
     written = {page for page in written if not page.startswith("adr/")} - {"SUMMARY.md"}
-    assert written == set(pages()), "docs/SUMMARY.md lists all pages but the decisions"
+    assert written == set(pages()), "docs/SUMMARY.md must list all pages except the ADRs"

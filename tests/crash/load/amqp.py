@@ -1,4 +1,4 @@
-"""pika under kill -9: publishers with confirms, consumers that acknowledge by hand."""
+"""AMQP clients for the crash test (pika): publishers with confirms and consumers with manual acknowledgements."""
 
 import logging
 import time
@@ -8,25 +8,29 @@ from pika.exceptions import AMQPError
 
 from history import ident
 
-from .base import RETRY_SECONDS, Load, Pace
+from .base import RETRY_SECONDS, Load, Pacer
 
-# It reports each refused connection as an error; there are many here.
+# pika logs every refused connection as an error, and this test causes many.
 logging.getLogger("pika").setLevel(logging.CRITICAL)
 
 IN_FLIGHT = 200
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
-NOWHERE = "no.queue.has.this.name"
+UNROUTABLE_KEY = "no.queue.has.this.name"
 
 
 def parameters(address):
     return pika.ConnectionParameters(
-        *address, credentials=pika.PlainCredentials("guest", "guest"), heartbeat=60, socket_timeout=5,
-        stack_timeout=5, blocked_connection_timeout=30,
+        *address,
+        credentials=pika.PlainCredentials("guest", "guest"),
+        heartbeat=60,
+        socket_timeout=5,
+        stack_timeout=5,
+        blocked_connection_timeout=30,
     )
 
 
 def declare(address, queues):
-    """Makes durable queues: {name: binding keys on amq.topic}."""
+    """Declares durable queues. `queues` maps each name to its binding keys on amq.topic."""
     connection = pika.BlockingConnection(parameters(address))
     channel = connection.channel()
     for name, keys in queues.items():
@@ -37,171 +41,173 @@ def declare(address, queues):
 
 
 class AmqpLoad(Load):
-    """A connection with one channel, driven by pika's own loop."""
+    """A connection with one channel, driven by the I/O loop of pika."""
 
-    def live(self):
+    def run_connection(self):
         self.pika = pika.SelectConnection(
             parameters(self.address),
             on_open_callback=lambda connection: connection.channel(on_open_callback=self.opened),
             on_open_error_callback=lambda connection, _error: connection.ioloop.stop(),
             on_close_callback=lambda connection, _error: connection.ioloop.stop(),
         )
-        self.why = None
+        self.close_reason = None
         try:
             self.pika.ioloop.start()
         except AMQPError:
-            pass  # The connection went while pika wrote to it.
+            pass  # The connection was lost during a write.
         except ValueError as error:
-            # The server died between the connect and the first look at the socket.
+            # The server died between connect() and pika's first use of the socket.
             if "Expected connected socket" not in str(error):
                 raise
         finally:
             self.connected = False
             self.pika.ioloop.close()
-            self.cut()
-        if self.why is not None:
-            raise ConnectionError(f"{self.name}: the channel was closed: {self.why}")
+            self.on_disconnect()
+        if self.close_reason is not None:
+            raise ConnectionError(f"{self.name}: the channel was closed: {self.close_reason}")
         time.sleep(RETRY_SECONDS)
 
     def opened(self, channel):
         self.channel = channel
         self.connection += 1
         channel.add_on_close_callback(self.closed)
-        self.begin()
+        self.on_channel_ready()
         self.connected = True
         self.tick()
 
     def closed(self, _channel, reason):
         if isinstance(reason, pika.exceptions.ChannelClosedByBroker):
-            self.why = reason
+            self.close_reason = reason
             self.pika.ioloop.stop()
 
     def tick(self):
-        if self.ending.is_set():
+        if self.stopping.is_set():
             if self.pika.is_open:
                 self.pika.close()
             return
         if self.pika.is_open and self.channel.is_open:
-            self.turn()
+            self.step()
             self.pika.ioloop.call_later(0.004, self.tick)
 
-    def begin(self):
-        """A channel is open."""
+    def on_channel_ready(self):
+        """Called when the channel is open."""
 
-    def cut(self):
-        """The connection is gone."""
+    def on_disconnect(self):
+        """Called when the connection is lost."""
 
-    def turn(self):
-        """A moment with a channel."""
+    def step(self):
+        """Called periodically while the channel is open."""
 
 
 class Publisher(AmqpLoad):
-    """Publishes persistent, mandatory messages; now and then one that no queue takes."""
+    """Publishes persistent, mandatory messages, a few of which are unroutable."""
 
     def __init__(self, name, history, rng, address, exchange, key, log, rate):
         super().__init__(name, history, rng, address)
         self.exchange, self.key, self.log = exchange, key, log
-        self.pace = Pace(rng, rate)
+        self.pacer = Pacer(rng, rate)
         self.unroutable = f"{name}-nowhere"
-        self.open, self.tag = {}, 0
+        self.unconfirmed, self.tag = {}, 0
         history.add("producer", p=name, repeats=False)
         history.add("producer", p=self.unroutable, repeats=False)
 
-    def begin(self):
-        self.open, self.tag = {}, 0
+    def on_channel_ready(self):
+        self.unconfirmed, self.tag = {}, 0
         self.channel.add_on_return_callback(self.returned)
         self.channel.confirm_delivery(self.confirmed)
 
-    def turn(self):
+    def step(self):
         if not self.producing.is_set():
             return
-        for _ in range(self.pace.due()):
-            if len(self.open) >= IN_FLIGHT:
+        for _ in range(self.pacer.due()):
+            if len(self.unconfirmed) >= IN_FLIGHT:
                 return
             if self.rng.random() < 0.02:
-                self.publish(self.unroutable, None, "", NOWHERE)
+                self.publish(self.unroutable, None, "", UNROUTABLE_KEY)
             else:
                 self.publish(self.name, self.log, self.exchange, self.key)
 
     def publish(self, producer, log, exchange, key):
-        number, data = self.history.invoke(producer, log, self.pace.size())
+        number, data = self.history.invoke(producer, log, self.pacer.size())
         self.tag += 1
-        self.open[self.tag] = (producer, number)
+        self.unconfirmed[self.tag] = (producer, number)
         self.channel.basic_publish(exchange, key, data, PERSISTENT, mandatory=True)
 
     def returned(self, _channel, method, _properties, body):
         producer, _, number = ident(body).partition("/")
         if producer != self.unroutable:
             self.history.add("fatal", c=self.name, why=f"{ident(body)} was returned: {method.reply_text}")
-        for tag, sent in self.open.items():
+        for tag, sent in self.unconfirmed.items():
             if sent == (producer, int(number)):
-                del self.open[tag]
+                del self.unconfirmed[tag]
                 break
-        self.history.add("refused", p=producer, n=int(number), why=method.reply_text)
+        self.history.add("rejected", p=producer, n=int(number), why=method.reply_text)
 
     def confirmed(self, frame):
         method = frame.method
         tags = [method.delivery_tag]
         if method.multiple:
-            tags = [tag for tag in self.open if tag <= method.delivery_tag]
+            tags = [tag for tag in self.unconfirmed if tag <= method.delivery_tag]
         for tag in tags:
-            sent = self.open.pop(tag, None)
+            sent = self.unconfirmed.pop(tag, None)
             if sent is None:
                 continue  # It was returned.
             if isinstance(method, pika.spec.Basic.Ack):
                 self.history.acknowledged(*sent)
             else:
-                self.history.add("refused", p=sent[0], n=sent[1], why="basic.nack")
+                self.history.add("rejected", p=sent[0], n=sent[1], why="basic.nack")
 
-    def cut(self):
-        for producer, number in self.open.values():
-            self.history.lost(producer, number, "connection lost")
-        self.open.clear()
+    def on_disconnect(self):
+        for producer, number in self.unconfirmed.values():
+            self.history.unknown(producer, number, "connection lost")
+        self.unconfirmed.clear()
 
-    def open_count(self):
-        return len(self.open)
+    def pending_count(self):
+        return len(self.unconfirmed)
 
 
 class Consumer(AmqpLoad):
-    """Takes from one queue: acknowledges one by one or many at once, sometimes late, sometimes gives
-    back, and asks questions on the same channel to know what has been processed."""
+    """Consumes from one queue with single, multiple and late acknowledgements, and occasional requeues.
+
+    A periodic passive queue.declare acts as a barrier: its reply shows that earlier acknowledgements were processed.
+    """
 
     def __init__(self, name, history, rng, address, queue, prefetch=60):
         super().__init__(name, history, rng, address)
         self.queue, self.prefetch = queue, prefetch
-        self.held, self.asking, self.ready = [], False, None
-        self.next_question = 0.0
+        self.unacked, self.barrier_pending, self.ready = [], False, None
+        self.next_barrier = 0.0
 
-    def begin(self):
-        self.held, self.asking, self.ready = [], False, None
+    def on_channel_ready(self):
+        self.unacked, self.barrier_pending, self.ready = [], False, None
         self.channel.basic_qos(prefetch_count=self.prefetch)
         self.channel.basic_consume(self.queue, self.on_message)
 
     def on_message(self, _channel, method, _properties, body):
         tag = method.delivery_tag
         self.history.delivered(self.queue, self.name, self.connection, body, tag, method.redelivered)
-        self.held.append(tag)
+        self.unacked.append(tag)
 
-    def turn(self):
-        # Without load everything is settled at once, so that queues run dry.
-        settle = not self.producing.is_set() or len(self.held) > self.prefetch // 2 or self.rng.random() < 0.1
-        if self.held and settle:
+    def step(self):
+        # When the publishers are paused, settle at once so that the queues drain.
+        settle = not self.producing.is_set() or len(self.unacked) > self.prefetch // 2 or self.rng.random() < 0.1
+        if self.unacked and settle:
             self.settle()
-        if time.monotonic() >= self.next_question and not self.asking:
-            self.ask()
+        if time.monotonic() >= self.next_barrier and not self.barrier_pending:
+            self.send_barrier()
 
     def settle(self):
-        how = self.rng.random()
-        if how < 0.05 and self.producing.is_set():
-            tag = self.held.pop(self.rng.randrange(len(self.held)))
+        choice = self.rng.random()
+        if choice < 0.05 and self.producing.is_set():
+            tag = self.unacked.pop(self.rng.randrange(len(self.unacked)))
             self.history.add("released", c=self.name, conn=self.connection, tag=tag)
             self.channel.basic_nack(tag, requeue=True)
-        elif how < 0.5:
-            self.settled(self.held)
-            self.channel.basic_ack(self.held[-1], multiple=True)
-            self.held = []
+        elif choice < 0.5:
+            self.settled(self.unacked)
+            self.channel.basic_ack(self.unacked[-1], multiple=True)
+            self.unacked = []
         else:
-            tags, self.held = self.held, []
+            tags, self.unacked = self.unacked, []
             self.settled(tags)
             for tag in tags:
                 self.channel.basic_ack(tag)
@@ -209,16 +215,16 @@ class Consumer(AmqpLoad):
     def settled(self, tags):
         self.history.add("settled", c=self.name, conn=self.connection, tags=list(tags))
 
-    def ask(self):
-        self.asking = True
-        self.next_question = time.monotonic() + self.rng.uniform(0.02, 0.1)
-        self.history.add("asked", c=self.name, conn=self.connection)
-        self.channel.queue_declare(self.queue, passive=True, callback=self.answered)
+    def send_barrier(self):
+        self.barrier_pending = True
+        self.next_barrier = time.monotonic() + self.rng.uniform(0.02, 0.1)
+        self.history.add("barrier", c=self.name, conn=self.connection)
+        self.channel.queue_declare(self.queue, passive=True, callback=self.on_barrier_ok)
 
-    def answered(self, frame):
-        self.asking = False
+    def on_barrier_ok(self, frame):
+        self.barrier_pending = False
         self.ready = frame.method.message_count
-        self.history.add("answered", c=self.name, conn=self.connection)
+        self.history.add("barrier_ok", c=self.name, conn=self.connection)
 
-    def open_count(self):
-        return len(self.held) + (self.ready or 0)
+    def pending_count(self):
+        return len(self.unacked) + (self.ready or 0)

@@ -1,16 +1,16 @@
-"""What all loads have in common: a thread that survives the server, and bursts at random moments."""
+"""The base class of all clients, a thread that survives server restarts, and their send pacing."""
 
 import threading
 import time
 
 SIZES = (40, 100, 300, 900, 4_000, 20_000)
 WEIGHTS = (30, 40, 20, 6, 3, 1)
-# A client tries again after this; a killed server refuses at once.
+# The delay between connection attempts. A killed server refuses connections immediately.
 RETRY_SECONDS = 0.02
 
 
-class Pace:
-    """When to send how many: bursts of up to `burst` at `rate` per second on average."""
+class Pacer:
+    """Schedules bursts of up to `burst` messages at an average of `rate` messages per second."""
 
     def __init__(self, rng, rate, burst=80):
         self.rng, self.rate, self.burst = rng, rate, burst
@@ -21,7 +21,7 @@ class Pace:
         if now < self.next:
             return 0
         count = self.rng.randint(1, self.burst)
-        # Not made up for when it was held up: time without a server brings no flood.
+        # Do not catch up after a stall, so that a restart is not followed by a flood.
         self.next = max(self.next, now - 0.1) + count / self.rate * self.rng.uniform(0.5, 1.5)
         return count
 
@@ -30,33 +30,33 @@ class Pace:
 
 
 class Load(threading.Thread):
-    """One client. `producing` and `ending` are said from outside, `connected` from inside."""
+    """One client. The runner sets `producing` and `stopping`, and the client sets `connected`."""
 
     def __init__(self, name, history, rng, address):
         super().__init__(name=name, daemon=True)
         self.history, self.rng, self.address = history, rng, address
-        self.producing, self.ending = threading.Event(), threading.Event()
+        self.producing, self.stopping = threading.Event(), threading.Event()
         self.connected = False
         self.connection = 0
         self.failure = None
 
     def run(self):
         try:
-            while not self.ending.is_set():
-                self.live()
+            while not self.stopping.is_set():
+                self.run_connection()
         except Exception as error:
             self.failure = error
             self.history.add("fatal", c=self.name, why=repr(error))
             raise
 
-    def live(self):
-        """One connection, from its attempt to its end."""
+    def run_connection(self):
+        """Connects and runs until the connection ends."""
         raise NotImplementedError
 
-    def open_count(self):
-        """Messages whose fate is not known yet."""
+    def pending_count(self):
+        """Returns the number of messages whose outcome is not known yet."""
         return 0
 
-    def end(self):
-        self.ending.set()
+    def stop(self):
+        self.stopping.set()
         self.join(10)

@@ -1,4 +1,4 @@
-"""librdkafka under kill -9: producers with and without idempotence, a group, and whole readings."""
+"""Kafka clients for the crash test (librdkafka): producers, a consumer group and full reads of all logs."""
 
 import random
 import time
@@ -7,12 +7,12 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 
 from history import ident
 
-from .base import Load, Pace
+from .base import Load, Pacer
 
-OPEN_MAX = 1_000
-# A reader of everything that gets nothing for so long is stuck.
+MAX_IN_FLIGHT = 1_000
+# A full read fails if it receives nothing for this long.
 STUCK_SECONDS = 30
-# A group's member that the server forgot finds out at its next heartbeat.
+# Short backoffs make clients reconnect soon after a restart.
 CLIENT = {
     "reconnect.backoff.ms": 10,
     "reconnect.backoff.max.ms": 100,
@@ -27,53 +27,53 @@ def config(address, **more):
 
 
 class KafkaProducer(Load):
-    """Writes to all partitions of a topic, each named by itself."""
+    """Produces to randomly chosen partitions of a topic, with or without idempotence."""
 
     def __init__(self, name, history, rng, address, topic, partitions, rate, idempotent):
         super().__init__(name, history, rng, address)
         self.topic, self.partitions, self.idempotent = topic, partitions, idempotent
-        self.pace = Pace(rng, rate, burst=200)
-        self.open = 0
-        how = {"enable.idempotence": True, "acks": "all", "message.timeout.ms": 300_000, "retry.backoff.ms": 20}
+        self.pacer = Pacer(rng, rate, burst=200)
+        self.in_flight = 0
+        settings = {"enable.idempotence": True, "acks": "all", "message.timeout.ms": 300_000, "retry.backoff.ms": 20}
         if not idempotent:
-            # Sent once: what the connection loses may be stored or not, and is not sent again.
-            how = {"acks": 1, "retries": 0, "message.timeout.ms": 5_000}
-        self.client = Producer(config(address, **how, **{"linger.ms": 2}))
+            # Without retries, a record on a lost connection is stored at most once.
+            settings = {"acks": 1, "retries": 0, "message.timeout.ms": 5_000}
+        self.client = Producer(config(address, **settings, **{"linger.ms": 2}))
         history.add("producer", p=name, repeats=False)
 
-    def live(self):
+    def run_connection(self):
         self.connected = False
         if self.producing.is_set():
-            for _ in range(self.pace.due()):
-                if self.open < OPEN_MAX:
+            for _ in range(self.pacer.due()):
+                if self.in_flight < MAX_IN_FLIGHT:
                     self.produce()
         self.client.poll(0.003)
 
     def produce(self):
         partition = self.rng.randrange(self.partitions)
-        number, data = self.history.invoke(self.name, f"{self.topic}/{partition}", self.pace.size())
-        self.open += 1
+        number, data = self.history.invoke(self.name, f"{self.topic}/{partition}", self.pacer.size())
+        self.in_flight += 1
 
         def done(error, message):
-            self.open -= 1
+            self.in_flight -= 1
             if error is None:
                 self.history.acknowledged(self.name, number, message.offset())
             else:
-                self.history.lost(self.name, number, str(error))
-                self.judge(error)
+                self.history.unknown(self.name, number, str(error))
+                self.check_error(error)
 
         self.client.produce(self.topic, data, partition=partition, on_delivery=done)
 
-    def judge(self, error):
+    def check_error(self, error):
         if error.fatal() or (self.idempotent and error.code() != KafkaError._PURGE_QUEUE):
-            self.history.add("fatal", c=self.name, why=f"an idempotent producer was told: {error}")
+            self.history.add("fatal", c=self.name, why=f"an idempotent producer received an error: {error}")
 
-    def open_count(self):
-        return self.open
+    def pending_count(self):
+        return self.in_flight
 
 
-class Runs:
-    """Cuts what a consumer is given into runs of one partition each, for History.read."""
+class ReadRecorder:
+    """Splits consumed records into ascending runs per partition and passes them to History.read."""
 
     def __init__(self, history):
         self.history, self.positions = history, {}
@@ -103,24 +103,24 @@ class Runs:
     def flush(self, log, run):
         first = run[0][0]
         position = self.positions.get(log)
-        # Whoever goes back, or begins, says nothing about what lies between.
+        # A first read or a rewind gives no information about the offsets before it.
         if position is None or first < position:
             position = first
         self.history.read(log, position, run)
         self.positions[log] = run[-1][0] + 1
 
 
-class Group(Load):
-    """A member of a group: reads, and commits what it read, each commit waited for."""
+class GroupMember(Load):
+    """A group member that consumes records and commits their offsets synchronously."""
 
     def __init__(self, name, history, rng, address, topics):
         super().__init__(name, history, rng, address)
         self.topics = topics
-        self.runs = Runs(history)
+        self.recorder = ReadRecorder(history)
         self.read_to = {}
         self.next_commit = 0.0
 
-    def live(self):
+    def run_connection(self):
         more = {
             "group.id": self.name,
             "enable.auto.commit": False,
@@ -132,9 +132,9 @@ class Group(Load):
         consumer = Consumer(config(self.address, **more))
         consumer.subscribe(self.topics, on_assign=self.on_assign)
         try:
-            while not self.ending.is_set():
+            while not self.stopping.is_set():
                 messages = consumer.consume(500, 0.02)
-                self.runs.add(messages)
+                self.recorder.add(messages)
                 for message in messages:
                     if message.error() is None:
                         self.read_to[message.topic(), message.partition()] = message.offset() + 1
@@ -147,7 +147,7 @@ class Group(Load):
     def on_assign(self, _consumer, partitions):
         self.connection += 1
         self.read_to.clear()
-        self.runs.forget(partitions)
+        self.recorder.forget(partitions)
 
     def commit(self, consumer):
         offsets = [TopicPartition(topic, partition, to) for (topic, partition), to in self.read_to.items()]
@@ -157,18 +157,18 @@ class Group(Load):
         try:
             done = consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException:
-            return  # Nobody knows; it stands in the history as begun.
+            return  # The outcome is unknown. The history shows the commit as attempted.
         for each in done:
             if each.error is None:
                 log = f"{each.topic}/{each.partition}"
                 self.history.add("committed", g=self.name, log=log, offset=each.offset)
 
 
-def ask_positions(history, address, group, partitions):
-    """Asks for the committed offsets of a group."""
+def fetch_offsets(history, address, group, partitions):
+    """Fetches the committed offsets of a group and records them."""
     consumer = Consumer(config(address, **{"group.id": group, "enable.auto.commit": False}))
     for topic, partition in partitions:
-        history.add("ask", g=group, log=f"{topic}/{partition}")
+        history.add("fetch", g=group, log=f"{topic}/{partition}")
     found = consumer.committed([TopicPartition(*each) for each in partitions], 10)
     for each in found:
         assert each.error is None, each
@@ -177,10 +177,10 @@ def ask_positions(history, address, group, partitions):
     consumer.close()
 
 
-def read_all(history, address, partitions, final=False, meanwhile=lambda: None):
-    """Reads partitions from their start to the end that they have when it is reached."""
+def read_all(history, address, partitions, final=False, on_poll=lambda: None):
+    """Reads partitions from their start until the reader reaches their end."""
     more = {
-        # Without a group's name librdkafka makes no consumer; this one joins and commits nothing.
+        # librdkafka requires a group id, although this consumer neither joins nor commits.
         "group.id": f"reader-{random.random()}",
         "enable.auto.commit": False,
         "enable.partition.eof": True,
@@ -190,20 +190,20 @@ def read_all(history, address, partitions, final=False, meanwhile=lambda: None):
         "max.partition.fetch.bytes": 8 << 20,
     }
     consumer = Consumer(config(address, **more))
-    # A view begins at the first record of its subject, not at 0.
+    # A view starts at the first record of its subject, not at offset 0.
     consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for topic, partition in partitions])
     left = {f"{topic}/{partition}" for topic, partition in partitions}
-    runs = Runs(history)
-    runs.positions = dict.fromkeys(left, 0)
+    recorder = ReadRecorder(history)
+    recorder.positions = dict.fromkeys(left, 0)
     deadline = time.monotonic() + STUCK_SECONDS
     while left:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"nothing read for {STUCK_SECONDS} s, and not the end: {sorted(left)}")
-        meanwhile()
+            raise TimeoutError(f"timed out after {STUCK_SECONDS} s before the end of these logs: {sorted(left)}")
+        on_poll()
         messages = consumer.consume(10_000, 0.01)
         if messages:
             deadline = time.monotonic() + STUCK_SECONDS
-        runs.add(messages)
+        recorder.add(messages)
         for message in messages:
             error = message.error()
             if error is None:
@@ -214,7 +214,7 @@ def read_all(history, address, partitions, final=False, meanwhile=lambda: None):
                     history.add("end", log=log, to=message.offset())
                 left.discard(log)
             elif error.code() == KafkaError._AUTO_OFFSET_RESET:
-                why = f"{log} has no offset {message.offset()}, to which its batches led the reader"
+                why = f"{log} has no offset {message.offset()}, although its batches led the reader there"
                 history.add("fatal", c="reader", why=why)
                 left.discard(log)
             elif not error.retriable() and error.code() not in (KafkaError._TRANSPORT, KafkaError._ALL_BROKERS_DOWN):
