@@ -10,7 +10,7 @@ use storage::batch::BatchHeader;
 use storage::{LogId, ReadError, batch};
 
 use super::stream::renew_capture_lease;
-use crate::auth::permissions::{PermissionChecks, describe_permission};
+use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;

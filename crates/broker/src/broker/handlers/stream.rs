@@ -16,7 +16,7 @@ use protocol::{
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use crate::auth::permissions::{PermissionChecks, describe_permission};
+use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
