@@ -37,9 +37,8 @@ from section import put_head, save_results
 SECTIONS = {"Rates", "Ratios", "Footprint", "Targets", "Failed runs"}
 
 ABOUT = """\
-The figures dated 2026-12-24 and 2026-12-25 come from a build with profile-guided optimization (PGO,
-[ADR 33](adr/0033-profile-guided-optimization.md)). Packaged releases are built with PGO, but `make build` is not, so
-expect lower rates from a local build.
+The figures dated 2026-12-24 and 2026-12-25 come from a build with profile-guided optimization (PGO, ADR 33).
+Packaged releases use PGO, but `make build` does not, so expect lower rates from a local build.
 
 Run `make bench` (`bench/compare.py`) to measure the first four sections on your machine. The server and the load
 generator (`robust-bench`) share one machine and connect over loopback, so the generator's CPU use limits the rates.

@@ -390,7 +390,7 @@ class Checker:
         self.counts[event["how"] + "s"] += 1
 
     def on_mark(self, event):
-        self.counts[event["kind"] + "s"] += 1
+        self.counts["drains" if event["kind"] == "drained" else event["kind"] + "s"] += 1
         if event["kind"] == "kill":
             self.killed[self.run] = event.get("t", 0)
         if event["kind"] == "restart":
