@@ -254,7 +254,7 @@ fn is_section(sections: &[ProtocolSection], word: &str) -> bool {
 #[cfg(feature = "external-login")]
 const DISABLED_AUTH_SECTIONS: &[&str] = &[];
 #[cfg(not(feature = "external-login"))]
-const LOGINS_LEFT_OUT: &[&str] = &["jwt", "http_auth", "ldap"];
+const DISABLED_AUTH_SECTIONS: &[&str] = &["jwt", "http_auth", "ldap"];
 
 /// Returns the error message for a section whose feature this build does not include.
 fn not_built_error(sections: &[ProtocolSection], section: &str) -> Option<String> {

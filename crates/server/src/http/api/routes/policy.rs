@@ -26,11 +26,11 @@ pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
     let parse = |text: &String| {
         let invalid =
             |reason: String| HttpError::invalid(format!("invalid grant {text:?}: {reason}"));
-        let grant = text.parse::<Grant>().map_err(|error| invalid(error.to_string()))?;
-        if grant.kind == ResourceKind::Subject {
-            spelling::check_grant_pattern(&grant.pattern.to_string()).map_err(invalid)?;
+        // This check comes first, because its message contains the complete correct pattern.
+        if let [_, _, "subject", pattern] = text.split_whitespace().collect::<Vec<_>>()[..] {
+            spelling::check_grant_pattern(pattern).map_err(invalid)?;
         }
-        Ok(grant)
+        text.parse::<Grant>().map_err(|error| invalid(error.to_string()))
     };
     texts.iter().map(parse).collect()
 }
@@ -90,4 +90,19 @@ async fn check(
         security::Decision::Denied | security::Decision::NoMatch => Verdict::Denied,
     };
     Ok(Json(admin_api::AccessCheckResult { verdict, reason: explained.reason }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dotted_pattern_is_rejected_only_in_subject_grants() {
+        let parse = |text: &str| grants_of(&[text.to_owned()]);
+        let error = format!("{:?}", parse("deny publish subject factory.>").unwrap_err());
+        assert!(error.contains("write factory/**"), "{error}");
+        assert!(parse("deny publish subject a.*.b").is_err());
+        assert!(parse("deny publish subject a/*/b").is_ok());
+        assert!(parse("allow consume queue a.*.b").is_ok());
+    }
 }
