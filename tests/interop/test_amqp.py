@@ -470,7 +470,7 @@ CHANNEL_ERRORS = {
 }
 
 
-@pytest.mark.parametrize("what", CHANNEL_ERRORS)
+@pytest.mark.parametrize("case", CHANNEL_ERRORS)
 def test_channel_errors_match_rabbitmq(connection, token, case):
     act, code, text = CHANNEL_ERRORS[case]
     got = channel_error(connection, lambda channel: act(channel, token))

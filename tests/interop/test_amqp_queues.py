@@ -240,7 +240,7 @@ LENGTHS = {
 }
 
 
-@pytest.mark.parametrize("what", LENGTHS)
+@pytest.mark.parametrize("case", LENGTHS)
 def test_queue_length_limits(confirmed, token, case):
     arguments, expected, left = LENGTHS[case]
     queue = declare(confirmed, token, **arguments)
@@ -313,7 +313,7 @@ DIFFERENCES = {
 }
 
 
-@pytest.mark.parametrize("what", DIFFERENCES)
+@pytest.mark.parametrize("case", DIFFERENCES)
 def test_redeclare_with_different_arguments_is_rejected(connection, channel, token, case):
     existing, requested, text = DIFFERENCES[case]
     declare(channel, token, **existing)

@@ -102,7 +102,7 @@ KAFKA = {
     "Fetch": ([("consume", "stream", "st.a")], lambda c: c.fetch("st.a")),
     "Produce to a captured subject": (subject("publish", "c/x"), lambda c: c.produce("alias")),
     "Fetch from captured subjects": (subject("consume", "o/#"), lambda c: c.fetch("o")),
-    "ListOffsets": ([("describe", "stream", "st.a")], lambda c: c.locate("st.a")),
+    "ListOffsets": ([("describe", "stream", "st.a")], lambda c: c.list_offsets("st.a")),
     "CreateTopics": ([("create", "stream", "st.b")], lambda c: c.create_topic("st.b")),
     "DeleteTopics": ([("delete", "stream", "st.c")], lambda c: c.delete_topic("st.c")),
     "DeleteRecords": ([("purge", "stream", "st.a")], lambda c: c.delete_records("st.a")),

@@ -80,7 +80,7 @@ CONFIG_ERRORS = {
 }
 
 
-@pytest.mark.parametrize("what", CONFIG_ERRORS)
+@pytest.mark.parametrize("case", CONFIG_ERRORS)
 def test_config_error_names_file_line_and_key(tmp_path, case):
     text, line, key = CONFIG_ERRORS[case]
     path = write(tmp_path, text)

@@ -118,7 +118,7 @@ class BackgroundClients:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.parametrize("hello", HANDSHAKES)
+@pytest.mark.parametrize("handshake", HANDSHAKES)
 def test_handshake_of_other_protocol_is_rejected(robustmq, protocol, handshake):
     if protocol == handshake:
         pytest.skip("the handshake is valid for this protocol")

@@ -54,7 +54,7 @@ def test_dump_tool_baseline_on_kafka_python_batch(tmp_path):
     data[-2] ^= 1
     path.write_bytes(data)
     lines, _ = dump_log(path)
-    assert "the tool verifies checksums" in lines[2], "it does look"
+    assert "isvalid: false" in lines[2], "the tool verifies checksums"
 
 
 def validate_segment(path, directory):

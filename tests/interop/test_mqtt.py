@@ -587,7 +587,7 @@ MALFORMED = {
 }
 
 
-@pytest.mark.parametrize("what", MALFORMED)
+@pytest.mark.parametrize("case", MALFORMED)
 def test_malformed_packet_closes_connection(address, case):
     with RawClient(address) as raw:
         raw.connect(5).send(MALFORMED[case])

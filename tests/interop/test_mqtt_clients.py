@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.kafka import cache
+from harness.kafka import JVM_OPTIONS, cache
 from harness.mqtt import V5, Client
 from harness.waiting import TIMEOUT
 
@@ -23,7 +23,7 @@ def command(client):
     return {
         "mqtt.js": ["node", PROGRAMS / "node/mqtt_echo.js"],
         "rumqttc": [cache() / "bin/mqtt-rust-client"],
-        "hivemq": ["java", "-cp", f"{cache()}/maven/*", PROGRAMS / "java/MqttEcho.java"],
+        "hivemq": ["java", *JVM_OPTIONS, "-cp", f"{cache()}/maven/*", PROGRAMS / "java/MqttEcho.java"],
     }[client]
 
 

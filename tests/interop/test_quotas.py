@@ -176,7 +176,7 @@ def test_queue_quota_returns_amqp_error(resource_limited):
     connection = amqp.connect(resource_limited.address("amqp"), "admin", resource_limited.password)
     channel = connection.channel()
     channel.queue_declare("first")
-    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="limit of queues per user is reached") as rejected:
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="limit of queues per user reached") as rejected:
         channel.queue_declare("second")
     assert rejected.value.reply_code == 406
     connection.channel().queue_declare("first", passive=True)
@@ -196,7 +196,7 @@ def test_stream_quota_returns_kafka_error(resource_limited):
         client.create_topics([NewTopic(topic, 1)])[topic].result(TIMEOUT)
 
     create("first")
-    with pytest.raises(KafkaException, match="the limit of streams per user is reached") as rejected:
+    with pytest.raises(KafkaException, match="limit of streams per user reached") as rejected:
         create("second")
     assert rejected.value.args[0].code() == KafkaError.POLICY_VIOLATION
 

@@ -94,7 +94,7 @@ def test_verify_names_file_with_flipped_bit(populated):
             done = storage(populated, "verify", status=1)
             first = done.stdout.splitlines()[0]
             assert first.startswith(f"{path.name} at "), first
-            assert "backup" in first or "good" in first, first
+            assert "backup" in first or "copy is intact" in first, first
             assert "CORRUPT" in done.stdout
             corruptions = json.loads(storage(populated, "verify", "-o", "json", status=1).stdout)["corruptions"]
             assert all({"file", "position", "reason", "advice"} <= set(corruption) for corruption in corruptions)

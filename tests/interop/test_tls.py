@@ -238,8 +238,8 @@ def test_certificate_is_reloaded_without_restart(authority, tmp_path, token):
         authority.sign("renewed", "after", "DNS:localhost")
         server.process.send_signal(signal.SIGHUP)
         wait_until(
-            lambda: re.search(r"the server presents the new certificate", s_client(address), re.M),
-            "the new certificate",
+            lambda: re.search(r"^subject=CN ?= ?after$", s_client(address), re.M),
+            "the server presents the new certificate",
         )
         mosquitto_pub(address, token, "still there", more=more)
         assert subscriber.next()[3] == "still there"

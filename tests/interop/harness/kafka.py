@@ -31,6 +31,8 @@ REQUESTS = {
 }
 BY_KEY = {request.API_KEY: request for request in REQUESTS.values()}
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
+# Java programs run only for seconds, so a small heap and the C1 compiler are enough.
+JVM_OPTIONS = ["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 
 
 def response_class(request):
@@ -201,8 +203,7 @@ def java(tool, *arguments, stdin=subprocess.DEVNULL):
     """Starts one of Kafka's Java tools."""
     log_config = Path(__file__).parent / "log4j2.properties"
     return subprocess.Popen(
-        # The tools run for about a second, so a small heap and the C1 compiler are enough.
-        ["java", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", f"-Dlog4j2.configurationFile={log_config}"]
+        ["java", *JVM_OPTIONS, f"-Dlog4j2.configurationFile={log_config}"]
         + ["-cp", f"{cache()}/maven/*", tool, *map(str, arguments)],
         stdin=stdin,
         stdout=subprocess.PIPE,
