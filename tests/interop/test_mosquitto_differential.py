@@ -1,7 +1,7 @@
 """Sends the same packets to Mosquitto and RobustMQ. docs/conformance/mosquitto.md must list every difference.
 
-After the hand-written sequences, the test runs BESIDE_SEEDS (30) random sequences per protocol version, starting at
-seed BESIDE_FROM (0).
+After the hand-written sequences, the test runs DIFFERENTIAL_SEEDS (30) random sequences per protocol version, starting at
+seed DIFFERENTIAL_FIRST_SEED (0).
 """
 
 import itertools
@@ -19,7 +19,7 @@ from harness.server import Server
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/conformance/mosquitto.md"
 NAMES = dict(zip(VERSIONS, ("3.1", "3.1.1", "5"), strict=True))
-SEEDS, FROM = int(os.environ.get("BESIDE_SEEDS", "30")), int(os.environ.get("BESIDE_FROM", "0"))
+SEEDS, FROM = int(os.environ.get("DIFFERENTIAL_SEEDS", "30")), int(os.environ.get("DIFFERENTIAL_FIRST_SEED", "0"))
 # Sequences spend most of their time waiting for silence, so many run concurrently.
 CONCURRENCY = 16
 

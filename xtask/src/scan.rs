@@ -4,7 +4,8 @@
 
 /// The source with comments blanked out; lines keep their numbers.
 ///
-/// `keep_strings` says whether the contents of string literals stay.
+/// With `keep_strings`, a string literal is kept if it could be a key or a name. A literal with a
+/// space is a message, and is always blanked.
 pub(crate) fn code_only(source: &str, keep_strings: bool) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
@@ -74,7 +75,8 @@ pub(crate) fn identifiers(line: &str) -> impl Iterator<Item = &str> {
 }
 
 fn literal(out: &mut String, rest: &str, length: usize, keep: bool) {
-    if keep { out.push_str(&rest[..length]) } else { blank(out, &rest[..length]) }
+    let text = &rest[..length];
+    if keep && !text.contains(' ') { out.push_str(text) } else { blank(out, text) }
 }
 
 fn blank(out: &mut String, text: &str) {
@@ -164,6 +166,7 @@ mod tests {
     #[test]
     fn strings_can_be_left_out() {
         assert_eq!(code_only("f(\"nats\")", false), "f(      )");
+        assert_eq!(code_only("f(\"a b\", \"c\")", true), "f(     , \"c\")");
     }
 
     #[test]
