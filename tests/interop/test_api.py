@@ -84,7 +84,7 @@ def test_malformed_requests_get_documented_error_body(api):
     check = {"action": "publish", "kind": "subject", "name": "a"}
     assert api.request("POST", "access-checks", check) == (
         200,
-        {"verdict": "allowed", "reason": "allow all subject ** (role anonymous)"},
+        {"name": "a", "verdict": "allowed", "reason": "allow all subject ** (role anonymous)"},
     )
     is_json = {"Content-Type": "application/json"}
     for body, headers in [

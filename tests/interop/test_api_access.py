@@ -60,6 +60,7 @@ def test_user_permissions_follow_grants_and_roles(secured, admin):
     assert (status, body["error"]["code"]) == (403, "permission_denied")
     check = {"user": "ada", "action": "publish", "kind": "subject"}
     assert admin.request("POST", "access-checks", check | {"name": "ada/x"})[1] == {
+        "name": "ada/x",
         "verdict": "allowed",
         "reason": "allow publish subject ada/** (user ada)",
     }

@@ -3,6 +3,8 @@
 import json
 import re
 import subprocess
+import urllib.error
+import urllib.request
 
 import pytest
 
@@ -15,6 +17,18 @@ from harness.waiting import wait_until
 @pytest.fixture
 def ctl(robustmq, tmp_path):
     return Ctl(tmp_path, robustmq)
+
+
+@pytest.fixture
+def admin(tmp_path, monkeypatch):
+    """Runs robust-ctl as the administrator of a server of its own."""
+    done = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given="correct horse")
+    assert done.returncode == 0, done.stderr
+    monkeypatch.setenv("ROBUST_USER", "admin")
+    monkeypatch.setenv("ROBUST_PASSWORD", "correct horse")
+    server = Server(tmp_path)
+    yield Ctl(tmp_path, server)
+    server.close()
 
 
 def table(text):
@@ -38,22 +52,13 @@ def test_exchange_ls_and_describe(ctl):
     assert ctl.json("exchange", "describe", "amq.direct")["kind"] == "direct"
 
 
-def test_user_create_sets_grants_and_password(tmp_path, monkeypatch):
-    done = run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given="correct horse")
-    assert done.returncode == 0, done.stderr
-    monkeypatch.setenv("ROBUST_USER", "admin")
-    monkeypatch.setenv("ROBUST_PASSWORD", "correct horse")
-    server = Server(tmp_path)
-    try:
-        ctl = Ctl(tmp_path, server)
-        grant = "allow publish subject a/**"
-        ctl.run("user", "create", "ada", "--grant", grant, "--password-stdin", text="secret\n")
-        assert ctl.json("user", "describe", "ada")["grants"] == [grant]
-        client = mqtt.Client(server.address("mqtt"))
-        client.paho.username_pw_set("ada", "secret")
-        client.connect().disconnect()
-    finally:
-        server.close()
+def test_user_create_sets_grants_and_password(admin):
+    grant = "allow publish subject a/**"
+    admin.run("user", "create", "ada", "--grant", grant, "--password-stdin", text="secret\n")
+    assert admin.json("user", "describe", "ada")["grants"] == [grant]
+    client = mqtt.Client(admin.server.address("mqtt"))
+    client.paho.username_pw_set("ada", "secret")
+    client.connect().disconnect()
 
 
 @pytest.mark.parametrize("spelling", ["{}/#", "{}/+/temp", "{}.>", "{}.*.temp"])
@@ -63,7 +68,7 @@ def test_stream_filter_accepts_mqtt_and_nats_spelling(ctl, token, spelling):
     assert [record["subject"] for record in ctl.json("records", token)] == [f"{token}/line1/temp"]
 
 
-@pytest.mark.parametrize("spelling", ["{}/>", "{}.#"])
+@pytest.mark.parametrize("spelling", ["{}/>", "{}.#", "{}/**", "{}.**"])
 def test_mixed_filter_spelling_is_rejected_with_correction(ctl, token, spelling):
     message = ctl.run("stream", "create", token, "--filter", spelling.format(token), code=2)
     assert any(correct in message for correct in (f"{token}/#", f"{token}/+/#", f"{token}.>")), message
@@ -80,7 +85,7 @@ def test_other_commands_accept_nats_spelling(ctl, token):
     assert ctl.run("subject", "ls", nats_filter, "-o", "name").split() == [subject]
     assert ctl.run("retained", "ls", nats_filter, "-o", "name").split() == [subject]
     assert ctl.json("tail", nats_filter, "--retained", "--count", 1)["subject"] == subject
-    assert "removed 1" in ctl.run("stream", "purge", token, "--filter", nats_filter, "--yes")
+    assert "removed 1 record\n" in ctl.run("stream", "purge", token, "--filter", nats_filter, "--yes")
 
 
 @pytest.mark.parametrize("protocol", ["mqtt", "nats"])
@@ -140,3 +145,124 @@ def test_doctor_names_target_of_each_check(ctl):
     targets = {finding["check"]: finding["target"] for finding in json.loads(done.stdout)}
     assert all(targets.values()), targets
     assert "65536" in targets["open files"]
+
+
+def test_listed_retained_names_address_the_same_message(ctl, token):
+    def names(*options):
+        return ctl.run("retained", "ls", "--match", f"{token}*", "-o", "name", *options).split()
+
+    with mqtt.Client(ctl.server.address("mqtt")) as client:
+        for topic in (f"{token}.1", f"{token}/*", f"{token}/1", f"{token}/2"):
+            client.paho.publish(topic, "x", qos=1, retain=True).wait_for_publish(10)
+    listed = [f"{token}/%2A", f"{token}/1", f"{token}/2", f"{token}%2E1"]
+    assert names() == listed
+    assert names("--after", listed[0]) == listed[1:]
+    assert ctl.run("retained", "rm", f"{token}.2", "-y").split()[-1] == listed.pop(2)
+    while listed:
+        assert names() == listed
+        name = listed.pop()
+        assert ctl.run("retained", "rm", name, "-y").split()[-1] == name
+    assert names() == []
+
+
+@pytest.mark.parametrize("protocol", ["mqtt", "nats", "amqp", "kafka"])
+def test_publish_over_protocol_means_the_same_subject(ctl, token, protocol):
+    host, port = ctl.server.address(protocol)
+    for number, (given, subject) in enumerate([("{}.b", "{}/b"), ("{}/v1.2", "{}/v1.2"), ("{}%2Eb", "{}%2Eb")]):
+        name = f"{token}{number}"
+        ctl.run("queue", "declare", name)
+        assert f"bound {subject.format(name)} " in ctl.run("binding", "create", name, given.format(name))
+        ctl.run("publish", given.format(name), "x", "--protocol", protocol, "--address", f"{host}:{port}")
+        wait_until(lambda name=name: ctl.json("queue", "show", name)["ready"] == 1, "the message is routed")
+        assert ctl.json("queue", "peek", name)[0]["subject"] == subject.format(name)
+
+
+def test_changed_stream_filter_error_shows_filters_to_paste(tmp_path):
+    server = Server(tmp_path, more='[[stream]]\nname = "fw"\nfilters = ["fw%2Ev1"]\n')
+    try:
+        assert Ctl(tmp_path, server).json("stream", "show", "fw")["filters"] == ["fw%2Ev1"]
+        server.stop()
+        server.config.write_text(server.config.read_text().replace("fw%2Ev1", "fw.v1"))
+        done = run_cli("start", "--config", server.config)
+    finally:
+        server.close()
+    assert done.returncode != 0
+    assert 'the configuration has ["fw/v1"]' in done.stderr and 'filters = ["fw%2Ev1"]' in done.stderr
+
+
+def test_can_i_shows_checked_name(admin):
+    admin.run("user", "create", "dz")
+    assert "cannot publish subject top/secret" in admin.run("can-i", "dz", "publish", "subject", "top.secret", code=8)
+
+
+def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
+    ctl.run("stream", "create", token, "--partitions", 1, "--max-records", 1, "--discard", "new")
+    ctl.run("publish", token, "first")
+    for command, code, expected in [
+        (f"records {token} --partition 9", 5, f'partition 9 of stream "{token}" not found'),
+        (f"stream purge {token} --partition 9 -y", 5, f'partition 9 of stream "{token}" not found'),
+        (f"stream create {token}", 6, f'stream "{token}" already exists'),
+        (f"queue show {token}", 5, f'queue "{token}" not found'),
+        ("stream create z --partitions 2000", 2, "partitions must be between 0 and 1024, found 2000"),
+        ("stream create z --max-per-subject 100", 2, "max_per_subject must be between 1 and 64, found 100"),
+        (f"stream alter {token} --max-records none", 2, "requires max_bytes or max_records"),
+        (f"stream alter {token}", 2, f"no settings given for stream {token}"),
+        ("stream create z --filter g.>.x", 2, "must be the last level"),
+        ("stream purge _default --filter log.1 -y", 6, 'stream "_default" is managed by the server'),
+        (f"publish {token} second", 1, f'subject "{token}": the stream is full'),
+        ("user create al", 4, "robust-server init"),
+    ]:
+        assert expected in ctl.run(*command.split(), code=code)
+
+
+def test_access_and_configuration_errors_state_the_cause(admin):
+    assert 'role "admin" is built in' in admin.run("role", "rm", "admin", "-y", code=6)
+    assert "user bo not found" in admin.run("user", "password", "bo", "--password-stdin", text="secret\n", code=5)
+    assert "write secret/**" in admin.run("user", "create", "bo", "--grant", "deny publish subject secret.>", code=2)
+    message = admin.run("config", "set", "mqtt.max_keep_alive=abc", code=2)
+    assert message.startswith("robust-ctl: mqtt.max_keep_alive: expected"), message
+    assert "renamed to mqtt.max_keep_alive" in admin.run("config", "set", "mqtt.keep_alive=5s", code=2)
+
+
+def test_invalid_body_error_names_the_field(robustmq):
+    url = f"http://127.0.0.1:{robustmq.ports['http']}/api/v1/streams/z"
+    request = urllib.request.Request(url, b'{"partitions": "x"}', {"Content-Type": "application/json"}, method="PUT")
+    with pytest.raises(urllib.error.HTTPError) as raised:
+        urllib.request.urlopen(request, timeout=10)
+    with raised.value as response:
+        assert json.load(response)["error"]["message"].startswith("invalid request body: partitions: ")
+
+
+def test_revoke_matches_any_spelling_of_a_grant(admin):
+    grants = [
+        "allow publish space ex",
+        "allow consume,publish subject a",
+        "allow purge,publish,consume,create,delete,alter,describe stream a",
+        "allow purge,publish,consume,create,delete,alter,describe queue a",
+        "allow publish,consume,create,delete,alter,describe exchange a",
+        "allow consume,delete,describe group a",
+        "allow consume session a",
+        "allow describe,alter admin a",
+    ]
+    admin.run("role", "create", "r", *(f"--grant={grant}" for grant in grants))
+    for grant in grants:
+        admin.run("role", "revoke", "r", grant)
+    assert admin.json("role", "show", "r")["grants"] == []
+
+
+def test_connection_session_and_tenant_can_be_shown(admin):
+    admin.run("tenant", "create", "acme")
+    client = mqtt.Client(admin.server.address("mqtt"))
+    client.paho.username_pw_set("admin", "correct horse")
+    client.connect()
+    for noun, verb, key in [("connection", "show", "id"), ("session", "describe", "id"), ("tenant", "info", "name")]:
+        (item,) = admin.json(noun, "ls")
+        assert admin.json(noun, verb, item[key]).keys() == item.keys()
+        assert f'{noun} "none" not found' in admin.run(noun, verb, "none", code=5)
+    client.disconnect()
+
+
+def test_stream_show_formats_sizes_and_nested_names(ctl, token):
+    ctl.run("stream", "create", token, "--partitions", 1)
+    lines = [line.split() for line in ctl.run("stream", "show", token).splitlines()]
+    assert ["bytes", "0", "B"] in lines and ["retention.policy", "limits"] in lines

@@ -191,6 +191,8 @@ pub struct AccessCheck {
 /// The result of a permission check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AccessCheckResult {
+    /// The name that was checked. A subject is in MQTT spelling.
+    pub name: String,
     /// Whether the action is allowed.
     pub verdict: Verdict,
     /// The deciding grant and the user or role that has it, or a note that no grant matches.

@@ -62,6 +62,7 @@ pub use context::sink::ConnectionSink;
 pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
+pub use meta::catalog::PARTITIONS_MAX;
 pub use node::{cluster_id, node_secret};
 pub use pins::DroppedRecords;
 pub use retained::store::RetainedLimits;

@@ -132,8 +132,11 @@ impl Policy {
             Change::PutUser(user) => self.put_checked(user),
             Change::Edit(name, edit) => {
                 let user = edit.apply(&name, self.user(&name).map(|user| &**user));
-                let missing = || ChangeError::NotFound(format!("user {name} or its token"));
-                self.put_checked(user.ok_or_else(missing)?)
+                let user = user.ok_or_else(|| match self.user(&name) {
+                    Some(_) => ChangeError::NotFound(format!("token of user {name}")),
+                    None => ChangeError::NotFound(format!("user {name}")),
+                })?;
+                self.put_checked(user)
             }
             Change::RemoveUser(name) => match self.remove_user(&name) {
                 true => Ok(Grantee::User(name)),

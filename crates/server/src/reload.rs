@@ -84,7 +84,7 @@ pub enum ChangeError {
     )]
     NoSuchKey(String),
     /// The value is invalid.
-    #[error(transparent)]
+    #[error("{}", describe_invalid(.0))]
     Invalid(#[from] ConfigError),
     /// The key is not dynamic.
     #[error("{0} cannot be changed through the admin API; set it in the configuration file")]
@@ -103,6 +103,11 @@ pub enum ChangeError {
     /// The change could not be stored.
     #[error("failed to store the configuration change: {0}")]
     Io(#[from] std::io::Error),
+}
+
+/// Describes an invalid value. The source is omitted if it is the rejected change itself.
+fn describe_invalid(error: &ConfigError) -> String {
+    if error.origin == ValueSource::AdminApi { error.message.clone() } else { error.to_string() }
 }
 
 impl ConfigManager {
@@ -224,6 +229,9 @@ impl ConfigManager {
         (by, unix_ms): (&str, i64),
     ) -> Result<(), ChangeError> {
         for key in values.keys() {
+            if let Some(message) = config::renamed_key_error(key) {
+                return Err(ConfigError { origin: ValueSource::AdminApi, message }.into());
+            }
             if !config::is_key(&self.sections, key) {
                 return Err(ChangeError::NoSuchKey(key.clone()));
             }

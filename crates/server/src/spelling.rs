@@ -1,4 +1,4 @@
-//! Parses the subjects and filters that users write in the configuration and the admin API.
+//! Parses and formats the subjects and filters that users write in the configuration and the admin API.
 //!
 //! | Spelling | Recognized by | Examples |
 //! |---|---|---|
@@ -6,13 +6,23 @@
 //! | NATS | no `/`, but a `.`, or just `*` or `>` | `factory.line1.temp`, `factory.*.temp`, `factory.>` |
 //!
 //! A mixture such as `factory/>` or `factory.#` is rejected with the correct spelling, so that a
-//! wildcard never becomes a literal level. A subject of one level that contains a dot is written
-//! as NATS clients write it, with `%2E`.
+//! wildcard never becomes a literal level.
+//!
+//! In the MQTT spelling, `%2E`, `%2A` and `%3E` stand for a literal `.`, `*` and `>`. A name that
+//! itself contains such a sequence has an additional `25` in it, as in `%252E`. [`escape`] applies
+//! these sequences where necessary, so that every name in a response can be passed back.
 
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::render;
-use model::subject::Subject;
+use model::subject::{Subject, SubjectError};
+
+/// The wildcards of MQTT filters.
+const MQTT_WILDCARDS: &[&str] = &["+", "#"];
+/// The wildcards of NATS filters and of grants.
+const FOREIGN_WILDCARDS: &[&str] = &["*", ">", "**"];
+/// The characters that can be escaped, and their codes.
+const ESCAPES: [(char, &str); 3] = [('.', "2E"), ('*', "2A"), ('>', "3E")];
 
 /// Parses a filter in either spelling.
 ///
@@ -21,9 +31,10 @@ use model::subject::Subject;
 /// Returns a message that quotes the filter and, for a mixed spelling, suggests the correct one.
 pub(crate) fn filter(text: &str) -> Result<Filter, String> {
     if !is_dotted(text) {
-        return slash_filter(text);
+        reject_foreign_wildcards(text)?;
+        return Filter::mqtt(&unescape(text).into()).map_err(|error| invalid_filter(text, error));
     }
-    if has_level(text, ["+", "#"]) {
+    if has_level(text, MQTT_WILDCARDS) || has_level(text, &["**"]) {
         return Err(wrong_spelling(text));
     }
     let filter = Filter::nats(text.as_bytes()).map_err(|error| invalid_filter(text, error))?;
@@ -42,13 +53,13 @@ pub(crate) fn slash_filter(text: &str) -> Result<Filter, String> {
         .map_err(|error| invalid_filter(text, error))
 }
 
-/// Checks that an MQTT topic filter contains no NATS wildcards.
+/// Checks that an MQTT topic filter contains no wildcards of NATS or of grants.
 ///
 /// # Errors
 ///
 /// Returns a message with the MQTT spelling of the filter.
 pub(crate) fn reject_foreign_wildcards(text: &str) -> Result<(), String> {
-    if has_level(text, ["*", ">"]) { Err(wrong_spelling(text)) } else { Ok(()) }
+    if has_level(text, FOREIGN_WILDCARDS) { Err(wrong_spelling(text)) } else { Ok(()) }
 }
 
 /// Parses a subject in either spelling.
@@ -57,13 +68,13 @@ pub(crate) fn reject_foreign_wildcards(text: &str) -> Result<(), String> {
 ///
 /// Returns a message that quotes the subject if it is invalid or has a wildcard of either spelling.
 pub(crate) fn subject(text: &str) -> Result<Subject, String> {
-    if has_level(text, ["*", ">"]) || has_level(text, ["+", "#"]) {
+    if has_level(text, FOREIGN_WILDCARDS) || has_level(text, MQTT_WILDCARDS) {
         return Err(format!("invalid subject {text:?}: wildcards are allowed only in filters"));
     }
     let parsed = if is_dotted(text) {
         render::nats::parse(text.as_bytes())
     } else {
-        render::mqtt::parse(&Bytes::copy_from_slice(text.as_bytes()))
+        render::mqtt::parse(&unescape(text).into())
     };
     parsed.map_err(|error| format!("invalid subject {text:?}: {error}"))
 }
@@ -79,8 +90,8 @@ pub(crate) fn check_grant_pattern(pattern: &str) -> Result<(), String> {
     if !has_dot_separators && !levels(pattern).any(|level| level == ">") {
         return Ok(());
     }
-    let glob: Vec<_> =
-        levels(pattern).map(|level| if level == ">" { "**" } else { level }).collect();
+    let convert = |level| if level == ">" { "**" } else { level };
+    let glob: Vec<_> = intended_levels(pattern, &[">"]).map(convert).collect();
     Err(format!(
         "subject patterns separate levels with / and use the wildcards * and **; write {}, or \
          escape a literal . or > with a backslash",
@@ -88,9 +99,50 @@ pub(crate) fn check_grant_pattern(pattern: &str) -> Result<(), String> {
     ))
 }
 
+/// Formats a subject or filter, given in canonical form, so that [`subject`] and [`filter`] read
+/// it back unchanged.
+pub(crate) fn escape(canonical: &str) -> String {
+    let is_single_level = !canonical.contains('/');
+    let mut text = String::with_capacity(canonical.len());
+    for part in canonical.split_inclusive(['/', '.']) {
+        let is_wildcard = FOREIGN_WILDCARDS.contains(&part.trim_end_matches(['/', '.']));
+        for (at, letter) in part.char_indices() {
+            let is_ambiguous = if letter == '.' { is_single_level } else { is_wildcard };
+            match ESCAPES.iter().find(|(escaped, _)| is_ambiguous && *escaped == letter) {
+                Some((_, code)) => text.extend(["%", code]),
+                None if letter == '%' && is_sequence(&part[at + 1..]) => text.push_str("%25"),
+                None => text.push(letter),
+            }
+        }
+    }
+    text
+}
+
+/// Reverses [`escape`].
+fn unescape(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut canonical = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match ESCAPES.iter().find(|(_, code)| part.starts_with(code)) {
+            Some((letter, _)) => {
+                canonical.push(*letter);
+                canonical.push_str(&part[2..]);
+            }
+            None if is_sequence(part) => canonical.extend(["%", &part[2..]]),
+            None => canonical.extend(["%", part]),
+        }
+    }
+    canonical
+}
+
+/// Returns `true` if the text that follows a `%` makes it an escape sequence.
+fn is_sequence(rest: &str) -> bool {
+    ESCAPES.iter().any(|(_, code)| rest.trim_start_matches("25").starts_with(code))
+}
+
 /// Returns `true` if the text is in NATS spelling.
 fn is_dotted(text: &str) -> bool {
-    !text.contains('/') && (text.contains('.') || text.contains("%2E") || matches!(text, "*" | ">"))
+    !text.contains('/') && (text.contains('.') || matches!(text, "*" | ">"))
 }
 
 /// Splits the text at the separators of both spellings.
@@ -98,23 +150,37 @@ fn levels(text: &str) -> impl Iterator<Item = &str> {
     text.split(['/', '.'])
 }
 
-fn has_level(text: &str, wildcards: [&str; 2]) -> bool {
+fn has_level(text: &str, wildcards: &[&str]) -> bool {
     levels(text).any(|level| wildcards.contains(&level))
 }
 
-fn invalid_filter(text: &str, error: impl std::fmt::Display) -> String {
-    format!("invalid filter {text:?}: {error}")
+/// Splits a misspelled text into the levels that the user meant. In a text with a `/`, dots
+/// separate levels only in a part that contains one of the `wildcards`.
+fn intended_levels<'a>(text: &'a str, wildcards: &[&str]) -> impl Iterator<Item = &'a str> {
+    text.split('/').flat_map(move |part| {
+        let is_dotted = !text.contains('/') || has_level(part, wildcards);
+        part.split(move |letter| is_dotted && letter == '.')
+    })
+}
+
+fn invalid_filter(text: &str, error: SubjectError) -> String {
+    let rule = match error == SubjectError::Wildcard {
+        true => "; a wildcard must be a whole level, and # or > must be the last level",
+        false => "",
+    };
+    format!("invalid filter {text:?}: {error}{rule}")
 }
 
 /// Returns the error message for wildcards of the wrong spelling, with the MQTT form of the filter.
 fn wrong_spelling(text: &str) -> String {
     let convert = |level| match level {
         "*" => "+",
-        ">" => "#",
+        ">" | "**" => "#",
         other => other,
     };
-    let suggestion = levels(text).map(convert).collect::<Vec<_>>().join("/");
-    invalid_filter(text, format!("write {suggestion:?} (the MQTT spelling, with /, + and #)"))
+    let suggestion =
+        intended_levels(text, FOREIGN_WILDCARDS).map(convert).collect::<Vec<_>>().join("/");
+    format!("invalid filter {text:?}: write {suggestion:?} (the MQTT spelling, with /, + and #)")
 }
 
 #[cfg(test)]
@@ -144,6 +210,10 @@ mod tests {
             ("a/b.>", "a/b/#"),
             ("factory.#", "factory/#"),
             ("a.+.b", "a/+/b"),
+            ("f7/**", "f7/#"),
+            ("k.**", "k/#"),
+            ("**", "#"),
+            ("fw2/v1.0/*", "fw2/v1.0/+"),
         ] {
             let message = filter(mixed).unwrap_err();
             assert!(message.contains(&format!("write {correct:?}")), "{message}");
@@ -178,12 +248,47 @@ mod tests {
 
     #[test]
     fn dotted_grant_pattern_is_rejected_with_glob() {
-        for (dotted, glob) in [("factory.>", "factory/**"), ("a.*.b", "a/*/b"), ("a/>", "a/**")] {
+        for (dotted, glob) in [
+            ("factory.>", "factory/**"),
+            ("a.*.b", "a/*/b"),
+            ("a/>", "a/**"),
+            ("fw/v1.0/>", "fw/v1.0/**"),
+        ] {
             let message = check_grant_pattern(dotted).unwrap_err();
             assert!(message.contains(&format!("write {glob},")), "{message}");
         }
         for valid in ["**", "a/*/b", "fw/*.bin", "v1\\.2", "a/\\>", "users/${user}/**"] {
             assert_eq!(check_grant_pattern(valid), Ok(()), "{valid}");
+        }
+    }
+
+    #[test]
+    fn only_ambiguous_names_are_escaped() {
+        for (canonical, escaped) in [
+            ("sensor.1", "sensor%2E1"),
+            ("calc/*", "calc/%2A"),
+            ("a/**/>", "a/%2A%2A/%3E"),
+            ("a%2Eb", "a%252Eb"),
+            ("fw/v1.2/+/#", "fw/v1.2/+/#"),
+            ("2*3/50%/a%2Fb", "2*3/50%/a%2Fb"),
+        ] {
+            assert_eq!(escape(canonical), escaped);
+        }
+    }
+
+    #[test]
+    fn escaped_names_round_trip() {
+        let parts = ["", "\u{e9}", " ", ".", "/", "*", ">", "%", "25", "2E", "2A", "%2F"];
+        let mut names = vec![String::new()];
+        for _ in 0..4 {
+            names =
+                names.iter().flat_map(|name| parts.map(|part| format!("{name}{part}"))).collect();
+        }
+        for name in names.iter().filter(|name| !name.is_empty()) {
+            assert_eq!(&subject(&escape(name)).unwrap().to_string(), name);
+            for canonical in [name.clone(), format!("+/{name}/#")] {
+                assert_eq!(filter(&escape(&canonical)).unwrap().to_string(), canonical);
+            }
         }
     }
 }

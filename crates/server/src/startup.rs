@@ -54,7 +54,7 @@ pub enum StartError {
     Engine(#[from] engines::EngineOpenError),
     /// The broker's state cannot be recovered.
     #[error(transparent)]
-    Broker(#[from] broker::OpenError),
+    Broker(broker::OpenError),
     /// An authentication backend is misconfigured.
     #[error(transparent)]
     Auth(#[from] auth::AuthConfigError),
@@ -78,6 +78,18 @@ pub enum StartError {
         #[source]
         error: io::Error,
     },
+}
+
+impl From<broker::OpenError> for StartError {
+    /// Escapes the filters in the error, so that they can be pasted into the configuration.
+    fn from(mut error: broker::OpenError) -> Self {
+        if let broker::OpenError::DifferentFilters { stored, configured, .. } = &mut error {
+            for filter in stored.iter_mut().chain(configured) {
+                *filter = crate::spelling::escape(filter);
+            }
+        }
+        Self::Broker(error)
+    }
 }
 
 fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The number of buckets per power of two.
@@ -138,8 +138,6 @@ pub(crate) struct Metrics {
     pub(crate) rejected_full: AtomicU64,
     /// Writes rejected because the write queue was full.
     pub(crate) rejected_busy: AtomicU64,
-    /// Whether a flush is writing to the disk. It is logged with slow fsyncs.
-    pub(crate) flushing: AtomicBool,
 }
 
 /// The current size of the write queue.

@@ -130,11 +130,11 @@ impl BrokerState {
         let mut ops = Vec::new();
         if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
             if !declaration.filters.is_empty() && stream.filters != declaration.filters {
-                return Err(fail(
-                    "the stream exists with different filters, which cannot be changed; \
-                         restore the old filters or use a new name"
-                        .to_owned(),
-                ));
+                return Err(OpenError::DifferentFilters {
+                    name: String::from_utf8_lossy(&declaration.name).into_owned(),
+                    stored: stream.filters.iter().map(ToString::to_string).collect(),
+                    configured: declaration.filters.iter().map(ToString::to_string).collect(),
+                });
             }
             if !declaration.retention.is_valid() {
                 return Err(fail("a retention limit is out of range".to_owned()));

@@ -68,6 +68,20 @@ pub enum OpenError {
         /// The reason.
         reason: String,
     },
+    /// A stream in the configuration has other filters than the stored one.
+    #[error(
+        "invalid stream {name:?} in the configuration: the stream exists with the filters \
+         {stored:?}, but the configuration has {configured:?}; filters cannot be changed, so write \
+         filters = {stored:?} or use a new name"
+    )]
+    DifferentFilters {
+        /// The stream name.
+        name: String,
+        /// The filters of the stored stream.
+        stored: Vec<String>,
+        /// The filters in the configuration.
+        configured: Vec<String>,
+    },
 }
 
 /// Iterates over the rows of a table, one page at a time.

@@ -130,6 +130,31 @@ impl CommandContext {
         self.printer.one(&self.api.get(resource)?)
     }
 
+    /// Prints the item of a list whose `column` has the value `key`, for resources that the API
+    /// offers only as a list.
+    pub(crate) fn show_item(
+        &self,
+        list: &Resource,
+        kind: &str,
+        column: Column,
+        key: &str,
+    ) -> Result<(), CliError> {
+        let mut part = ListArgs { pattern: None, after: None, limit: PAGE_SIZE };
+        loop {
+            let (items, next) = self.items(list, &part)?;
+            if let Some(item) = items.iter().find(|item| column.raw(item) == key) {
+                return self.printer.one(item);
+            }
+            if next.is_none() {
+                return Err(CliError::new(
+                    ErrorClass::NotFound,
+                    format!("{kind} {key:?} not found"),
+                ));
+            }
+            part.after = next;
+        }
+    }
+
     /// Like [`Self::show`], but prints the list in `field` as a separate table.
     pub(crate) fn show_with(
         &self,
@@ -152,7 +177,7 @@ impl CommandContext {
         }
     }
 
-    /// Sends a purge request and prints the number of removed items.
+    /// Sends a purge request and prints the number of removed items. `object` is a singular noun.
     pub(crate) fn purge(
         &self,
         resource: &Resource,
@@ -164,7 +189,8 @@ impl CommandContext {
             return self.printer.one(&response);
         }
         let removed = response.get("removed").and_then(Value::as_u64).unwrap_or(0);
-        self.printer.done(&format!("removed {removed} {object}"))
+        let plural = if removed == 1 { "" } else { "s" };
+        self.printer.done(&format!("removed {removed} {object}{plural}"))
     }
 
     /// Returns the `--watch` interval, if one was given.

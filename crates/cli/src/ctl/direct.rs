@@ -78,8 +78,14 @@ impl Endpoint {
     }
 
     /// Publishes one message and waits for the server's acknowledgement.
-    pub(crate) fn publish(&self, topic: &str, payload: &[u8]) -> Result<(), CliError> {
-        let role = Role::Publisher { topic: topic.to_owned(), acknowledged: true };
+    pub(crate) fn publish(&self, subject: &str, payload: &[u8]) -> Result<(), CliError> {
+        if subject.split(['/', '.']).any(is_wildcard) {
+            return Err(CliError::usage(format!(
+                "invalid subject {subject:?}: wildcards are allowed only in filters"
+            )));
+        }
+        let topic = client_topic(self.protocol, subject, &mqtt_spelling(subject))?;
+        let role = Role::Publisher { topic, acknowledged: true };
         let mut connection = self.open(&role)?;
         let mut out = BytesMut::new();
         connection.client.publish(payload, &mut out);
@@ -99,6 +105,7 @@ impl Endpoint {
         on_message: &mut dyn FnMut(&[u8]) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
         let (topic, scope) = parse_filter(filter)?;
+        let topic = client_topic(self.protocol, filter, &topic)?;
         if (self.protocol, scope) == (Protocol::Kafka, SubscriptionScope::Subtree) {
             return Err(CliError::usage(
                 "a Kafka client reads one topic and supports no wildcards",
@@ -151,6 +158,37 @@ impl Endpoint {
     }
 }
 
+/// Converts a subject in either spelling to the MQTT spelling, as the server reads it.
+pub(crate) fn mqtt_spelling(subject: &str) -> String {
+    if subject.contains('/') { subject.to_owned() } else { subject.replace('.', "/") }
+}
+
+fn is_wildcard(level: &str) -> bool {
+    matches!(level, "+" | "#" | "*" | ">" | "**")
+}
+
+/// Converts a topic in the MQTT spelling of the admin API to the `/`-separated form that the client
+/// of `protocol` takes. `given` is the text that the user wrote.
+fn client_topic(protocol: Protocol, given: &str, topic: &str) -> Result<String, CliError> {
+    let topic = topic.replace("%2E", ".").replace("%2A", "*").replace("%3E", ">");
+    // Any other escape sequence depends on the spelling and the protocol.
+    let is_verbatim = protocol == Protocol::Mqtt && given.contains('/') && !topic.contains("%25");
+    if topic.contains('%') && !is_verbatim {
+        return Err(CliError::usage(format!(
+            "the escape sequence in {given} is not supported with --protocol"
+        ))
+        .hint("omit --protocol"));
+    }
+    let convert = |level: &str| match (protocol, level) {
+        (Protocol::Mqtt, _) => level.to_owned(),
+        (Protocol::Nats, "*") => "%2A".to_owned(),
+        (Protocol::Nats, ">") => "%3E".to_owned(),
+        (Protocol::Nats | Protocol::Amqp, _) => level.replace('.', "%2E"),
+        (Protocol::Kafka, _) => level.replace('.', "_x2E"),
+    };
+    Ok(topic.split('/').map(convert).collect::<Vec<_>>().join("/"))
+}
+
 /// Splits a filter in MQTT or NATS spelling into a `/`-separated topic and a scope.
 ///
 /// The protocol clients support only a trailing multi-level wildcard.
@@ -160,8 +198,7 @@ fn parse_filter(filter: &str) -> Result<(String, SubscriptionScope), CliError> {
         Some(topic) => (topic, SubscriptionScope::Subtree),
         None => (filter, SubscriptionScope::Exact),
     };
-    if topic.contains(['+', '#']) || topic.split(separator).any(|token| matches!(token, "*" | ">"))
-    {
+    if topic.contains(['+', '#']) || topic.split(separator).any(is_wildcard) {
         return Err(CliError::usage(format!("filter {filter} is not supported with --protocol"))
             .hint("use a topic, a prefix such as factory/# or factory.>, or omit --protocol"));
     }

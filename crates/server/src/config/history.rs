@@ -12,35 +12,12 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::renamed::RENAMED_KEYS;
+
 /// The name of the file in the data directory.
 const FILE: &str = "config-changes.json";
 /// Maximum number of entries in the history.
 const HISTORY_MAX: usize = 1_000;
-
-/// Former names of dynamic keys, which older data directories contain, and their current names.
-const RENAMED_KEYS: &[(&str, &str)] = &[
-    ("alarms.certificate", "alarms.certificate_expiry"),
-    ("alarms.disk_free", "alarms.min_disk_free"),
-    ("alarms.slow_sync", "alarms.max_fsync_latency"),
-    ("kafka.auto_create", "kafka.auto_create_topics"),
-    ("limits.connections", "limits.max_connections"),
-    ("limits.headers", "limits.max_headers"),
-    ("limits.message_bytes", "limits.max_message_bytes"),
-    ("limits.outbound_bytes", "limits.max_pending_bytes"),
-    ("limits.port_rates", "limits.rate_limits_per_port"),
-    ("limits.requests", "limits.max_inflight_requests"),
-    ("limits.session_messages", "limits.max_queued_messages"),
-    ("limits.subscriptions", "limits.max_subscriptions"),
-    ("mqtt.keep_alive", "mqtt.max_keep_alive"),
-    ("mqtt.rewrite", "mqtt.topic_rewrite"),
-    ("mqtt.subscribe", "mqtt.auto_subscribe"),
-    ("node.log", "node.log_level"),
-    ("quota.bytes_in", "quota.bytes_in_per_second"),
-    ("quota.bytes_out", "quota.bytes_out_per_second"),
-    ("quota.connects", "quota.connects_per_minute"),
-    ("quota.messages_in", "quota.messages_in_per_second"),
-    ("quota.messages_out", "quota.messages_out_per_second"),
-];
 
 /// Replaces former key names with the current ones.
 fn rename_keys<T>(values: &mut BTreeMap<String, T>) {
@@ -208,9 +185,11 @@ mod tests {
 
     #[test]
     fn former_key_names_map_to_dynamic_keys() {
-        for (old, new) in RENAMED_KEYS {
+        let dynamic =
+            RENAMED_KEYS.iter().filter(|(_, new)| ReloadMode::of(new) == ReloadMode::Dynamic);
+        assert_eq!(dynamic.clone().count(), 21);
+        for (old, new) in dynamic {
             assert!(is_key(&[], new) && !is_key(&[], old), "{old} -> {new}");
-            assert_eq!(ReloadMode::of(new), ReloadMode::Dynamic, "{new}");
         }
     }
 

@@ -5,6 +5,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::load::LoadedConfig;
+use super::renamed::{renamed_key_error, renamed_section_error};
 use super::schema::{KEYS, Key, SECTION_KEYS, path};
 use super::sections::protocols;
 use super::sections::stream::STREAM_KEYS;
@@ -62,6 +63,7 @@ pub(super) fn read(
             DeValue::Table(_) => {
                 let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
                 let message = not_built_error(sections, word)
+                    .or_else(|| renamed_section_error(word))
                     .unwrap_or(format!("unknown section [{word}]{hint}"));
                 return Err(source.invalid(at, message));
             }
@@ -120,7 +122,8 @@ fn streams(
             let Some(row) = STREAM_KEYS.iter().find(|row| row.name == name) else {
                 let names = STREAM_KEYS.iter().map(|row| row.name);
                 let hint = hint(name, names, |name| format!("{name:?}"));
-                let message = format!("unknown key {name:?} in [[stream]]{hint}");
+                let message = renamed_key_error(&path("stream", name))
+                    .unwrap_or(format!("unknown key {name:?} in [[stream]]{hint}"));
                 return Err(source.invalid(key.span().start, message));
             };
             if !(row.read)(&mut stream, value.get_ref()) {
@@ -266,7 +269,8 @@ fn not_built_error(sections: &[ProtocolSection], section: &str) -> Option<String
 
 /// Returns the error message for an unknown key.
 pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -> String {
-    if let Some(message) = not_built_error(sections, section) {
+    let renamed = || renamed_key_error(&path(section, name));
+    if let Some(message) = not_built_error(sections, section).or_else(renamed) {
         return message;
     }
     let location = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };

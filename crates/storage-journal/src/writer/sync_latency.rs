@@ -63,14 +63,12 @@ impl SyncLatency {
             return;
         }
         self.logged = Some(now);
-        let flushing = metrics.flushing.load(std::sync::atomic::Ordering::Relaxed);
         let group_bytes = metrics.last_group_bytes();
         tracing::warn!(
             took_ms = time.as_millis(),
             usual_us = self.median.as_micros(),
             group_bytes,
             zeroing,
-            flushing,
             seconds_since_last = since_last.map(|since| since.as_secs()),
             "WAL fsync took unusually long"
         );

@@ -1,5 +1,7 @@
 //! `robust-ctl user`, `role`, `token` and `can-i`.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -287,6 +289,25 @@ fn fields_of(current: &Value, names: &[&str]) -> Value {
     names.iter().map(|name| (*name, current[name].clone())).collect()
 }
 
+/// Splits a grant into effect, actions, kind and pattern, so that all spellings of it are equal.
+/// The server validates the grant.
+fn parse_grant(text: &str) -> (&str, BTreeSet<&str>, &str, &str) {
+    let mut words = text.splitn(4, ' ');
+    let [effect, actions, kind, pattern] = std::array::from_fn(|_| words.next().unwrap_or(""));
+    // Earlier versions called exchanges `space`.
+    let kind = if kind == "space" { "exchange" } else { kind };
+    let actions = match (actions, kind) {
+        ("all", "subject") => "publish,consume",
+        ("all", "stream" | "queue") => "publish,consume,create,delete,alter,describe,purge",
+        ("all", "exchange") => "publish,consume,create,delete,alter,describe",
+        ("all", "group") => "consume,delete,describe",
+        ("all", "session") => "consume",
+        ("all", "admin") => "describe,alter",
+        _ => actions,
+    };
+    (effect, actions.split(',').collect(), kind, pattern)
+}
+
 impl GrantArgs {
     /// Adds or removes the grant. The fields in `kept` are sent back unchanged.
     fn change(
@@ -302,7 +323,7 @@ impl GrantArgs {
         let mut grants: Vec<Value> =
             current.get("grants").and_then(Value::as_array).cloned().unwrap_or_default();
         let before = grants.len();
-        grants.retain(|current| *current != json!(grant));
+        grants.retain(|current| current.as_str().map(parse_grant) != Some(parse_grant(&grant)));
         if adds {
             grants.push(json!(grant));
         } else if grants.len() == before {
@@ -330,6 +351,7 @@ impl CanIArgs {
         if response.get("verdict") == Some(&json!("allowed")) {
             return Ok(());
         }
+        let name = response["name"].as_str().unwrap_or(name);
         let principal = if user.is_empty() { "an anonymous client" } else { user };
         Err(CliError::new(
             ErrorClass::CheckFailed,

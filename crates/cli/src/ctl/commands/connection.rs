@@ -31,6 +31,12 @@ pub(crate) enum ConnectionCommand {
         #[command(flatten)]
         part: ListArgs,
     },
+    /// Show a connection.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The connection id, from `connection list`.
+        id: String,
+    },
     /// Close a connection. The client can reconnect.
     #[command(visible_aliases = ["delete", "rm"])]
     Kick {
@@ -56,6 +62,12 @@ pub(crate) enum SessionCommand {
         slowest: bool,
         #[command(flatten)]
         part: ListArgs,
+    },
+    /// Show a session.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The session id, from `session list`.
+        id: String,
     },
     /// Delete a session with its subscriptions and pending messages, and close its connection.
     #[command(alias = "kick", visible_alias = "rm")]
@@ -195,6 +207,9 @@ impl ConnectionCommand {
                     .with("min_pending_bytes", *min_pending_bytes);
                 cx.list(&resource, part, CONNECTIONS)
             }
+            Self::Show { id } => {
+                cx.show_item(&Resource::new(["connections"]), "connection", text("id"), id)
+            }
             Self::Kick { id } => {
                 cx.delete(&Resource::new(["connections", id]), &format!("connection {id}"))
             }
@@ -212,6 +227,9 @@ impl SessionCommand {
                     .with("connected", *connected)
                     .with("slowest", slowest.then_some(true));
                 cx.list(&resource, part, SESSIONS)
+            }
+            Self::Show { id } => {
+                cx.show_item(&Resource::new(["sessions"]), "session", text("id"), id)
             }
             Self::Delete { id } => {
                 cx.delete(&Resource::new(["sessions", id]), &format!("session {id}"))

@@ -83,6 +83,10 @@ A filter can use the MQTT spelling (`factory/+/temp`, `factory/#`) or the NATS s
 `factory.>`). A filter that contains a `/` is read as MQTT. Mixed forms such as `factory/>` are rejected.
 Quote wildcards, so that the shell does not interpret them. Output always uses the MQTT spelling.
 
+Subjects follow the same rule, so `sensor.1` means `sensor/1`. Write a literal `.`, `*` or `>` as `%2E`, `%2A` or
+`%3E`: the MQTT topic `sensor.1` is `sensor%2E1`, and `calc/*` is `calc/%2A`. Output uses these escapes where they
+are needed, so a name can be copied from a list into a command.
+
 ## Selecting a server
 
 The server is taken from the first of these that is set: `--url`, the context named by `--context`, the

@@ -24,7 +24,7 @@ pub(crate) enum QueueCommand {
         name: String,
     },
     /// Create a queue.
-    #[command(visible_alias = "add")]
+    #[command(visible_aliases = ["add", "declare"])]
     Create {
         /// The queue name.
         name: String,
@@ -190,7 +190,7 @@ impl QueueCommand {
             }
             Self::Purge { name } => {
                 cx.confirm(&format!("delete all messages of queue {name}"))?;
-                cx.purge(&Resource::new(["queues", name, "purge"]), &json!({}), "messages")
+                cx.purge(&Resource::new(["queues", name, "purge"]), &json!({}), "message")
             }
             Self::Peek { name, limit, format } => {
                 let messages = Resource::new(["queues", name, "messages"]);
@@ -231,8 +231,9 @@ impl BindingCommand {
             }
             Self::Create { queue, filter } => {
                 let body = json!({ "queue": queue, "filter": filter });
-                let done = format!("bound {filter} to queue {queue}");
-                cx.change(Method::POST, &all, Some(&body), &done)
+                let binding = cx.api.send(Method::POST, &all, Some(&body))?;
+                let filter = binding["filter"].as_str().unwrap_or(filter);
+                cx.printer.done(&format!("bound {filter} to queue {queue}"))
             }
             Self::Delete { id } => {
                 cx.delete(&Resource::new(["bindings", id]), &format!("binding {id}"))

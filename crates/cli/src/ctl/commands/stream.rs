@@ -171,7 +171,7 @@ impl StreamCommand {
             Self::Alter { name, limits } => {
                 let changes = limits.to_json();
                 if changes.is_empty() {
-                    return Err(CliError::usage("no settings given for stream {name}")
+                    return Err(CliError::usage(format!("no settings given for stream {name}"))
                         .hint("pass at least one setting, such as --max-age 7d"));
                 }
                 cx.change(
@@ -185,7 +185,7 @@ impl StreamCommand {
             Self::Purge { name, partition, below, filter, keep } => {
                 cx.confirm(&format!("permanently delete records of stream {name}"))?;
                 let body = json!({ "partition": partition, "below": below, "filter": filter, "keep": keep });
-                cx.purge(&Resource::new(["streams", name, "purge"]), &body, "records")
+                cx.purge(&Resource::new(["streams", name, "purge"]), &body, "record")
             }
         }
     }

@@ -5,6 +5,7 @@ use serde_json::json;
 use ureq::http::Method;
 
 use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::direct::mqtt_spelling;
 use crate::ctl::error::CliError;
 use crate::ctl::http::Resource;
 use crate::ctl::output::payload::PayloadFormat;
@@ -33,7 +34,7 @@ pub(crate) enum RetainedCommand {
     /// Delete the retained message of a subject.
     #[command(visible_alias = "rm")]
     Delete {
-        /// The subject.
+        /// The subject, as `retained list` shows it.
         subject: String,
     },
 }
@@ -76,10 +77,11 @@ impl RetainedCommand {
                 cx.list_formatted(&selection.resource("retained"), &selection.part, RETAINED, show)
             }
             Self::Delete { subject } => {
-                cx.confirm(&format!("delete the retained message of {subject}"))?;
+                let name = mqtt_spelling(subject);
+                cx.confirm(&format!("delete the retained message of {name}"))?;
                 // As in MQTT, a retained message with an empty payload deletes the stored one.
                 let body = json!({ "subject": subject, "value": { "text": "" }, "retain": true });
-                let done = format!("deleted the retained message of {subject}");
+                let done = format!("deleted the retained message of {name}");
                 cx.change(Method::POST, &Resource::new(["messages"]), Some(&body), &done)
             }
         }

@@ -14,6 +14,12 @@ pub(crate) enum TenantCommand {
     /// List tenants, except for the unnamed default tenant.
     #[command(visible_alias = "ls")]
     List(ListArgs),
+    /// Show a tenant.
+    #[command(visible_aliases = ["describe", "info"])]
+    Show {
+        /// The tenant name.
+        name: String,
+    },
     /// Create a tenant if it does not exist.
     #[command(visible_alias = "add")]
     Create {
@@ -36,6 +42,9 @@ impl TenantCommand {
         let at = |name: &str| Resource::new(["tenants", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
+            Self::Show { name } => {
+                cx.show_item(&Resource::new(["tenants"]), "tenant", text("name"), name)
+            }
             Self::Create { name } => {
                 cx.change(Method::PUT, &at(name), None::<&()>, &format!("created tenant {name}"))
             }

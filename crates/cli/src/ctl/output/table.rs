@@ -133,6 +133,7 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
     let Value::Object(fields) = value else {
         let (name, text) = match (name.rsplit_once('_'), value.as_u64()) {
             (Some((_, "bytes")), Some(bytes)) => (name, size(bytes)),
+            (None, Some(bytes)) if name == "bytes" => (name, size(bytes)),
             (Some((name, "ms")), Some(ms)) if ms > MIN_TIMESTAMP_MS => (name, instant(ms)),
             (Some((name, "ms")), Some(ms)) => (name, duration(ms)),
             (Some((name, "ms")), None) => (name, plain(value)),
@@ -141,7 +142,9 @@ fn flatten(name: &str, value: &Value, found: &mut Vec<(String, String)>) {
         return found.push((name.to_owned(), text));
     };
     for (field, value) in fields {
-        let name = if name.is_empty() { field.clone() } else { format!("{name}.{field}") };
+        // `retention.retention_policy` is shown as `retention.policy`.
+        let field = field.strip_prefix(&format!("{name}_")).unwrap_or(field);
+        let name = if name.is_empty() { field.to_owned() } else { format!("{name}.{field}") };
         flatten(&name, value, found);
     }
 }

@@ -95,7 +95,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             let name = Bytes::copy_from_slice(name.as_bytes());
             client.request(Request::SelectTenant(name)).await.map_err(|error| {
                 let hint = "this requires the grant `allow describe admin tenants.NAME`";
-                HttpError::from(error).hint(hint)
+                HttpError::from(error).for_resource("tenant", tenant).hint(hint)
             })?;
         }
         Ok(Self { client, admin_client, broker, identity, has_token, peer, status: status.clone() })
@@ -193,7 +193,12 @@ impl ApiContext {
     fn require(&self, action: Action, area: &str) -> Result<&Services, HttpError> {
         if self.admin_client().authorize(action, area).is_err() {
             let text = format!("permission denied: cannot {} admin {area}", action.as_str());
-            let hint = format!("this requires the grant `allow {} admin {area}`", action.as_str());
+            let mut hint =
+                format!("this requires the grant `allow {} admin {area}`", action.as_str());
+            if self.identity.is_anonymous() && !self.services()?.broker.policy().has_users() {
+                hint += ", but no users exist; stop the server, create the first administrator \
+                    with `robust-server init`, and log in with `robust-ctl login` after the restart";
+            }
             let error = HttpError::new(Code::PermissionDenied, text);
             return Err(self.explain(error.hint(hint)));
         }

@@ -59,11 +59,16 @@ pub(super) fn filter(text: &str) -> ApiResult<Filter> {
     spelling::filter(text).map_err(HttpError::invalid)
 }
 
+/// Formats a subject or filter so that it addresses the same object when it is passed back.
+pub(super) fn spelled(name: &impl ToString) -> String {
+    spelling::escape(&name.to_string())
+}
+
 /// Converts a live or retained message, which has no offset.
 pub(super) fn message(message: &Arc<protocol::Message>, retained: bool) -> Message {
     let record = &message.record;
     Message {
-        subject: message.subject().map(|subject| text(subject.as_bytes())),
+        subject: message.subject().map(spelled),
         time_ms: record.timestamp_ms,
         key: record.key.as_ref().map(to_content),
         value: record.value.as_ref().map(to_content),

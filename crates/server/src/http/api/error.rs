@@ -12,16 +12,20 @@ pub(super) type ApiResult<T> = Result<T, HttpError>;
 
 /// A failed request. The response body is an [`ErrorResponse`].
 #[derive(Debug)]
-pub(in crate::http) struct HttpError(Box<ApiError>);
+pub(in crate::http) struct HttpError {
+    body: Box<ApiError>,
+    /// The broker's error, which [`Self::for_resource`] rephrases.
+    cause: Option<RequestError>,
+}
 
 impl HttpError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self(Box::new(ApiError { code, message: message.into(), hint: None }))
+        Self { body: Box::new(ApiError { code, message: message.into(), hint: None }), cause: None }
     }
 
     /// Adds a hint on how to resolve the error.
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.0.hint = Some(hint.into());
+        self.body.hint = Some(hint.into());
         self
     }
 
@@ -51,19 +55,22 @@ impl HttpError {
 
     /// Returns `true` if the error has this code.
     pub(super) fn is(&self, code: Code) -> bool {
-        self.0.code == code
+        self.body.code == code
     }
 
-    /// Prefixes the message with the kind and name of the resource, which the broker's errors omit.
+    /// Adds the kind and name of the resource to the message, which the broker's errors omit.
     pub(super) fn for_resource(mut self, kind: &str, name: &str) -> Self {
-        self.0.message = format!("{kind} {name:?}: {}", self.0.message);
+        self.body.message = match self.cause.take().as_ref().and_then(predicate) {
+            Some(predicate) => format!("{kind} {name:?} {predicate}"),
+            None => format!("{kind} {name:?}: {}", self.body.message),
+        };
         self
     }
 
     /// Turns "permission denied" into "unauthenticated", for anonymous callers.
     pub(super) fn into_unauthenticated(mut self) -> Self {
-        if self.0.code == Code::PermissionDenied {
-            self.0.code = Code::Unauthenticated;
+        if self.body.code == Code::PermissionDenied {
+            self.body.code = Code::Unauthenticated;
         }
         self
     }
@@ -71,7 +78,7 @@ impl HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let Self(error) = self;
+        let error = self.body;
         let code = error.code;
         let status =
             StatusCode::from_u16(code.status()).expect("each code has a valid HTTP status");
@@ -121,6 +128,37 @@ impl From<RequestError> for HttpError {
             RequestError::ResourceExhausted | RequestError::StorageUnavailable => Code::Unavailable,
             RequestError::PermissionDenied => Code::PermissionDenied,
         };
-        Self::new(code, error.to_string())
+        let described = if error == RequestError::Limit("records per stream") {
+            Self::new(code, "the stream is full and rejects new messages")
+                .hint("purge the stream, raise its max_records or max_bytes, or set discard to old")
+        } else if error == RequestError::Limit("messages per queue") {
+            Self::new(code, "the queue is full and rejects new messages")
+                .hint("consume or purge its messages")
+        } else if error == RequestError::Reserved {
+            Self::new(code, error.to_string()).hint(
+                "built-in exchanges and internal streams cannot be changed, purged or deleted, and \
+                 views have no settings; [default_stream] in the configuration limits the default stream",
+            )
+        } else {
+            Self::new(code, error.to_string())
+        };
+        Self { cause: Some(error), ..described }
     }
+}
+
+/// Returns the words that follow the name of a resource, if the error describes its state.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other errors keep their own text")]
+fn predicate(error: &RequestError) -> Option<&'static str> {
+    Some(match error {
+        RequestError::NotFound => "not found",
+        RequestError::Exists => "already exists",
+        RequestError::DifferentQueue(_) | RequestError::DifferentExchange(_) => {
+            "already exists with different arguments"
+        }
+        RequestError::Locked => "is exclusive to another connection",
+        RequestError::InUse => "is in use",
+        RequestError::NotEmpty => "is not empty",
+        RequestError::Reserved => "is managed by the server",
+        _ => return None,
+    })
 }

@@ -27,7 +27,7 @@ impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
             Err(other) if other.status().as_u16() == Code::TooLarge.status() => {
                 Err(HttpError::new(Code::TooLarge, "the request body is too large"))
             }
-            Err(other) => Err(HttpError::invalid(other.body_text())),
+            Err(other) => Err(rejected("request body", &other.body_text())),
         }
     }
 }
@@ -69,12 +69,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for PlainQuery<T> 
     }
 }
 
+/// Converts the text of an axum rejection, without its generic first clause.
+fn rejected(part: &str, text: &str) -> HttpError {
+    let reason = text.split_once(": ").map_or(text, |(_, reason)| reason);
+    HttpError::invalid(format!("invalid {part}: {reason}"))
+}
+
 fn parse<T: DeserializeOwned>(pairs: &[&str]) -> Result<T, HttpError> {
     let uri: Uri = format!("/?{}", pairs.join("&"))
         .parse()
         .map_err(|error| HttpError::invalid(format!("invalid query string: {error}")))?;
     match axum::extract::Query::try_from_uri(&uri) {
         Ok(axum::extract::Query(parsed)) => Ok(parsed),
-        Err(error) => Err(HttpError::invalid(error.body_text())),
+        Err(error) => Err(rejected("query string", &error.body_text())),
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::MissedTickBehavior;
 use super::connections::id_of;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
-use crate::http::api::encoding::filter;
+use crate::http::api::encoding::{filter, spelled};
 use crate::http::api::extract::PlainQuery;
 use crate::http::metrics::broker_metric_name;
 
@@ -72,7 +72,9 @@ async fn events(
             .hint("this path is a WebSocket; connect with ws:// or wss://")
     })?;
     if let Some(filter) = filter {
-        cx.request(Request::Subscribe(tail(filter))).await?;
+        let name = spelled(&filter);
+        let subscribed = cx.request(Request::Subscribe(tail(filter))).await;
+        subscribed.map_err(|error| error.for_resource("filter", &name))?;
     }
     cx.watch_connections(request.connections);
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
@@ -204,7 +206,7 @@ fn message(delivery: &Delivery) -> Option<Event> {
     let text = std::str::from_utf8(&payload).ok().filter(|text| text.len() <= PAYLOAD_MAX);
     let bytes = || STANDARD.encode(&payload[..payload.len().min(PAYLOAD_MAX)]);
     Some(Event::Message {
-        subject: delivery.message.subject()?.to_string(),
+        subject: spelled(delivery.message.subject()?),
         time_ms: record.timestamp_ms,
         payload: text.map(str::to_owned),
         payload_base64: text.is_none().then(bytes),

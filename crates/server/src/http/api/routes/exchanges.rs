@@ -12,7 +12,7 @@ use model::filter::{Filter, WildcardScope};
 use protocol::{BindTarget, Delete, ExchangeDeclaration, Reply, Request};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{filter, text};
+use crate::http::api::encoding::{filter, spelled, text};
 use crate::http::api::extract::{Body, ListQuery, NoFilter};
 use crate::http::api::pagination::Paginator;
 use crate::registry::protocols;
@@ -162,7 +162,8 @@ async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let key = parse_id(&id)?;
     let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));
     let binding = found.ok_or_else(|| HttpError::not_found("binding", &id))?;
-    cx.request(Request::Unbind(binding)).await?;
+    let deleted = cx.request(Request::Unbind(binding)).await;
+    deleted.map_err(|error| error.for_resource("binding", &id))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -176,7 +177,7 @@ fn binding_view(binding: &protocol::Binding) -> Binding {
         source: broker::exchange_name(&binding.source).map(str::to_owned),
         queue,
         exchange,
-        filter: binding.filter.to_string(),
+        filter: spelled(&binding.filter),
         headers: binding.headers.is_some(),
         durable: binding.durable,
     }

@@ -9,7 +9,7 @@ use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
 use protocol::{AckLevel, Reply, Request, SendRetained, Subscribe};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{filter, from_content, message, subject};
+use crate::http::api::encoding::{filter, from_content, message, spelled, subject};
 use crate::http::api::extract::{Body, PlainQuery};
 use crate::http::api::ndjson;
 
@@ -27,9 +27,13 @@ pub(super) fn routes() -> Routes {
     responses((status = 200, body = Published))
 )]
 async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json<Published>> {
-    let to = match (&request.subject, &request.queue) {
-        (Some(text), None) => Address::shared(subject(text)?),
-        (None, Some(queue)) => Address::Queue(Bytes::copy_from_slice(queue.as_bytes())),
+    let (to, kind, name) = match (&request.subject, &request.queue) {
+        (Some(text), None) => {
+            let subject = subject(text)?;
+            let name = spelled(&subject);
+            (Address::shared(subject), "subject", name)
+        }
+        (None, Some(queue)) => (Address::Queue(queue.clone().into()), "queue", queue.clone()),
         _ => return Err(HttpError::invalid("specify exactly one of subject and queue")),
     };
     let is_for_queue = request.queue.is_some();
@@ -58,7 +62,7 @@ async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json
     let published = cx.request(Request::Publish(publish)).await;
     let published = published.map_err(|error| match &request.queue {
         Some(queue) if error.is(Code::Conflict) => HttpError::not_found("queue", queue),
-        Some(_) | None => error,
+        Some(_) | None => error.for_resource(kind, &name),
     })?;
     let Reply::Published(published) = published else { return Err(HttpError::unexpected_reply()) };
     Ok(Json(Published { matched: published.matched, queues: published.queues }))
@@ -90,7 +94,8 @@ async fn listen(
         send_retained,
         options_blob: Bytes::new(),
     };
-    cx.request(Request::Subscribe(subscribe)).await?;
+    let subscribed = cx.request(Request::Subscribe(subscribe)).await;
+    subscribed.map_err(|error| error.for_resource("filter", &request.filter))?;
     let lines = futures_util::stream::unfold((cx, 0), |(cx, dropped)| async move {
         let (line, dropped) = next(&cx, dropped).await?;
         Some((line, (cx, dropped)))

@@ -7,7 +7,7 @@ use driver::read_clocks;
 use security::{Grant, Identity, ResourceKind};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::filter;
+use crate::http::api::encoding::{filter, spelled};
 use crate::http::api::extract::Body;
 use crate::spelling;
 
@@ -21,16 +21,20 @@ pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
 }
 
 /// Parses grants. A subject pattern in NATS spelling is rejected, because it would not match as
-/// intended.
-pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
+/// intended. The `current` grants are exempt, because earlier versions stored such patterns.
+pub(super) fn grants_of(texts: &[String], current: &[Grant]) -> ApiResult<Vec<Grant>> {
     let parse = |text: &String| {
         let invalid =
             |reason: String| HttpError::invalid(format!("invalid grant {text:?}: {reason}"));
+        let grant = text.parse::<Grant>();
+        let is_new = !grant.as_ref().is_ok_and(|grant| current.contains(grant));
         // This check comes first, because its message contains the complete correct pattern.
-        if let [_, _, "subject", pattern] = text.split_whitespace().collect::<Vec<_>>()[..] {
+        if is_new
+            && let [_, _, "subject", pattern] = text.split_whitespace().collect::<Vec<_>>()[..]
+        {
             spelling::check_grant_pattern(pattern).map_err(invalid)?;
         }
-        text.parse::<Grant>().map_err(|error| invalid(error.to_string()))
+        grant.map_err(|error| invalid(error.to_string()))
     };
     texts.iter().map(parse).collect()
 }
@@ -80,16 +84,17 @@ async fn check(
         user if broker.policy().user(user).is_some() => Identity::builtin(user),
         user => return Err(HttpError::not_found("user", user)),
     };
-    let name = match kind == ResourceKind::Subject {
-        true => filter(&request.name)?.to_string(),
-        false => request.name,
+    let (canonical, name) = match kind == ResourceKind::Subject {
+        true => filter(&request.name).map(|filter| (filter.to_string(), spelled(&filter)))?,
+        false => (request.name.clone(), request.name),
     };
-    let explained = broker.explain(&identity, request.client.as_bytes(), (action, kind, &name));
+    let explained =
+        broker.explain(&identity, request.client.as_bytes(), (action, kind, &canonical));
     let verdict = match explained.decision {
         security::Decision::Allowed => Verdict::Allowed,
         security::Decision::Denied | security::Decision::NoMatch => Verdict::Denied,
     };
-    Ok(Json(admin_api::AccessCheckResult { verdict, reason: explained.reason }))
+    Ok(Json(admin_api::AccessCheckResult { name, verdict, reason: explained.reason }))
 }
 
 #[cfg(test)]
@@ -98,11 +103,20 @@ mod tests {
 
     #[test]
     fn dotted_pattern_is_rejected_only_in_subject_grants() {
-        let parse = |text: &str| grants_of(&[text.to_owned()]);
+        let parse = |text: &str| grants_of(&[text.to_owned()], &[]);
         let error = format!("{:?}", parse("deny publish subject factory.>").unwrap_err());
         assert!(error.contains("write factory/**"), "{error}");
         assert!(parse("deny publish subject a.*.b").is_err());
         assert!(parse("deny publish subject a/*/b").is_ok());
         assert!(parse("allow consume queue a.*.b").is_ok());
+    }
+
+    #[test]
+    fn stored_dotted_grants_are_not_validated_again() {
+        let texts = ["deny publish subject c.*", "deny publish subject e.f"].map(str::to_owned);
+        let stored: Vec<Grant> = texts.iter().map(|text| text.parse().unwrap()).collect();
+        assert_eq!(grants_of(&texts, &stored).unwrap(), stored);
+        assert_eq!(grants_of(&texts[..1], &stored).unwrap(), stored[..1]);
+        assert!(grants_of(&texts, &stored[..1]).is_err());
     }
 }

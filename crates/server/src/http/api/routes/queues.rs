@@ -15,7 +15,7 @@ use protocol::{
 };
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{RESPONSE_BYTES_MAX, headers_of, text, to_content};
+use crate::http::api::encoding::{RESPONSE_BYTES_MAX, headers_of, spelled, text, to_content};
 use crate::http::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::http::api::pagination::Paginator;
 use crate::registry::protocols;
@@ -203,7 +203,7 @@ async fn peek(
         size += message.record.size();
         tags.extend(pulled.delivery.tag);
         items.push(QueueMessage {
-            subject: message.subject().map(|subject| text(subject.as_bytes())),
+            subject: message.subject().map(spelled),
             time_ms: message.record.timestamp_ms,
             redelivered: pulled.delivery.redelivered,
             value: message.record.value.as_ref().map(to_content),
@@ -212,7 +212,8 @@ async fn peek(
     }
     if !tags.is_empty() {
         cx.request(Request::Settle(Settle { tags, outcome: Settlement::RequeueUndelivered }))
-            .await?;
+            .await
+            .map_err(|error| error.for_resource("queue", &name))?;
     }
     Ok(Json(QueueMessages { items, remaining }))
 }

@@ -5,9 +5,9 @@ use axum::Json;
 use axum::extract::Path;
 use protocol::{Position, Read, ReadItem, Reply, Request};
 
-use super::streams::named;
+use super::streams::{named, partition_error};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{headers_of, text, to_content};
+use crate::http::api::encoding::{headers_of, spelled, to_content};
 use crate::http::api::extract::PlainQuery;
 
 /// Number of records that are returned by default.
@@ -47,7 +47,7 @@ async fn list(
             "limit and last must be between 1 and {LIMIT_MAX}"
         )));
     }
-    let here = |error: HttpError| error.for_resource("stream", &name);
+    let here = |error: HttpError| partition_error(&cx, &name, partition, error);
     let from = match (request.offset, request.time) {
         (Some(offset), _) => offset,
         (None, Some(time)) => locate(&cx, &name, partition, Position::Time(time)).await?,
@@ -67,7 +67,7 @@ async fn list(
         Some(error) => return Err(here(error.into())),
     }
     let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
-    let reader = reader.ok_or_else(|| HttpError::not_found("partition", &partition.to_string()))?;
+    let reader = reader.ok_or_else(|| here(protocol::RequestError::NotFound.into()))?;
     let is_last = request.offset.is_none() && request.time.is_none();
     // The read can block on the disk.
     let read = tokio::task::spawn_blocking(move || {
@@ -81,7 +81,7 @@ async fn list(
     let items = found.iter().map(|(offset, message)| Record {
         offset: *offset,
         time_ms: message.record.timestamp_ms,
-        subject: message.subject().map(|subject| text(subject.as_bytes())).unwrap_or_default(),
+        subject: message.subject().map(spelled).unwrap_or_default(),
         key: message.record.key.as_ref().map(to_content),
         value: message.record.value.as_ref().map(to_content),
         headers: headers_of(&message.record),
@@ -98,7 +98,8 @@ pub(super) async fn locate(
 ) -> ApiResult<u64> {
     for position in [position, Position::Latest] {
         let answer = cx.request(Request::ListOffset(named(name), partition, position)).await;
-        let Reply::Located(located) = answer.map_err(|error| error.for_resource("stream", name))?
+        let Reply::Located(located) =
+            answer.map_err(|error| partition_error(cx, name, partition, error))?
         else {
             return Err(HttpError::unexpected_reply());
         };

@@ -1,6 +1,6 @@
 //! `/roles`: named sets of grants.
 
-use admin_api::{Page, PageQuery, Role, RoleSpec};
+use admin_api::{Code, Page, PageQuery, Role, RoleSpec};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -64,8 +64,9 @@ async fn put(
     Path(name): Path<String>,
     Body(to): Body<RoleSpec>,
 ) -> ApiResult<Json<Role>> {
-    cx.require_alter(AREA)?;
-    let role = security::Role { name, grants: grants_of(&to.grants)? };
+    let current = cx.require_alter(AREA)?.broker.policy().role(&name);
+    let current = current.as_ref().map_or(&[][..], |role| &role.grants);
+    let role = security::Role { name, grants: grants_of(&to.grants, current)? };
     let shown = view(&role);
     change(&cx, Change::PutRole(role)).await?;
     Ok(Json(shown))
@@ -80,7 +81,11 @@ async fn put(
     responses((status = 204, description = "The role was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    cx.require_alter(AREA)?;
+    let policy = cx.require_alter(AREA)?.broker.policy();
+    if policy.role(&name).is_some() && policy.stored_role(&name).is_none() {
+        let message = format!("role {name:?} is built in and cannot be deleted");
+        return Err(HttpError::new(Code::Conflict, message));
+    }
     change(&cx, Change::RemoveRole(name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

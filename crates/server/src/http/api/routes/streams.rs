@@ -1,22 +1,24 @@
 //! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
 
+use std::ops::RangeInclusive;
+
 use admin_api::{
-    Cleanup, Discard, Durability, Page, PageQuery, Partition, Purged, Retention, RetentionPolicy,
-    Stream, StreamPurge, StreamSpec,
+    Cleanup, Code, Discard, Durability, Page, PageQuery, Partition, Purged, Retention,
+    RetentionPolicy, Stream, StreamPurge, StreamSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Page as BrokerPage, StreamSummary};
+use broker::{PARTITIONS_MAX, Page as BrokerPage, StreamSummary};
 use bytes::Bytes;
 use protocol::{
-    Alter, Compaction, Declare, Delete, PurgeSelector, PurgeStream, Reply, Request,
-    StreamDeclaration, StreamRef,
+    Alter, Compaction, Declare, Delete, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, Reply,
+    Request, StreamDeclaration, StreamRef,
 };
 use serde_json::{Map, Value};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{filter, text};
+use crate::http::api::encoding::{filter, spelled, text};
 use crate::http::api::extract::{Body, ListQuery, NoFilter};
 use crate::http::api::pagination::Paginator;
 
@@ -68,6 +70,50 @@ fn find(cx: &ApiContext, name: &str) -> ApiResult<StreamSummary> {
     found.ok_or_else(|| HttpError::not_found("stream", name))
 }
 
+/// Names the stream in the error of a request for one of its partitions. The broker reports a
+/// missing partition like a missing stream, so this function tells them apart.
+pub(super) fn partition_error(
+    cx: &ApiContext,
+    name: &str,
+    partition: u32,
+    error: HttpError,
+) -> HttpError {
+    if error.is(Code::NotFound)
+        && let Ok(stream) = find(cx, name)
+        && let Some(last) = stream.partitions.len().checked_sub(1)
+        && partition as usize > last
+    {
+        let message = format!("partition {partition} of stream {name:?} not found");
+        return HttpError::new(Code::NotFound, message)
+            .hint(format!("the last partition is {last}"));
+    }
+    error.for_resource("stream", name)
+}
+
+/// Checks a numeric setting of a stream. The broker checks it too, but does not name the field.
+fn check_range(
+    name: &str,
+    field: &str,
+    value: Option<u32>,
+    range: RangeInclusive<u32>,
+) -> ApiResult<()> {
+    let Some(value) = value.filter(|value| !range.contains(value)) else { return Ok(()) };
+    let (min, max) = range.into_inner();
+    let message = format!("{field} must be between {min} and {max}, found {value}");
+    Err(HttpError::invalid(message).for_resource("stream", name))
+}
+
+fn check_retention(name: &str, retention: &Retention) -> ApiResult<()> {
+    check_range(name, "max_per_subject", retention.max_per_subject, 1..=PER_SUBJECT_MAX)?;
+    check_range(name, "min_dirty_percent", retention.min_dirty_percent.map(u32::from), 0..=100)?;
+    let is_bounded = retention.max_bytes.is_some() || retention.max_records.is_some();
+    if retention.discard == Discard::New && !is_bounded {
+        let message = "discard \"new\" requires max_bytes or max_records";
+        return Err(HttpError::invalid(message).for_resource("stream", name));
+    }
+    Ok(())
+}
+
 /// Creates a stream.
 #[utoipa::path(
     put,
@@ -82,6 +128,8 @@ async fn put(
     Path(name): Path<String>,
     Body(to): Body<StreamSpec>,
 ) -> ApiResult<(StatusCode, Json<Stream>)> {
+    check_range(&name, "partitions", Some(to.partitions), 0..=PARTITIONS_MAX)?;
+    check_retention(&name, &to.retention)?;
     let filters = to.filters.iter().map(|text| filter(text)).collect::<ApiResult<Vec<_>>>()?;
     let declaration = StreamDeclaration {
         name: Bytes::copy_from_slice(name.as_bytes()),
@@ -121,7 +169,8 @@ async fn patch(
     };
     fields.extend(change);
     let changed: Retention = serde_json::from_value(Value::Object(fields))
-        .map_err(|error| HttpError::invalid(error.to_string()))?;
+        .map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
+    check_retention(&name, &changed)?;
     let alter =
         Alter { stream: named(&name), retention: to_broker_retention(&changed), dry_run: false };
     let done = cx.request(Request::Alter(alter)).await;
@@ -181,7 +230,7 @@ async fn purge(
         let purge = PurgeStream { stream: named(&name), partition, selector };
         let answer = cx.request(Request::PurgeStream(purge)).await;
         let Reply::StreamPurged(purged) =
-            answer.map_err(|error| error.for_resource("stream", &name))?
+            answer.map_err(|error| partition_error(&cx, &name, partition, error))?
         else {
             return Err(HttpError::unexpected_reply());
         };
@@ -208,7 +257,7 @@ fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
         name: text(&stream.name),
         view: is_view,
         internal: stream.internal,
-        filters: stream.filters.iter().map(ToString::to_string).collect(),
+        filters: stream.filters.iter().map(spelled).collect(),
         durability: match stream.durability.unwrap_or_default() {
             protocol::Durability::Durable => Durability::Durable,
             protocol::Durability::Async => Durability::Async,

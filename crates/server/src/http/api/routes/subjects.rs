@@ -11,7 +11,7 @@ use model::filter::{Filter, WildcardScope};
 use storage::{LogId, SubjectSpan};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{filter, message, text};
+use crate::http::api::encoding::{filter, message, spelled, subject, text};
 use crate::http::api::extract::ListQuery;
 use crate::http::api::pagination::Paginator;
 
@@ -101,7 +101,10 @@ async fn subjects(
 ) -> ApiResult<Json<Page<Subject>>> {
     let paginator = Paginator::of(request.page)?;
     let (filter, mut after) = (requested_filter(&request.filter)?, parse_cursor(&paginator.after)?);
-    let logs = Arc::new(cx.with_handle(|handle, _| handle.logs_of(&filter))?);
+    let logs = cx.with_handle(|handle, _| handle.logs_of(&filter));
+    let logs = Arc::new(
+        logs.map_err(|error| HttpError::from(error).for_resource("filter", &spelled(&filter)))?,
+    );
     let mut items = Vec::new();
     // A selective pattern can require several scans.
     for _ in 0..Paginator::ROUNDS {
@@ -112,7 +115,7 @@ async fn subjects(
         let found = round.await.map_err(|_| HttpError::unexpected_reply())?;
         let is_end = found.len() < paginator.limit;
         for Row { name, stream, partition, log, span } in found {
-            let shown = text(name.as_bytes());
+            let shown = spelled(&name);
             if paginator.matches(&shown)
                 && cx.with_handle(|handle, conn| handle.can_receive(conn, &name))
             {
@@ -149,19 +152,18 @@ async fn retained(
 ) -> ApiResult<Json<Page<Message>>> {
     let paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;
-    named(&paginator.after)?;
+    if !paginator.after.is_empty() {
+        subject(&paginator.after)?;
+    }
     let look = |after: &[u8], limit| {
-        let after = model::subject::Subject::from_canonical(Bytes::copy_from_slice(after));
-        let after = after.ok().filter(|after| !after.is_none());
+        let after = subject(&text(after)).ok();
         let now = read_clocks();
         let part = cx.with_handle(|handle, conn| {
             handle.retained_after(now, conn, &filter, after.as_ref(), limit)
         });
-        BrokerPage { items: part.items, next: part.next.map(|next| next.bytes().clone()) }
+        BrokerPage { items: part.items, next: part.next.map(|next| spelled(&next).into()) }
     };
-    let key = |found: &Arc<protocol::Message>| {
-        found.subject().map(|subject| text(subject.as_bytes())).unwrap_or_default()
-    };
+    let key = |found: &Arc<protocol::Message>| found.subject().map(spelled).unwrap_or_default();
     let page = paginator.collect_with_size(look, key, |found| found.record.size()).await;
     Ok(Json(page.map(|found| message(&found, true))))
 }

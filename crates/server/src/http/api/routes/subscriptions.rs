@@ -10,6 +10,7 @@ use protocol::ConnId;
 use super::connections::{ConnectionScan, id_of, read_id};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
+use crate::http::api::encoding::spelled;
 use crate::http::api::extract::ListQuery;
 use crate::http::api::pagination::Paginator;
 
@@ -58,9 +59,8 @@ impl PageBuilder<'_> {
     fn add(&mut self, subscriber: Subscriber, found: Vec<SubscriptionStatus>) -> bool {
         let after = self.after.filter(|(of, _)| *of == subscriber).map(|(_, number)| number);
         for one in found {
-            if after.is_some_and(|after| one.number <= after)
-                || !self.paginator.matches(&one.filter)
-            {
+            let filter = spelled(&one.filter);
+            if after.is_some_and(|after| one.number <= after) || !self.paginator.matches(&filter) {
                 continue;
             }
             let (connection, session) = match subscriber {
@@ -71,7 +71,7 @@ impl PageBuilder<'_> {
                 id: format!("{}/{}", subscriber.key(), one.number),
                 connection,
                 session,
-                filter: one.filter,
+                filter,
                 exchange: one.exchange,
                 group: one.group.map(|group| String::from_utf8_lossy(&group).into_owned()),
             });

@@ -97,7 +97,8 @@ async fn put(
     if cx.services()?.tenants.broker(&tenant).is_none() {
         return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
     }
-    let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
+    let current = policy.user(&name).map_or(&[][..], |user| &user.grants);
+    let (enabled, grants) = (to.enabled, grants_of(&to.grants, current)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
     let nkeys = nkeys
         .transpose()
