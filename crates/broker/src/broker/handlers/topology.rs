@@ -41,7 +41,7 @@ impl BrokerState {
         let existing = self.catalog.exchange(&exchange.name).cloned();
         let is_new = existing.is_none();
         if is_new && self.catalog.exchange_count() >= EXCHANGES_MAX {
-            return cx.reject(reply_to, RequestError::Limit("spaces"));
+            return cx.reject(reply_to, RequestError::Limit("exchanges"));
         }
         let mut changes = Vec::new();
         match existing {
