@@ -9,5 +9,8 @@ package=$built/package
 rm -rf "$package"
 install -D -t "$package/bin" "$built"/robust-{server,ctl,bench}
 # A native build generates these files, because the package may be cross-compiled.
-cargo run -q --locked -p server --example manual -- "$package/manual"
-cargo run -q --locked -p cli --example pages -- "$package/manual"
+# `--workspace` selects the same features as `make test`, so its build is reused.
+cargo build -q --locked --workspace --examples
+for generator in manual pages; do
+    "${CARGO_TARGET_DIR:-target}/debug/examples/$generator" "$package/manual"
+done
