@@ -14,9 +14,11 @@ target=${1:-x86_64}-unknown-linux-musl
 # No panic unwinds through the C libraries, so they need no unwind tables.
 export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 # Only functions that can unwind get unwind tables, and panic messages omit the registry directory.
-RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
-# Zig only compiles the C code. The toolchain's own linker is used because it can fold identical functions.
-export RUSTFLAGS="$RUSTFLAGS -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static -C link-arg=--icf=all"
+export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
+# The x86-64 binary is close to its size limit. Unlike Zig, the toolchain's own linker folds identical functions.
+if [ "$target" = x86_64-unknown-linux-musl ]; then
+    RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static -C link-arg=--icf=all"
+fi
 cargo zigbuild -q --profile edge --locked --target "$target" -p server \
     --no-default-features --features mqtt,nats,ring
 echo "$CARGO_TARGET_DIR/$target/edge/robust-server"

@@ -27,7 +27,8 @@ build() (
 # enabled features. Both builds therefore use the same command.
 train() {
     local instrumented=$CARGO_TARGET_DIR/$1/release
-    build "$1" "-C profile-generate"
+    # Zig cannot link the profiling runtime, so this build uses the toolchain's own linker.
+    build "$1" "-C profile-generate -C linker=rust-lld -C link-self-contained=yes"
     bench/pgo.py --server "$instrumented/robust-server" --bench "$instrumented/robust-bench" --output "$2"
 }
 
