@@ -17,7 +17,8 @@ export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
 # The x86-64 binary is close to its size limit. Unlike Zig, the toolchain's own linker folds identical functions.
 if [ "$target" = x86_64-unknown-linux-musl ]; then
-    RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static -C link-arg=--icf=all"
+    RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
+    RUSTFLAGS+=" -C link-arg=--icf=all -C link-arg=--strip-all"
 fi
 cargo zigbuild -q --profile edge --locked --target "$target" -p server \
     --no-default-features --features mqtt,nats,ring
