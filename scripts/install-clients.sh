@@ -3,7 +3,7 @@
 #
 #   install-clients.sh try     the mosquitto and Python clients that the README uses
 #   install-clients.sh         also the clients and linters of `make test`
-#   install-clients.sh docs    also mdBook and the dependencies of the documentation's examples
+#   install-clients.sh docs    also mdBook and the Go dependencies of the documentation's examples
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -57,6 +57,18 @@ if ! stamped maven "$clients/java/pom.xml"; then
     stamp maven "$clients/java/pom.xml"
 fi
 
+# The interoperability tests also use these Node and Java clients.
+if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
+    say "installing the clients of the documentation's examples"
+    rm -rf "$CACHE/examples"
+    mkdir -p "$CACHE/examples"
+    cp "$examples"/{package.json,package-lock.json} "$CACHE/examples/"
+    (cd "$CACHE/examples" && npm ci --silent --no-audit --no-fund </dev/null)
+    mvn -B -q -Dstyle.color=never -f "$examples/pom.xml" dependency:copy-dependencies \
+        -DincludeScope=runtime -DoutputDirectory="$CACHE/examples/jars" </dev/null
+    stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
+fi
+
 # Go 1.21 and later download the toolchain that go.mod requires.
 go=go
 if [ "$(go env GOVERSION | sed -E 's/^go1\.([0-9]+).*/\1/')" -lt 21 ]; then
@@ -94,17 +106,6 @@ if ! stamped book docs/requirements.txt; then
     "$CACHE/venv/bin/pip" install -q --no-deps --require-hashes --target "$CACHE/book" \
         -r docs/requirements.txt </dev/null
     stamp book docs/requirements.txt
-fi
-
-if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
-    say "installing the clients of the documentation's examples"
-    rm -rf "$CACHE/examples"
-    mkdir -p "$CACHE/examples"
-    cp "$examples"/{package.json,package-lock.json} "$CACHE/examples/"
-    (cd "$CACHE/examples" && npm ci --silent --no-audit --no-fund </dev/null)
-    mvn -B -q -Dstyle.color=never -f "$examples/pom.xml" dependency:copy-dependencies \
-        -DincludeScope=runtime -DoutputDirectory="$CACHE/examples/jars" </dev/null
-    stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
 fi
 
 if ! stamped go-examples "$examples"/go.mod "$examples"/go.sum; then

@@ -17,8 +17,8 @@ use model::filter::{Filter, WildcardScope};
 use model::render;
 use model::subject::{Subject, SubjectError};
 
-/// The wildcards of MQTT filters.
-const MQTT_WILDCARDS: &[&str] = &["+", "#"];
+/// The wildcards of the MQTT spelling, which separates levels with slashes.
+const SLASH_WILDCARDS: &[&str] = &["+", "#"];
 /// The wildcards of NATS filters and of grants.
 const FOREIGN_WILDCARDS: &[&str] = &["*", ">", "**"];
 /// The characters that can be escaped, and their codes.
@@ -34,7 +34,7 @@ pub(crate) fn filter(text: &str) -> Result<Filter, String> {
         reject_foreign_wildcards(text)?;
         return Filter::mqtt(&unescape(text).into()).map_err(|error| invalid_filter(text, error));
     }
-    if has_level(text, MQTT_WILDCARDS) || has_level(text, &["**"]) {
+    if has_level(text, SLASH_WILDCARDS) || has_level(text, &["**"]) {
         return Err(wrong_spelling(text));
     }
     let filter = Filter::nats(text.as_bytes()).map_err(|error| invalid_filter(text, error))?;
@@ -68,7 +68,7 @@ pub(crate) fn reject_foreign_wildcards(text: &str) -> Result<(), String> {
 ///
 /// Returns a message that quotes the subject if it is invalid or has a wildcard of either spelling.
 pub(crate) fn subject(text: &str) -> Result<Subject, String> {
-    if has_level(text, FOREIGN_WILDCARDS) || has_level(text, MQTT_WILDCARDS) {
+    if has_level(text, FOREIGN_WILDCARDS) || has_level(text, SLASH_WILDCARDS) {
         return Err(format!("invalid subject {text:?}: wildcards are allowed only in filters"));
     }
     let parsed = if is_dotted(text) {
