@@ -7,7 +7,7 @@
 //!
 //! An idle stream holds no buffer here. A connection ends with its first stream. Further streams
 //! start once the server has responded on the first stream, and their sessions receive that
-//! stream's first bytes ([`protocol::Protocol::join`]).
+//! stream's first bytes ([`protocol::Protocol::open_stream`]).
 
 use std::future::pending;
 use std::io;
