@@ -68,6 +68,17 @@ pub enum PressureLevel {
 }
 
 impl PressureLevel {
+    /// Returns the level at which `used` of `limit` bytes are in use.
+    fn of(used: u64, limit: u64) -> Self {
+        match u128::from(used) * 100 / u128::from(limit.max(1)) {
+            0..70 => Self::Normal,
+            70..80 => Self::ShrinkCaches,
+            80..90 => Self::DropTransient,
+            90..95 => Self::RejectPublishes,
+            95.. => Self::ShedConnections,
+        }
+    }
+
     /// Returns the name used in logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
@@ -142,14 +153,7 @@ impl MemoryBudget {
 
     /// Returns the current pressure level.
     pub fn level(&self) -> PressureLevel {
-        let percent = u128::from(self.used()) * 100 / u128::from(self.limit);
-        match percent {
-            0..70 => PressureLevel::Normal,
-            70..80 => PressureLevel::ShrinkCaches,
-            80..90 => PressureLevel::DropTransient,
-            90..95 => PressureLevel::RejectPublishes,
-            95.. => PressureLevel::ShedConnections,
-        }
+        PressureLevel::of(self.used(), self.limit)
     }
 
     fn counter(&self, class: MemoryClass) -> &AtomicU64 {
@@ -158,18 +162,68 @@ impl MemoryBudget {
     }
 }
 
-/// One component's share of the memory classes that several components measure, for example one
-/// tenant's queues. Dropping the account releases its share.
-#[derive(Debug, Default)]
+/// One tenant's part of the budget, with the tenant's memory quota. Everything that is charged to
+/// the account also counts against the budget. Dropping the account releases its usage.
+#[derive(Debug)]
 pub struct MemoryAccount {
     budget: Arc<MemoryBudget>,
     usage: [AtomicU64; MemoryClass::ALL.len()],
+    quota: AtomicU64,
+}
+
+impl Default for MemoryAccount {
+    /// Creates an account in an unlimited budget.
+    fn default() -> Self {
+        Self::new(Arc::default())
+    }
 }
 
 impl MemoryAccount {
-    /// Creates an empty account in `budget`.
+    /// Creates an empty account whose quota is the whole of `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Self {
-        Self { budget, usage: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
+        let quota = AtomicU64::new(budget.limit());
+        Self { budget, usage: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()], quota }
+    }
+
+    /// Returns the quota in bytes.
+    pub fn quota(&self) -> u64 {
+        self.quota.load(Ordering::Relaxed)
+    }
+
+    /// Sets the quota in bytes. A quota above the budget means the whole budget.
+    pub fn set_quota(&self, bytes: u64) {
+        self.quota.store(bytes.min(self.budget.limit()), Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that this account uses in one class.
+    pub fn usage_of(&self, class: MemoryClass) -> u64 {
+        self.usage[class as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that this account uses in all classes.
+    pub fn usage(&self) -> u64 {
+        self.usage.iter().map(|used| used.load(Ordering::Relaxed)).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the pressure level that the used share of the quota gives, regardless of other
+    /// accounts.
+    pub fn quota_level(&self) -> PressureLevel {
+        PressureLevel::of(self.usage(), self.quota())
+    }
+
+    /// Returns the level that applies to the tenant: the higher one of the budget and the quota.
+    pub fn pressure(&self) -> PressureLevel {
+        let level = self.budget.level();
+        if self.quota() < self.budget.limit() { level.max(self.quota_level()) } else { level }
+    }
+
+    /// Changes the charge for one object from `before` to `now` bytes, in the account and in the
+    /// budget. `before` must be the object's previous charge to this account.
+    pub fn adjust(&self, class: MemoryClass, before: u64, now: u64) {
+        // The difference wraps when usage shrinks, and the wrapping addition then subtracts it.
+        let difference = now.wrapping_sub(before);
+        self.usage[class as usize].fetch_add(difference, Ordering::Relaxed);
+        self.budget.counter(class).fetch_add(difference, Ordering::Relaxed);
     }
 
     /// Sets this account's usage of a class and adjusts the budget by the difference.
@@ -241,6 +295,19 @@ mod tests {
         assert_eq!(budget.used_by(MemoryClass::Queues), 5010);
         drop(large);
         assert_eq!(budget.used_by(MemoryClass::Queues), 10);
+    }
+
+    #[test]
+    fn account_pressure_follows_its_own_quota() {
+        let budget = Arc::new(MemoryBudget::new(1000));
+        let (full, other) =
+            (MemoryAccount::new(budget.clone()), MemoryAccount::new(budget.clone()));
+        full.set_quota(100);
+        full.adjust(MemoryClass::Connections, 0, 120);
+        full.adjust(MemoryClass::Connections, 120, 90);
+        assert_eq!((full.usage(), budget.used()), (90, 90));
+        assert_eq!(full.pressure(), PressureLevel::RejectPublishes);
+        assert_eq!(other.pressure(), PressureLevel::Normal);
     }
 
     #[test]

@@ -185,7 +185,7 @@ impl ResourceMonitor {
         }
     }
 
-    pub(crate) fn budget(&self) -> &MemoryAccount {
+    pub(crate) fn budget(&self) -> &Arc<MemoryAccount> {
         &self.budget
     }
 

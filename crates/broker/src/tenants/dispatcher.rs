@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
+use model::budget::MemoryAccount;
 use protocol::{ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef};
 use security::{Action, Identity, Quota};
 
@@ -379,6 +380,11 @@ impl TenantDispatcher {
     /// Returns the tenant of a connection.
     pub fn tenant_of(&self, conn: ConnId) -> TenantId {
         self.tenant_by_conn.get(&conn).copied().unwrap_or_default()
+    }
+
+    /// Returns the memory account of a connection's tenant.
+    pub fn memory_account(&self, conn: ConnId) -> &Arc<MemoryAccount> {
+        self.handle(conn).broker.shared.resources.budget()
     }
 
     /// Returns the name of a stream or view in the tenant of `conn`.
