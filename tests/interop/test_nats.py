@@ -117,6 +117,16 @@ def test_queue_group_loses_no_messages_when_member_unsubscribes(address, token):
                 remaining.message()
 
 
+def test_queue_group_loses_no_messages_when_member_takes_one(address, token):
+    with RawClient(address) as publisher, RawClient(address) as once, RawClient(address) as steady:
+        once.send(f"SUB {token} q 1\r\nUNSUB 1 1\r\n").ping()
+        steady.send(f"SUB {token} q 1\r\n").ping()
+        publisher.send(f"PUB {token} 1\r\nx\r\n" * 100)
+        once.message()
+        for _ in range(99):
+            steady.message()
+
+
 def test_wildcards_match_tokens(address, token):
     async def scenario(client):
         cases = {

@@ -122,6 +122,9 @@ pub struct Retention {
     /// Minimum age in milliseconds before a record takes part in compaction (Kafka's
     /// `min.compaction.lag.ms`).
     pub min_compaction_lag_ms: Option<u64>,
+    /// Age in milliseconds of the oldest uncompacted record that starts a compaction regardless of
+    /// `min_dirty_percent` (Kafka's `max.compaction.lag.ms`).
+    pub max_compaction_lag_ms: Option<u64>,
     /// Minimum percentage of uncompacted data in a partition that starts a compaction.
     pub min_dirty_percent: Option<u8>,
     /// Maximum size of a message in bytes.

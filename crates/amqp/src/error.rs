@@ -213,6 +213,7 @@ impl Resource<'_> {
             | RequestError::OutOfRange
             | RequestError::Corrupt
             | RequestError::InvalidRecord(_)
+            | RequestError::MissingKeys(_)
             | RequestError::UnsupportedFormat
             | RequestError::OutOfOrder
             | RequestError::Fenced

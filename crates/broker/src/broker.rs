@@ -45,6 +45,7 @@ use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
 use crate::routing::cache::RouteCache;
+use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::router::SharedRouter;
 use crate::routing::target::{TargetStream, target_stream_of};
@@ -123,6 +124,7 @@ impl Broker {
             protocols: options.protocols,
             shared_subscriptions: options.shared_subscriptions,
             paused: PausedConnections::default(),
+            member_limits: MemberLimits::default(),
             spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),
             authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant),
             tenant: options.tenant,

@@ -81,6 +81,12 @@ impl ConnectionState {
         self.subscriptions.binary_search_by_key(&number, |subscription| subscription.number).is_ok()
     }
 
+    /// Returns the subscription with this number.
+    pub(crate) fn subscription(&self, number: u32) -> Option<&ActiveSubscription> {
+        let at = self.subscriptions.binary_search_by_key(&number, |h| h.number).ok()?;
+        self.subscriptions.get(at)
+    }
+
     /// Removes a subscription and returns it.
     pub(crate) fn remove_subscription(&mut self, number: u32) -> Option<ActiveSubscription> {
         let at = self.subscriptions.binary_search_by_key(&number, |h| h.number).ok()?;

@@ -5,6 +5,7 @@ pub(crate) mod bindings;
 pub(crate) mod cache;
 pub(crate) mod exclusive;
 pub(crate) mod groups;
+pub(crate) mod member_limits;
 pub(crate) mod reply_alias;
 pub(crate) mod router;
 pub(crate) mod target;

@@ -19,6 +19,7 @@ use crate::limits::LimitEvent;
 use crate::limits::resources::ResourceMonitor;
 use crate::retained::store::RetainedStore;
 use crate::routing::groups::SharedSubscriptionConfig;
+use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::router::{Route, SharedRouter};
 use crate::routing::target::TargetStream;
@@ -42,6 +43,7 @@ pub(crate) struct SharedState {
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,
     pub(crate) paused: PausedConnections,
+    pub(crate) member_limits: MemberLimits,
     pub(crate) spools: Vec<LogId>,
     /// The tenant name, which is empty for the default tenant.
     pub(crate) tenant: Arc<str>,

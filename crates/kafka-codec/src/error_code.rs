@@ -116,7 +116,7 @@ pub enum ErrorCode {
     /// `DELEGATION_TOKEN_AUTH_DISABLED`.
     DelegationTokenAuthDisabled = 61,
     /// `GROUP_SUBSCRIBED_TO_TOPIC`.
-    GroupSubscribedToTopic = 67,
+    GroupSubscribedToTopic = 86,
     /// `NON_EMPTY_GROUP`.
     NonEmptyGroup = 68,
     /// `GROUP_ID_NOT_FOUND`.
@@ -172,7 +172,7 @@ pub enum ErrorCode {
     /// `UNSUPPORTED_ENDPOINT_TYPE`.
     UnsupportedEndpointType = 115,
     /// `UNKNOWN_SUBSCRIPTION_ID`.
-    UnknownSubscriptionId = 119,
+    UnknownSubscriptionId = 117,
 }
 
 impl ErrorCode {

@@ -22,7 +22,7 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
         RequestError::TooLarge(_) => ErrorCode::MessageTooLarge,
         RequestError::OutOfRange => ErrorCode::OffsetOutOfRange,
         RequestError::Corrupt => ErrorCode::CorruptMessage,
-        RequestError::InvalidRecord(_) => ErrorCode::InvalidRecord,
+        RequestError::InvalidRecord(_) | RequestError::MissingKeys(_) => ErrorCode::InvalidRecord,
         RequestError::UnsupportedFormat => ErrorCode::UnsupportedForMessageFormat,
         RequestError::OutOfOrder => ErrorCode::OutOfOrderSequenceNumber,
         RequestError::Fenced => ErrorCode::InvalidProducerEpoch,
@@ -66,7 +66,9 @@ pub(crate) fn config_code(error: &RequestError, stream: &StreamRef) -> ErrorCode
 pub(crate) fn message(error: &RequestError) -> Option<String> {
     match error {
         RequestError::InvalidRecord(detail) => Some((*detail).to_owned()),
-        RequestError::Limit(_) | RequestError::OverQuota => Some(error.to_string()),
+        RequestError::Limit(_) | RequestError::OverQuota | RequestError::MissingKeys(_) => {
+            Some(error.to_string())
+        }
         RequestError::Overlap(other) => Some(format!(
             "the subject is already captured by topic {}",
             String::from_utf8_lossy(other)

@@ -31,10 +31,22 @@ const FIRST_LOOKUP_INDEX: u32 = 1;
 struct PendingOffsetCommit {
     request: OffsetCommitRequest,
     version: i16,
-    /// The name of each topic, or the error code of its lookup.
-    topics: HashMap<StreamRef, Result<Text, ErrorCode>>,
+    /// Each topic, or the error code of its lookup.
+    topics: HashMap<StreamRef, Result<KnownTopic, ErrorCode>>,
     /// The number of outstanding topic lookups.
     remaining: usize,
+}
+
+#[derive(Debug)]
+struct KnownTopic {
+    name: Text,
+    partitions: u32,
+}
+
+impl KnownTopic {
+    fn has_partition(&self, index: i32) -> bool {
+        u32::try_from(index).is_ok_and(|index| index < self.partitions)
+    }
 }
 
 pub(crate) fn begin(request: OffsetCommitRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
@@ -61,11 +73,13 @@ impl PendingRequest for PendingOffsetCommit {
         }
         if let Reply::Streams(streams) = reply {
             let topics = streams.into_iter().map(|stream| {
-                let name = match &stream.error {
-                    None => Ok(text(&stream.name)),
+                let topic = match &stream.error {
+                    None => {
+                        Ok(KnownTopic { name: text(&stream.name), partitions: stream.partitions })
+                    }
                     Some(error) => Err(error::code(error, &stream.requested)),
                 };
-                (stream.requested, name)
+                (stream.requested, topic)
             });
             self.topics.extend(topics);
         }
@@ -75,9 +89,10 @@ impl PendingRequest for PendingOffsetCommit {
         }
         let mut known = self.request.clone();
         known.topics.retain_mut(|topic| match self.topics.get(&self.stream(topic)) {
-            Some(Ok(name)) => {
-                topic.name = name.clone();
-                true
+            Some(Ok(found)) => {
+                topic.name = found.name.clone();
+                topic.partitions.retain(|partition| found.has_partition(partition.partition_index));
+                !topic.partitions.is_empty()
             }
             Some(Err(_)) | None => false,
         });
@@ -117,7 +132,10 @@ impl PendingOffsetCommit {
         }
         let code = |topic: &OffsetCommitRequestTopic, partition: i32| {
             let found = match self.topics.get(&self.stream(topic)) {
-                Some(Ok(name)) => codes.get(&(name.clone(), partition)).copied(),
+                Some(Ok(found)) if found.has_partition(partition) => {
+                    codes.get(&(found.name.clone(), partition)).copied()
+                }
+                Some(Ok(_)) => Some(ErrorCode::UnknownTopicOrPartition.number()),
                 Some(Err(code)) => Some(code.number()),
                 None => None,
             };

@@ -11,7 +11,7 @@ use kafka_codec::messages::produce_response::{
 };
 use kafka_codec::messages::{ProduceRequest, ProduceResponse};
 use kafka_codec::{ErrorCode, Records, Text};
-use protocol::{AckLevel, Append, Close, Reply, Request};
+use protocol::{AckLevel, Append, Close, Reply, Request, RequestError};
 
 use crate::error::{self, TRANSACTION_CODE, TRANSACTION_TEXT};
 use crate::fetch::stream_of;
@@ -200,11 +200,13 @@ impl PendingRequest for PendingProduce {
             let code = error::code(&rejected, &stream);
             result.error_code = code.into();
             result.error_message = error::message(&rejected).map(Text::from);
-            if code == ErrorCode::InvalidRecord {
-                result.record_errors = vec![BatchIndexAndErrorMessage {
-                    batch_index: 0,
+            // Applications drop the listed records and send the others again (KIP-467).
+            if let RequestError::MissingKeys(records) = rejected {
+                let record_error = |index: u32| BatchIndexAndErrorMessage {
+                    batch_index: index.cast_signed(),
                     batch_index_error_message: result.error_message.clone(),
-                }];
+                };
+                result.record_errors = records.into_iter().map(record_error).collect();
             }
         }
         self.remaining -= 1;

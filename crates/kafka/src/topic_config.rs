@@ -10,13 +10,12 @@ use protocol::{
     StreamStatus,
 };
 
-/// Configs of Kafka's log files and log cleaner that are accepted and ignored.
+/// Configs of Kafka's own log files that are accepted and ignored.
 const IGNORED_CONFIGS: &[&str] = &[
     "file.delete.delay.ms",
     "flush.messages",
     "flush.ms",
     "index.interval.bytes",
-    "max.compaction.lag.ms",
     "preallocate",
     "segment.bytes",
     "segment.index.bytes",
@@ -103,6 +102,13 @@ pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEnt
             or(compaction.delete_retention_ms, DELETE_RETENTION_MS),
             "log.cleaner.delete.retention.ms",
             "How long a tombstone is retained after compaction, in milliseconds.",
+        ),
+        own(
+            "max.compaction.lag.ms",
+            LONG,
+            or(compaction.max_lag_ms, i64::MAX.unsigned_abs()),
+            "log.cleaner.max.compaction.lag.ms",
+            "The age of an uncompacted record at which compaction starts, in milliseconds.",
         ),
         own(
             "max.message.bytes",
@@ -227,6 +233,7 @@ pub(crate) fn set(
         "cleanup.policy" => retention.cleanup = cleanup(value)?,
         "delete.retention.ms" => retention.compaction.delete_retention_ms = number()?,
         "min.compaction.lag.ms" => retention.compaction.min_lag_ms = number()?,
+        "max.compaction.lag.ms" => retention.compaction.max_lag_ms = number()?,
         "min.cleanable.dirty.ratio" => {
             let ratio = value.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
             let ratio: f64 = ratio.ok_or_else(|| {
@@ -277,6 +284,7 @@ pub(crate) fn reset(name: &str, node: &Node, retention: &mut Retention) -> Resul
         "cleanup.policy" => retention.cleanup = Cleanup::default(),
         "delete.retention.ms" => retention.compaction.delete_retention_ms = None,
         "min.compaction.lag.ms" => retention.compaction.min_lag_ms = None,
+        "max.compaction.lag.ms" => retention.compaction.max_lag_ms = None,
         "min.cleanable.dirty.ratio" => retention.compaction.min_dirty_percent = None,
         "max.message.bytes" => retention.max_message_bytes = None,
         name if IGNORED_CONFIGS.contains(&name) => {}

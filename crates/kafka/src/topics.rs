@@ -1,7 +1,7 @@
 //! CreateTopics and DeleteTopics.
 //!
-//! Every topic has one replica, on this node. A higher replication factor is accepted and reported
-//! as 1, because Kafka Connect and other applications request 3 and would fail otherwise.
+//! Every topic has one replica, on this node. A higher replication factor is rejected, as on a
+//! single Kafka broker, because the client would otherwise rely on copies that do not exist.
 
 use std::collections::BTreeMap;
 
@@ -83,10 +83,10 @@ fn declaration(
         );
     }
     let partitions = partitions(topic, cx.node().id)?;
-    if topic.replication_factor < -1 || topic.replication_factor == 0 {
+    if !matches!(topic.replication_factor, -1 | 1) {
         return reject(
             ErrorCode::InvalidReplicationFactor,
-            "the replication factor must be at least 1, or -1 for the default",
+            "the server is a single node, so the replication factor must be 1, or -1 for the default",
         );
     }
     let mut declaration = StreamDeclaration {

@@ -508,7 +508,8 @@ fn write_retention(retention: &Retention) -> Bytes {
         Cleanup::Compact => 1,
         Cleanup::Both => 2,
     };
-    let Compaction { delete_retention_ms, min_lag_ms, min_dirty_percent } = retention.compaction;
+    let Compaction { delete_retention_ms, min_lag_ms, max_lag_ms, min_dirty_percent } =
+        retention.compaction;
     Writer::default()
         .optional_number(retention.max_records)
         .optional_number(retention.max_per_subject.map(u64::from))
@@ -520,6 +521,7 @@ fn write_retention(retention: &Retention) -> Bytes {
         .optional_number(retention.max_message_bytes.map(u64::from))
         .optional_number(retention.max_pinned_bytes)
         .optional_number(retention.max_pinned_age_ms)
+        .optional_number(max_lag_ms)
         .finish()
 }
 
@@ -541,8 +543,9 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
         delete_retention_ms: row.optional_number()?,
         min_lag_ms: row.optional_number()?,
         min_dirty_percent: small(row.optional_number()?)?,
+        max_lag_ms: None,
     };
-    Ok(Retention {
+    let mut retention = Retention {
         max_records,
         max_per_subject,
         discard_new,
@@ -553,7 +556,12 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
         max_pinned_bytes: row.optional_number()?,
         max_pinned_age_ms: row.optional_number()?,
         ..Retention::default()
-    })
+    };
+    // Older rows end here.
+    if !row.is_done() {
+        retention.compaction.max_lag_ms = row.optional_number()?;
+    }
+    Ok(retention)
 }
 
 fn write_exchange(exchange: &ExchangeDeclaration) -> Bytes {
@@ -665,6 +673,7 @@ mod tests {
             compaction: Compaction {
                 delete_retention_ms: Some(5),
                 min_lag_ms: Some(6),
+                max_lag_ms: Some(11),
                 min_dirty_percent: Some(7),
             },
             max_message_bytes: Some(8),

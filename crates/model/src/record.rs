@@ -142,6 +142,9 @@ pub struct Properties {
     pub priority: Option<u8>,
     /// `true` if the publisher declared the payload to be UTF-8 text.
     pub text: bool,
+    /// `true` if the publisher did not escape the tokens of the subject that look like wildcards.
+    /// Subscribers of its protocol get the same spelling. The flag is not stored.
+    pub unescaped_wildcards: bool,
     /// The original properties in their protocol's own encoding.
     pub raw: Option<RawProperties>,
     /// The time-to-live in queues, if it is limited.

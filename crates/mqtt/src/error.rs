@@ -43,6 +43,7 @@ impl ErrorClass {
             | RequestError::OutOfRange
             | RequestError::Corrupt
             | RequestError::InvalidRecord(_)
+            | RequestError::MissingKeys(_)
             | RequestError::UnsupportedFormat
             | RequestError::OutOfOrder
             | RequestError::Fenced

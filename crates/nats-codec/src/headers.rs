@@ -43,6 +43,16 @@ impl Headers {
     /// [`MalformedHeaders`] without the version line, the blank line at the end or a colon in a
     /// field.
     pub fn parse(block: &Bytes) -> Result<Self, MalformedHeaders> {
+        Self::parse_first(block, usize::MAX)
+    }
+
+    /// Parses a whole block, but keeps only its first `fields_max` fields. A field can have 3 bytes
+    /// in the block and has 64 when parsed.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::parse`].
+    pub fn parse_first(block: &Bytes, fields_max: usize) -> Result<Self, MalformedHeaders> {
         let mut lines = Lines::new(block);
         let first = lines.next().ok_or(MalformedHeaders)?;
         let rest = first.strip_prefix(VERSION).ok_or(MalformedHeaders)?;
@@ -69,7 +79,9 @@ impl Headers {
             if key.is_empty() || key.iter().any(u8::is_ascii_whitespace) {
                 return Err(MalformedHeaders);
             }
-            headers.fields.push((block.slice_ref(key), block.slice_ref(value.trim_ascii())));
+            if headers.fields.len() < fields_max {
+                headers.fields.push((block.slice_ref(key), block.slice_ref(value.trim_ascii())));
+            }
         }
         if lines.rest.is_empty() { Ok(headers) } else { Err(MalformedHeaders) }
     }

@@ -9,8 +9,8 @@ use model::render;
 use nats_codec::encode;
 use protocol::{Delivery, Message, Now, Outbox, Request};
 
-use crate::field_map;
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
+use crate::{field_map, publish};
 
 /// Payloads above this are shared with the outbox instead of copied.
 const COPY_MAX: usize = 2048;
@@ -41,7 +41,8 @@ impl Receiver<'_> {
             }
             let block =
                 if self.headers { field_map::block(message, now.unix_ms) } else { Bytes::new() };
-            let name = last.name(message, deliveries.len() > 1);
+            let unescaped = unescaped_subject(message);
+            let name = unescaped.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
             for number in delivery.matched.as_slice() {
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
                 let is_last = subscription.count();
@@ -131,6 +132,13 @@ impl SubjectCache {
         }
         Some(&self.name)
     }
+}
+
+/// Returns the subject as it was published, if its publisher did not escape wildcard tokens.
+fn unescaped_subject(message: &Message) -> Option<Vec<u8>> {
+    let properties = message.record.properties.as_deref()?;
+    let subject = message.subject().filter(|_| properties.unescaped_wildcards)?;
+    Some(publish::unescape_wildcards(&render::nats::to_bytes(subject)))
 }
 
 fn write_subject(message: &Message, out: &mut BytesMut) {

@@ -19,7 +19,7 @@ fn name(field: Field) -> &'static [u8] {
 /// Reads the header block of an HPUB into `record`, keeping at most `headers_max` application
 /// headers.
 pub(crate) fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_ms: i64) {
-    if let Ok(parsed) = Headers::parse(block) {
+    if let Ok(parsed) = Headers::parse_first(block, headers_max + MAPPED_FIELDS) {
         for (key, value) in parsed.fields {
             if !read_field(record, &key, &value, unix_ms) && record.headers.len() < headers_max {
                 record.headers.push(Header { name: key, value: Some(value) });
@@ -29,6 +29,9 @@ pub(crate) fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_
     let native = RawProperties { protocol: SourceProtocol::Nats, block: block.clone() };
     record.properties_mut().raw = Some(native);
 }
+
+/// The number of fields that [`read_field`] maps. They do not count as headers.
+const MAPPED_FIELDS: usize = 6;
 
 /// Stores a header that maps to a record field. Returns `false` if the header is not mapped, is
 /// invalid or repeats a field.

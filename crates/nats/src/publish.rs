@@ -34,6 +34,26 @@ impl SubjectReader {
     }
 }
 
+/// The wildcard tokens and their escaped forms.
+const WILDCARDS: [(&[u8], &[u8]); 2] = [(b"*", b"%2A"), (b">", b"%3E")];
+
+/// Escapes the tokens `*` and `>`, so that the name is a literal subject.
+pub(crate) fn escape_wildcards(name: &[u8]) -> Vec<u8> {
+    replace_tokens(name, WILDCARDS)
+}
+
+/// Reverses [`escape_wildcards`].
+pub(crate) fn unescape_wildcards(name: &[u8]) -> Vec<u8> {
+    replace_tokens(name, WILDCARDS.map(|(plain, escaped)| (escaped, plain)))
+}
+
+fn replace_tokens(name: &[u8], pairs: [(&[u8], &[u8]); 2]) -> Vec<u8> {
+    let tokens = name.split(|byte| *byte == b'.');
+    let tokens =
+        tokens.map(|token| pairs.iter().find(|pair| pair.0 == token).map_or(token, |pair| pair.1));
+    tokens.collect::<Vec<_>>().join(&b'.')
+}
+
 /// Returns the exchange for a subject: the private NATS exchange or the shared exchange.
 pub(crate) fn exchange_of(subject: &Subject, private: &Exchange) -> Exchange {
     if subject.is_private() { private.clone() } else { Exchange::SHARED }

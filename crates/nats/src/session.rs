@@ -167,6 +167,10 @@ impl NatsSession {
             ClientOp::Unsubscribe(op) => {
                 if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
                     self.unsubscribe(ids, out);
+                } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
+                    for number in ids.iter() {
+                        out.send_oneway(Request::LimitSubscription { number, remaining });
+                    }
                 }
                 self.ok(out);
                 Ok(())
@@ -235,9 +239,13 @@ impl NatsSession {
         if op.headers.is_some() && !self.options.headers {
             return Err(close_with_error("message headers not supported", out));
         }
-        let Some(subject) = self.subjects.read(&op.subject) else {
-            // DEVIATES: nats-server delivers a message that a non-pedantic client publishes to a
-            // wildcard subject. Such a subject has no address here, so the message is dropped.
+        let mut subject = self.subjects.read(&op.subject);
+        // As in nats-server, `*` and `>` are ordinary tokens unless the publisher is pedantic.
+        let unescaped_wildcards = subject.is_none() && !self.options.pedantic;
+        if unescaped_wildcards {
+            subject = render::nats::parse(&publish::escape_wildcards(&op.subject)).ok();
+        }
+        let Some(subject) = subject else {
             if self.options.pedantic {
                 encode::err(out.buffer(), "Invalid Publish Subject");
             } else {
@@ -249,7 +257,10 @@ impl NatsSession {
         self.ok(out);
         let reply = op.reply.as_ref().and_then(|name| publish::reply_address(name, &self.private));
         let limits = &self.peer.node.limits;
-        let record = publish::record(op.headers.as_ref(), op.payload, reply, limits, now);
+        let mut record = publish::record(op.headers.as_ref(), op.payload, reply, limits, now);
+        if unescaped_wildcards {
+            record.properties_mut().unescaped_wildcards = true;
+        }
         let exchange = publish::exchange_of(&subject, &self.private);
         let request = Request::Publish(Publish::new(Address::Subject(exchange, subject), record));
         match op.reply {

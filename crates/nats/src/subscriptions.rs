@@ -133,6 +133,15 @@ impl Subscriptions {
         Some(SubscriptionIds { base, both })
     }
 
+    /// Returns the IDs of a queue group member that has an auto-unsubscribe count, and the number
+    /// of messages that it can still get.
+    pub(crate) fn group_limit(&self, sid: &Bytes) -> Option<(SubscriptionIds, u64)> {
+        let base = *self.by_sid.get(sid)?;
+        let member = self.by_number.get(&base).filter(|member| member.filter.is_none())?;
+        let remaining = member.max.checked_sub(member.delivered).filter(|left| *left > 0)?;
+        Some((SubscriptionIds { base, both: member.both }, remaining))
+    }
+
     /// Removes the subscription with this ID.
     pub(crate) fn remove(&mut self, number: u32) -> Option<SubscriptionIds> {
         let base = number & !1;

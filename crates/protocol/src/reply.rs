@@ -99,6 +99,9 @@ pub enum RequestError {
     Corrupt,
     /// The batch contains an invalid record or one that clients must not send. Contains the reason.
     InvalidRecord(&'static str),
+    /// A batch for a compacted stream has records without a key. Contains their positions in the
+    /// batch.
+    MissingKeys(Vec<u32>),
     /// The batch's format or codec is not supported.
     UnsupportedFormat,
     /// The producer's sequence has a gap.
@@ -145,6 +148,7 @@ impl fmt::Display for RequestError {
             Self::OutOfRange => "offset out of range",
             Self::Corrupt => "record batch is corrupt",
             Self::InvalidRecord(why) => why,
+            Self::MissingKeys(_) => "a record for a compacted stream must have a key",
             Self::UnsupportedFormat => "unsupported record batch format",
             Self::OutOfOrder => "producer sequence number is out of order",
             Self::Fenced => "producer is fenced by a newer epoch",

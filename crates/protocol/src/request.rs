@@ -33,6 +33,14 @@ pub enum Request {
     Subscribe(Subscribe),
     /// Ends the subscription with this number. Reply: `Done` or `Error(NotFound)`.
     Unsubscribe(u32),
+    /// Limits the number of further messages for a non-durable member of a group, so that the other
+    /// members get the rest. It has no effect on other subscriptions. Reply: `Done`.
+    LimitSubscription {
+        /// The subscription number.
+        number: u32,
+        /// The number of messages that the member can still get.
+        remaining: u64,
+    },
     /// Reads a stream continuously from a position. Reply: `TailBatch`, `Error`, or `Done` if the
     /// request is cancelled.
     Tail(Tail),

@@ -94,6 +94,9 @@ pub struct Compaction {
     pub delete_retention_ms: Option<u64>,
     /// The minimum age of a record before it can be compacted, in milliseconds.
     pub min_lag_ms: Option<u64>,
+    /// The age of the oldest uncompacted record, in milliseconds, at which compaction runs
+    /// regardless of `min_dirty_percent` (KIP-354).
+    pub max_lag_ms: Option<u64>,
     /// The percentage of the log that must be uncompacted before compaction runs, from 0 to 100.
     pub min_dirty_percent: Option<u8>,
 }
@@ -106,6 +109,8 @@ impl Retention {
             self.max_per_subject.is_none_or(|max| (1..=PER_SUBJECT_MAX).contains(&max));
         let dirty = self.compaction.min_dirty_percent.is_none_or(|percent| percent <= 100);
         let bounded = self.max_bytes.is_some() || self.max_records.is_some();
-        per_subject && dirty && (bounded || !self.discard_new)
+        let Compaction { min_lag_ms, max_lag_ms, .. } = self.compaction;
+        let lag = max_lag_ms.is_none_or(|max| max >= min_lag_ms.unwrap_or(0));
+        per_subject && dirty && lag && (bounded || !self.discard_new)
     }
 }

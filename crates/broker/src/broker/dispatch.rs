@@ -82,6 +82,7 @@ impl BrokerHandle {
             }
             other @ (Request::Subscribe(_)
             | Request::Unsubscribe(_)
+            | Request::LimitSubscription { .. }
             | Request::AttachSession(_)
             | Request::DetachSession(_)
             | Request::PutSessionState(_)
@@ -315,6 +316,9 @@ impl BrokerState {
         match request {
             Request::Subscribe(subscribe) => self.subscribe(cx, reply_to, subscribe),
             Request::Unsubscribe(number) => self.unsubscribe(cx, reply_to, number),
+            Request::LimitSubscription { number, remaining } => {
+                self.limit_subscription(cx, reply_to, number, remaining)
+            }
             Request::AttachSession(attach) => self.attach_session(cx, reply_to, attach),
             Request::DetachSession(detach) => self.detach_session(cx, reply_to, detach),
             Request::PutSessionState(put) => self.put_session_state(cx, reply_to, &put),

@@ -106,11 +106,15 @@ impl CleanerCheckpoint {
     }
 }
 
+/// The end offset and the settings of a log. A log that needed no run is not examined again until
+/// one of them changes.
+type IdleState = (u64, Compaction);
+
 /// The compaction state of all logs. One run is active at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
-    /// The checkpoint of each log, and the log's end offset when it last needed no run.
-    checkpoints: BTreeMap<LogId, (CleanerCheckpoint, u64)>,
+    /// The checkpoint of each log, and its state when it last needed no run.
+    checkpoints: BTreeMap<LogId, (CleanerCheckpoint, Option<IdleState>)>,
     /// The last stream that was checked in this round.
     last_stream: Option<Bytes>,
     /// A run is active. Its state is in `run`, except while a step executes.
@@ -186,7 +190,7 @@ impl Compactor {
             let Some(bounds) = engine.bounds(log) else { continue };
             let (checkpoint, idle_at) = self.checkpoints.entry(log).or_insert_with(|| {
                 let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
-                (row.and_then(CleanerCheckpoint::read).unwrap_or_default(), 0)
+                (row.and_then(CleanerCheckpoint::read).unwrap_or_default(), None)
             });
             let cleaned = checkpoint.cleaned.max(bounds.first);
             let tombstones_upto =
@@ -199,14 +203,16 @@ impl Compactor {
                 tombstones_upto,
                 dirty: false,
             };
+            let same = *idle_at == Some((bounds.end, compaction));
+            let is_overdue = !same && is_overdue(engine, log, cleaned, compaction);
             let percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
+            let percent = if is_overdue { 0 } else { percent };
             let enough = |upper: u64| {
                 let new = upper.saturating_sub(cleaned);
                 // An estimate of the visible records below the dirty range.
                 let old = bounds.records.saturating_sub(bounds.end.saturating_sub(cleaned));
                 new > 0 && u128::from(new) * 100 >= u128::from(percent) * u128::from(new + old)
             };
-            let same = *idle_at == bounds.end && compaction.min_lag_ms.is_none();
             if !same
                 && enough(bounds.end)
                 && let Some(upper) = cleanable_end(engine, log, bounds.end, compaction)
@@ -215,7 +221,11 @@ impl Compactor {
                 let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
                 return Some(DueLog { checkpoint, upper, dirty: true, ..tombstones });
             }
-            *idle_at = bounds.end;
+            let depends_on_time =
+                compaction.min_lag_ms.is_some() || (compaction.max_lag_ms.is_some() && !is_overdue);
+            if !depends_on_time {
+                *idle_at = Some((bounds.end, compaction));
+            }
             if tombstones_upto > bounds.first {
                 return Some(tombstones);
             }
@@ -246,7 +256,7 @@ impl Compactor {
         self.run = None;
         match checkpoint {
             Some(checkpoint) => {
-                self.checkpoints.insert(log, (checkpoint, 0));
+                self.checkpoints.insert(log, (checkpoint, None));
             }
             // The checkpoint is reloaded from its row.
             None => {
@@ -519,6 +529,14 @@ pub(crate) fn remove_checkpoint_op(log: LogId) -> Op {
 
 fn retention_ms(compaction: Compaction) -> u64 {
     compaction.delete_retention_ms.unwrap_or(DELETE_RETENTION_MS)
+}
+
+/// Returns `true` if the record at offset `cleaned` is older than the maximum compaction lag.
+fn is_overdue(engine: &dyn Engine, log: LogId, cleaned: u64, compaction: Compaction) -> bool {
+    compaction.max_lag_ms.is_some_and(|lag| {
+        let oldest = engine.clock_ms().saturating_sub_unsigned(lag);
+        engine.appended_since(log, oldest).is_ok_and(|offset| offset > cleaned)
+    })
 }
 
 /// Returns the offset at which a run would end: before the newest batch and before records younger

@@ -271,8 +271,33 @@ fn compaction_waits_for_min_dirty_ratio() {
 fn compacted_stream_rejects_record_without_key() {
     let mut broker = setup();
     declare(&mut broker, "t", "t", compacted(eager()));
-    let reply = append(&mut broker, "t", &[(None, Some("1"))]);
-    assert!(matches!(reply, Reply::Error(RequestError::InvalidRecord(_))), "{reply:?}");
+    let (valid, keyless) = ((Some("a"), Some("1")), (None, Some("1")));
+    let reply = append(&mut broker, "t", &[valid, keyless, valid, keyless]);
+    let Reply::Error(error) = reply else { panic!("{reply:?}") };
+    assert_eq!(error, RequestError::MissingKeys(vec![1, 3]));
+}
+
+#[test]
+fn compaction_ignores_the_dirty_ratio_after_max_lag() {
+    let mut broker = setup();
+    declare(
+        &mut broker,
+        "t",
+        "t",
+        compacted(Compaction { max_lag_ms: Some(60_000), ..Compaction::default() }),
+    );
+    let keys: Vec<String> = (0..10).map(|n| format!("k{n}")).collect();
+    let first: Vec<_> = keys.iter().map(|key| (Some(key.as_str()), Some("1"))).collect();
+    append(&mut broker, "t", &first);
+    append(&mut broker, "t", &[(Some("x"), Some("1"))]);
+    compact(&mut broker);
+    append(&mut broker, "t", &[(Some("k0"), Some("2"))]);
+    append(&mut broker, "t", &[(Some("y"), Some("1"))]);
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t").len(), 13, "only two of twelve records are dirty");
+    advance_secs(&mut broker, 60);
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t").len(), 12);
 }
 
 proptest! {

@@ -202,6 +202,30 @@ fn produced_batch_is_delivered_to_live_subscribers_per_record() {
 }
 
 #[test]
+fn stored_batch_has_the_highest_timestamp_in_its_header() {
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("k.b"), true);
+    let mut unset = producer_batch(&["1"]).to_vec();
+    unset[35..43].fill(0xff);
+    batch::reseal(&mut unset);
+    let (stream, ack_level) = (name("k.b"), AckLevel::Stored);
+    let append = Append { stream, partition: 0, batch: unset.into(), ack_level };
+    broker.request(conn(2), Request::Append(append));
+    let reply = broker.request(conn(9), read_from(name("k.b"), 0, 0));
+    let Some(Reply::Read(outcomes)) = reply else { panic!("{reply:?}") };
+    assert_eq!(batch::BatchHeader::decode(&outcomes[0].batches[0]).unwrap().max_timestamp_ms, 5);
+}
+
+#[test]
+fn batch_for_an_unknown_stream_id_is_not_decoded() {
+    let mut broker = TestBroker::new();
+    let (stream, batch) = (StreamRef::Id([7; 16]), Bytes::from_static(&[0; 70]));
+    let invalid = Append { stream, partition: 0, batch, ack_level: AckLevel::Stored };
+    let reply = broker.request(conn(2), Request::Append(invalid));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::NotFound))), "{reply:?}");
+}
+
+#[test]
 fn produce_to_view_promotes_it_and_continues_offsets() {
     let mut broker = TestBroker::new();
     for n in 0..3 {

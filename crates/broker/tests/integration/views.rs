@@ -63,7 +63,7 @@ fn produce_to_view_obeys_limits_of_its_stream() {
     describe(&mut broker, name("orders.eu"), true);
     for stream in ["orders", "orders.eu"] {
         let reply = broker.request(conn(1), append(name(stream), &["no key"]));
-        assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
+        assert!(matches!(reply, Some(Reply::Error(RequestError::MissingKeys(_)))), "{reply:?}");
         let reply = broker.request(conn(1), append(name(stream), &[&"x".repeat(100)]));
         assert!(matches!(reply, Some(Reply::Error(RequestError::TooLarge(100)))), "{reply:?}");
     }

@@ -94,6 +94,9 @@ pub(crate) fn request(request: &Request) -> String {
             format!("subscribe {}{}", request.filter, in_exchange(&request.exchange))
         }
         Request::Unsubscribe(number) => format!("unsubscribe {number}"),
+        Request::LimitSubscription { number, remaining } => {
+            format!("unsubscribe {number} after {remaining} messages")
+        }
         Request::Tail(follow) => {
             let (of, from) = (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
             format!("tail {} of {of} from {from}", follow.filter)

@@ -371,6 +371,7 @@ fn reason_label(error: &RequestError) -> ReasonLabel {
         | RequestError::OutOfRange
         | RequestError::Corrupt
         | RequestError::InvalidRecord(_)
+        | RequestError::MissingKeys(_)
         | RequestError::UnsupportedFormat
         | RequestError::OutOfOrder
         | RequestError::InvalidNumber => ReasonLabel::Invalid,

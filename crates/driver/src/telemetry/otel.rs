@@ -327,8 +327,8 @@ impl WorkerTracer {
 
     /// Starts spans for the traced records of a batch and rewrites their contexts in place.
     fn append(&self, protocol: &'static str, append: &mut Append) -> Vec<Span> {
-        let marked =
-            append.batch.windows(HEADER.len()).any(|part| part.eq_ignore_ascii_case(HEADER));
+        let marked = is_cheap_to_decode(&append.batch)
+            && append.batch.windows(HEADER.len()).any(|part| part.eq_ignore_ascii_case(HEADER));
         let Some(records) = marked.then(|| batch::records(&append.batch).ok()).flatten() else {
             return Vec::new();
         };
@@ -342,9 +342,7 @@ impl WorkerTracer {
         for record in records {
             let Some((old, parent)) = find_stored(&record) else { continue };
             let at = old.as_ptr().addr().wrapping_sub(begin);
-            // The records of a compressed batch are outside the batch's own bytes.
-            let inside = at < append.batch.len() && at + LENGTH <= append.batch.len();
-            if !parent.is_sampled() || !inside || spans.len() >= RECORDS_MAX {
+            if !parent.is_sampled() || spans.len() >= RECORDS_MAX {
                 continue;
             }
             if changed.is_empty() {
@@ -408,6 +406,14 @@ fn find(record: &Record) -> Option<(Bytes, TraceContext)> {
 /// Like [`find`], for a stored record.
 fn find_stored(record: &RecordView) -> Option<(Bytes, TraceContext)> {
     find_among(record.headers.iter().map(|(name, value)| (name, value.as_ref())))
+}
+
+/// Returns `true` if a client's batch is valid, uncompressed and small when decoded. Spans start
+/// before the broker has authorized the batch, so tracing must not do expensive work.
+fn is_cheap_to_decode(batch: &Bytes) -> bool {
+    let limits = batch::CheckLimits { decoded_bytes: 8 << 20, ..Default::default() };
+    BatchHeader::decode(batch).is_ok_and(|header| header.codec() == Ok(Codec::None))
+        && batch::check(batch, &limits).is_ok()
 }
 
 /// Returns the sampled contexts in a batch, or none if it is compressed or has more than `left`

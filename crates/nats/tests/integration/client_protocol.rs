@@ -319,14 +319,14 @@ fn request_without_responders_gets_503_before_the_pong() {
         a> PUB foo 0
         a>
         a> PING
-        a< HMSG r.2 2 37 37
-        a< NATS/1.0 503
-        a< Nats-Subject: foo.*
-        a<
-        a<
         a< HMSG r.1 2 35 35
         a< NATS/1.0 503
         a< Nats-Subject: foo
+        a<
+        a<
+        a< HMSG r.2 2 37 37
+        a< NATS/1.0 503
+        a< Nats-Subject: foo.*
         a<
         a<
         a< PONG
@@ -379,6 +379,31 @@ fn second_connect_resets_subscriptions_and_options() {
         a> PING
         a< +OK
         a< +OK
+        a< PONG
+        "#,
+    );
+}
+
+#[test]
+fn wildcard_token_in_a_publish_is_an_ordinary_token() {
+    check(
+        r#"
+        a> CONNECT {"verbose":false,"pedantic":false,"headers":true}
+        a> SUB foo.> 1
+        a> SUB foo.plain 2
+        a> PUB foo.* 1
+        a> a
+        a> PUB foo.>.x 1
+        a> b
+        a> PUB foo.%2A 1
+        a> c
+        a> PING
+        a< MSG foo.* 1 1
+        a< a
+        a< MSG foo.>.x 1 1
+        a< b
+        a< MSG foo.%2A 1 1
+        a< c
         a< PONG
         "#,
     );

@@ -267,6 +267,7 @@ impl TestBroker {
                 self.subscriptions.retain(|(of, old)| (*of, old.number) != (conn, number));
                 Reply::Done
             }
+            Request::LimitSubscription { .. } => Reply::Done,
             Request::Publish(publish) => {
                 self.published.push((publish.to.clone(), publish.record.clone()));
                 let message = Arc::new(Message::new(publish.to, publish.record, Some(conn)));

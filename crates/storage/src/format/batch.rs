@@ -43,6 +43,14 @@ const CRC_FROM: usize = 21;
 /// The first byte counted by the `length` field.
 const LENGTH_FROM: usize = 12;
 
+/// The position of the highest timestamp.
+const MAX_TIMESTAMP_AT: usize = 35;
+/// The space for the key and the headers of a record whose value has the maximum size.
+const RECORD_METADATA_BYTES: usize = 64 << 10;
+/// The estimated memory of a decoded record and of a decoded header, without their contents.
+const DECODED_RECORD_BYTES: usize = 400;
+const DECODED_HEADER_BYTES: usize = 128;
+
 /// The header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -103,6 +111,9 @@ pub enum BatchError {
     /// The batch or one of its records is larger than the limit.
     #[error("batch or record larger than {0} bytes")]
     TooLarge(usize),
+    /// A record has more headers than the limit.
+    #[error("record with more than {0} headers")]
+    TooManyHeaders(usize),
 }
 
 /// The limits for validating a client's batch.
@@ -110,10 +121,14 @@ pub enum BatchError {
 pub struct CheckLimits {
     /// Maximum size of the batch as sent, in bytes.
     pub batch_bytes: usize,
-    /// Maximum size of one record's value, in bytes.
+    /// Maximum size of one record's value, in bytes. Together with its key and headers, a record
+    /// can be 64 KiB larger.
     pub message_bytes: usize,
     /// Maximum number of headers per record.
     pub headers: usize,
+    /// Maximum memory in bytes that a reader needs to describe all records and headers, not
+    /// counting their contents. An empty record has 7 bytes in a batch and hundreds when decoded.
+    pub decoded_bytes: usize,
     /// The decompression limits.
     pub decode: DecodeLimits,
 }
@@ -123,7 +138,13 @@ impl Default for CheckLimits {
         let message_bytes = 1 << 20;
         // The message limit covers only the payload, so a batch needs extra space for keys, headers
         // and framing.
-        Self { batch_bytes: 8 << 20, message_bytes, headers: 1024, decode: DecodeLimits::default() }
+        Self {
+            batch_bytes: 8 << 20,
+            message_bytes,
+            headers: 1024,
+            decoded_bytes: 48 << 20,
+            decode: DecodeLimits::default(),
+        }
     }
 }
 
@@ -136,6 +157,8 @@ pub struct CheckedBatch {
     pub min_timestamp_ms: i64,
     /// The highest timestamp of its records.
     pub max_timestamp_ms: i64,
+    /// The number of records without a key.
+    pub keyless: u32,
     /// The producer id and sequence, if the producer is idempotent.
     pub producer: Option<Producer>,
     /// The compression codec.
@@ -228,7 +251,7 @@ pub fn length(bytes: &[u8]) -> Option<usize> {
 /// Validates a batch from a client.
 ///
 /// All records are decompressed and parsed, which guarantees that every stored batch can be
-/// decoded.
+/// decoded. The only allocation is the decompressed block.
 ///
 /// # Errors
 ///
@@ -252,23 +275,56 @@ pub fn check(bytes: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchE
         return Err(BatchError::Count);
     }
     let producer = header.producer()?;
-    let mut iter = iter::RecordIter::open(bytes, limits.decode)?;
-    let (mut min_timestamp_ms, mut max_timestamp_ms) = (i64::MAX, i64::MIN);
-    let mut expected = header.base;
-    for record in &mut iter {
-        let record = record?;
-        if record.offset != expected {
+    let too_large = BatchError::TooLarge(limits.decoded_bytes);
+    let records_bytes = (header.count as usize).saturating_mul(DECODED_RECORD_BYTES);
+    let mut memory_left = limits.decoded_bytes.checked_sub(records_bytes).ok_or(too_large)?;
+    let block = iter::block(bytes, &header, limits.decode)?;
+    let mut rest = &block[..];
+    let mut checked = CheckedBatch {
+        count: header.count,
+        min_timestamp_ms: i64::MAX,
+        max_timestamp_ms: i64::MIN,
+        keyless: 0,
+        producer,
+        codec,
+    };
+    for index in 0..header.count {
+        let record = iter::RawRecord::read(&mut rest, &header)?;
+        let tail = iter::RawTail::read(record.tail)?;
+        if record.offset != header.base.wrapping_add(index.into()) {
             return Err(BatchError::Record);
         }
-        let too_many = record.headers.len() > limits.headers;
-        if too_many || record.value.as_ref().is_some_and(|v| v.len() > limits.message_bytes) {
+        if tail.value.is_some_and(|value| value.len() > limits.message_bytes)
+            || record.tail.len() > limits.message_bytes.saturating_add(RECORD_METADATA_BYTES)
+        {
             return Err(BatchError::TooLarge(limits.message_bytes));
         }
-        min_timestamp_ms = min_timestamp_ms.min(record.timestamp_ms);
-        max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
-        expected = expected.wrapping_add(1);
+        if tail.header_count > limits.headers {
+            return Err(BatchError::TooManyHeaders(limits.headers));
+        }
+        let headers_bytes = tail.header_count.saturating_mul(DECODED_HEADER_BYTES);
+        memory_left = memory_left.checked_sub(headers_bytes).ok_or(too_large)?;
+        tail.each_header(|_, _| {})?;
+        checked.keyless += u32::from(tail.key.is_none());
+        checked.min_timestamp_ms = checked.min_timestamp_ms.min(record.timestamp_ms);
+        checked.max_timestamp_ms = checked.max_timestamp_ms.max(record.timestamp_ms);
     }
-    Ok(CheckedBatch { count: header.count, min_timestamp_ms, max_timestamp_ms, producer, codec })
+    if rest.is_empty() { Ok(checked) } else { Err(BatchError::Count) }
+}
+
+/// Returns the batch with the highest timestamp of its records in its header, which searches by
+/// time rely on. Some producers leave the field at -1, and Kafka corrects it too.
+///
+/// The batch is copied only if the field is wrong.
+pub fn with_max_timestamp(bytes: Bytes, max_timestamp_ms: i64) -> Bytes {
+    let (field, wanted) = (MAX_TIMESTAMP_AT..MAX_TIMESTAMP_AT + 8, max_timestamp_ms.to_be_bytes());
+    if bytes.get(field.clone()).is_none_or(|declared| declared == wanted) {
+        return bytes;
+    }
+    let mut copy = BytesMut::from(&bytes[..]);
+    copy.get_mut(field).unwrap_or_default().copy_from_slice(&wanted);
+    reseal(&mut copy);
+    copy.freeze()
 }
 
 /// Returns `true` if the broker built the batch, so that its `robust.` headers can be trusted.

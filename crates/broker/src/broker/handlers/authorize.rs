@@ -113,6 +113,7 @@ impl BrokerHandle {
             | Request::Read(_)
             | Request::DescribeStreams { .. }
             | Request::Unsubscribe(_)
+            | Request::LimitSubscription { .. }
             | Request::DetachSession(_)
             | Request::PutSessionState(_)
             | Request::Settle(_)

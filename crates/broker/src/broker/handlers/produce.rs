@@ -9,6 +9,7 @@ use protocol::{
     Append, Appended, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration,
 };
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
+use storage::compression::{DecodeError, DecodeLimits};
 use storage::{
     Append as AppendOp, Body, Committed, LogId, Op, RefTarget, StoredBatch, Subjects, WriteMode,
     batch,
@@ -32,6 +33,15 @@ use crate::streams::registry::{StreamOrView, find_stream};
 /// Maximum number of queue references that one batch can create.
 const TARGETS_MAX: usize = 200_000;
 
+/// Maximum size of the decompressed records of a batch, in bytes and as a percentage of the memory
+/// budget. The size bounds the time for which one batch occupies a worker.
+const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
+const DECOMPRESSED_SHARE: u64 = 10;
+/// Maximum memory for the decoded records of a batch, as a percentage of the memory budget.
+const DECODED_SHARE: u64 = 20;
+/// Maximum number of invalid records that an error lists.
+const LISTED_RECORDS_MAX: usize = 1_000;
+
 struct AppendRequest {
     reply_to: ReplyTo,
     log: LogId,
@@ -48,6 +58,13 @@ struct PartitionTarget {
     max_batch_bytes: Option<usize>,
     /// Records without a key are rejected.
     requires_key: bool,
+}
+
+/// The destination of a batch.
+enum Resolved {
+    Partition(PartitionTarget),
+    /// The name of a view of the default stream, which must become a stream first.
+    Promotable(Bytes),
 }
 
 impl PartitionTarget {
@@ -74,7 +91,8 @@ impl BrokerHandle {
             Ok((checked, partition)) => {
                 let target =
                     AppendRequest { reply_to, log: partition.log, subject: partition.subject };
-                self.append_checked(cx, target, append.batch, &checked);
+                let batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
+                self.append_checked(cx, target, batch, &checked);
             }
             Err(error) => {
                 add(&cx.shared.counters.publishes_rejected, 1);
@@ -93,27 +111,23 @@ impl BrokerHandle {
         if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);
         }
-        let limits = cx.shared.node.get().limits;
-        let limits = CheckLimits {
-            message_bytes: limits.max_message_bytes,
-            headers: limits.max_headers,
-            ..CheckLimits::default()
+        // The partition is resolved first, because decompression is expensive and a batch for an
+        // unknown stream id has not been authorized.
+        let existing = self.broker.lock().partition_to_write(cx, append)?;
+        let max_batch_bytes = match &existing {
+            Resolved::Partition(partition) => partition.max_batch_bytes,
+            Resolved::Promotable(_) => None,
         };
-        let mut checked = batch::check(&append.batch, &limits)
-            .map_err(|error| batch_error(&error, limits.message_bytes))?;
-        let partition = self.broker.lock().partition_to_write(cx, conn, append)?;
-        if let Some(limit) = partition.max_batch_bytes
-            && append.batch.len() > limit
-        {
+        if let Some(limit) = max_batch_bytes.filter(|limit| append.batch.len() > *limit) {
             return Err(RequestError::TooLarge(limit));
         }
-        if partition.requires_key {
-            let records = batch::records(&append.batch);
-            if records.is_ok_and(|records| records.iter().any(|record| record.key.is_none())) {
-                return Err(RequestError::InvalidRecord(
-                    "a record for a compacted stream must have a key",
-                ));
-            }
+        let mut checked = batch::check(&append.batch, &check_limits(cx)).map_err(batch_error)?;
+        let partition = match existing {
+            Resolved::Partition(partition) => partition,
+            Resolved::Promotable(_) => self.broker.lock().promote_to_write(cx, conn, append)?,
+        };
+        if partition.requires_key && checked.keyless > 0 {
+            return Err(RequestError::MissingKeys(keyless_records(&append.batch)));
         }
         if partition.is_view
             && let Some(producer) = &mut checked.producer
@@ -260,56 +274,97 @@ impl BrokerHandle {
 
 impl BrokerState {
     /// Resolves the log of the partition that a batch is written to.
-    ///
-    /// Writing to a view of the default stream promotes the view to a stream. The stream is kept
-    /// even if the batch fails, because other publishers are already routed to it.
     fn partition_to_write(
+        &self,
+        cx: &RequestContext<'_>,
+        append: &Append,
+    ) -> Result<Resolved, RequestError> {
+        match find_stream(&self.catalog, &append.stream).ok_or(RequestError::NotFound)? {
+            StreamOrView::Stream(stream) if stream.internal => Err(RequestError::PermissionDenied),
+            StreamOrView::Stream(stream) => {
+                self.partition_of(&stream, append.partition).map(Resolved::Partition)
+            }
+            StreamOrView::View(_) if append.partition != 0 => Err(RequestError::NotFound),
+            StreamOrView::View(view) => {
+                let Some(capturing) = cx.shared.router.target_stream(&view.subject) else {
+                    return Ok(Resolved::Promotable(view.name));
+                };
+                // Another stream captures the subject, so the records go to that stream.
+                let log = capturing.log(&view.subject, None, None);
+                let stream = self.catalog.stream(&capturing.name).ok_or(RequestError::NotFound)?;
+                self.owners.check_bytes(&stream.name)?;
+                let partition = PartitionTarget::new(log, view.subject, &stream.retention);
+                Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
+            }
+        }
+    }
+
+    /// Promotes a view of the default stream to a stream, unless another producer already has, and
+    /// returns its partition.
+    ///
+    /// The stream is kept even if the batch fails, because other publishers are already routed to
+    /// it.
+    fn promote_to_write(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         append: &Append,
     ) -> Result<PartitionTarget, RequestError> {
-        let stream: Stream = match find_stream(&self.catalog, &append.stream)
-            .ok_or(RequestError::NotFound)?
-        {
-            StreamOrView::Stream(stream) if stream.internal => {
-                return Err(RequestError::PermissionDenied);
-            }
-            StreamOrView::Stream(stream) => stream,
-            StreamOrView::View(_) if append.partition != 0 => return Err(RequestError::NotFound),
-            StreamOrView::View(view) => {
-                if let Some(capturing) = cx.shared.router.target_stream(&view.subject) {
-                    // Another stream captures the subject, so the records go to that stream.
-                    let log = capturing.log(&view.subject, None, None);
-                    let stream =
-                        self.catalog.stream(&capturing.name).ok_or(RequestError::NotFound)?;
-                    self.owners.check_bytes(&stream.name)?;
-                    let partition = PartitionTarget::new(log, view.subject, &stream.retention);
-                    return Ok(PartitionTarget { is_view: true, ..partition });
-                }
-                let declaration = StreamDeclaration {
-                    name: view.name.clone(),
-                    filters: Vec::new(),
-                    partitions: 1,
-                    retention: Retention::default(),
-                    durability: Durability::default(),
-                    dry_run: false,
-                };
-                let mut ops = Vec::new();
-                let stream = self.create_stream(cx, &declaration, &mut ops)?;
-                cx.reply_after(ops, ReplyTo::silent(conn), Reply::Done);
-                stream
-            }
+        let name = match self.partition_to_write(cx, append)? {
+            Resolved::Partition(partition) => return Ok(partition),
+            Resolved::Promotable(name) => name,
         };
-        let log = stream.logs.get(append.partition as usize).ok_or(RequestError::NotFound)?;
+        let declaration = StreamDeclaration {
+            name,
+            filters: Vec::new(),
+            partitions: 1,
+            retention: Retention::default(),
+            durability: Durability::default(),
+            dry_run: false,
+        };
+        let mut ops = Vec::new();
+        let stream = self.create_stream(cx, &declaration, &mut ops)?;
+        cx.reply_after(ops, ReplyTo::silent(conn), Reply::Done);
+        self.partition_of(&stream, append.partition)
+    }
+
+    fn partition_of(
+        &self,
+        stream: &Stream,
+        partition: u32,
+    ) -> Result<PartitionTarget, RequestError> {
+        let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
         let subject =
-            subject_of_stream(&stream.name, Some(&stream)).ok_or(RequestError::InvalidName)?;
+            subject_of_stream(&stream.name, Some(stream)).ok_or(RequestError::InvalidName)?;
         self.owners.check_bytes(&stream.name)?;
         Ok(PartitionTarget::new(LogId(*log), subject, &stream.retention))
     }
 }
 
-fn batch_error(error: &BatchError, message_bytes: usize) -> RequestError {
+/// Returns the limits for a client's batch. They also bound the memory that every later reader of
+/// the batch needs.
+fn check_limits(cx: &RequestContext<'_>) -> CheckLimits {
+    let (limits, defaults) = (cx.shared.node.get().limits, CheckLimits::default());
+    let message_bytes = limits.max_message_bytes;
+    let decompressed = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
+    let bytes = decompressed.max(message_bytes.saturating_mul(2)).min(defaults.decode.bytes);
+    CheckLimits {
+        message_bytes,
+        headers: limits.max_headers,
+        decoded_bytes: cx.budget().share(DECODED_SHARE, defaults.decoded_bytes),
+        decode: DecodeLimits { bytes, ..defaults.decode },
+        ..defaults
+    }
+}
+
+/// Returns the positions of the first records without a key.
+fn keyless_records(batch: &Bytes) -> Vec<u32> {
+    let records = (0..).zip(batch::records(batch).unwrap_or_default());
+    let keyless = records.filter(|(_, record)| record.key.is_none());
+    keyless.map(|(index, _)| index).take(LISTED_RECORDS_MAX).collect()
+}
+
+fn batch_error(error: BatchError) -> RequestError {
     match error {
         BatchError::Length | BatchError::Checksum => RequestError::Corrupt,
         BatchError::Magic(_) | BatchError::Codec => RequestError::UnsupportedFormat,
@@ -319,7 +374,15 @@ fn batch_error(error: &BatchError, message_bytes: usize) -> RequestError {
         BatchError::Count => RequestError::InvalidRecord("record counts do not match"),
         BatchError::Record => RequestError::InvalidRecord("malformed record"),
         BatchError::Producer => RequestError::InvalidRecord("malformed producer fields"),
-        BatchError::Compression(_) => RequestError::InvalidRecord("records cannot be decompressed"),
-        BatchError::TooLarge(_) => RequestError::TooLarge(message_bytes),
+        BatchError::TooManyHeaders(_) => {
+            RequestError::InvalidRecord("a record has more headers than limits.max_headers allows")
+        }
+        // The Java producer splits a batch that is too large and sends its parts.
+        BatchError::TooLarge(limit) | BatchError::Compression(DecodeError::TooLarge(limit)) => {
+            RequestError::TooLarge(limit)
+        }
+        BatchError::Compression(DecodeError::Invalid | DecodeError::Unsupported) => {
+            RequestError::InvalidRecord("records cannot be decompressed")
+        }
     }
 }

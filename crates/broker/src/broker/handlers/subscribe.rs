@@ -153,7 +153,7 @@ impl BrokerState {
         replaced: &[ActiveSubscription],
     ) -> u64 {
         let Subscribe { number, no_local, .. } = *subscribe;
-        self.leave_groups(replaced);
+        self.leave_groups(cx, replaced);
         let target = match &subscribe.group {
             None => RouteTarget::Live { conn, number, no_local },
             Some(group) => {
@@ -314,19 +314,35 @@ impl BrokerState {
         }
     }
 
+    /// Limits the number of further messages for a live member of a group.
+    pub(crate) fn limit_subscription(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        number: u32,
+        remaining: u64,
+    ) {
+        let active = self.connections.get(reply_to.conn).and_then(|c| c.subscription(number));
+        if let Some(RouteTarget::Member { member, .. }) = active.map(|active| &active.target) {
+            cx.shared.member_limits.set(*member, remaining);
+        }
+        cx.reply(reply_to, Reply::Done);
+    }
+
     /// Removes subscriptions from the router.
     pub(crate) fn unroute(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
         if all.is_empty() {
             return;
         }
-        self.leave_groups(all);
         cx.shared.router.update(|router| all.iter().for_each(|active| active.remove_from(router)));
+        self.leave_groups(cx, all);
     }
 
-    fn leave_groups(&mut self, all: &[ActiveSubscription]) {
+    fn leave_groups(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
         for active in all {
             if let RouteTarget::Member { group, member } = &active.target {
                 self.groups.remove_live(group, member.conn, member.number);
+                cx.shared.member_limits.remove(member);
             }
         }
     }

@@ -76,6 +76,7 @@ fn incremental_alter_configs_changes_only_the_listed_configs() {
             ("min.compaction.lag.ms", SET, Some("5")),
             ("min.cleanable.dirty.ratio", SET, Some("0.01")),
             ("max.message.bytes", SET, Some("1000")),
+            ("max.compaction.lag.ms", SET, Some("9")),
             ("segment.ms", SET, Some("100")),
         ],
     )
@@ -83,6 +84,7 @@ fn incremental_alter_configs_changes_only_the_listed_configs() {
     let compaction = Compaction {
         delete_retention_ms: Some(60_000),
         min_lag_ms: Some(5),
+        max_lag_ms: Some(9),
         min_dirty_percent: Some(1),
     };
     let expected = Retention {

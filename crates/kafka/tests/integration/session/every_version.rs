@@ -118,6 +118,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         Request::Publish(_)
         | Request::Subscribe(_)
         | Request::Unsubscribe(_)
+        | Request::LimitSubscription { .. }
         | Request::AttachSession(_)
         | Request::DetachSession(_)
         | Request::PutSessionState(_)

@@ -181,6 +181,29 @@ fn offset_commit_for_a_deleted_topic_is_rejected() {
 }
 
 #[test]
+fn offset_commit_for_a_missing_partition_is_rejected() {
+    let mut client = TestClient::new();
+    let mut request = commit(&["a"]);
+    let missing =
+        |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
+    request.topics[0].partitions.extend([missing(1), missing(-1)]);
+    client.send(request, 7).unwrap();
+    let (token, _) = client.take_request();
+    client.reply(token, Reply::Streams(vec![stream("a", 1)])).unwrap();
+    let (token, command) = take_command(&mut client);
+    let forwarded: OffsetCommitRequest = in_command(&command, 7);
+    assert_eq!(forwarded.topics[0].partitions.len(), 1);
+    let partitions = vec![OffsetCommitResponsePartition::default()];
+    let topic = OffsetCommitResponseTopic { name: "a".into(), partitions, ..Default::default() };
+    let answer = OffsetCommitResponse { topics: vec![topic], ..Default::default() };
+    client.reply(token, Reply::Coordinator(answer.encode(7))).unwrap();
+    let AnyResponse::OffsetCommit(response) = client.response() else { panic!() };
+    let codes = response.topics[0].partitions.iter().map(|partition| partition.error_code);
+    let unknown = ErrorCode::UnknownTopicOrPartition.number();
+    assert_eq!(codes.collect::<Vec<_>>(), [0, unknown, unknown]);
+}
+
+#[test]
 fn offset_commit_is_submitted_before_a_following_leave() {
     let mut client = TestClient::new();
     let frames = [

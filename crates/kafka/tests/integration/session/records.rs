@@ -195,6 +195,22 @@ fn idempotent_producer_gets_an_id_and_sequence_errors() {
     }
 }
 
+#[test]
+fn produce_error_names_only_the_invalid_records() {
+    let mut client = TestClient::new();
+    for (cause, expected) in [
+        (RequestError::MissingKeys(vec![1, 4]), vec![1, 4]),
+        (RequestError::InvalidRecord("malformed record"), vec![]),
+    ] {
+        let (_, response) = client.exchange(produce(-1, &[batch(0, 10)]), 9, Reply::Error(cause));
+        let AnyResponse::Produce(response) = response else { panic!() };
+        let result = &response.responses[0].partition_responses[0];
+        assert_eq!(result.error_code, ErrorCode::InvalidRecord.number());
+        let named: Vec<i32> = result.record_errors.iter().map(|error| error.batch_index).collect();
+        assert_eq!(named, expected);
+    }
+}
+
 fn fetch(partitions: i32) -> FetchRequest {
     let partitions = (0..partitions)
         .map(|partition| FetchPartition {

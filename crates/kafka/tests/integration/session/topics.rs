@@ -183,7 +183,7 @@ fn declared(topic: CreatableTopic) -> Result<StreamDeclaration, (i16, String)> {
 
 #[test]
 fn create_topic_uses_the_requested_partitions_and_one_replica() {
-    let request = CreatableTopic { num_partitions: 3, replication_factor: 3, ..topic("t") };
+    let request = CreatableTopic { num_partitions: 3, replication_factor: 1, ..topic("t") };
     let request = CreateTopicsRequest { topics: vec![request], ..Default::default() };
     let status = StreamStatus {
         retention: Retention { max_age_ms: Some(1000), ..Retention::default() },
@@ -245,8 +245,10 @@ fn create_topic_rejects_invalid_names_and_counts() {
         let topic = CreatableTopic { num_partitions, ..topic("t") };
         assert_eq!(code(topic), ErrorCode::InvalidPartitions.number());
     }
-    let none = CreatableTopic { replication_factor: 0, ..topic("t") };
-    assert_eq!(code(none), ErrorCode::InvalidReplicationFactor.number());
+    for replication_factor in [0, -2, 2] {
+        let topic = CreatableTopic { replication_factor, ..topic("t") };
+        assert_eq!(code(topic), ErrorCode::InvalidReplicationFactor.number());
+    }
 }
 
 #[test]

@@ -90,6 +90,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::ListOffset(..)
         | Request::Subscribe(_)
         | Request::Unsubscribe(_)
+        | Request::LimitSubscription { .. }
         | Request::Tail(_)
         | Request::AttachSession(_)
         | Request::DetachSession(_)

@@ -121,6 +121,7 @@ impl From<RequestError> for HttpError {
             | RequestError::OutOfRange
             | RequestError::Corrupt
             | RequestError::InvalidRecord(_)
+            | RequestError::MissingKeys(_)
             | RequestError::UnsupportedFormat
             | RequestError::InvalidNumber => Code::Invalid,
             RequestError::TooLarge(_) => Code::TooLarge,

@@ -1,4 +1,4 @@
-//! Iterates over the records of a batch. Their fields are slices of the batch, or of the
+//! Parses the records of a batch. Their fields are slices of the batch, or of the
 //! decompressed block.
 //!
 //! ```text
@@ -7,7 +7,7 @@
 //! ([name length: varint][name][value length: varint][value])*     -1 = null (not for names)
 //! ```
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 
 use super::{BatchError, BatchHeader, HEADER_BYTES, length};
 use crate::format::compression::{self, Codec, DecodeLimits};
@@ -42,49 +42,15 @@ pub fn records(batch: &Bytes) -> Result<Vec<RecordView>, BatchError> {
 ///
 /// See [`records`].
 pub fn records_within(batch: &Bytes, limits: DecodeLimits) -> Result<Vec<RecordView>, BatchError> {
-    RecordIter::open(batch, limits)?.collect()
-}
-
-/// An iterator over the records; it ends after the first error.
-#[derive(Debug)]
-pub(super) struct RecordIter {
-    header: BatchHeader,
-    rest: Bytes,
-    left: u32,
-}
-
-impl RecordIter {
-    pub(super) fn open(batch: &Bytes, limits: DecodeLimits) -> Result<Self, BatchError> {
-        let header = BatchHeader::decode(batch)?;
-        let end = length(batch).ok_or(BatchError::Length)?;
-        if !(HEADER_BYTES..=batch.len()).contains(&end) {
-            return Err(BatchError::Length);
-        }
-        let body = batch.slice(HEADER_BYTES..end);
-        let codec = header.codec()?;
-        let rest = if codec == Codec::None {
-            body
-        } else {
-            compression::decode(codec, &body, limits)?.into()
-        };
-        Ok(Self { header, rest, left: header.count })
+    let header = BatchHeader::decode(batch)?;
+    let block = block(batch, &header, limits)?;
+    let mut rest = &block[..];
+    let mut records = Vec::new();
+    for _ in 0..header.count {
+        let RawRecord { offset, timestamp_ms, tail } = RawRecord::read(&mut rest, &header)?;
+        records.push(RawTail::read(tail)?.view(offset, timestamp_ms, &block)?);
     }
-
-    fn record(&mut self) -> Result<RecordView, BatchError> {
-        let length = varint(&mut self.rest)?;
-        let mut body = take(&mut self.rest, length)?;
-        // Skip the record attributes, which the format does not use.
-        take(&mut body, 1)?;
-        let timestamp_delta = varlong(&mut body)?;
-        let offset_delta = u64::try_from(varint(&mut body)?).map_err(|_| BatchError::Record)?;
-        let timestamp_ms = if self.header.log_append_time() {
-            self.header.max_timestamp_ms
-        } else {
-            self.header.base_timestamp_ms.wrapping_add(timestamp_delta)
-        };
-        let offset = self.header.base.wrapping_add(offset_delta);
-        record(offset, timestamp_ms, body)
-    }
+    if rest.is_empty() { Ok(records) } else { Err(BatchError::Count) }
 }
 
 /// Decodes a record from its tail (key, value and headers), as passed to [`build`](super::build()).
@@ -92,83 +58,130 @@ impl RecordIter {
 /// # Errors
 ///
 /// Returns [`BatchError::Record`] if the tail is malformed.
-pub fn record(offset: u64, timestamp_ms: i64, mut tail: Bytes) -> Result<RecordView, BatchError> {
-    let key = nullable(&mut tail)?;
-    let value = nullable(&mut tail)?;
-    let headers = headers(&mut tail)?;
-    if !tail.is_empty() {
-        return Err(BatchError::Record);
-    }
-    Ok(RecordView { offset, timestamp_ms, key, value, headers })
+pub fn record(offset: u64, timestamp_ms: i64, tail: Bytes) -> Result<RecordView, BatchError> {
+    RawTail::read(&tail)?.view(offset, timestamp_ms, &tail)
 }
 
-impl Iterator for RecordIter {
-    type Item = Result<RecordView, BatchError>;
+/// Returns the encoded records of a batch, decompressed if necessary.
+pub(super) fn block(
+    batch: &Bytes,
+    header: &BatchHeader,
+    limits: DecodeLimits,
+) -> Result<Bytes, BatchError> {
+    let end = length(batch).ok_or(BatchError::Length)?;
+    if !(HEADER_BYTES..=batch.len()).contains(&end) {
+        return Err(BatchError::Length);
+    }
+    let body = batch.slice(HEADER_BYTES..end);
+    let codec = header.codec()?;
+    if codec == Codec::None {
+        return Ok(body);
+    }
+    Ok(compression::decode(codec, &body, limits)?.into())
+}
 
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.left == 0 {
-            if self.rest.is_empty() {
-                return None;
-            }
-            self.rest.clear();
-            return Some(Err(BatchError::Count));
+/// A record whose key, value and headers are not parsed yet.
+pub(super) struct RawRecord<'a> {
+    pub(super) offset: u64,
+    pub(super) timestamp_ms: i64,
+    pub(super) tail: &'a [u8],
+}
+
+impl<'a> RawRecord<'a> {
+    /// Takes the next record from the front of `rest`.
+    pub(super) fn read(rest: &mut &'a [u8], header: &BatchHeader) -> Result<Self, BatchError> {
+        let length = varint(rest)?;
+        let mut body = take(rest, length)?;
+        // Skip the record attributes, which the format does not use.
+        take(&mut body, 1)?;
+        let timestamp_delta = varlong(&mut body)?;
+        let offset_delta = u64::try_from(varint(&mut body)?).map_err(|_| BatchError::Record)?;
+        let timestamp_ms = if header.log_append_time() {
+            header.max_timestamp_ms
+        } else {
+            header.base_timestamp_ms.wrapping_add(timestamp_delta)
+        };
+        Ok(Self { offset: header.base.wrapping_add(offset_delta), timestamp_ms, tail: body })
+    }
+}
+
+/// The key and value of a record, and its headers before they are parsed.
+pub(super) struct RawTail<'a> {
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) header_count: usize,
+    headers: &'a [u8],
+}
+
+impl<'a> RawTail<'a> {
+    pub(super) fn read(mut tail: &'a [u8]) -> Result<Self, BatchError> {
+        let key = nullable(&mut tail)?;
+        let value = nullable(&mut tail)?;
+        let header_count = usize::try_from(varint(&mut tail)?).map_err(|_| BatchError::Record)?;
+        // A header takes at least two bytes. Reject a higher count before allocating for it.
+        if header_count > tail.len() / 2 {
+            return Err(BatchError::Record);
         }
-        self.left -= 1;
-        let record = self.record();
-        if record.is_err() {
-            self.left = 0;
-            self.rest.clear();
+        Ok(Self { key, value, header_count, headers: tail })
+    }
+
+    /// Parses the headers, and calls `each` with the name and value of each.
+    pub(super) fn each_header(
+        &self,
+        mut each: impl FnMut(&'a [u8], Option<&'a [u8]>),
+    ) -> Result<(), BatchError> {
+        let mut rest = self.headers;
+        for _ in 0..self.header_count {
+            let name = nullable(&mut rest)?.ok_or(BatchError::Record)?;
+            each(name, nullable(&mut rest)?);
         }
-        Some(record)
+        if rest.is_empty() { Ok(()) } else { Err(BatchError::Record) }
+    }
+
+    /// Converts the fields to slices of `block`, which must contain them.
+    fn view(
+        &self,
+        offset: u64,
+        timestamp_ms: i64,
+        block: &Bytes,
+    ) -> Result<RecordView, BatchError> {
+        let slice = |part: &[u8]| block.slice_ref(part);
+        let mut headers = Vec::with_capacity(self.header_count);
+        self.each_header(|name, value| headers.push((slice(name), value.map(slice))))?;
+        let (key, value) = (self.key.map(slice), self.value.map(slice));
+        Ok(RecordView { offset, timestamp_ms, key, value, headers })
     }
 }
 
-fn headers(body: &mut Bytes) -> Result<Vec<(Bytes, Option<Bytes>)>, BatchError> {
-    let count = usize::try_from(varint(body)?).map_err(|_| BatchError::Record)?;
-    // A header takes at least two bytes. Reject a higher count before allocating for it.
-    if count > body.len() / 2 {
-        return Err(BatchError::Record);
-    }
-    let mut headers = Vec::with_capacity(count);
-    for _ in 0..count {
-        let name = nullable(body)?.ok_or(BatchError::Record)?;
-        headers.push((name, nullable(body)?));
-    }
-    Ok(headers)
-}
-
-fn nullable(body: &mut Bytes) -> Result<Option<Bytes>, BatchError> {
-    match varint(body)? {
+fn nullable<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
+    match varint(rest)? {
         -1 => Ok(None),
-        length => take(body, length).map(Some),
+        length => take(rest, length).map(Some),
     }
 }
 
-fn take(rest: &mut Bytes, length: i32) -> Result<Bytes, BatchError> {
+fn take<'a>(rest: &mut &'a [u8], length: i32) -> Result<&'a [u8], BatchError> {
     let length = usize::try_from(length).map_err(|_| BatchError::Record)?;
-    if length > rest.len() { Err(BatchError::Record) } else { Ok(rest.split_to(length)) }
+    rest.split_off(..length).ok_or(BatchError::Record)
 }
 
 /// Reads a zigzag number of at most 5 bytes.
-fn varint(rest: &mut Bytes) -> Result<i32, BatchError> {
+fn varint(rest: &mut &[u8]) -> Result<i32, BatchError> {
     let number = unsigned(rest, 5)?;
     let number = u32::try_from(number).map_err(|_| BatchError::Record)?;
     Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
 /// Reads a zigzag number of at most 10 bytes.
-fn varlong(rest: &mut Bytes) -> Result<i64, BatchError> {
+fn varlong(rest: &mut &[u8]) -> Result<i64, BatchError> {
     let number = unsigned(rest, 10)?;
     Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
-fn unsigned(rest: &mut Bytes, bytes_max: u32) -> Result<u64, BatchError> {
+fn unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
     let mut number = 0_u64;
     for index in 0..bytes_max {
-        if rest.is_empty() {
-            return Err(BatchError::Record);
-        }
-        let byte = rest.get_u8();
+        let byte = *rest.split_off_first().ok_or(BatchError::Record)?;
         let bits = u64::from(byte & 0x7f);
         let shifted = bits << (7 * index);
         if shifted >> (7 * index) != bits {

@@ -163,6 +163,43 @@ fn check_enforces_batch_record_and_decompression_limits() {
 }
 
 #[test]
+fn check_limits_keys_and_headers() {
+    let limits = CheckLimits { message_bytes: 100, headers: 4, ..CheckLimits::default() };
+    let result = |tail: Bytes| check(&build([(0, 0, tail)], false), &limits).map(|_| ());
+    let long = vec![7; 100 + RECORD_METADATA_BYTES];
+    let empty: (&[u8], Option<&[u8]>) = (b"", None);
+    assert_eq!(result(tail(Some(&long[..1_000]), Some(&long[..100]), &[empty; 4])), Ok(()));
+    assert_eq!(result(tail(None, None, &[empty; 5])), Err(BatchError::TooManyHeaders(4)));
+    assert_eq!(result(tail(Some(&long), None, &[])), Err(BatchError::TooLarge(100)));
+    assert_eq!(result(tail(None, None, &[(b"a", Some(&long))])), Err(BatchError::TooLarge(100)));
+}
+
+#[test]
+fn check_limits_the_memory_of_decoded_records_and_headers() {
+    let decoded_bytes = 10 * DECODED_RECORD_BYTES;
+    let limits = CheckLimits { decoded_bytes, ..CheckLimits::default() };
+    let empty: (&[u8], Option<&[u8]>) = (b"", None);
+    let result = |records: u64, headers: usize| {
+        let tail = tail(None, None, &vec![empty; headers]);
+        check(&build((0..records).map(|at| (at, 0, &tail)), false), &limits).map(|_| ())
+    };
+    assert_eq!(result(10, 0), Ok(()));
+    assert_eq!(result(11, 0), Err(BatchError::TooLarge(decoded_bytes)));
+    assert_eq!(result(5, 3), Ok(()));
+    assert_eq!(result(5, 4), Err(BatchError::TooLarge(decoded_bytes)));
+}
+
+#[test]
+fn with_max_timestamp_corrects_the_header_and_the_checksum() {
+    let right = client(Codec::Gzip, &[b"one", b"two"], |_| {});
+    let unset = client(Codec::Gzip, &[b"one", b"two"], |bytes| bytes[35..43].fill(0xff));
+    let max_timestamp_ms = checked(&unset).expect("valid").max_timestamp_ms;
+    assert_eq!(with_max_timestamp(unset, max_timestamp_ms), right);
+    let unchanged = with_max_timestamp(right.clone(), max_timestamp_ms);
+    assert_eq!(unchanged.as_ptr(), right.as_ptr());
+}
+
+#[test]
 fn without_preserves_offsets_and_producer() {
     let bytes = client(Codec::Gzip, &[b"one", b"two", b"three"], |bytes| {
         bytes[43..51].copy_from_slice(&77_i64.to_be_bytes());

@@ -167,14 +167,16 @@ impl BrokerHandle {
         let random = next_random(&mut (nth as u64));
         let key = strategy.key(random, message, |conn| self.broker.lock().client_hash(conn));
         let paused = &cx.shared.paused;
-        let choose = |include_paused: bool| {
-            strategy.choose(group.members.len(), (nth, key), |at| {
-                let member = group.members.get(at)?;
-                let is_own = member.no_local && message.publisher == Some(member.conn);
-                (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
-            })
-        };
-        group.members.get(choose(false).or_else(|| choose(true))?)
+        cx.shared.member_limits.choose(|is_below_limit| {
+            let choose = |include_paused: bool| {
+                strategy.choose(group.members.len(), (nth, key), |at| {
+                    let member = group.members.get(at).filter(|member| is_below_limit(member))?;
+                    let is_own = member.no_local && message.publisher == Some(member.conn);
+                    (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
+                })
+            };
+            group.members.get(choose(false).or_else(|| choose(true))?)
+        })
     }
 }
 

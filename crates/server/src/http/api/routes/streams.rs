@@ -106,6 +106,13 @@ fn check_range(
 fn check_retention(name: &str, retention: &Retention) -> ApiResult<()> {
     check_range(name, "max_per_subject", retention.max_per_subject, 1..=PER_SUBJECT_MAX)?;
     check_range(name, "min_dirty_percent", retention.min_dirty_percent.map(u32::from), 0..=100)?;
+    if retention
+        .max_compaction_lag_ms
+        .is_some_and(|max| Some(max) < retention.min_compaction_lag_ms)
+    {
+        let message = "max_compaction_lag_ms must not be less than min_compaction_lag_ms";
+        return Err(HttpError::invalid(message).for_resource("stream", name));
+    }
     let is_bounded = retention.max_bytes.is_some() || retention.max_records.is_some();
     if retention.discard == Discard::New && !is_bounded {
         let message = "discard \"new\" requires max_bytes or max_records";
@@ -291,6 +298,7 @@ fn retention(of: &protocol::Retention) -> Retention {
         },
         delete_retention_ms: of.compaction.delete_retention_ms,
         min_compaction_lag_ms: of.compaction.min_lag_ms,
+        max_compaction_lag_ms: of.compaction.max_lag_ms,
         min_dirty_percent: of.compaction.min_dirty_percent,
         max_message_bytes: of.max_message_bytes,
         max_pinned_bytes: of.max_pinned_bytes,
@@ -314,6 +322,7 @@ fn to_broker_retention(retention: &Retention) -> protocol::Retention {
         compaction: Compaction {
             delete_retention_ms: retention.delete_retention_ms,
             min_lag_ms: retention.min_compaction_lag_ms,
+            max_lag_ms: retention.max_compaction_lag_ms,
             min_dirty_percent: retention.min_dirty_percent,
         },
         max_message_bytes: retention.max_message_bytes,
