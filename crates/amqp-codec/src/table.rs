@@ -124,7 +124,8 @@ pub enum Value<'a> {
     I32(i32),
     /// `i`
     U32(u32),
-    /// `l`, which is unsigned in the specification.
+    /// `l`, which is unsigned in the specification, or `L`, the specification's signed type. It is
+    /// written as `l`.
     I64(i64),
     /// `f`
     F32(f32),
@@ -255,7 +256,7 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, FieldError> {
         b'u' => Value::U16(u16::from_be_bytes(take_array(rest)?)),
         b'I' => Value::I32(i32::from_be_bytes(take_array(rest)?)),
         b'i' => Value::U32(u32::from_be_bytes(take_array(rest)?)),
-        b'l' => Value::I64(i64::from_be_bytes(take_array(rest)?)),
+        b'l' | b'L' => Value::I64(i64::from_be_bytes(take_array(rest)?)),
         b'f' => Value::F32(f32::from_be_bytes(take_array(rest)?)),
         b'd' => Value::F64(f64::from_be_bytes(take_array(rest)?)),
         b'D' => {
@@ -467,6 +468,12 @@ mod tests {
         assert_eq!(check(b"\x01aF\x00\x00\x00\x02\x05a"), Err(FieldError::Truncated));
         assert_eq!(check(b"\x01aU\x00\x00"), Err(FieldError::ValueType));
         assert_eq!(check(b"\x01a"), Err(FieldError::Truncated));
+    }
+
+    #[test]
+    fn capital_l_is_a_signed_64_bit_integer() {
+        let table = Table::checked(Bytes::from_static(b"\x01aL\xff\xff\xff\xff\xff\xff\xff\xfe"));
+        assert_eq!(table.expect("a valid table").view().get("a"), Some(Value::I64(-2)));
     }
 
     #[test]
