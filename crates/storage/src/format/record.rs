@@ -23,6 +23,8 @@ use crate::format::batch::{self, RecordView};
 /// Names of the reserved headers.
 mod name {
     pub(super) const PREFIX: &[u8] = b"robust.";
+    /// The prefix that is added to a publisher's header whose name starts with [`PREFIX`].
+    pub(super) const ESCAPE: &[u8] = b"robust.user.";
     pub(super) const CONTENT_TYPE: &[u8] = b"robust.content-type";
     pub(super) const REPLY_TO: &[u8] = b"robust.reply-to";
     pub(super) const REPLY_EXCHANGE: &[u8] = b"robust.reply-space";
@@ -65,7 +67,7 @@ pub fn encode(address: &Address, record: &Record) -> Bytes {
         length += bytes_length(Some(name)) + parts_length(value);
     });
     for header in &record.headers {
-        length += bytes_length(Some(&header.name)) + bytes_length(header.value.as_deref());
+        length += parts_length(stored_name(header)) + bytes_length(header.value.as_deref());
     }
     let key_length = key.length();
     length += batch::varint_length(signed(key_length)) + key_length;
@@ -78,7 +80,7 @@ pub fn encode(address: &Address, record: &Record) -> Bytes {
     put_bytes(&mut out, record.value.as_deref());
     batch::put_varint(&mut out, signed(count));
     for header in &record.headers {
-        put_bytes(&mut out, Some(&header.name));
+        put_parts(&mut out, stored_name(header));
         put_bytes(&mut out, header.value.as_deref());
     }
     each_reserved(address, record, |name, value| {
@@ -87,6 +89,12 @@ pub fn encode(address: &Address, record: &Record) -> Bytes {
     });
     debug_assert_eq!(out.len(), length, "the computed length matches the encoding");
     out.freeze()
+}
+
+/// Returns the two parts of the stored name of a publisher's header. The name is escaped if it
+/// could be read as a reserved header.
+fn stored_name(header: &Header) -> [&[u8]; 2] {
+    [if header.name.starts_with(name::PREFIX) { name::ESCAPE } else { b"" }, &header.name]
 }
 
 /// The stored key of a record.
@@ -168,6 +176,10 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
     let mut reader = ReservedHeaders::default();
     for (name, value) in &view.headers {
         match value {
+            _ if name.starts_with(name::ESCAPE) => {
+                let name = name.slice(name::ESCAPE.len()..);
+                record.headers.push(Header { name, value: value.clone() });
+            }
             Some(value) if name.starts_with(name::PREFIX) => reader.take(name, value),
             _ => record.headers.push(Header { name: name.clone(), value: value.clone() }),
         }
