@@ -35,6 +35,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
           runbook_url: docs/operations/runbook.md#robustdiskspace
+      - alert: RobustBacklog
+        expr: robust_alarm{alarm="backlog"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Unconsumed messages of sessions and queues are filling the disk of {{ $labels.instance }}"
+          runbook_url: docs/operations/runbook.md#robustbacklog
       - alert: RobustMemory
         expr: robust_alarm{alarm="memory"} == 1
         for: 5m

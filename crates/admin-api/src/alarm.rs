@@ -8,8 +8,8 @@ use utoipa::{IntoParams, ToSchema};
 pub struct Alarm {
     /// The sequence number of the alarm.
     pub number: u64,
-    /// The alarm type: `disk_space`, `memory`, `slow_syncs`, `storage_poisoned`, `certificate` or
-    /// `open_files`.
+    /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
+    /// `certificate` or `open_files`.
     pub kind: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,

@@ -6,7 +6,7 @@
 //!
 //! Classic and quorum queues have the same implementation: one copy that is synced before it is
 //! confirmed. Each type therefore accepts the other's arguments (`x-max-priority`,
-//! `x-delivery-limit`).
+//! `x-delivery-limit`). A quorum queue also stores transient messages.
 
 use amqp_codec::{Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
@@ -77,6 +77,10 @@ const QUEUE_ARGUMENTS: &[(&str, ArgumentType, Support)] = &[
     ("x-stream-max-segment-size-bytes", ArgumentType::Integer(0), Support::Unsupported),
     ("x-stream-filter-size-bytes", ArgumentType::Integer(0), Support::Unsupported),
 ];
+
+/// The consumer arguments that RabbitMQ rejects on classic and quorum queues.
+const STREAM_CONSUMER_ARGUMENTS: [&str; 3] =
+    ["x-stream-offset", "x-stream-filter", "x-stream-match-unfiltered"];
 
 /// The argument that selects one of RabbitMQ's queue types.
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -267,6 +271,8 @@ fn options(arguments: TableRef<'_>, quorum: bool) -> Result<QueueOptions, AmqpEr
         no_pull: single_active && quorum,
         delivery_limit: delivery_limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
         report_delivery_count: quorum || delivery_limit.is_some(),
+        store_all: quorum,
+        keep_dead_letters: text("x-dead-letter-strategy") == Some(&b"at-least-once"[..]),
     })
 }
 
@@ -289,11 +295,16 @@ pub(crate) fn exchange(arguments: TableRef<'_>, name: &[u8]) -> Result<Bytes, Am
 ///
 /// # Errors
 ///
-/// Returns 406 if the priority is not an integer and 540 for an unsupported feature.
+/// Returns 406 if the priority is not an integer or an argument needs a stream queue, and 540 for
+/// an unsupported feature.
 pub(crate) fn consumer(arguments: TableRef<'_>, queue: &[u8]) -> Result<i32, AmqpError> {
     let object = Resource::Queue(queue);
     if arguments.get("x-consumer-timeout").is_some() {
         return Err(object.unsupported_argument("x-consumer-timeout"));
+    }
+    if let Some(name) = STREAM_CONSUMER_ARGUMENTS.iter().find(|name| arguments.get(name).is_some())
+    {
+        return Err(object.invalid_argument(name, "only stream queues support it"));
     }
     let Some(value) = arguments.get("x-priority") else { return Ok(0) };
     check_type(&object, "x-priority", ArgumentType::Integer(i64::MIN), value)?;
@@ -491,12 +502,16 @@ mod tests {
             no_pull: false,
             delivery_limit: Some(5),
             report_delivery_count: true,
+            store_all: false,
+            keep_dead_letters: false,
         };
         assert_eq!(options_of(&table), expected);
         let quorum = TableWriter::new()
             .with("x-queue-type", Value::LongStr(b"quorum"))
             .with("x-single-active-consumer", Value::Bool(true));
+        let quorum = quorum.with("x-dead-letter-strategy", Value::LongStr(b"at-least-once"));
         let quorum = options_of(&quorum);
+        assert!(quorum.store_all && quorum.keep_dead_letters);
         assert!(quorum.report_delivery_count && quorum.no_pull && quorum.delivery_limit.is_none());
     }
 
@@ -594,6 +609,15 @@ mod tests {
         assert_eq!(queue_arguments(&limits), parsed.compared);
         let plain = checked(&TableWriter::new()).expect("accepted");
         assert_eq!(queue_arguments(&QueueOptions::default()), plain.compared);
+    }
+
+    #[test]
+    fn stream_consumer_arguments_are_rejected() {
+        for name in STREAM_CONSUMER_ARGUMENTS {
+            let table = TableWriter::new().with(name, Value::LongStr(b"first"));
+            let error = consumer(table.view(), b"q").expect_err("rejected");
+            assert_eq!(error.code, ReplyCode::PreconditionFailed, "{name}");
+        }
     }
 
     #[test]

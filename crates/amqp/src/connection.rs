@@ -8,7 +8,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 use protocol::{
-    Consume, ExchangeDeclaration, Node, QueueDeclaration, Request, RequestId, Settlement,
+    Binding, Consume, ExchangeDeclaration, Node, QueueDeclaration, Request, RequestId, Settlement,
 };
 
 use crate::channel::{Channel, ChannelSlot};
@@ -41,6 +41,9 @@ pub(crate) struct OpenConnection {
     /// Whether the connection declared an exclusive queue, which must be deleted before close-ok is
     /// sent.
     pub(crate) exclusive: bool,
+    /// Whether the connection has declared a quorum queue. Its transient publishes then ask for a
+    /// reply too, so that a later basic.get waits until they are stored.
+    pub(crate) uses_quorum: bool,
     /// The total size of incomplete message bodies.
     pub(crate) assembling: usize,
     generations: u64,
@@ -101,7 +104,9 @@ pub(crate) enum Continuation {
     },
     /// Continues a bind after its source exchange has been looked up.
     BindFrom(BindRequest),
-    Bind(BindRequest),
+    /// Completes a bind or unbind. The binding, if there is one, is the second one that the key
+    /// needs and is submitted next.
+    Bind(BindRequest, Option<Box<Binding>>),
     DeclareQueue {
         declaration: QueueDeclaration,
         nowait: bool,
@@ -237,6 +242,7 @@ impl OpenConnection {
             pending_method: None,
             exchanges: ExchangeCache::default(),
             exclusive: false,
+            uses_quorum: false,
             assembling: 0,
             generations: 0,
             numbers: 0,
@@ -320,7 +326,8 @@ impl OpenConnection {
         method: (u16, u16),
         error: AmqpError,
     ) -> Result<(), Termination> {
-        let error = error.with_method(method).with_user(&self.client.user);
+        let error = error.with_method(method).in_vhost(self.client.vhost.as_deref());
+        let error = error.with_user(&self.client.user);
         if channel == 0 || error.code.is_hard() {
             return Err(Termination::Error(error));
         }

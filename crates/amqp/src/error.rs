@@ -6,8 +6,8 @@
 use amqp_codec::{DecodeError, ReplyCode, ShortStr, basic, exchange, queue};
 use protocol::RequestError;
 
-/// The default virtual host, which refers to the user's own tenant. Error texts always use this
-/// name.
+/// The default virtual host, which refers to the user's own tenant. Error texts are built with
+/// this name, and [`AmqpError::in_vhost`] replaces it.
 pub(crate) const VHOST: &str = "/";
 
 /// A channel or connection exception.
@@ -51,6 +51,13 @@ impl AmqpError {
     /// Sets the failed method, unless it is already set.
     pub(crate) fn with_method(self, method: (u16, u16)) -> Self {
         if self.method == (0, 0) { Self { method, ..self } } else { self }
+    }
+
+    /// Names the connection's virtual host in the text, if it is not the default one.
+    pub(crate) fn in_vhost(self, vhost: Option<&[u8]>) -> Self {
+        let Some(vhost) = vhost.map(String::from_utf8_lossy) else { return self };
+        let [default, actual] = [VHOST, &*vhost].map(|name| format!("' in vhost '{name}'"));
+        Self { text: self.text.replacen(&default, &actual, 1), ..self }
     }
 
     /// Completes the text of a permission error with the permission and the user. Other errors are
@@ -114,8 +121,15 @@ impl Resource<'_> {
     }
 
     pub(crate) fn reserved(&self) -> AmqpError {
-        let text =
-            format!("{} name '{}' contains reserved prefix 'amq.*'", self.kind(), self.name());
+        let name = self.name();
+        let prefix = name.split_inclusive(['.', '/']).next().unwrap_or_default();
+        let text = format!("{} name '{name}' contains reserved prefix '{prefix}*'", self.kind());
+        AmqpError::new(ReplyCode::AccessRefused, text)
+    }
+
+    /// Returns the error for a publish to an internal exchange.
+    pub(crate) fn internal(&self) -> AmqpError {
+        let text = format!("cannot publish to internal {}", self.description());
         AmqpError::new(ReplyCode::AccessRefused, text)
     }
 

@@ -15,7 +15,7 @@ use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
 use model::subject::Subject;
-use protocol::{BindTarget, DeadLetter, Declare, ExchangeDeclaration};
+use protocol::{BindTarget, Binding, DeadLetter, Declare, ExchangeDeclaration};
 
 use crate::error::AmqpError;
 
@@ -115,7 +115,9 @@ pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
 
 /// Caches recently used exchanges, so that a publish does not need a lookup each time.
 ///
-/// The deletion of an exchange by another connection is noticed within [`ExchangeCache::TTL`].
+/// The broker checks the exchange of every publish again, so no confirm depends on an entry. A
+/// publisher that asks for no reply learns of a deletion within [`ExchangeCache::TTL`]. Bindings do
+/// not use the cache, because the exchange may have been declared again with another type.
 #[derive(Debug, Default)]
 pub(crate) struct ExchangeCache(HashMap<ShortStr, (ExchangeInfo, Instant)>);
 
@@ -238,6 +240,17 @@ pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, F
             Ok((if private { Exchange::named(PRIVATE) } else { exchange_id }, filter))
         }
     }
+}
+
+/// Returns the second binding that a key on `amq.topic` needs if it starts with a wildcard. It
+/// matches the routing keys that start with `$`, which are in AMQP's private exchange.
+pub(crate) fn private_binding(binding: &Binding) -> Option<Binding> {
+    let is_literal = matches!(binding.filter.tokens().next(), None | Some(FilterToken::Literal(_)));
+    (binding.source.is_shared() && !is_literal).then(|| Binding {
+        source: Exchange::named(PRIVATE),
+        filter: binding.filter.clone().with_scope(WildcardScope::All),
+        ..binding.clone()
+    })
 }
 
 /// Returns the exchange name and routing key to report in a delivery.

@@ -12,11 +12,11 @@ use crate::error::{AmqpError, VHOST};
 use crate::sasl::{self, SaslError, SaslResponse};
 use crate::session::Termination;
 
-/// The capabilities that the server advertises. `connection.blocked` is not listed, because the
-/// storage engine does not signal pressure before it starts to reject writes.
+/// The capabilities that the server advertises.
 const CAPABILITIES: &[&str] = &[
     "authentication_failure_close",
     "basic.nack",
+    "connection.blocked",
     "consumer_cancel_notify",
     "consumer_priorities",
     "direct_reply_to",
@@ -34,6 +34,8 @@ const RABBITMQ_VERSION: &[u8] = b"3.13.0";
 pub(crate) struct ClientInfo {
     /// The user name.
     pub(crate) user: Vec<u8>,
+    /// The virtual host that the client has opened, unless it is `/`.
+    pub(crate) vhost: Option<Bytes>,
     /// The `connection_name` client property.
     name: Bytes,
     /// Whether the client expects connection.close when authentication fails.
@@ -134,6 +136,7 @@ pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authentic
     let can = |name| capabilities.get(name) == Some(Value::Bool(true));
     let client = |user| ClientInfo {
         user,
+        vhost: None,
         name: name.clone(),
         auth_failure_close: can("authentication_failure_close"),
         mechanism: ok.mechanism.to_string(),

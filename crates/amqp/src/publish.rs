@@ -3,8 +3,9 @@
 //!
 //! ```text
 //! persistent   the broker replies when the message is stored
-//! transient    the broker replies when the message is routed
-//! transient, without confirms and not mandatory: no reply is requested
+//! transient    the broker replies when the message is routed, or stored for a quorum queue
+//! transient, without confirms and not mandatory: no reply is requested, unless the connection has
+//!              declared a quorum queue
 //! ```
 
 use amqp_codec::{ContentHeader, ReplyCode, ShortStr, basic};
@@ -19,7 +20,6 @@ use crate::deliver::put_content;
 use crate::error::{AmqpError, Resource, not_implemented, too_large};
 use crate::exchange::{self, ExchangeInfo};
 use crate::field_map;
-use crate::handshake::stripped;
 use crate::session::{Context, Termination};
 
 /// The maximum total size of incomplete messages on all channels of a connection.
@@ -51,7 +51,7 @@ impl OpenConnection {
         match self.exchanges.get(&publish.exchange, cx.now.instant) {
             Some(exchange) => self.publish_to(number, &exchange, publish),
             None => {
-                let name = stripped(&publish.exchange).into_bytes();
+                let name = Bytes::copy_from_slice(publish.exchange.as_bytes());
                 let step = Continuation::PublishTo(publish);
                 self.submit(cx, number, PUBLISH, step, Request::DescribeExchange(name));
                 Ok(())
@@ -67,7 +67,7 @@ impl OpenConnection {
         publish: basic::Publish,
     ) -> Result<(), AmqpError> {
         if exchange.internal {
-            return Err(internal(&publish.exchange));
+            return Err(exchange_resource(&publish.exchange).internal());
         }
         let address = match self.last_route(number, &publish) {
             Some(address) => address,
@@ -150,6 +150,7 @@ impl OpenConnection {
         content: Content,
     ) -> Result<(), AmqpError> {
         let Content { method, mut properties, body } = content;
+        let uses_quorum = self.uses_quorum;
         let Some(channel) = self.channel(number) else { return Ok(()) };
         if properties.view().reply_to == Some(field_map::DIRECT_REPLY_TO) {
             let Some(address) = channel.reply_address.as_ref().and_then(exchange::reply_text)
@@ -180,7 +181,7 @@ impl OpenConnection {
             *last += 1;
             *last
         });
-        if confirm.is_none() && !method.mandatory && !persistent {
+        if confirm.is_none() && !method.mandatory && !persistent && !uses_quorum {
             cx.out.send_oneway(request);
             return Ok(());
         }
@@ -226,6 +227,10 @@ impl OpenConnection {
                     cx.send(number, basic::Ack { delivery_tag, multiple: false });
                 }
                 Ok(())
+            }
+            Err(RequestError::Reserved) => {
+                self.exchanges.remove(&pending.exchange);
+                Err((number, exchange_resource(&pending.exchange).internal()))
             }
             Err(
                 rejection @ (RequestError::NotFound
@@ -287,11 +292,6 @@ fn was_routed(reply: &Reply, to_queue: bool) -> Result<bool, &RequestError> {
 /// Returns the resource for error texts, in which the default exchange is called `amq.default`.
 fn exchange_resource(exchange: &ShortStr) -> Resource<'_> {
     Resource::Exchange(if exchange.is_empty() { b"amq.default" } else { exchange.as_bytes() })
-}
-
-fn internal(exchange: &ShortStr) -> AmqpError {
-    let text = format!("cannot publish to internal exchange '{exchange}' in vhost '/'");
-    AmqpError::new(ReplyCode::AccessRefused, text)
 }
 
 /// Sends basic.return, which must precede the confirm of the same message.

@@ -117,7 +117,11 @@ impl OpenConnection {
                 self.on_delete_exchange(cx, number, &name, nowait, reply)
             }
             Continuation::BindFrom(bind) => self.on_bind_from(cx, number, bind, reply),
-            Continuation::Bind(bind) => self.on_bind(cx, number, &bind, reply),
+            Continuation::Bind(bind, Some(next)) if matches!(reply, Reply::Done) => {
+                self.submit_binding(cx, number, bind, *next);
+                Ok(())
+            }
+            Continuation::Bind(bind, _) => self.on_bind(cx, number, &bind, reply),
             Continuation::DeclareQueue { declaration, nowait } => {
                 self.on_declare_queue(cx, number, &declaration, nowait, reply)
             }
@@ -126,6 +130,7 @@ impl OpenConnection {
             }
             Continuation::CheckQueue { name, nowait } => match reply {
                 Reply::Queue(status) => {
+                    self.uses_quorum |= status.declaration.options().store_all;
                     let counts = (status.ready, status.consumers);
                     self.send_queue_declare_ok(cx, number, &name, nowait, counts);
                     Ok(())
@@ -312,6 +317,7 @@ impl OpenConnection {
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
                 self.exclusive |= declaration.exclusive;
+                self.uses_quorum |= declaration.options().store_all;
                 self.send_queue_declare_ok(cx, number, &name, nowait, (*ready, *consumers));
                 Ok(())
             }

@@ -233,10 +233,11 @@ impl AmqpSession {
         reply: &Reply,
     ) -> Result<(), Termination> {
         let stage = std::mem::replace(&mut self.stage, Stage::Starting);
-        let Stage::SelectingVhost(client, params, tenant) = stage else { return Ok(()) };
+        let Stage::SelectingVhost(mut client, params, tenant) = stage else { return Ok(()) };
         if !matches!(reply, Reply::Done) {
             return Err(handshake::vhost_access_refused(&client, &tenant, reply).into());
         }
+        client.vhost = Some(tenant);
         self.stage = self.open(cx, *client, params);
         Ok(())
     }

@@ -11,7 +11,7 @@ use crate::bind;
 use crate::connection::{BindDestination, BindRequest, Continuation, OpenConnection};
 use crate::dispatch::unimplemented_method;
 use crate::error::{AmqpError, Resource, default_exchange};
-use crate::exchange::{ExchangeInfo, ExchangeType, bind_target, predeclared};
+use crate::exchange::{ExchangeInfo, ExchangeType, bind_target, predeclared, private_binding};
 use crate::field_map::DIRECT_REPLY_TO;
 use crate::handshake::stripped;
 use crate::session::Context;
@@ -249,7 +249,7 @@ impl OpenConnection {
         if bind.source.is_empty() || to_default {
             return Err(default_exchange());
         }
-        match self.exchanges.get(&bind.source, cx.now.instant) {
+        match predeclared(bind.source.as_bytes()) {
             Some(source) => self.bind_from(cx, number, &source, bind),
             None => {
                 let request = Request::DescribeExchange(bind.source.clone().into_bytes());
@@ -273,10 +273,22 @@ impl OpenConnection {
             BindDestination::Exchange(name) => bind_target(name),
         };
         let binding: Binding = bind::binding(source, target, &bind.key, bind.arguments.view())?;
+        self.submit_binding(cx, number, bind, binding);
+        Ok(())
+    }
+
+    /// Asks the broker to create or remove one binding.
+    pub(crate) fn submit_binding(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        bind: BindRequest,
+        binding: Binding,
+    ) {
+        let next = private_binding(&binding).map(Box::new);
         let request = if bind.unbind { Request::Unbind(binding) } else { Request::Bind(binding) };
         let id = bind_id(&bind);
-        self.submit(cx, number, id, Continuation::Bind(bind), request);
-        Ok(())
+        self.submit(cx, number, id, Continuation::Bind(bind, next), request);
     }
 
     /// Sends bind-ok or unbind-ok, unless `nowait` is set.

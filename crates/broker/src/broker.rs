@@ -40,7 +40,7 @@ use crate::coordinators::Coordinators;
 use crate::event::EventSender;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
-use crate::pins::DroppedRecords;
+use crate::pins::{ConsumerBacklog, DroppedRecords};
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
@@ -180,12 +180,13 @@ impl Broker {
         }
     }
 
-    /// Submits the buffered cursors, settlements and audit events immediately.
+    /// Writes the buffered cursors, settlements and audit events at shutdown. It can block.
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
         self.lock().flush(&cx);
         self.shared.audit.flush(&cx);
+        self.lock().queues.record_clean_shutdown(&*self.shared.engine);
     }
 
     /// Returns the tenant name, which is empty for the default tenant.
@@ -210,6 +211,12 @@ impl Broker {
     /// Returns the `limit` sessions and queues that have lost the most records to the pin limit.
     pub fn dropped_records(&self, limit: usize) -> Vec<DroppedRecords> {
         self.lock().pins.dropped_records(limit)
+    }
+
+    /// Returns the `limit` sessions and durable queues with the largest backlogs.
+    pub fn largest_backlogs(&self, limit: usize) -> Vec<ConsumerBacklog> {
+        let state = self.lock();
+        state.pins.largest_backlogs(&state.sessions, &state.queues, limit)
     }
 
     /// Returns the reason why publishing is blocked, or `None` if it is not.

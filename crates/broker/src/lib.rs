@@ -64,7 +64,7 @@ pub use event::{BrokerEvent, EventSender};
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
 pub use meta::catalog::PARTITIONS_MAX;
 pub use node::{cluster_id, node_secret};
-pub use pins::DroppedRecords;
+pub use pins::{ConsumerBacklog, DroppedRecords};
 pub use retained::store::RetainedLimits;
 pub use routing::balance::BalanceStrategy;
 pub use routing::bindings::exchange_name;

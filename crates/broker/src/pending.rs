@@ -166,6 +166,14 @@ impl DeadLetterSource {
         }
     }
 
+    /// Returns `true` if the original is kept until a destination accepts the copy.
+    pub(crate) fn is_kept(&self) -> bool {
+        match self {
+            Self::Queue(dead) => dead.is_kept,
+            Self::Consumer(_) => false,
+        }
+    }
+
     pub(crate) fn reason(&self) -> DeadLetterReason {
         match self {
             Self::Queue(dead) => dead.reason,

@@ -1,11 +1,13 @@
-//! Pin limits. Records that a durable session or queue has not consumed are pinned past the
-//! stream's retention, but only up to a limit.
+//! Pinned records. Records that a durable session or queue has not consumed are pinned past the
+//! stream's retention (ADR 39).
 //!
-//! Each stream limits the bytes and the time that one session or queue can pin. Records that no
-//! session needs are unpinned first. Beyond the limit, the session's ack floor moves to the log's
-//! start offset, or the queue drops its references. Dropped records are counted per session or
-//! queue, logged at most once per hour, and exported as metrics. A stuck consumer therefore uses
-//! bounded disk space, and no record is dropped silently.
+//! By default they stay pinned until they are consumed. Records that no session needs are unpinned,
+//! and the total size and the largest backlogs are reported for the `backlog` alarm.
+//!
+//! A stream can limit the bytes and the time that one session or queue pins. Beyond such a limit,
+//! the session's ack floor moves to the log's start offset, or the queue drops its references.
+//! Dropped records are counted per session or queue, logged at most once per hour, and exported as
+//! metrics.
 //!
 //! The spool has no pin limit, because queues have their own limits.
 
@@ -22,7 +24,7 @@ use storage::{Bounds, Engine, LogId, Op, Reference, WriteMode};
 use self::scan::UnpinScanner;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
-use crate::context::metrics::add;
+use crate::context::metrics::{add, set};
 use crate::context::tables::SPOOL;
 use crate::context::timers::Timers;
 use crate::queues::{Queue, Queues};
@@ -30,10 +32,11 @@ use crate::sessions::Sessions;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::retention::max_age;
 
-/// Default maximum time that an expired record stays pinned.
-const DEFAULT_MAX_PINNED_AGE_MS: u64 = 7 * 86_400_000;
-/// Default maximum pinned bytes per session or queue, for a stream without a size limit.
-const DEFAULT_MAX_PINNED_BYTES: u64 = 1 << 30;
+/// The time after which expired records are scanned even if they are few, for a stream without a
+/// maximum pinned age.
+const SCAN_AGE_MS: u64 = 86_400_000;
+/// The highest threshold of pinned bytes for a scan, for a stream without a pinned byte limit.
+const SCAN_BYTES_MAX: u64 = 64 << 20;
 /// Assumed record size when a log has no visible record to measure.
 const RECORD_BYTES: u64 = 1 << 10;
 /// Maximum number of logs checked per tick.
@@ -58,10 +61,24 @@ pub struct DroppedRecords {
     pub records: u64,
 }
 
+/// The stored messages that a durable session or queue has not consumed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerBacklog {
+    /// The consumer: `session NAME` or `queue NAME`.
+    pub consumer: String,
+    /// The number of messages. For a session, these are the expired records that the last unpin
+    /// scans found.
+    pub messages: u64,
+    /// The estimated size of the messages in bytes.
+    pub bytes: u64,
+}
+
 /// The drop counters, and the state of the logs that have pinned records.
 #[derive(Debug, Default)]
 pub(crate) struct PinLimiter {
     history: BTreeMap<LogId, StartOffsetHistory>,
+    /// The pinned bytes of each log that has any, as of its last check.
+    pinned_bytes: BTreeMap<LogId, u64>,
     scanner: UnpinScanner,
     dropped: BTreeMap<String, DropCounter>,
     /// The last stream and the last queue that were checked in this round.
@@ -73,6 +90,7 @@ impl PinLimiter {
     /// Forgets a log that has no pinned records or was deleted.
     pub(crate) fn forget_log(&mut self, log: LogId) {
         self.history.remove(&log);
+        self.pinned_bytes.remove(&log);
         self.scanner.forget(log);
     }
 
@@ -87,11 +105,15 @@ impl PinLimiter {
         queues: &mut Queues,
     ) {
         let limits = self.due_limits(cx, catalog);
+        let total: u64 = self.pinned_bytes.values().sum();
+        set(&cx.counters().pinned_bytes, usize::try_from(total).unwrap_or(usize::MAX));
         if limits.is_empty() {
             return;
         }
         self.unpin_aged_for_sessions(cx, commits, sessions, &limits);
-        self.unpin_for_queues(cx, catalog, queues, &limits);
+        if limits.values().any(|limit| limit.is_exceeded()) {
+            self.unpin_for_queues(cx, catalog, queues, &limits);
+        }
         self.start_scan(cx, timers, commits, sessions, &limits);
     }
 
@@ -107,18 +129,16 @@ impl PinLimiter {
             }
             looked_at += 1;
             upto = Some(stream.name.clone());
-            if stream.name == SPOOL {
-                continue;
-            }
             for log in stream.logs.iter().map(|log| LogId(*log)) {
                 looked_at += 1;
                 let history = self.history.entry(log).or_default();
-                match PinLimit::of(engine, log, &stream.retention, history) {
-                    Some(limit) if limit.is_due() => {
-                        limits.insert(log, limit);
-                    }
-                    Some(_) => {}
-                    None => self.forget_log(log),
+                let Some(limit) = PinLimit::of(engine, log, &stream.retention, history) else {
+                    self.forget_log(log);
+                    continue;
+                };
+                self.pinned_bytes.insert(log, limit.pinned_bytes);
+                if limit.is_due() && stream.name != SPOOL {
+                    limits.insert(log, limit);
                 }
             }
         }
@@ -267,6 +287,32 @@ impl PinLimiter {
         all.truncate(limit);
         all
     }
+
+    /// Returns the `limit` sessions and durable queues with the largest backlogs.
+    pub(crate) fn largest_backlogs(
+        &self,
+        sessions: &Sessions,
+        queues: &Queues,
+        limit: usize,
+    ) -> Vec<ConsumerBacklog> {
+        let of_queues = queues.iter().filter(|queue| queue.declaration.durable).map(|queue| {
+            let messages = queue.len() as u64 + queue.unacked();
+            // The sizes of restored and unacknowledged messages are not known.
+            let bytes = queue.ready_bytes().max(messages * RECORD_BYTES);
+            (bytes, messages, "queue", &queue.declaration.name[..])
+        });
+        let of_sessions = self.scanner.largest_sessions().into_iter().filter_map(|(id, needed)| {
+            Some((needed.bytes, needed.records, "session", &sessions.get(id)?.name[..]))
+        });
+        let mut all: Vec<_> = of_queues.chain(of_sessions).filter(|one| one.0 > 0).collect();
+        all.sort_unstable_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+        let backlog = |(bytes, messages, kind, name): (u64, u64, &str, &[u8])| ConsumerBacklog {
+            consumer: format!("{kind} {}", name.escape_ascii()),
+            messages,
+            bytes,
+        };
+        all.into_iter().take(limit).map(backlog).collect()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -304,10 +350,14 @@ impl StartOffsetHistory {
 struct PinLimit {
     /// The start offset of the log.
     first: u64,
-    /// Records below this offset have exceeded the maximum pinned age.
+    /// Records below this offset have exceeded the maximum pinned age. It is 0 without that limit.
     aged: u64,
-    /// Maximum pinned bytes per session or queue.
+    /// Maximum pinned bytes per session or queue. It is `u64::MAX` without that limit.
     max_bytes: u64,
+    /// Records below this offset are due for a scan because of their age.
+    scan_below: u64,
+    /// The newly expired bytes that start a scan.
+    scan_bytes: u64,
     /// Approximate pinned bytes of the whole log.
     pinned_bytes: u64,
     /// Average record size.
@@ -324,7 +374,7 @@ impl PinLimit {
         let bounds = engine.bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
         let Bounds { first, pinned_bytes, .. } = bounds;
         let now_ms = engine.clock_ms();
-        let age_ms = retention.max_pinned_age_ms.unwrap_or(DEFAULT_MAX_PINNED_AGE_MS);
+        let age_ms = retention.max_pinned_age_ms.unwrap_or(SCAN_AGE_MS);
         let mut aged = history.record(now_ms, first, age_ms);
         // Records appended this long ago have exceeded the age limit, even if no sample shows it
         // because the server restarted.
@@ -332,14 +382,22 @@ impl PinLimit {
             let oldest = now_ms.saturating_sub_unsigned(max_age.saturating_add(age_ms));
             aged = aged.max(engine.appended_since(log, oldest).unwrap_or(0).min(first));
         }
-        let tenth = retention.max_bytes.map(|bytes| bytes / 10);
-        let max_bytes = retention.max_pinned_bytes.or(tenth).unwrap_or(DEFAULT_MAX_PINNED_BYTES);
+        let (aged, scan_below) =
+            if retention.max_pinned_age_ms.is_some() { (aged, 0) } else { (0, aged) };
+        let tenth = retention.max_bytes.map_or(u64::MAX, |bytes| bytes / 10);
+        let scan_bytes = retention.max_pinned_bytes.unwrap_or(tenth.min(SCAN_BYTES_MAX));
+        let max_bytes = retention.max_pinned_bytes.unwrap_or(u64::MAX);
         let record_bytes = bounds.bytes.checked_div(bounds.records).unwrap_or(RECORD_BYTES);
-        Some(Self { first, aged, max_bytes, pinned_bytes, record_bytes })
+        Some(Self { first, aged, max_bytes, scan_below, scan_bytes, pinned_bytes, record_bytes })
+    }
+
+    /// Returns `true` if a limit may be exceeded or a scan may be due.
+    fn is_due(self) -> bool {
+        self.is_exceeded() || self.scan_below > 0 || self.pinned_bytes > self.scan_bytes
     }
 
     /// Returns `true` if a limit may be exceeded.
-    fn is_due(self) -> bool {
+    fn is_exceeded(self) -> bool {
         self.aged > 0 || self.pinned_bytes > self.max_bytes
     }
 
@@ -410,6 +468,8 @@ mod tests {
             first: 100,
             aged: 20,
             max_bytes: 1_000,
+            scan_below: 0,
+            scan_bytes: 1_000,
             pinned_bytes: 4_000,
             record_bytes: 40,
         };

@@ -20,10 +20,12 @@ pub(crate) mod delayed;
 pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
+pub(crate) mod shutdown;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
@@ -67,6 +69,10 @@ pub(crate) struct Queue {
     timed: bool,
     /// Number of deliveries that have not been settled yet.
     unacked: u64,
+    /// A crash may have lost the delivery counts of the references below this queue offset.
+    uncounted_below: u64,
+    /// The engine time before which no further drop at the length limit is logged.
+    quiet_until_ms: i64,
     /// The engine time of the last use.
     used_ms: i64,
     timer: Option<TimerId>,
@@ -95,6 +101,8 @@ impl Queue {
             consumers: QueueConsumers::default(),
             transient_bytes: 0,
             unacked: 0,
+            uncounted_below: 0,
+            quiet_until_ms: i64::MIN,
             used_ms: clock_ms,
             timer: None,
         }
@@ -166,6 +174,7 @@ pub(crate) struct Queues {
     settled: HashMap<QueueId, Vec<u64>>,
     /// Changes of delivery count or delay that are not yet written, per queue and queue offset.
     released: HashMap<QueueId, HashMap<u64, RefState>>,
+    failed_flushes: Arc<AtomicUsize>,
     /// Delayed messages that are waiting to be paged out.
     page_out: PageOutBatch,
     next_transient: u64,
@@ -217,7 +226,7 @@ impl Queues {
     /// Estimates the memory of all queued messages in bytes.
     pub(crate) fn memory(&self) -> usize {
         let payloads = self.transient_bytes + self.resident + self.reorder_bytes;
-        payloads + self.entries * size_of::<QueueEntry>()
+        payloads + self.entries * size_of::<QueueEntry>() + self.dead_letters.unrouted_memory()
     }
 
     pub(crate) fn id(&self, name: &Bytes) -> Option<QueueId> {
@@ -265,6 +274,7 @@ impl Queues {
         for entry in queue.backlog.take_all() {
             self.release(id, &entry);
         }
+        self.drop_unrouted(id);
         Some(queue)
     }
 

@@ -304,8 +304,8 @@ impl Tenants {
         }
     }
 
-    /// Submits the buffered acknowledgements of all tenants. Call it at shutdown, after the last
-    /// request.
+    /// Submits the buffered acknowledgements of all tenants and records the clean shutdown. It can
+    /// block. Call it after the last request.
     pub fn flush(&self, now: Now) {
         let others = self.read_others();
         for broker in std::iter::once(&self.first).chain(others.brokers.values()) {

@@ -65,7 +65,13 @@ fn write_options(row: Writer, options: &QueueOptions) -> Writer {
         .optional_number(options.max_priority.map(u64::from))
         .optional_number(options.delivery_limit.map(u64::from))
         .number(overflow)
-        .flags(&[options.single_active, options.no_pull, options.report_delivery_count]);
+        .flags(&[
+            options.single_active,
+            options.no_pull,
+            options.report_delivery_count,
+            options.store_all,
+            options.keep_dead_letters,
+        ]);
     write_destination(row, options.dead_letter.as_ref())
 }
 
@@ -101,7 +107,8 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, DecodeError> {
         2 => Overflow::RejectPublishDlx,
         _ => return Err(DecodeError),
     };
-    let [single_active, no_pull, report_delivery_count] = row.flags()?;
+    let [single_active, no_pull, report_delivery_count, store_all, keep_dead_letters] =
+        row.flags()?;
     let dead_letter = read_destination(row)?;
     Ok(QueueOptions {
         message_ttl_ms,
@@ -115,6 +122,8 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, DecodeError> {
         no_pull,
         delivery_limit,
         report_delivery_count,
+        store_all,
+        keep_dead_letters,
     })
 }
 
@@ -179,6 +188,8 @@ mod tests {
                 no_pull: false,
                 delivery_limit: Some(20),
                 report_delivery_count: true,
+                store_all: true,
+                keep_dead_letters: true,
             };
             let declaration = QueueDeclaration {
                 name: Bytes::from("q"),

@@ -87,7 +87,8 @@ pub enum RequestError {
     InUse,
     /// The queue still contains messages.
     NotEmpty,
-    /// The resource is built in and cannot be changed or deleted.
+    /// The resource or its name is reserved for the server, so clients cannot create, change,
+    /// delete or publish to it.
     Reserved,
     /// The message is too large. Contains the limit in bytes.
     TooLarge(usize),

@@ -470,6 +470,8 @@ impl QueueDeclaration {
             no_pull: false,
             delivery_limit: None,
             report_delivery_count: false,
+            store_all: false,
+            keep_dead_letters: false,
         };
         self.options.as_deref().unwrap_or(&PLAIN)
     }
@@ -503,6 +505,11 @@ pub struct QueueOptions {
     pub delivery_limit: Option<u32>,
     /// `true` if deliveries carry the number of previous deliveries.
     pub report_delivery_count: bool,
+    /// `true` if a durable queue also stores non-persistent messages, and their publishers get the
+    /// reply after the write.
+    pub store_all: bool,
+    /// `true` if a dead letter that no destination accepts is kept and retried instead of dropped.
+    pub keep_dead_letters: bool,
 }
 
 /// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).

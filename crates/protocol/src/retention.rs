@@ -29,11 +29,11 @@ pub struct Retention {
     pub compaction: Compaction,
     /// Maximum size of a message or client batch in bytes. `None` uses the node's limit.
     pub max_message_bytes: Option<u32>,
-    /// Maximum bytes of expired records that one session or queue can pin. `None` uses the node's
+    /// Maximum bytes of expired records that one session or queue can pin. `None` means no
     /// limit.
     pub max_pinned_bytes: Option<u64>,
-    /// Maximum time for which one session or queue can pin an expired record. `None` uses the
-    /// node's limit.
+    /// Maximum time for which one session or queue can pin an expired record. `None` means no
+    /// limit.
     pub max_pinned_age_ms: Option<u64>,
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use broker::Tenants;
 use model::budget::MemoryBudget;
 use storage::{Engine, EngineStats, Health};
 
@@ -26,12 +27,19 @@ const MEMORY: f64 = 0.9;
 const FILES: f64 = 0.8;
 /// The fraction of a small disk that is enough free space, regardless of the configured threshold.
 const DISK: f64 = 0.1;
+/// The fraction of the disk space available to backlogs that raises an alarm, regardless of the
+/// configured threshold.
+const BACKLOG: f64 = 0.25;
+/// Number of sessions and queues that the backlog alarm names.
+const BACKLOGS_NAMED: usize = 3;
 
 /// The components that the monitor samples.
 #[derive(Debug)]
 pub struct MonitorSources {
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
+    /// The brokers of all tenants.
+    pub tenants: Arc<Tenants>,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
     /// The data directory, or `None` if nothing is stored on disk.
@@ -110,7 +118,7 @@ pub fn start(sources: MonitorSources) -> io::Result<Arc<HealthMonitor>> {
 }
 
 fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &HealthMonitor) {
-    let Thresholds { disk_free, sync, certificate } =
+    let Thresholds { disk_free, backlog, sync, certificate } =
         *monitor.thresholds.lock().expect("no panic under this lock");
     let stats = sources.engine.stats();
     let mut samples = Vec::new();
@@ -118,6 +126,11 @@ fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &Healt
         monitor.disk_free.store(free, Ordering::Relaxed);
         monitor.disk_size.store(size, Ordering::Relaxed);
         samples.push(disk_sample(free, size, disk_free, stats.health));
+        let mut sample = backlog_sample(sources.tenants.pinned_bytes(), free, backlog);
+        if sample.load >= 1.0 && !monitor.alarms.is_raised(AlarmKind::Backlog) {
+            sample.message += &largest_backlogs(&sources.tenants);
+        }
+        samples.push(sample);
     }
     samples.push(memory_sample(&sources.budget));
     let (took, stalled) = progress.update(Instant::now(), &stats);
@@ -149,6 +162,22 @@ fn disk_sample(free: u64, size: u64, threshold: u64, health: Health) -> AlarmSam
     let load = if health == Health::Full { 2.0 } else { threshold / (free as f64).max(1.0) };
     let message = format!("{} MiB of {} MiB are free on the disk", free >> 20, size >> 20);
     AlarmSample { kind: AlarmKind::DiskSpace, load, message }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
+fn backlog_sample(pinned: u64, free: u64, threshold: u64) -> AlarmSample {
+    let threshold = (threshold as f64).min((pinned as f64 + free as f64) * BACKLOG);
+    let message = format!("sessions and queues keep {} MiB of unconsumed messages", pinned >> 20);
+    AlarmSample { kind: AlarmKind::Backlog, load: pinned as f64 / threshold.max(1.0), message }
+}
+
+/// Returns the part of the backlog alarm's message that names the largest consumers.
+fn largest_backlogs(tenants: &Tenants) -> String {
+    let named = tenants.largest_backlogs(BACKLOGS_NAMED).into_iter().map(|(tenant, backlog)| {
+        let of = if tenant.is_empty() { "" } else { " of tenant " };
+        format!("; {}{of}{tenant} has {} messages", backlog.consumer, backlog.messages)
+    });
+    named.collect()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
@@ -249,6 +278,14 @@ mod tests {
             seconds(0),
             "a commit ends the stall"
         );
+    }
+
+    #[test]
+    fn backlog_alarm_is_raised_at_threshold_or_quarter_of_available_space() {
+        let load = |pinned, free| backlog_sample(pinned, free, 100).load;
+        assert!(load(99, 10_000) < 1.0 && load(100, 10_000) >= 1.0);
+        assert!(load(9, 31) < 1.0 && load(10, 30) >= 1.0);
+        assert!(load(0, 0) < 0.9, "a full disk is not a backlog");
     }
 
     #[test]

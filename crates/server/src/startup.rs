@@ -163,7 +163,7 @@ pub fn run(
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector())?;
-    let monitor = start_monitor(config, &engine, &budget, certificates.clone())?;
+    let monitor = start_monitor(config, &engine, &tenants, &budget, certificates.clone())?;
     let targets = ReloadTargets {
         tenants: tenants.clone(),
         monitor: monitor.clone(),
@@ -259,11 +259,13 @@ fn default_stream(keys: &DefaultStreamConfig) -> DefaultStream {
 fn start_monitor(
     config: &Config,
     engine: &Arc<dyn storage::Engine>,
+    tenants: &Arc<Tenants>,
     budget: &Arc<MemoryBudget>,
     certificates: Option<Arc<CertificateStore>>,
 ) -> Result<Arc<HealthMonitor>, StartError> {
     let sources = MonitorSources {
         engine: engine.clone(),
+        tenants: tenants.clone(),
         budget: budget.clone(),
         data_dir: config.data_dir.exists().then(|| config.data_dir.clone()),
         certificates,

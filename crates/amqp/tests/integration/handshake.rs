@@ -24,6 +24,7 @@ fn connection_start_lists_product_and_capabilities() {
     assert_eq!(properties.get("robustmq_version"), Some(Value::LongStr(b"0.1.0")));
     let Some(Value::Table(capabilities)) = properties.get("capabilities") else { panic!("some") };
     assert_eq!(capabilities.get("publisher_confirms"), Some(Value::Bool(true)));
+    assert_eq!(capabilities.get("connection.blocked"), Some(Value::Bool(true)));
     let keys: Vec<_> = capabilities.iter().map(|(key, _)| key).collect();
     assert!(keys.is_sorted(), "RabbitMQ sorts keys");
 }
@@ -154,6 +155,25 @@ fn unknown_virtual_host_is_530() {
     let token = harness.take_select_tenant("nov");
     harness.reply_to(token, Reply::Error(RequestError::NotFound));
     harness.connection_error(530, "NOT_ALLOWED - vhost nov not found");
+}
+
+#[test]
+fn error_names_the_virtual_host_of_the_connection() {
+    let mut harness = Harness::new();
+    harness.bytes(b"AMQP\x00\x00\x09\x01");
+    harness.next();
+    harness.send(0, start_ok(capable(&[])));
+    harness.accept_login();
+    harness.next();
+    harness.send(0, connection::TuneOk { channel_max: 10, frame_max: 4096, heartbeat: 0 });
+    harness.send(0, connection::Open { virtual_host: text("acme"), ..connection::Open::default() });
+    let token = harness.take_select_tenant("acme");
+    harness.reply_to(token, Reply::Done);
+    harness.next();
+    harness.open_channel(1);
+    harness.send(1, amqp_codec::basic::Get { queue: text("q"), ..Default::default() });
+    harness.answer(|_| true, Reply::Error(RequestError::NotFound));
+    harness.channel_error(1, 404, "NOT_FOUND - no queue 'q' in vhost 'acme'");
 }
 
 #[test]

@@ -498,9 +498,13 @@ fn binding_filter_depends_on_the_exchange_type() {
         harness.reply_to(token, Reply::Done);
         harness.expect(1, queue::BindOk {});
     }
-    // The exchange is cached and is not looked up again.
+    // Another connection has declared the exchange again with another type.
     harness.send(1, bind("q", "topic", "x"));
-    harness.answer(|request| matches!(request, Request::Bind(_)), Reply::Done);
+    harness.answer(|_| true, described(exchange_declaration("topic", "fanout")));
+    let everything = Filter::everything(model::filter::WildcardScope::All);
+    let is_fanout =
+        |request: &Request| matches!(request, Request::Bind(b) if b.filter == everything);
+    harness.answer(is_fanout, Reply::Done);
     harness.expect(1, queue::BindOk {});
 }
 

@@ -327,10 +327,7 @@ impl BrokerState {
             Request::Alter(alter) => self.alter_stream(cx, reply_to, alter),
             Request::Delete(delete) => self.delete(cx, reply_to, delete),
             Request::Bind(binding) => self.bind(cx, reply_to, binding),
-            Request::Unbind(binding) => {
-                let changes = self.unbind(cx, &[binding]);
-                cx.reply_when_stored(reply_to, changes, Reply::Done);
-            }
+            Request::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
             Request::DescribeStreams { streams, create } => {
                 self.describe_streams(cx, reply_to, streams, create);
             }

@@ -17,6 +17,7 @@ use crate::context::tables::{
     OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
 };
 use crate::event::TimerEvent;
+use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
 use crate::retained::restore::restore_retained;
 use crate::routing::groups::is_deleted_when_unused;
@@ -54,6 +55,7 @@ impl BrokerState {
         }
         let queues: Vec<_> =
             self.catalog.queues().map(|q| (QueueId(q.log), q.declaration.clone())).collect();
+        let shutdown = CleanShutdown::take(&**engine);
         for (log, declaration) in queues {
             self.queues.restore(
                 cx,
@@ -61,6 +63,7 @@ impl BrokerState {
                 &mut self.deadlines,
                 &shared.shared_subscriptions,
                 (log, declaration),
+                shutdown.as_ref(),
             );
         }
         let mut orphans = Vec::new();

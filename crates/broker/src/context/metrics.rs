@@ -101,6 +101,8 @@ counters! {
     dead_letters_lost,
     /// Offline sessions that expired.
     sessions_expired,
+    /// Bytes that are stored only because a session or queue has not consumed them, gauge.
+    pinned_bytes,
     /// Number of streams, gauge.
     streams,
     /// Number of queues, gauge.

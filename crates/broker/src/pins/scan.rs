@@ -6,12 +6,12 @@
 //! ```
 //!
 //! A session's cursor pins its log from the ack floor on, including records for other subscribers.
-//! When about one pin limit's worth of records has expired, a scan reads them in small steps and
-//! unpins those that match no filter of a lagging session.
+//! When enough records have expired, a scan reads them in small steps and unpins those that match
+//! no filter of a lagging session.
 //!
-//! The scan also adds up the bytes that each session needs. A session over the limit loses its
-//! records without affecting the others. If all sessions together pin too much, the largest lose
-//! theirs first.
+//! The scan also adds up the bytes that each session needs. If the stream has a pinned byte limit,
+//! a session over the limit loses its records without affecting the others. If all sessions
+//! together pin too much, the largest lose theirs first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ use crate::streams::commits::CommitOffsets;
 const STEP_BYTES: usize = 256 << 10;
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
-/// Pause between two steps when the backlog is much larger than the limit.
+/// Pause between two steps when the backlog is much larger than the scan threshold.
 const SHORT_STEP_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of subjects plus matching sessions that a scan caches.
 const REMEMBERED_MAX: usize = 1 << 20;
@@ -69,10 +69,10 @@ impl UnpinScanner {
     fn is_due(&self, log: LogId, limit: &PinLimit) -> bool {
         match self.results.get(&log) {
             // The log has not been scanned, so any of its pinned records may be unneeded.
-            None => limit.pinned_bytes > limit.max_bytes,
+            None => limit.pinned_bytes > limit.scan_bytes || limit.scan_below > 0,
             Some(found) => {
                 let (since, worth) = found.since(limit);
-                since > worth
+                since > worth || limit.scan_below > found.upto
             }
         }
     }
@@ -94,6 +94,17 @@ impl UnpinScanner {
         self.results.extend(found.map(|found| (log, found)));
     }
 
+    /// Returns the session that needed the most bytes in each log, with its totals over those logs.
+    pub(super) fn largest_sessions(&self) -> BTreeMap<SessionId, RecordTotals> {
+        let mut sessions: BTreeMap<SessionId, RecordTotals> = BTreeMap::new();
+        for (session, needed) in self.results.values().filter_map(|found| found.largest) {
+            let sum = sessions.entry(session).or_default();
+            sum.records += needed.records;
+            sum.bytes += needed.bytes;
+        }
+        sessions
+    }
+
     /// Forgets a log that has no pinned records or was deleted.
     pub(super) fn forget(&mut self, log: LogId) {
         self.results.remove(&log);
@@ -104,22 +115,24 @@ impl UnpinScanner {
 struct ScanResult {
     upto: u64,
     needed_bytes: u64,
+    /// The session that needed the most bytes.
+    largest: Option<(SessionId, RecordTotals)>,
 }
 
 impl ScanResult {
     /// Returns the bytes that have expired since the last scan, and the threshold for a new scan.
     fn since(&self, limit: &PinLimit) -> (u64, u64) {
         let records = limit.first.saturating_sub(self.upto);
-        let worth = limit.max_bytes.max(self.needed_bytes / 2);
+        let worth = limit.scan_bytes.max(self.needed_bytes / 2);
         (records.saturating_mul(limit.record_bytes).min(limit.pinned_bytes), worth)
     }
 }
 
 /// A number of records and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct RecordTotals {
-    records: u64,
-    bytes: u64,
+pub(super) struct RecordTotals {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
     /// The size with each record divided among the sessions that need it, in fixed-point units.
     share: u64,
 }
@@ -129,7 +142,7 @@ impl RecordTotals {
     fn add(&mut self, bytes: u64, awaiting: usize) {
         self.records += 1;
         self.bytes += bytes;
-        self.share += bytes * PARTS / awaiting.max(1) as u64;
+        self.share = self.share.saturating_add(bytes * PARTS / awaiting.max(1) as u64);
     }
 
     fn since(self, before: Self) -> Self {
@@ -174,7 +187,7 @@ pub(crate) struct UnpinScan {
     needed_bytes: u64,
     /// The totals per session so far.
     needed: HashMap<SessionId, RecordTotals>,
-    /// The final totals per session, largest first. It is filled only if a limit may be exceeded.
+    /// The final totals per session, largest first.
     largest: Vec<(SessionId, RecordTotals)>,
 }
 
@@ -197,7 +210,7 @@ impl UnpinScan {
                 needed.push(offset);
             }
         }
-        if self.at == self.upper && self.needed_bytes > self.max_bytes {
+        if self.at == self.upper {
             self.accumulate();
             self.largest = self.needed.drain().collect();
             self.largest.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
@@ -261,10 +274,15 @@ impl UnpinScan {
                 let needed = self.needed.entry(session).or_default();
                 needed.records += share.records;
                 needed.bytes += share.bytes;
-                needed.share += share.share;
+                needed.share = needed.share.saturating_add(share.share);
             }
         }
         self.remembered = 0;
+    }
+
+    fn result(&self) -> ScanResult {
+        let largest = self.largest.first().copied();
+        ScanResult { upto: self.upper, needed_bytes: self.needed_bytes, largest }
     }
 
     /// Runs one step. This reads the log, so the caller must not hold the state lock.
@@ -370,7 +388,8 @@ impl PinLimiter {
         let scanner = &mut self.scanner;
         let Some(at) = positions.values().map(|position| position.floor).min() else {
             // Only queues pin records of this log.
-            return scanner.end(log, Some(ScanResult { upto: upper, needed_bytes: 0 }));
+            let result = ScanResult { upto: upper, needed_bytes: 0, largest: None };
+            return scanner.end(log, Some(result));
         };
         let scan = UnpinScan {
             log,
@@ -378,7 +397,7 @@ impl PinLimiter {
             upper,
             began_ms: cx.now().unix_ms,
             max_bytes: limit.max_bytes,
-            interval: if limit.pinned_bytes / 4 > limit.max_bytes {
+            interval: if limit.pinned_bytes / 4 > limit.scan_bytes {
                 SHORT_STEP_INTERVAL
             } else {
                 STEP_INTERVAL
@@ -441,7 +460,7 @@ impl PinLimiter {
         left.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
         let together: u64 = left.iter().map(|(_, needed)| needed.share).sum();
         let mut excess = together.saturating_sub(most.saturating_mul(PARTS));
-        let mut found = Some(ScanResult { upto: upper, needed_bytes: scan.needed_bytes });
+        let mut found = Some(scan.result());
         for (session, needed) in left {
             if needed.bytes <= limit && excess == 0 {
                 break;
@@ -489,8 +508,7 @@ impl PinLimiter {
         let (scanner, log) = (&mut self.scanner, scan.log);
         let Some(unmatched) = step.unmatched else {
             // The log is gone, or is scanned again after the same amount of records has expired.
-            let result = ScanResult { upto: scan.upper, needed_bytes: scan.needed_bytes };
-            return scanner.end(log, cx.engine().bounds(log).is_some().then_some(result));
+            return scanner.end(log, cx.engine().bounds(log).map(|_| scan.result()));
         };
         let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.at).copied());
         let unpinned = ranges::subtract(&unmatched, &in_flight);
@@ -567,6 +585,8 @@ mod tests {
             first: 100,
             aged: 0,
             max_bytes: 1_000,
+            scan_below: 0,
+            scan_bytes: 1_000,
             pinned_bytes: 4_000,
             record_bytes: 50,
         };
@@ -578,13 +598,13 @@ mod tests {
         assert_eq!(next(&scanner), Some(2));
         scanner.end(LogId(2), None);
         assert_eq!(next(&scanner), Some(1));
-        let found = ScanResult { upto: 80, needed_bytes: 0 };
+        let found = ScanResult { upto: 80, needed_bytes: 0, largest: None };
         scanner.end(LogId(1), Some(found));
         scanner.end(LogId(2), Some(found));
         assert_eq!(next(&scanner), None, "only 1,000 more bytes have expired");
         scanner.end(LogId(2), Some(ScanResult { upto: 79, ..found }));
         assert_eq!(next(&scanner), Some(2));
-        scanner.end(LogId(2), Some(ScanResult { upto: 79, needed_bytes: 3_000 }));
+        scanner.end(LogId(2), Some(ScanResult { upto: 79, needed_bytes: 3_000, largest: None }));
         assert_eq!(next(&scanner), None, "sessions need most of the pinned records");
     }
 }

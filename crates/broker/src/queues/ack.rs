@@ -98,6 +98,7 @@ impl Queues {
             self.acknowledge(id, entry);
         }
         self.purge_paged(cx, id);
+        self.drop_unrouted(id);
         if self.settled.contains_key(&id) {
             timers.flush_soon(cx);
         }

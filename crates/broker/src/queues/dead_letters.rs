@@ -3,8 +3,12 @@
 //! One worker publishes the dead letters of a queue, in order. The original is settled in the write
 //! that stores the copy. Until then its reference remains, so after a crash the message is back in
 //! its queue.
+//!
+//! A dead letter that no destination accepts is dropped, unless its queue keeps dead letters. It
+//! then waits apart from the others and is retried periodically.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,12 +18,13 @@ use protocol::DeadLetter;
 use storage::SubmitError;
 
 use super::entry::{QueueEntry, load_entry};
-use super::{QueueEvent, QueueTimer, Queues};
+use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::bindings::destination_exists;
+use crate::routing::groups::is_shared_queue;
 use crate::streams::reader::LoadResult;
 
 /// Number of buffered dead letters at which queues pause expiring messages.
@@ -33,6 +38,8 @@ const IN_FLIGHT_BYTES: usize = 4 << 20;
 /// Retry delays after storage was busy, and after it was full or failed.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two warnings about the same queue, in milliseconds.
+const LOG_INTERVAL_MS: i64 = 3_600_000;
 
 /// A queue message that is waiting to be dead-lettered.
 #[derive(Debug)]
@@ -44,6 +51,8 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) to: DeadLetter,
     pub(crate) entry: QueueEntry,
     pub(crate) reason: DeadLetterReason,
+    /// The message is kept until a destination accepts it.
+    pub(crate) is_kept: bool,
     /// The sequence number that orders dead letters.
     number: u64,
 }
@@ -60,6 +69,11 @@ pub(crate) struct DeadLetterBuffer {
     in_flight_bytes: usize,
     /// No dead letter is published before this time, because a write failed.
     paused_until: Option<Instant>,
+    /// The kept dead letters that no destination has accepted, by queue. No list is empty.
+    unrouted: BTreeMap<QueueId, VecDeque<PendingDeadLetter>>,
+    unrouted_count: usize,
+    /// The queue whose unrouted dead letters were retried last.
+    last_retried: Option<QueueId>,
 }
 
 impl DeadLetterBuffer {
@@ -69,6 +83,26 @@ impl DeadLetterBuffer {
             self.waiting.resize_with(worker + 1, BTreeMap::new);
         }
         &mut self.waiting[worker]
+    }
+
+    /// Returns the memory of the unrouted dead letters in bytes, without their messages.
+    pub(super) fn unrouted_memory(&self) -> usize {
+        self.unrouted_count * size_of::<PendingDeadLetter>()
+    }
+
+    /// Takes the next unrouted dead letter. The queues take turns.
+    fn next_unrouted(&mut self) -> Option<PendingDeadLetter> {
+        let after = self.last_retried.map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.unrouted.range((after, Bound::Unbounded)).next();
+        let id = *later.or_else(|| self.unrouted.first_key_value())?.0;
+        self.last_retried = Some(id);
+        let of_queue = self.unrouted.get_mut(&id)?;
+        let dead = of_queue.pop_front()?;
+        if of_queue.is_empty() {
+            self.unrouted.remove(&id);
+        }
+        self.unrouted_count -= 1;
+        Some(dead)
     }
 
     /// Returns `true` if queues should pause expiring messages.
@@ -100,6 +134,17 @@ impl DeadLetterBuffer {
     }
 }
 
+impl Queue {
+    /// Returns `true` if a warning about this queue is due, and starts the next interval.
+    fn should_warn(&mut self, clock_ms: i64) -> bool {
+        let is_due = clock_ms >= self.quiet_until_ms;
+        if is_due {
+            self.quiet_until_ms = clock_ms.saturating_add(LOG_INTERVAL_MS);
+        }
+        is_due
+    }
+}
+
 impl Queues {
     /// Removes an unconsumed message from its queue, and dead-letters it if the queue has a
     /// dead-letter destination.
@@ -118,7 +163,20 @@ impl Queues {
             DeadLetterReason::MaxLength => add(&counters.queue_length_dropped, 1),
             DeadLetterReason::DeliveryLimit => add(&counters.queue_delivery_limited, 1),
         }
+        if reason == DeadLetterReason::MaxLength
+            && let Some(queue) = self.get_mut(id)
+            && is_shared_queue(&queue.declaration.name)
+            && queue.should_warn(cx.engine().clock_ms())
+        {
+            tracing::warn!(
+                "dropping the oldest messages of queue {}: it has reached the configured limit of \
+                 shared subscriptions; consume faster, or raise shared_queue_max_messages and \
+                 shared_queue_max_bytes",
+                queue.declaration.name.escape_ascii()
+            );
+        }
         let declaration = self.get(id).map(|queue| &queue.declaration);
+        let is_kept = declaration.is_some_and(|d| d.options().keep_dead_letters);
         let auto_delete = declaration.is_some_and(|declaration| declaration.auto_delete);
         let destination =
             declaration.and_then(|d| Some((d.name.clone(), d.options().dead_letter.clone()?)));
@@ -136,7 +194,7 @@ impl Queues {
         let buffer = &mut self.dead_letters;
         buffer.last += 1;
         let number = buffer.last;
-        let dead = PendingDeadLetter { queue: id, name, to, entry, reason, number };
+        let dead = PendingDeadLetter { queue: id, name, to, entry, reason, is_kept, number };
         let waiting = buffer.put(worker, dead);
         if worker == cx.worker() {
             cx.deferred().dead_letters = true;
@@ -172,7 +230,54 @@ impl Queues {
             if destination_exists(catalog, &dead.to) {
                 return Some(dead);
             }
-            self.discard_dead_letter(cx, timers, &dead);
+            self.on_dead_letter_unrouted(cx, timers, dead);
+        }
+    }
+
+    /// Handles a dead letter that no destination accepts: keeps it for a retry or drops it.
+    pub(crate) fn on_dead_letter_unrouted(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        mut dead: PendingDeadLetter,
+    ) {
+        let Some(queue) = self.map.get_mut(&dead.queue).filter(|_| dead.is_kept) else {
+            return self.discard_dead_letter(cx, timers, &dead);
+        };
+        if queue.should_warn(cx.engine().clock_ms()) {
+            tracing::warn!(
+                "keeping the dead letters of queue {}: their destination is missing or full; bind \
+                 a queue to the dead-letter exchange, or purge this queue",
+                dead.name.escape_ascii()
+            );
+        }
+        dead.entry.evict();
+        self.dead_letters.unrouted_count += 1;
+        self.dead_letters.unrouted.entry(dead.queue).or_default().push_back(dead);
+    }
+
+    /// Retries the next unrouted dead letters. It is called once per maintenance tick.
+    pub(crate) fn retry_unrouted(&mut self, cx: &mut impl EventContext<QueueEvent>) {
+        let (mut count, mut bytes) = (0, 0);
+        while count < IN_FLIGHT_MAX
+            && bytes < IN_FLIGHT_BYTES as u64
+            && !self.dead_letters.is_full()
+            && let Some(dead) = self.dead_letters.next_unrouted()
+        {
+            count += 1;
+            bytes += dead.entry.bytes();
+            self.dead_letters.put(cx.worker_of(dead.queue.log()), dead);
+        }
+        if count > 0 {
+            self.retry_dead_letters(cx);
+        }
+    }
+
+    /// Settles the unrouted dead letters of a queue that is purged or deleted.
+    pub(super) fn drop_unrouted(&mut self, id: QueueId) {
+        for dead in self.dead_letters.unrouted.remove(&id).unwrap_or_default() {
+            self.dead_letters.unrouted_count -= 1;
+            self.acknowledge(id, &dead.entry);
         }
     }
 
@@ -243,10 +348,11 @@ impl Queues {
             }
             // The target stream was deleted meanwhile, so route the message again.
             SubmitError::NoLog(_) => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
-            SubmitError::OutOfOrder
-            | SubmitError::Fenced
-            | SubmitError::Limit(_)
-            | SubmitError::Bound(_) => self.discard_dead_letter(cx, timers, &dead),
+            // The target stream is full and rejects new records.
+            SubmitError::Limit(_) => self.on_dead_letter_unrouted(cx, timers, dead),
+            SubmitError::OutOfOrder | SubmitError::Fenced | SubmitError::Bound(_) => {
+                self.discard_dead_letter(cx, timers, &dead)
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use storage::{Engine, LogId, ReadLimits, batch};
 
 use super::delayed::{PagedDelays, page_in_deadline};
 use super::entry::QueueEntry;
+use super::shutdown::CleanShutdown;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::durable_timers::{DeadlineKind, DurableTimers};
 use crate::context::ids::QueueId;
@@ -96,7 +97,8 @@ impl Queues {
         Ok(id)
     }
 
-    /// Restores a queue and its unsettled references at startup.
+    /// Restores a queue and its unsettled references at startup. `shutdown` is `None` after a
+    /// crash.
     pub(crate) fn restore(
         &mut self,
         cx: &impl Context,
@@ -104,6 +106,7 @@ impl Queues {
         deadlines: &mut DurableTimers,
         config: &SharedSubscriptionConfig,
         (id, declaration): (QueueId, QueueDeclaration),
+        shutdown: Option<&CleanShutdown>,
     ) {
         let engine = cx.engine();
         let clock = engine.clock_ms();
@@ -117,6 +120,7 @@ impl Queues {
             let page = engine.refs(id.log(), from, PAGE);
             let Some(last) = page.last() else { break };
             from = last.queue_offset + 1;
+            queue.uncounted_below = shutdown.map_or(from, |clean| clean.uncounted_below(id));
             for reference in &page {
                 if reference.not_before_ms > clock
                     && queue.paged.restore_reference(reference.not_before_ms)
@@ -124,7 +128,7 @@ impl Queues {
                     minutes.insert(page_in_deadline(id, reference.not_before_ms).at_ms);
                     continue;
                 }
-                let mut entry = QueueEntry::restored(reference);
+                let mut entry = QueueEntry::restored(reference, queue.uncounted_below);
                 if let Some(sizes) = &mut sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }

@@ -226,7 +226,7 @@ impl Queues {
         number: u64,
     ) -> bool {
         let Some(queue) = self.map.get_mut(&id) else { return false };
-        let Queue { paged, backlog, .. } = queue;
+        let Queue { paged, backlog, uncounted_below, .. } = queue;
         let Some(page_in) = paged.page_in.as_mut().filter(|page_in| page_in.number == number)
         else {
             return false;
@@ -236,7 +236,8 @@ impl Queues {
             page_in.from = reference.queue_offset + 1;
             let wanted = page_in.times.contains(&reference.not_before_ms);
             if wanted && !page_in.resident.contains(&reference.queue_offset) {
-                backlog.push_delayed(QueueEntry::restored(reference), reference.not_before_ms);
+                let entry = QueueEntry::restored(reference, *uncounted_below);
+                backlog.push_delayed(entry, reference.not_before_ms);
                 paged.count = paged.count.saturating_sub(1);
                 self.entries += 1;
             }

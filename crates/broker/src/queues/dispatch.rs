@@ -36,6 +36,8 @@ pub(crate) struct QueueTarget {
     pub(crate) queue: QueueId,
     /// The message's priority level in that queue.
     pub(crate) priority: u8,
+    /// The queue also stores non-persistent messages.
+    pub(crate) store_all: bool,
 }
 
 /// The decisions of all target queues about a message that is being published.
@@ -50,6 +52,8 @@ pub(crate) struct QueueTargets {
     pub(crate) has_ttl: bool,
     /// Earlier messages of the same publisher have not entered their queues yet.
     pub(crate) must_wait: bool,
+    /// One of the accepting queues stores the message even if it is not persistent.
+    pub(crate) must_store: bool,
 }
 
 /// The result of enqueuing a message.
@@ -101,9 +105,10 @@ impl Queues {
                 continue;
             }
             targets.has_ttl |= options.message_ttl_ms.is_some();
-            targets
-                .accepted
-                .push(QueueTarget { queue: *id, priority: queue.priority_level(priority) });
+            let (priority, store_all) =
+                (queue.priority_level(priority), options.store_all && id.is_durable());
+            targets.must_store |= store_all;
+            targets.accepted.push(QueueTarget { queue: *id, priority, store_all });
         }
         Ok(targets)
     }
@@ -127,7 +132,7 @@ impl Queues {
     ) -> PushResult {
         let Some(queue) = self.map.get(&id) else { return PushResult::Accepted };
         let options = queue.declaration.options();
-        let rejected = queue.would_reject(entry.bytes());
+        let rejected = !entry.is_admitted && queue.would_reject(entry.bytes());
         let dead_letters = rejected && options.overflow == protocol::Overflow::RejectPublishDlx;
         let ttl = options.message_ttl_ms;
         if !self.reserve(id, &entry) {

@@ -41,6 +41,8 @@ pub(crate) struct QueueEntry {
     pub(super) key: Option<BalanceKey>,
     pub(super) priority: u8,
     pub(super) redelivered: bool,
+    /// The entry enters its queue even if the queue became full while the message was stored.
+    pub(super) is_admitted: bool,
 }
 
 impl QueueEntry {
@@ -58,6 +60,7 @@ impl QueueEntry {
             key: None,
             priority,
             redelivered: false,
+            is_admitted: false,
         }
     }
 
@@ -78,9 +81,14 @@ impl QueueEntry {
         Self::new(message, priority)
     }
 
-    /// Creates an entry for a reference found at startup. It is marked as redelivered, because a
-    /// delivery may not have been written.
-    pub(crate) fn restored(reference: &Reference) -> Self {
+    /// Sets whether the entry can exceed the length limit of a queue that has already accepted it.
+    pub(crate) fn admitted(self, is_admitted: bool) -> Self {
+        Self { is_admitted, ..self }
+    }
+
+    /// Creates an entry for a stored reference. A crash may have lost the delivery counts of the
+    /// references below the queue offset `uncounted_below`.
+    pub(crate) fn restored(reference: &Reference, uncounted_below: u64) -> Self {
         Self {
             order: 0,
             queue_offset: reference.queue_offset,
@@ -92,7 +100,8 @@ impl QueueEntry {
             deliveries: reference.deliveries,
             key: None,
             priority: reference.priority,
-            redelivered: true,
+            redelivered: reference.deliveries > 0 || reference.queue_offset < uncounted_below,
+            is_admitted: false,
         }
     }
 
@@ -119,7 +128,7 @@ impl QueueEntry {
         u64::from(self.bytes)
     }
 
-    pub(super) fn set_bytes(&mut self, bytes: usize) {
+    pub(crate) fn set_bytes(&mut self, bytes: usize) {
         self.bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     }
 

@@ -40,8 +40,13 @@ pub(crate) fn destination_exists(catalog: &Catalog, to: &DeadLetter) -> bool {
         DeadLetter::To(Address::Queue(_)) | DeadLetter::ByName => return true,
     };
     // Exchanges that are not declared by clients always exist.
-    let declared = exchange.name().and_then(|name| name.strip_prefix("exchange/"));
-    declared.is_none_or(|name| catalog.exchange(name.as_bytes()).is_some())
+    declared_name(exchange).is_none_or(|name| catalog.exchange(name).is_some())
+}
+
+/// Returns the catalog name of an exchange, or `None` for the shared exchange and for the private
+/// exchange of a protocol.
+pub(crate) fn declared_name(exchange: &Exchange) -> Option<&[u8]> {
+    exchange.name()?.strip_prefix(EXCHANGE_PREFIX).map(str::as_bytes)
 }
 
 /// Returns the declared exchange with this name. The empty name is the shared exchange.

@@ -1,7 +1,7 @@
 //! The router finds the receivers of a message. Each exchange has one filter index, which holds
 //! subscriptions, durable sessions, bindings and stream captures.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
@@ -65,6 +65,8 @@ pub(crate) struct Route {
     /// The end of the subject's capture lease in Unix milliseconds. It is renewed while a view of
     /// the subject is read.
     pub(crate) capture_lease: Option<Arc<AtomicI64>>,
+    /// A publish has found that clients can publish to the exchange.
+    pub(crate) exchange_checked: AtomicBool,
     /// The router epoch in which the route was computed.
     pub(crate) epoch: u64,
 }

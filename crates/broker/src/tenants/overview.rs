@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use protocol::ConnId;
@@ -11,7 +12,7 @@ use crate::broker::Broker;
 use crate::broker::admin::clients::ClientInfo;
 use crate::broker::admin::lag::ConsumerLag;
 use crate::context::metrics::BrokerStats;
-use crate::pins::DroppedRecords;
+use crate::pins::{ConsumerBacklog, DroppedRecords};
 
 /// A value with the name of its tenant, which is empty for the default tenant.
 pub type PerTenant<T> = (Arc<str>, T);
@@ -61,6 +62,24 @@ impl Tenants {
         keep_largest(&mut all.deepest_queues, limit, |(_, ready)| *ready);
         keep_largest(&mut all.largest_lags, limit, ConsumerLag::records);
         keep_largest(&mut all.dropped_records, limit, |loss| loss.records);
+        all
+    }
+
+    /// Returns the bytes that are stored only because sessions and queues have not consumed them.
+    /// The value is updated every ten seconds, and the call takes no broker lock.
+    pub fn pinned_bytes(&self) -> u64 {
+        let of = |broker: &Arc<Broker>| broker.shared.counters.pinned_bytes.load(Ordering::Relaxed);
+        self.all().iter().map(of).sum()
+    }
+
+    /// Returns the `limit` sessions and durable queues with the largest backlogs.
+    pub fn largest_backlogs(&self, limit: usize) -> Vec<PerTenant<ConsumerBacklog>> {
+        let mut all = Vec::new();
+        for broker in self.all() {
+            let backlogs = broker.largest_backlogs(limit).into_iter();
+            all.extend(backlogs.map(|backlog| (broker.tenant().clone(), backlog)));
+        }
+        keep_largest(&mut all, limit, |backlog| backlog.bytes);
         all
     }
 

@@ -31,6 +31,7 @@ mod publish;
 mod purge;
 mod queue_depths;
 mod queue_expiry;
+mod queue_guarantees;
 mod queue_limits;
 mod queues;
 mod quotas;

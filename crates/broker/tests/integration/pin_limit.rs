@@ -8,10 +8,11 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    BindTarget, Binding, Declare, Pull, QueueDeclaration, Reply, Request, RequestError, Retention,
-    Settle, Settlement, Subscribe,
+    BindTarget, Binding, Declare, Pull, QueueDeclaration, QueueOptions, Reply, Request,
+    RequestError, Retention, Settle, Settlement, Subscribe,
 };
 
+use crate::harness::queues::{binding, create_queue, drain};
 use crate::harness::{TestBroker, TestConfig, conn, memory, message, subscription};
 use crate::publish::{describe, name};
 use crate::retention::{advance_secs, declare, setup, visible};
@@ -55,6 +56,42 @@ fn pinned_records_are_delivered_within_pin_limit() {
     assert_eq!(visible(&mut broker, "t"), ["m48", "m49"]);
     assert_eq!(reconnect(&mut broker).len(), 50);
     assert_eq!(broker.inner.stats().pinned_records_dropped, 0);
+}
+
+#[test]
+fn backlogs_are_kept_and_reported_without_configured_pin_limit() {
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_bytes: Some(1_000), ..Retention::default() });
+    go_offline(&mut broker);
+    offline_session(&mut broker, 3, "t/other");
+    create_queue(&mut broker, "q", QueueOptions::default());
+    let filter = Filter::mqtt(&Bytes::from_static(b"t/#")).unwrap();
+    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "q", filter)));
+    publish(&mut broker, 0, 200);
+    for _ in 0..40 {
+        advance_secs(&mut broker, 86_400);
+    }
+    assert_eq!(broker.stats().pinned_records_dropped, 0);
+    assert_eq!(broker.tenants.pinned_bytes(), pinned_bytes(&broker));
+    let largest = broker.tenants.largest_backlogs(5);
+    let names: Vec<&str> = largest.iter().map(|(_, backlog)| backlog.consumer.as_str()).collect();
+    assert_eq!(names, ["queue q", "session s"]);
+    assert_eq!(drain(&mut broker, "q").len(), 200);
+    assert_eq!(reconnect(&mut broker).len(), 200);
+}
+
+#[test]
+fn few_unneeded_records_are_unpinned_after_a_day() {
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", two_records());
+    offline_session(&mut broker, 3, "t/3");
+    broker.publish(conn(1), "t/3", "for 3", DeliveryGuarantee::AtLeastOnce);
+    publish(&mut broker, 0, 100);
+    for _ in 0..40 {
+        advance_secs(&mut broker, 86_400);
+    }
+    assert!(pinned_bytes(&broker) < 200, "{} for one message", pinned_bytes(&broker));
+    assert_eq!(reconnect_session(&mut broker, 3), ["for 3"]);
 }
 
 #[test]

@@ -35,6 +35,7 @@ const TOP_COUNT: usize = 50;
 /// Broker statistics whose names are unambiguous without the prefix `broker_`.
 const UNPREFIXED_BROKER_STATS: &[&str] = &[
     "delayed_fetches",
+    "pinned_bytes",
     "pinned_records_dropped",
     "publishes_blocked",
     "publishes_rejected",

@@ -30,17 +30,20 @@ pub enum AlarmKind {
     Certificate,
     /// The process is close to its open file limit.
     OpenFiles,
+    /// Sessions and queues keep much unconsumed data on the disk.
+    Backlog,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 6] = [
+    pub const ALL: [(Self, &'static str); 7] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
         (Self::StoragePoisoned, "storage_poisoned"),
         (Self::Certificate, "certificate"),
         (Self::OpenFiles, "open_files"),
+        (Self::Backlog, "backlog"),
     ];
 
     /// Returns the name that the metrics, the log and the API use.

@@ -16,7 +16,7 @@ use model::render;
 use protocol::{DeadLetter, Message};
 use storage::SubmitError;
 
-use super::publish::route::{RoutedPublish, resolve_header_bindings};
+use super::publish::route::{RoutedPublish, resolve_header_bindings, shared_route};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::consumers::dead_letters::DeadLetterRecord;
@@ -30,6 +30,7 @@ use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::start_queue_ttl;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
+use crate::routing::router::count_receivers;
 use crate::streams::reader::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
@@ -53,9 +54,15 @@ impl BrokerHandle {
         cx.post(cx.worker, QueueEvent::PublishDeadLetters);
     }
 
-    fn dead_letter_queue_entry(&mut self, cx: &mut RequestContext<'_>, dead: PendingDeadLetter) {
+    fn dead_letter_queue_entry(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut dead: PendingDeadLetter,
+    ) {
         let copy = match load_entry(cx, &dead.entry) {
             LoadResult::Found(message, _) => {
+                // The size limits the work of retries, and is unknown for a restored entry.
+                dead.entry.set_bytes(message.record.payload().len());
                 dead_letter_copy(cx, (&dead.to, &dead.name, dead.reason), &message)
             }
             LoadResult::Missing => None,
@@ -104,6 +111,8 @@ impl BrokerHandle {
             protocols.find_map(|protocol| protocol.routing_headers(&copy)).unwrap_or_default()
         };
         let (mut queues, chained_routes) = resolve_header_bindings(&route, &routing_headers);
+        let has_destination = count_receivers(&route, &chained_routes, queues.len()) > 0
+            || shared_route(&route, &chained_routes).stream.is_some();
         let targets = {
             let state = self.broker.lock();
             if source.reason() != DeadLetterReason::Rejected {
@@ -116,6 +125,15 @@ impl BrokerHandle {
         };
         let Ok(targets) = targets else {
             return self.broker.lock().retry_dead_letter(cx, source, &SubmitError::Busy);
+        };
+        let source = match source {
+            DeadLetterSource::Queue(dead)
+                if dead.is_kept && (targets.rejected || !has_destination) =>
+            {
+                let state = &mut *self.broker.lock();
+                return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+            }
+            DeadLetterSource::Queue(_) | DeadLetterSource::Consumer(_) => source,
         };
         if targets.has_ttl {
             start_queue_ttl(cx, &mut copy.record);

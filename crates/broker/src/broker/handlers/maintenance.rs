@@ -157,6 +157,7 @@ impl BrokerState {
         if cx.shared.resources.storage_error().is_none() {
             self.sessions.retry_wills();
         }
+        self.queues.retry_unrouted(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;
@@ -207,7 +208,11 @@ impl BrokerState {
 
     fn write_flush(&self, cx: &RequestContext<'_>, ops: Vec<Op>) {
         let flushed = Box::new(self.pending_flush(&ops));
+        let failed = self.queues.failed_flushes().clone();
         cx.submit(ops, WriteMode::Async, cx.worker, move |result| {
+            if result.is_err() && !flushed.queues.is_empty() {
+                failed.fetch_add(1, Ordering::Release);
+            }
             EventKind::CursorsPersisted(flushed, result.err())
         });
     }
@@ -239,6 +244,9 @@ impl BrokerState {
         self.sessions.on_flushed(flush.flush, &flush.sessions, error.is_none());
         let Some(error) = error else { return };
         self.consumers.mark_dirty(flush.consumers);
+        if !flush.queues.is_empty() {
+            self.queues.failed_flushes().fetch_sub(1, Ordering::Release);
+        }
         self.queues.restore_changes(flush.queues);
         // Retry soon only if storage was busy. Otherwise the maintenance tick retries, to avoid a
         // busy loop.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use meta::Queue as QueueRow;
+use model::subject::INBOX;
 use protocol::{
     BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
     RequestError,
@@ -11,6 +12,7 @@ use storage::{Op, WriteMode};
 use crate::broker::state::BrokerState;
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
+use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::context::{Context, EventContext};
@@ -20,7 +22,7 @@ use crate::queues::dispatch::{PushResult, QueueTargets};
 use crate::queues::entry::QueueEntry;
 use crate::queues::{OFFSETS_PER_OP, QueueEvent};
 use crate::request_context::RequestContext;
-use crate::routing::groups::is_deleted_when_unused;
+use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
 use crate::routing::target::hash;
 use crate::sessions::Sessions;
 
@@ -80,6 +82,9 @@ impl BrokerState {
                 Ok(_) => self.queues.redeclare(cx, &mut self.timers, id, &declaration),
             };
             return cx.reply(reply_to, reply);
+        }
+        if is_reserved_name(&declaration.name) {
+            return cx.reject(reply_to, RequestError::Reserved);
         }
         if let Err(error) = self.check_queue_limits(cx, true) {
             return cx.reject(reply_to, error);
@@ -210,7 +215,15 @@ impl BrokerState {
         if unused && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
             if !self.groups.has_durable(&name) {
-                self.remove_queue(cx, &name);
+                let dropped = self.remove_queue(cx, &name);
+                add(&cx.shared.counters.queue_expired, usize::try_from(dropped).unwrap_or(0));
+                if dropped > 0 && is_shared_queue(&name) {
+                    tracing::warn!(
+                        "deleted queue {} with {dropped} messages: it has had no subscriber for \
+                         shared_queue_expiry; raise that setting to keep such queues",
+                        name.escape_ascii()
+                    );
+                }
                 return;
             }
             self.queues.mark_used(cx, &mut self.timers, id);
@@ -271,6 +284,13 @@ impl BrokerState {
         self.flush(cx);
         submit_page_in(cx, id, number);
     }
+}
+
+/// Returns `true` if a client cannot create a queue with this name. The queues of shared
+/// subscriptions have their own lifetime and limits, and a message for a reply address never
+/// reaches a queue of that name.
+fn is_reserved_name(name: &[u8]) -> bool {
+    is_shared_queue(name) || name.strip_prefix(INBOX).is_some_and(|rest| rest.starts_with(b"."))
 }
 
 /// Returns the hash of a connection's client id, if it has a session.

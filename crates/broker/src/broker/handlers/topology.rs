@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::request_context::RequestContext;
-use crate::routing::bindings::exchange_named;
+use crate::routing::bindings::{declared_name, exchange_named};
 use crate::routing::router::{RouteTarget, Router};
 
 /// Maximum number of exchanges.
@@ -61,12 +61,11 @@ impl BrokerState {
         mut binding: Binding,
     ) {
         binding.filter = binding.filter.detached();
-        let source =
-            binding.source.name().map(|name| name.strip_prefix("exchange/").unwrap_or(name));
-        let source = source.and_then(|name| self.catalog.exchange(name.as_bytes()));
-        if !binding.source.is_shared() && source.is_none() {
-            return cx.reject(reply_to, RequestError::NotFound);
-        }
+        // The shared exchange and the private exchanges of protocols always exist.
+        let source = match declared_name(&binding.source).map(|name| self.catalog.exchange(name)) {
+            Some(None) => return cx.reject(reply_to, RequestError::NotFound),
+            source => source.flatten(),
+        };
         let source_durable = source.is_none_or(|s| s.durable || s.builtin);
         let target_durable = match &binding.target {
             BindTarget::Queue(name) => match self.queues.usable(reply_to.conn, name) {
@@ -87,6 +86,22 @@ impl BrokerState {
         let mut changes = Vec::new();
         let is_new = self.add_binding(cx, binding, &mut changes);
         let ops = missing_rows(cx, is_new, changes);
+        cx.reply_when_stored(reply_to, ops, Reply::Done);
+    }
+
+    /// Removes a binding for a client, unless its queue is exclusive to another connection.
+    pub(crate) fn unbind_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        binding: Binding,
+    ) {
+        if let BindTarget::Queue(name) = &binding.target
+            && self.queues.usable(reply_to.conn, name) == Err(RequestError::Locked)
+        {
+            return cx.reject(reply_to, RequestError::Locked);
+        }
+        let ops = self.unbind(cx, &[binding]);
         cx.reply_when_stored(reply_to, ops, Reply::Done);
     }
 
@@ -155,6 +170,8 @@ impl BrokerState {
     fn remove_exchange(&mut self, cx: &RequestContext<'_>, name: &[u8]) -> Vec<Op> {
         let mut changes = Vec::new();
         self.catalog.remove_exchange(name, &mut changes);
+        // Cached routes record that the exchange exists, even if it has no bindings.
+        cx.shared.router.invalidate();
         let mut ops = catalog_ops(changes);
         let exchange = exchange_named(name);
         let removed_ones: Vec<Binding> = self

@@ -121,8 +121,7 @@ pub(in crate::config) const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "Maximum number of expired bytes that one durable session or queue can pin because \
              it has not consumed them. Older records are dropped for that consumer and counted. \
              For a queue, the size is estimated from the average size of unexpired messages, so \
-             a few large messages can exceed it. `none` selects a tenth of `max_bytes`, or \
-             1GiB."
+             a few large messages can exceed it. With `none`, no record is dropped."
     ),
     key!(
         StreamConfig,
@@ -130,8 +129,8 @@ pub(in crate::config) const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_pinned_age",
         max_pinned_age,
-        "Maximum time for which a session or queue can pin an expired record. `none` \
-             selects 7d."
+        "Maximum time for which a session or queue can pin an expired record. With \
+             `none`, no record is dropped."
     ),
     key!(
         StreamConfig,

@@ -21,9 +21,9 @@ impl Default for SharedQueueConfig {
     fn default() -> Self {
         Self {
             strategy: BalanceStrategy::default(),
-            max_messages: OptionalLimit(Some(1_000_000)),
+            max_messages: OptionalLimit(None),
             max_bytes: OptionalLimit(None),
-            expiry: OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
+            expiry: OptionalLimit(None),
         }
     }
 }

@@ -137,7 +137,8 @@ impl From<RequestError> for HttpError {
                 .hint("consume or purge its messages")
         } else if error == RequestError::Reserved {
             Self::new(code, error.to_string()).hint(
-                "built-in exchanges and internal streams cannot be changed, purged or deleted, and \
+                "queue names cannot start with $share/, $queue/ or _INBOX.; \
+                 built-in exchanges and internal streams cannot be changed, purged or deleted, and \
                  views have no settings; [default_stream] in the configuration limits the default stream",
             )
         } else {

@@ -53,15 +53,16 @@ impl BrokerHandle {
         let retry_options = options.block_when_full || options.will_of.is_some();
         let retry_options = retry_options.then(|| options.clone());
         let PublishOptions { ack_level, session_state, will_of, mut principal, .. } = options;
+        let persistent = routed.is_persistent();
         let RoutedPublish { mut reply_to, message, route, targets, chained_routes, dead_letter } =
             routed;
         let conn = reply_to.map(|to| to.conn);
-        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let shared = shared_route(&route, &chained_routes);
         let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
         let captured = shared.stream.is_some() && log.is_some();
+        let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let is_durable_target =
-            |target: &QueueTarget| target.queue.is_durable() && (persistent || captured);
+            |target: &QueueTarget| target.store_all || (is_stored && target.queue.is_durable());
         let mut durable = targets.accepted;
         let transient: Vec<QueueTarget> =
             durable.extract_if(.., |target| !is_durable_target(target)).collect();
@@ -114,7 +115,7 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let is_held = needs_ordering && ops.is_empty();
-        let replies_early = ack_level == AckLevel::Routed && !is_held;
+        let replies_early = ack_level == AckLevel::Routed && !is_held && !targets.must_store;
         let early = reply_to.as_mut().filter(|_| replies_early).and_then(|to| to.request_id.take());
         let pending = Box::new(PendingPublish {
             reply_to,

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use model::record::DeliveryGuarantee;
 use protocol::{ConnId, Message, Publish, Published, Reply, RequestError};
 use storage::Committed;
 
@@ -84,7 +83,7 @@ impl BrokerHandle {
         options: &PublishOptions,
     ) -> Option<RequestError> {
         let resources = &cx.shared.resources;
-        let persistent = routed.message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let persistent = routed.is_persistent();
         let shared = shared_route(&routed.route, &routed.chained_routes);
         let to_disk = persistent
             || routed.message.record.retain
@@ -123,7 +122,7 @@ impl BrokerHandle {
         rejection: RequestError,
     ) {
         let reply_to = routed.reply_to;
-        let persistent = routed.message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let persistent = routed.is_persistent();
         if !persistent && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
             let routes = (&routed.route, &routed.chained_routes[..]);
             let matched = self.deliver_unstored(cx, &routed.message, routes);
@@ -183,11 +182,12 @@ impl BrokerHandle {
             if pending.delivered {
                 self.block_or_reject(cx, reply_to, (&pending.message, options), rejection);
             } else {
+                let must_store = pending.durable.iter().any(|target| target.store_all);
                 let routed = RoutedPublish {
                     reply_to,
                     message: pending.message.clone(),
                     route: pending.route.clone(),
-                    targets: QueueTargets::default(),
+                    targets: QueueTargets { must_store, ..QueueTargets::default() },
                     chained_routes: std::mem::take(&mut pending.chained_routes),
                     dead_letter: None,
                 };

@@ -6,7 +6,7 @@ use super::reply::reply_to_publisher;
 use crate::broker::state::BrokerState;
 use crate::context::EventContext;
 use crate::event::EventKind;
-use crate::pending::PendingPublish;
+use crate::pending::{DeadLetterSource, PendingPublish};
 use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
@@ -68,20 +68,24 @@ impl BrokerState {
             PushResult::Rejected => rejected = true,
             PushResult::NoMemory => full = true,
         };
+        let is_admitted = pending.dead_letter.as_deref().is_some_and(DeadLetterSource::is_kept);
         for (index, target) in pending.durable.iter().enumerate() {
             let queue_offset =
                 pending.appended().and_then(|a| a.queue_offsets.get(index).copied()?);
-            note(self.push(
-                cx,
-                target.queue,
-                QueueEntry::stored(&message, stored, queue_offset, target.priority),
-            ));
+            note(
+                self.push(
+                    cx,
+                    target.queue,
+                    QueueEntry::stored(&message, stored, queue_offset, target.priority)
+                        .admitted(is_admitted),
+                ),
+            );
         }
         for target in &pending.transient {
             note(self.push(
                 cx,
                 target.queue,
-                QueueEntry::transient(message.clone(), target.priority),
+                QueueEntry::transient(message.clone(), target.priority).admitted(is_admitted),
             ));
         }
         for queue in &pending.dead_lettered {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -9,6 +10,7 @@ use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
 use protocol::{Message, Publish, RequestError};
 
+use super::reply::reject_publish;
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
@@ -19,6 +21,7 @@ use crate::context::sink::ReplyTo;
 use crate::pending::{DeadLetterSource, PublishOptions};
 use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
 use crate::request_context::RequestContext;
+use crate::routing::bindings::declared_name;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::router::{BindingDestination, Route, count_receivers, headers_match};
 
@@ -44,6 +47,14 @@ pub(crate) struct RoutedPublish {
     pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
 }
 
+impl RoutedPublish {
+    /// Returns `true` if the message must be on disk before it is delivered and acknowledged,
+    /// because the publisher or a queue asks for that.
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.message.record.guarantee > DeliveryGuarantee::AtMostOnce || self.targets.must_store
+    }
+}
+
 impl BrokerHandle {
     /// Finds the receivers of a message and decides whether it must be stored.
     pub(crate) fn route_publish(
@@ -57,6 +68,12 @@ impl BrokerHandle {
         let mut message = Message::new(publish.to, publish.record, conn);
         self.create_reply_alias(cx, &message, &options.principal);
         let route = self.route(cx, &message.address);
+        if reply_to.is_some()
+            && let Err(rejection) = self.check_exchange(&route, &message.address)
+        {
+            reject_publish(cx, reply_to, rejection);
+            return RouteOutcome::Stopped;
+        }
         let (queues, chained_routes) = resolve_header_bindings(&route, &publish.routing_headers);
         let shared = shared_route(&route, &chained_routes);
         if let Some(limit) = shared.stream.as_ref().and_then(|stream| stream.max_message_bytes)
@@ -116,6 +133,22 @@ impl BrokerHandle {
                 ..options
             },
         )
+    }
+
+    /// Checks that the declared exchange of an address exists and is not internal. The result lasts
+    /// as long as the route, because deleting an exchange invalidates all routes.
+    fn check_exchange(&self, route: &Route, address: &Address) -> Result<(), RequestError> {
+        let Address::Subject(exchange, _) = address else { return Ok(()) };
+        if exchange.is_shared() || route.exchange_checked.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if let Some(name) = declared_name(exchange)
+            && self.broker.lock().catalog.exchange(name).ok_or(RequestError::NotFound)?.internal
+        {
+            return Err(RequestError::Reserved);
+        }
+        route.exchange_checked.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the route of an address.
@@ -207,7 +240,7 @@ pub(crate) fn resolve_header_bindings<'a>(
 }
 
 /// Returns the route that passes through the shared exchange, where streams capture messages.
-pub(super) fn shared_route<'a>(route: &'a Route, chained_routes: &'a [Arc<Route>]) -> &'a Route {
+pub(crate) fn shared_route<'a>(route: &'a Route, chained_routes: &'a [Arc<Route>]) -> &'a Route {
     let next_hop = || chained_routes.iter().map(|route| &**route).find(|route| route.shared);
     if route.shared { route } else { next_hop().unwrap_or(route) }
 }
