@@ -267,6 +267,14 @@ fn skip_subtree(prefix: &[u8]) -> ScanAction {
     ScanAction::Seek(seek_key(prefix, b"\x01"))
 }
 
+/// Returns the position after the canonical `prefix` and all subjects below it, and before its next
+/// sibling. It is not a valid subject and is meant only as the `after` of a scan.
+#[must_use]
+pub fn subtree_end(prefix: &[u8]) -> Subject {
+    // UTF-8 never contains 0xFF.
+    seek_key(prefix, b"/\xff")
+}
+
 fn seek_key(start: &[u8], end: &[u8]) -> Subject {
     seek_key_from(BytesMut::from(start), end)
 }
@@ -278,7 +286,7 @@ fn seek_key_from(mut start: BytesMut, end: &[u8]) -> Subject {
 
 /// A subject ordered by token, which is byte order with `/` sorted before every other byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct OrderedSubject(Subject);
+pub struct OrderedSubject(pub Subject);
 
 impl Ord for OrderedSubject {
     fn cmp(&self, other: &Self) -> Ordering {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use model::filter::Filter;
 use model::subject::Subject;
+use model::tree::OrderedSubject;
 
 use self::inline::InlineSubject;
 use self::map::SubjectMap;
@@ -304,7 +305,9 @@ impl SubjectTable {
         if let Some(map) = self.map() {
             return map.matching(filter, after);
         }
-        let is_after = |slot: &Slot<'_>| after.is_none_or(|after| *slot.subject > *after);
+        let ordered = |subject: &Subject| OrderedSubject(subject.clone());
+        let is_after =
+            |slot: &Slot<'_>| after.is_none_or(|after| ordered(&slot.subject) > ordered(after));
         let single = self.single().filter(|slot| is_after(slot) && filter.matches(&slot.subject));
         Box::new(single.into_iter().map(|slot| (0, slot)))
     }
