@@ -100,7 +100,8 @@ def test_token_is_limited_by_roles_and_expiry(secured, admin):
     status, created = eve.request("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
     assert status == 201, created
     token = Api(secured, token=created["token"])
-    assert token.get("whoami") | {"address": ""} == {"user": "eve", "roles": ["look"], "grants": [], "address": ""}
+    caller = token.get("whoami")
+    assert (caller["user"], caller["roles"], caller["grants"], caller["can_alter"]) == ("eve", ["look"], [], [])
     assert token.get("users")["items"]
     assert token.request("PUT", "users/x", {})[0] == 403
     assert token.request("POST", "tokens", {"name": "more"})[0] == 403, "a token cannot create tokens"

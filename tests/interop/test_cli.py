@@ -217,7 +217,7 @@ def test_http_serves_health_version_and_metrics(tmp_path):
         assert {re.sub("_(sum|count|bucket)$", "", name) for name in names} <= described | names
         # A foreign Host header is rejected, which prevents DNS rebinding.
         assert server.http("/metrics", {"Host": "evil.example"})[0] == 401
-        assert server.http("/nowhere")[0] == 404
+        assert server.http("/api/nowhere")[0] == 404
     finally:
         server.close()
 

@@ -37,4 +37,7 @@ pub struct AuditFilter {
     /// Return only events with this result: `done` or `denied`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
+    /// List the newest events first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reverse: Option<bool>,
 }

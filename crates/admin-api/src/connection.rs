@@ -84,7 +84,14 @@ pub struct SessionFilter {
     /// Return only connected sessions (`true`) or only offline sessions (`false`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connected: Option<bool>,
-    /// Return only lagging sessions, highest lag first, in a single page.
+    /// Return only sessions with at least this lag.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_lag: Option<u64>,
+    /// Return only sessions with at least this many unacknowledged messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_unacked: Option<u64>,
+    /// Return only lagging sessions, highest lag first. If there are too many sessions for one
+    /// request, each page ranks a part of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slowest: Option<bool>,
 }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::{Content, Header};
+
 /// Default number of tailed messages per second.
 pub const RATE: u32 = 50;
 /// Maximum number of tailed messages per second.
@@ -29,6 +31,9 @@ pub struct EventQuery {
     /// Stream connect and disconnect events.
     #[serde(default)]
     pub connections: bool,
+    /// The tenant, for browsers, which cannot set the `Tenant` header on a WebSocket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// One WebSocket frame.
@@ -47,6 +52,12 @@ pub enum Event {
         payload_base64: Option<String>,
         /// Size of the complete payload in bytes.
         size: u64,
+        /// The key, if the publisher set one.
+        key: Option<Content>,
+        /// The headers, in their original order.
+        headers: Vec<Header>,
+        /// MIME type of the payload, if the publisher set one.
+        content_type: Option<String>,
     },
     /// Messages were dropped because they exceeded the rate limit or the client read too slowly.
     Dropped {

@@ -7,6 +7,8 @@
 //! page        pagination
 //! error       error responses
 //! node        server version and caller identity
+//! login       login sessions of browsers
+//! overview    load, health and traffic
 //! config      runtime configuration
 //! alarm       alarms
 //! access      users, roles, tokens, tenants, bans and permission checks
@@ -18,6 +20,7 @@
 //! profile     CPU profiles
 //! stream      streams, retention and records
 //! message     publishing, subscribing and subjects
+//! subject     the subject tree, and the names and records of one subject
 //! queue       queues, exchanges and bindings
 //! group       consumer groups
 //! storage     storage engine statistics
@@ -31,14 +34,17 @@ mod connection;
 mod error;
 mod event;
 mod group;
+mod login;
 mod message;
 mod node;
+mod overview;
 mod page;
 mod profile;
 mod queue;
 mod quota;
 mod storage;
 mod stream;
+mod subject;
 mod trace;
 
 pub use access::{
@@ -54,18 +60,25 @@ pub use connection::{
 pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
+pub use login::{Login, LoginSession, LoginStatus};
 pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
+pub use overview::{Overview, ProtocolTraffic};
 pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery};
 pub use profile::{PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
 pub use queue::{
-    Binding, BindingFilter, BindingSpec, DeleteQueueQuery, Exchange, PeekQuery, Queue,
-    QueueMessage, QueueMessages, QueueSpec,
+    Binding, BindingFilter, BindingSpec, DeadLetterReason, DeadLetterTarget, Death,
+    DeleteQueueQuery, Exchange, PeekQuery, Queue, QueueMessage, QueueMessages, QueueSpec,
+    Republish, Republished,
 };
 pub use quota::{Quota, QuotaLimits};
 pub use storage::Storage;
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
     Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec,
+};
+pub use subject::{
+    LatestValue, SubjectDetail, SubjectName, SubjectNode, SubjectQuery, SubjectRecordQuery,
+    SubjectRecords, SubjectTreeFilter,
 };
 pub use trace::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};

@@ -73,6 +73,8 @@ pub struct Message {
     pub value: Option<Content>,
     /// The headers, in their original order.
     pub headers: Vec<Header>,
+    /// MIME type of the payload, if the publisher set one.
+    pub content_type: Option<String>,
     /// Whether this is a retained message rather than a new publish.
     pub retained: bool,
     /// Number of messages dropped before this one because the client read too slowly.

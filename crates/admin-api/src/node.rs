@@ -25,4 +25,10 @@ pub struct WhoAmI {
     pub grants: Vec<String>,
     /// The remote address of the request.
     pub address: String,
+    /// The caller's tenant; empty for the default tenant.
+    pub tenant: String,
+    /// The admin areas that the caller can read.
+    pub can_describe: Vec<String>,
+    /// The admin areas that the caller can change.
+    pub can_alter: Vec<String>,
 }

@@ -32,11 +32,13 @@ pub struct Queue {
     pub discard: Discard,
     /// Message time to live in milliseconds.
     pub message_ttl_ms: Option<u64>,
+    /// The destination of dead letters; `null` if they are discarded.
+    pub dead_letter: Option<DeadLetterTarget>,
 }
 
 /// The desired state of a queue. An AMQP client can redeclare the queue with the equivalent
 /// arguments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QueueSpec {
     /// Whether the queue survives a restart.
@@ -54,6 +56,9 @@ pub struct QueueSpec {
     /// Message time to live in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message_ttl_ms: Option<u64>,
+    /// The queue that receives rejected, expired and dropped messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letter_queue: Option<String>,
 }
 
 impl Default for QueueSpec {
@@ -65,6 +70,7 @@ impl Default for QueueSpec {
             max_bytes: None,
             discard: Discard::Old,
             message_ttl_ms: None,
+            dead_letter_queue: None,
         }
     }
 }
@@ -102,6 +108,8 @@ pub struct QueueMessages {
 /// One message of a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueMessage {
+    /// Identifies the message while it is in this queue, until the server restarts.
+    pub id: String,
     /// The subject, in MQTT spelling; `null` if the message was published directly to the queue.
     pub subject: Option<String>,
     /// Publish time in milliseconds since the Unix epoch.
@@ -112,6 +120,73 @@ pub struct QueueMessage {
     pub value: Option<Content>,
     /// The headers, in their original order.
     pub headers: Vec<Header>,
+    /// MIME type of the payload, if the publisher set one.
+    pub content_type: Option<String>,
+    /// The dead-letter history, newest first; empty unless the message is a dead letter.
+    pub deaths: Vec<Death>,
+}
+
+/// The occasions on which one queue dead-lettered a message for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Death {
+    /// The queue.
+    pub queue: String,
+    /// The reason.
+    pub reason: DeadLetterReason,
+    /// Number of occasions.
+    pub count: u64,
+    /// Time of the first occasion in milliseconds since the Unix epoch.
+    pub time_ms: i64,
+}
+
+/// The reason why a queue dead-lettered a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DeadLetterReason {
+    /// A consumer rejected the message.
+    Rejected,
+    /// The message's time to live ended.
+    Expired,
+    /// The queue reached its length or size limit.
+    MaxLength,
+    /// The message reached the queue's delivery limit.
+    DeliveryLimit,
+}
+
+/// The destination of a queue's dead letters. If all fields are `null`, each message goes to the
+/// queue that is named like its routing key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeadLetterTarget {
+    /// The destination queue.
+    pub queue: Option<String>,
+    /// The destination exchange.
+    pub exchange: Option<String>,
+    /// The subject in the exchange; `null` if each message keeps its own.
+    pub subject: Option<String>,
+}
+
+/// Selects the messages to move out of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Republish {
+    /// Move only the messages with these ids. They must be among the first 1,000 of the queue.
+    pub ids: Option<Vec<String>>,
+    /// Maximum number of messages, up to 1,000. The default is 100, or all of `ids`.
+    pub limit: Option<u32>,
+    /// The destination. If omitted, each message returns to the queue in which it last died.
+    pub to_queue: Option<String>,
+}
+
+/// The result of moving messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Republished {
+    /// Number of moved messages.
+    pub republished: u64,
+    /// Number of selected messages that stay, because they are not dead letters or their queue no
+    /// longer exists.
+    pub skipped: u64,
+    /// Number of ready messages that are left in the queue.
+    pub remaining: u64,
 }
 
 /// An AMQP exchange: a set of subjects with its own bindings.

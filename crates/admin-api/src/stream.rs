@@ -220,6 +220,8 @@ pub struct Record {
     pub value: Option<Content>,
     /// The headers, in their original order.
     pub headers: Vec<Header>,
+    /// MIME type of the payload, if the publisher set one.
+    pub content_type: Option<String>,
 }
 
 /// One header of a message.

@@ -10,7 +10,8 @@
 
 use amqp_codec::{Table, TableRef, TableWriter, Value};
 use bytes::Bytes;
-use protocol::{ExchangeDeclaration, Overflow, QueueDeclaration, QueueOptions};
+use model::record::Address;
+use protocol::{DeadLetter, ExchangeDeclaration, Overflow, QueueDeclaration, QueueOptions};
 
 use crate::error::{AmqpError, Resource, quoted};
 use crate::exchange;
@@ -203,18 +204,24 @@ pub(crate) fn queue(
 }
 
 /// Returns the encoded arguments with which a client would request these length, size and TTL
-/// limits.
+/// limits, and this dead-letter queue.
 pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
-    let numbers = [
-        ("x-message-ttl", limits.message_ttl_ms),
-        ("x-max-length", limits.max_messages),
-        ("x-max-length-bytes", limits.max_bytes),
+    let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
+    let dead_letter_queue = match &limits.dead_letter {
+        Some(DeadLetter::To(Address::Queue(name))) => Some(&name[..]),
+        Some(_) | None => None,
+    };
+    let arguments = [
+        ("x-message-ttl", limits.message_ttl_ms.map(number)),
+        ("x-dead-letter-exchange", dead_letter_queue.map(|_| Value::LongStr(b""))),
+        ("x-dead-letter-routing-key", dead_letter_queue.map(Value::LongStr)),
+        ("x-max-length", limits.max_messages.map(number)),
+        ("x-max-length-bytes", limits.max_bytes.map(number)),
     ];
     let mut compared = TableWriter::new();
-    for (name, number) in numbers {
-        if let Some(number) = number {
-            let number = i64::try_from(number).unwrap_or(i64::MAX);
-            compared.push(name.as_bytes(), Value::I64(number));
+    for (name, value) in arguments {
+        if let Some(value) = value {
+            compared.push(name.as_bytes(), value);
         }
     }
     if limits.overflow == Overflow::RejectPublish {

@@ -73,6 +73,7 @@ pub use security::{Ban, BanTarget, Change, ChangeError, Quota};
 pub use sessions::listing::{SessionStatus, SubscriptionStatus};
 pub use shared::Protocols;
 pub use streams::reader::{OffsetMessages, PartitionReader};
+pub use streams::subject_reader::{SubjectPage, SubjectReader};
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::overview::{PerTenant, TenantStats};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

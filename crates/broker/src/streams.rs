@@ -10,6 +10,7 @@ pub(crate) mod reader;
 pub(crate) mod registry;
 pub(crate) mod retention;
 pub(crate) mod source;
+pub(crate) mod subject_reader;
 pub(crate) mod tail;
 pub(crate) mod views;
 

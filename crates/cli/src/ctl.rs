@@ -94,6 +94,8 @@ enum RemoteCommand {
     /// Show whether the server is ready, with a summary of its load.
     #[command(visible_alias = "info")]
     Status,
+    /// Show the load of the server and the traffic of each protocol.
+    Overview,
     /// Show the current user with its roles and grants.
     Whoami,
     /// Show live server statistics.
@@ -116,7 +118,7 @@ enum RemoteCommand {
     /// Show the records of a stream.
     #[command(alias = "record")]
     Records(record::RecordsArgs),
-    /// List subjects that have stored records.
+    /// Explore subjects and their messages.
     #[command(subcommand, visible_alias = "subjects")]
     Subject(subject::SubjectCommand),
     /// Manage MQTT retained messages.
@@ -227,6 +229,7 @@ impl RemoteCommand {
         match self {
             Self::Version => server::version(cx),
             Self::Status => server::status(cx),
+            Self::Overview => server::overview(cx),
             Self::Whoami => cx.show(&Resource::new(["whoami"])),
             Self::Top => top::run(cx),
             Self::Doctor => doctor::run(cx),

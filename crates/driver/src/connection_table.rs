@@ -356,6 +356,16 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         self.resume(conn.slot, (true, true));
     }
 
+    fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
+        if conn.worker == self.worker
+            && let Some(connection) = self.slab.find(conn)
+            && let Some(totals) =
+                self.shared.counters.protocols.get(usize::from(connection.protocol))
+        {
+            totals.count_routed(to_streams, to_queues);
+        }
+    }
+
     fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
         let mut found = Vec::new();
         for slot in self.slab.slots() {

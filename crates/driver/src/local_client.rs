@@ -24,6 +24,7 @@ use crate::client_trace::{TraceEvent, TraceFilter};
 use crate::clock::read_clocks;
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage, trace_event_size};
+use crate::telemetry::metrics::ProtocolTotals;
 
 /// Maximum time to wait for a reply.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,6 +38,7 @@ pub struct LocalClients {
     /// Never held across an `await`.
     state: Mutex<LocalState>,
     mailboxes: Arc<Mailboxes<TenantEvent>>,
+    totals: Arc<ProtocolTotals>,
 }
 
 #[derive(Debug)]
@@ -52,6 +54,7 @@ struct LocalSink {
     slots: Vec<ClientSlot>,
     free: Vec<u32>,
     mailboxes: Arc<Mailboxes<TenantEvent>>,
+    totals: Arc<ProtocolTotals>,
 }
 
 #[derive(Debug, Default)]
@@ -122,9 +125,16 @@ impl LocalClients {
     pub fn new(tenants: &Arc<Tenants>, mailboxes: Arc<Mailboxes<TenantEvent>>) -> Arc<Self> {
         let worker = u16::try_from(mailboxes.local_index()).unwrap_or(u16::MAX);
         let (slots, free) = (Vec::new(), Vec::new());
-        let sink = LocalSink { worker, slots, free, mailboxes: mailboxes.clone() };
+        let totals = Arc::<ProtocolTotals>::default();
+        let sink =
+            LocalSink { worker, slots, free, mailboxes: mailboxes.clone(), totals: totals.clone() };
         let state = Mutex::new(LocalState { dispatcher: tenants.admin_dispatcher(worker), sink });
-        Arc::new(Self { state, mailboxes })
+        Arc::new(Self { state, mailboxes, totals })
+    }
+
+    /// Returns the counters of the requests and deliveries of the HTTP API.
+    pub fn totals(&self) -> &ProtocolTotals {
+        &self.totals
     }
 
     /// Returns the number of I/O workers.
@@ -226,6 +236,12 @@ impl LocalClient {
         {
             let LocalState { dispatcher, sink } = &mut *self.clients.lock();
             let Some(client) = sink.find(self.conn) else { return Err(CallError::Timeout) };
+            let requests = [(None, request)];
+            // The server's own clients, such as the publisher of its statistics, have no address.
+            if client.peer.remote.is_some() {
+                self.clients.totals.count_requests(&requests);
+            }
+            let [(_, request)] = requests;
             client.next_request_id += 1;
             let token = RequestId(client.next_request_id);
             client.replies.insert(token, sender);
@@ -438,7 +454,10 @@ impl ConnectionSink for LocalSink {
         let bytes = size_of_delivery(&delivery);
         if conn.worker != self.worker {
             self.post(conn, WorkerMessage::Deliver(conn, delivery), bytes);
-        } else if let Some(client) = self.find(conn) {
+            return;
+        }
+        self.totals.count_deliveries(std::slice::from_ref(&delivery));
+        if let Some(client) = self.find(conn) {
             client.push(LocalEvent::Delivery(delivery), bytes);
         }
     }
@@ -470,6 +489,12 @@ impl ConnectionSink for LocalSink {
 
     // Rate limits do not apply: a local client lives for one HTTP request.
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+
+    fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
+        if conn.worker == self.worker && self.peer_info(conn).remote.is_some() {
+            self.totals.count_routed(to_streams, to_queues);
+        }
+    }
 
     fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
         let has_address =

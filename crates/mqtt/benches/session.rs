@@ -96,6 +96,7 @@ fn main() {
             deliveries: None,
             retained: false,
             settled: false,
+            queued: false,
         };
         let deliveries = vec![delivery; MESSAGES];
         bench(&format!("{version:?} out"), || {

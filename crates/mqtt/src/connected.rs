@@ -399,6 +399,7 @@ impl Connected {
                 deliveries: None,
                 retained: false,
                 settled: false,
+                queued: false,
             };
             let stream_offset = Some((number, offset));
             let options = self

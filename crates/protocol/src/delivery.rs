@@ -123,6 +123,8 @@ pub struct Delivery {
     /// `true` if the message was removed from its queue on dispatch, so this delivery is the only
     /// copy.
     pub settled: bool,
+    /// `true` if the message comes from a queue.
+    pub queued: bool,
 }
 
 impl Delivery {

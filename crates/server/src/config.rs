@@ -52,7 +52,7 @@ pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityCo
 pub use sections::subscriptions::{RetainedConfig, SharedQueueConfig};
 pub use sections::tls::{ClientCertificates, TlsConfig, TlsVersion};
 pub use sections::tracing::TracingConfig;
-pub use show::{differences, is_key, reference, show, values};
+pub use show::{description, differences, is_key, reference, show, values};
 pub use validate::ValidatedConfig;
 pub use value::{
     Addresses, ByteSize, ConfigDuration, ConfigValue, Discard, EngineKind, LogFormat,
@@ -89,6 +89,10 @@ pub struct Config {
     pub listen: Vec<Listeners>,
     /// `http.tls_listen`.
     pub http_tls: Addresses,
+    /// `http.console_dir`; empty for the embedded files.
+    pub console_dir: String,
+    /// `http.session_idle_timeout`.
+    pub session_idle_timeout: ConfigDuration,
     /// Settings for proxies and WebSocket.
     pub transport: TransportConfig,
     /// `[tls]`.
@@ -343,6 +347,8 @@ impl Config {
             http: loopback_addresses(8088),
             listen: sections.iter().map(|section| default_listeners(section.port)).collect(),
             http_tls: Addresses::default(),
+            console_dir: String::new(),
+            session_idle_timeout: ConfigDuration(30 * 60_000),
             transport: TransportConfig::default(),
             tls: TlsConfig::default(),
             catalog: CatalogConfig {

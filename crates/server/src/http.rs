@@ -1,27 +1,34 @@
-//! The HTTP server for health checks, metrics and the admin API. It runs on one thread with its own
-//! runtime (ADR 22).
+//! The HTTP server for health checks, metrics, the admin API and the web console. It runs on one
+//! thread with its own runtime (ADR 22).
 //!
 //! It starts before all other components, so that health checks can report that the server is
 //! starting.
 //!
 //! ```text
-//! api       the admin API under /api/v1
-//! metrics   the Prometheus endpoint
-//! health    liveness, readiness and startup probes
-//! listener  a listener that limits connections, request size and time
-//! stream    a connection with or without TLS
+//! api             the admin API under /api/v1
+//! console         the files of the web console; small builds omit it
+//! login_sessions  the login sessions of browsers
+//! metrics         the Prometheus endpoint
+//! health          liveness, readiness and startup probes
+//! listener        a listener that limits connections, request size and time
+//! stream          a connection with or without TLS
 //! ```
 
 mod api;
+#[cfg(feature = "console")]
+mod console;
 mod health;
 mod listener;
+mod login_sessions;
 mod metrics;
 mod stream;
 
 use std::io;
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::header;
@@ -43,6 +50,7 @@ use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
 use listener::{LimitedListener, Peer};
+use login_sessions::LoginSessions;
 use metrics::Registries;
 #[cfg(test)]
 pub(crate) use metrics::SYS_TOPICS;
@@ -83,6 +91,12 @@ pub struct Services {
     pub budget: Arc<MemoryBudget>,
     /// The protocols' names, in the order of the counters.
     pub protocols: Vec<&'static str>,
+    /// The unencrypted TCP port of each protocol, in the same order.
+    pub ports: Vec<Option<u16>>,
+    /// The directory that replaces the embedded files of the console.
+    pub console_dir: Option<PathBuf>,
+    /// The time without activity after which a login session ends.
+    pub session_idle_timeout: Duration,
     /// The cluster's id.
     pub cluster_id: String,
     /// The health monitor and its alarms.
@@ -102,6 +116,9 @@ pub struct ServerStatus {
     stage: AtomicU8,
     services: OnceLock<Services>,
     started: Notify,
+    /// The start time in milliseconds since the Unix epoch.
+    started_ms: i64,
+    logins: LoginSessions,
 }
 
 impl ServerStatus {
@@ -109,7 +126,8 @@ impl ServerStatus {
     pub fn new(version: &'static str) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let (services, started) = (OnceLock::new(), Notify::new());
-        Arc::new(Self { version, stage, services, started })
+        let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
+        Arc::new(Self { version, stage, services, started, started_ms, logins })
     }
 
     /// Makes the components available to the handlers. Only the first call has an effect.
@@ -197,13 +215,17 @@ pub fn serve(
 
 fn router(status: Arc<ServerStatus>) -> Router {
     let registries = Arc::new(Registries::new(&status));
+    #[cfg(feature = "console")]
+    let fallback = console::serve;
+    #[cfg(not(feature = "console"))]
+    let fallback = api::not_found;
     Router::new()
         .route("/health/live", get(health::live))
         .route("/health/ready", get(health::ready))
         .route("/health/startup", get(health::startup))
         .route("/metrics", get(serve_metrics).layer(Extension(registries)))
         .merge(api::router())
-        .fallback(api::not_found)
+        .fallback(fallback)
         .method_not_allowed_fallback(api::method_not_allowed)
         .with_state(status)
 }

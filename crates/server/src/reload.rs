@@ -63,6 +63,8 @@ pub struct ConfigEntry {
     pub source: ValueSource,
     /// The value after a restart, if it differs.
     pub pending_value: Option<String>,
+    /// The description from the reference page.
+    pub description: &'static str,
 }
 
 /// The result of a reload.
@@ -137,14 +139,19 @@ impl ConfigManager {
                 let pending_value = requires_restart.contains(&key).then_some(value);
                 ConfigEntry {
                     source: self.started.source(&key),
+                    description: config::description(&self.sections, &key),
                     key,
                     value: started,
                     pending_value,
                 }
             }
-            ReloadMode::Reload | ReloadMode::Dynamic => {
-                ConfigEntry { source: loaded.source(&key), key, value, pending_value: None }
-            }
+            ReloadMode::Reload | ReloadMode::Dynamic => ConfigEntry {
+                source: loaded.source(&key),
+                description: config::description(&self.sections, &key),
+                key,
+                value,
+                pending_value: None,
+            },
         })
         .collect()
     }

@@ -10,7 +10,7 @@ use std::ffi::c_long;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{Authenticator, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants};
 use driver::otel::{Endpoint, Tracer};
@@ -117,6 +117,7 @@ pub fn run(
     let config = &loaded.config;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
     let bound = bind_protocols(loaded, &protocols)?;
+    let plain_ports = plain_ports(&bound, protocols.len());
     let http_runtime = serve_http(&status, http_sockets)?;
 
     let engine = engines::open(&loaded.config)?;
@@ -185,6 +186,9 @@ pub fn run(
         remote_auth_required: loaded.config.security.requires_authentication(false),
         budget,
         protocols: protocols.iter().map(|protocol| protocol.name()).collect(),
+        ports: plain_ports,
+        console_dir: Some(&config.console_dir).filter(|dir| !dir.is_empty()).map(Into::into),
+        session_idle_timeout: Duration::from_millis(config.session_idle_timeout.0),
         cluster_id,
         monitor,
         certificates: certificates.clone(),
@@ -429,6 +433,15 @@ fn bind_protocols(
         }
     }
     Ok(bound)
+}
+
+/// Returns the first unencrypted TCP port of each protocol.
+fn plain_ports(bound: &[(ListenerInfo, BoundSocket)], protocols: usize) -> Vec<Option<u16>> {
+    let port = |protocol| {
+        let own = bound.iter().filter(|(info, _)| info.protocol == protocol);
+        own.filter(|(_, one)| one.transport() == Transport::Plain).find_map(|(_, one)| one.port())
+    };
+    (0..protocols).map(port).collect()
 }
 
 /// Starts the QUIC listeners.

@@ -409,6 +409,7 @@ pub(crate) fn delivery(number: u32, place: u64, message: &Arc<Message>) -> Deliv
         deliveries: None,
         retained: false,
         settled: false,
+        queued: false,
     }
 }
 

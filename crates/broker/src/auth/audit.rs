@@ -217,6 +217,12 @@ impl AuditLog {
         self.events().deny(event);
     }
 
+    /// Returns the sequence numbers of the oldest and the newest event.
+    pub(crate) fn numbers(&self) -> (u64, u64) {
+        let events = self.events();
+        (events.first, events.last)
+    }
+
     /// Returns up to `limit` events with greater sequence numbers than `number`, oldest first.
     pub(crate) fn events_after(
         &self,

@@ -293,6 +293,7 @@ impl SharedConsumers {
                     deliveries: Some(before),
                     retained: false,
                     settled: false,
+                    queued: false,
                 },
             );
             add(&cx.counters().deliveries, 1);

@@ -20,6 +20,8 @@ pub trait ConnectionSink {
     fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota);
     /// Returns the connections of this worker whose peer address satisfies a predicate.
     fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId>;
+    /// Counts messages that a connection of this worker has published to streams and to queues.
+    fn count_routed(&mut self, _conn: ConnId, _to_streams: usize, _to_queues: usize) {}
 }
 
 /// A sink that discards its output, for startup and shutdown when no client is connected.

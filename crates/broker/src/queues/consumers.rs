@@ -181,6 +181,7 @@ impl Queues {
                 deliveries: None,
                 retained: false,
                 settled: false,
+                queued: true,
             };
             cx.sink().deliver(conn, delivery);
         }

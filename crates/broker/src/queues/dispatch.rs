@@ -262,6 +262,7 @@ impl Queues {
                     deliveries: report_count.then_some(entry.deliveries),
                     retained: false,
                     settled: no_ack,
+                    queued: true,
                 },
             );
             add(&cx.counters().deliveries, 1);
@@ -389,6 +390,7 @@ impl Queues {
             deliveries: report_count.then_some(entry.deliveries),
             retained: false,
             settled: pull.no_ack,
+            queued: true,
         };
         if pull.no_ack {
             self.acknowledge(id, &entry);

@@ -56,6 +56,7 @@ impl RetainedDelivery {
                 deliveries: None,
                 retained: true,
                 settled: false,
+                queued: false,
             };
             cx.sink().deliver(self.conn, delivery);
         }

@@ -255,5 +255,6 @@ fn delivery(
         deliveries: None,
         retained: false,
         settled: false,
+        queued: false,
     }
 }

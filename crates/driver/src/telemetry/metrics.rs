@@ -40,6 +40,12 @@ totals! {
     requests: "Requests sent to the broker.",
     /// Deliveries passed to sessions.
     deliveries: "Deliveries passed to sessions.",
+    /// Deliveries directly from a publisher, and of retained messages.
+    deliveries_live: "Deliveries directly from a publisher, and of retained messages.",
+    /// Deliveries from streams to durable sessions and shared consumers.
+    deliveries_from_streams: "Deliveries from streams to durable sessions and shared consumers.",
+    /// Deliveries from queues.
+    deliveries_from_queues: "Deliveries from queues.",
     /// Deliveries that the client must acknowledge.
     deliveries_manual_ack: "Deliveries that the client must acknowledge.",
     /// Deliveries of messages that were delivered before.
@@ -52,6 +58,10 @@ totals! {
     pulls_manual_ack: "Messages pulled from queues that the client must acknowledge.",
     /// Pulls that found the queue empty.
     empty_pulls: "Pulls that found the queue empty.",
+    /// Published messages that were routed to a stream.
+    published_to_streams: "Published messages that were routed to a stream.",
+    /// Published messages that were routed to at least one queue.
+    published_to_queues: "Published messages that were routed to at least one queue.",
     /// Publishes acknowledged to the publisher.
     publishes_acked: "Publishes acknowledged to the publisher.",
     /// Records read from partitions.
@@ -305,13 +315,27 @@ impl ProtocolTotals {
         authenticating
     }
 
+    /// Counts published messages by their destination.
+    pub(crate) fn count_routed(&self, to_streams: usize, to_queues: usize) {
+        add_nonzero(&self.published_to_streams, to_streams);
+        add_nonzero(&self.published_to_queues, to_queues);
+    }
+
     /// Counts deliveries.
     pub(crate) fn count_deliveries(&self, deliveries: &[Delivery]) {
         if deliveries.is_empty() {
             return;
         }
         add(&self.deliveries, deliveries.len());
-        let manual_ack = deliveries.iter().filter(|delivery| delivery.tag.is_some()).count();
+        let (mut manual_ack, mut from_streams, mut from_queues) = (0, 0, 0);
+        for delivery in deliveries {
+            manual_ack += usize::from(delivery.tag.is_some());
+            from_streams += usize::from(delivery.tag.is_some() && !delivery.queued);
+            from_queues += usize::from(delivery.queued);
+        }
+        add_nonzero(&self.deliveries_live, deliveries.len() - from_streams - from_queues);
+        add_nonzero(&self.deliveries_from_streams, from_streams);
+        add_nonzero(&self.deliveries_from_queues, from_queues);
         if manual_ack > 0 {
             add(&self.deliveries_manual_ack, manual_ack);
             let redelivered = deliveries.iter().filter(|delivery| delivery.redelivered).count();
@@ -495,6 +519,13 @@ impl Counters {
 
 pub(crate) fn add(counter: &AtomicU64, count: usize) {
     counter.fetch_add(count as u64, Ordering::Relaxed);
+}
+
+/// Like [`add`], but avoids the atomic operation for a count that is often 0.
+fn add_nonzero(counter: &AtomicU64, count: usize) {
+    if count > 0 {
+        add(counter, count);
+    }
 }
 
 #[cfg(test)]

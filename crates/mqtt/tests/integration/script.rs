@@ -314,6 +314,7 @@ pub(crate) fn live(topic: &'static str, qos: Qos) -> Delivery {
         deliveries: None,
         retained: false,
         settled: false,
+        queued: false,
     }
 }
 

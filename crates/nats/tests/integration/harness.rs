@@ -315,6 +315,7 @@ impl TestBroker {
                 deliveries: None,
                 retained: false,
                 settled: false,
+                queued: false,
             };
             events.push((conn, Event::Delivery(delivery)));
         }

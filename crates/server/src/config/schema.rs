@@ -323,8 +323,8 @@ pub const KEYS: &[Key<Config>] = &[
         "http",
         "listen",
         http,
-        "Addresses of the health endpoints, the metrics and the admin API. An empty list \
-             disables plain HTTP."
+        "Addresses of the web console, the admin API, the health endpoints and the metrics. \
+             An empty list disables plain HTTP."
     ),
     key!(
         Config,
@@ -334,6 +334,23 @@ pub const KEYS: &[Key<Config>] = &[
         http_tls,
         "Addresses at which the same endpoints are served over TLS, with the certificates \
              of `[tls]`."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "http",
+        "session_idle_timeout",
+        session_idle_timeout,
+        "Time without activity after which a user of the web console is logged out."
+    ),
+    key!(
+        Config,
+        String,
+        "http",
+        "console_dir",
+        console_dir,
+        "Directory from which the files of the web console are served, without \
+             authentication. An empty value selects the files that are embedded in the binary."
     ),
     key!(
         Config,

@@ -87,6 +87,16 @@ pub fn is_key(sections: &[ProtocolSection], key: &str) -> bool {
     find(sections, section, name).is_some()
 }
 
+/// Returns the description of the key `section.name`, which is empty if there is no such key.
+pub fn description(sections: &[ProtocolSection], key: &str) -> &'static str {
+    let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
+    match find(sections, section, name) {
+        Some(Target::Key(key)) => key.description,
+        Some(Target::Listen(_, transport)) => transport.description(),
+        None => "",
+    }
+}
+
 /// Converts a TOML value to text without quotes. List items are separated by commas.
 fn plain(value: &str) -> String {
     let text = |value: &toml::Value| match value {

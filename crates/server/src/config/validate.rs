@@ -78,6 +78,7 @@ impl LoadedConfig {
             return Err(self.invalid(protocols::SYS_INTERVAL, "expected at least 1s, or \"none\""));
         }
         let redirect = &config.clients.server_reference;
+        self.check_console()?;
         Ok(ValidatedConfig {
             limits,
             workers: u16::try_from(workers).unwrap_or(u16::MAX),
@@ -103,6 +104,18 @@ impl LoadedConfig {
             otlp_endpoint: self.endpoint()?,
             remote: self.remote(sections),
         })
+    }
+
+    fn check_console(&self) -> Result<(), ConfigError> {
+        if self.config.session_idle_timeout.0 == 0 {
+            return Err(self.invalid("http.session_idle_timeout", "must be greater than 0"));
+        }
+        if !cfg!(feature = "console") && !self.config.console_dir.is_empty() {
+            let message = "this build has no web console; remove the setting, or use a build with \
+                           the Cargo feature console";
+            return Err(self.invalid("http.console_dir", message));
+        }
+        Ok(())
     }
 
     fn clients(&self) -> Result<ClientRules, ConfigError> {

@@ -1,15 +1,17 @@
 //! The admin API under `/api/v1`. The request and response types are in the crate `admin-api`.
 //!
 //! ```text
-//! routes      the handlers, one module per resource
-//! context     authenticates a request and gives access to the broker
-//! extract     extractors for bodies and query strings
-//! pagination  pages of lists
-//! ndjson      streaming responses
-//! encoding    bytes, subjects and headers in JSON
-//! audit_hook  records changes in the audit log
-//! error       error responses
-//! openapi     the OpenAPI document, generated from the routes; small builds omit it
+//! routes        the handlers, one module per resource
+//! context       authenticates a request and gives access to the broker
+//! browser       the session cookie, CSRF protection and response headers
+//! extract       extractors for bodies and query strings
+//! pagination    pages of lists
+//! subject_scan  an ordered scan over stored and retained subjects
+//! ndjson        streaming responses
+//! encoding      bytes, subjects and headers in JSON
+//! audit_hook    records changes in the audit log
+//! error         error responses
+//! openapi       the OpenAPI document, generated from the routes; small builds omit it
 //! ```
 //!
 //! A handler sends broker requests on behalf of the caller with `ApiContext::request`, so that the
@@ -17,6 +19,7 @@
 //! `ApiContext::require_describe` or `ApiContext::require_alter`.
 
 mod audit_hook;
+mod browser;
 mod context;
 mod encoding;
 mod error;
@@ -28,6 +31,7 @@ mod openapi;
 mod openapi_disabled;
 mod pagination;
 mod routes;
+mod subject_scan;
 
 use std::sync::Arc;
 
@@ -54,7 +58,7 @@ const ROOT: &str = "/api/v1";
 
 /// Returns the router of the admin API.
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
-    serve(resources())
+    serve(resources()).layer(axum::middleware::from_fn(browser::response_headers))
 }
 
 /// Returns a 400 response with this message.

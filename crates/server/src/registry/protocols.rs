@@ -5,6 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::fields::{Carrier, Row};
 use model::filter::Filter;
+use model::render;
+use model::subject::Subject;
 use protocol::{Protocol, QueueOptions};
 use websocket::HandshakeConfig;
 
@@ -59,6 +61,22 @@ pub fn websocket_handshakes(
 
 /// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
+
+/// The name under which AMQP clients know the shared exchange.
+pub const SHARED_EXCHANGE: &str = "amq.topic";
+
+/// Returns the name of a subject of the shared exchange in a protocol, if it has one, and the
+/// exchange that clients must name with it.
+pub fn subject_name(protocol: &str, subject: &Subject) -> (Option<Bytes>, Option<&'static str>) {
+    let is_shared = !subject.is_private();
+    match protocol {
+        "mqtt" => (render::mqtt::to_bytes(subject).ok(), None),
+        "kafka" if is_shared => (render::kafka::to_bytes(subject).ok(), None),
+        "nats" if is_shared => (Some(render::nats::to_bytes(subject)), None),
+        "amqp" if is_shared => (render::amqp::to_bytes(subject).ok(), Some(SHARED_EXCHANGE)),
+        _ => (None, None),
+    }
+}
 
 /// Returns the identity of an AMQP binding with the equivalent key, `[length: u8][key]`, or `None`
 /// if the filter has no binding key.

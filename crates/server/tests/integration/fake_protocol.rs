@@ -244,6 +244,7 @@ fn delivery(message: Arc<Message>) -> Delivery {
         deliveries: None,
         retained: false,
         settled: false,
+        queued: false,
     }
 }
 

@@ -61,9 +61,9 @@ fn starting_server_is_live_but_not_ready() {
 #[test]
 fn unknown_path_and_method_return_json_errors() {
     let (address, _) = serve();
-    let (code, body) = request(address, "GET", "/nowhere");
+    let (code, body) = request(address, "GET", "/api/nowhere");
     assert_eq!(code, 404);
-    assert_eq!(body, r#"{"error":{"code":"not_found","message":"path /nowhere not found"}}"#);
+    assert_eq!(body, r#"{"error":{"code":"not_found","message":"path /api/nowhere not found"}}"#);
     let (code, body) = request(address, "POST", "/metrics");
     assert_eq!(code, 405);
     assert!(

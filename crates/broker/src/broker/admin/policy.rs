@@ -163,4 +163,9 @@ impl Broker {
     pub fn audit(&self, after: u64, limit: usize) -> Vec<AuditEvent> {
         self.shared.audit.events_after(&*self.shared.engine, after, limit)
     }
+
+    /// Returns the sequence numbers of the oldest and the newest audit event.
+    pub fn audit_numbers(&self) -> (u64, u64) {
+        self.shared.audit.numbers()
+    }
 }

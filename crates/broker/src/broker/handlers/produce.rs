@@ -176,6 +176,8 @@ impl BrokerHandle {
         add(&cx.shared.counters.messages_in, checked.count as usize);
         add(&cx.shared.counters.stored, checked.count as usize);
         add(&cx.shared.counters.bytes_in, batch.len());
+        let queued = if route.queues.is_empty() { 0 } else { checked.count as usize };
+        cx.sink.count_routed(reply_to.conn, checked.count as usize, queued);
         let worker = cx.shared.worker_of(log);
         let mut pending = Box::new(PendingAppend {
             reply_to,

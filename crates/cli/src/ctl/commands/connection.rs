@@ -57,6 +57,12 @@ pub(crate) enum SessionCommand {
         /// Show only connected (true) or only offline (false) sessions.
         #[arg(long, value_name = "BOOL")]
         connected: Option<bool>,
+        /// Show only sessions with at least this lag.
+        #[arg(long, value_name = "N")]
+        min_lag: Option<u64>,
+        /// Show only sessions with at least this many unacknowledged messages.
+        #[arg(long, value_name = "N")]
+        min_unacked: Option<u64>,
         /// Show only lagging sessions, highest lag first, up to --limit.
         #[arg(long, conflicts_with = "after")]
         slowest: bool,
@@ -109,6 +115,9 @@ pub(crate) struct AuditArgs {
     /// Show only completed actions or only denied requests.
     #[arg(long, value_parser = ["done", "denied"])]
     result: Option<String>,
+    /// Show the newest events first.
+    #[arg(long)]
+    reverse: bool,
     #[command(flatten)]
     part: ListArgs,
 }
@@ -221,12 +230,17 @@ impl SessionCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         match self {
-            Self::List { user, connected, slowest, part } => {
+            Self::List { user, connected, min_lag, min_unacked, slowest, part } => {
                 let resource = Resource::new(["sessions"])
                     .with("user", user.as_ref())
                     .with("connected", *connected)
-                    .with("slowest", slowest.then_some(true));
-                cx.list(&resource, part, SESSIONS)
+                    .with("min_lag", *min_lag)
+                    .with("min_unacked", *min_unacked);
+                if *slowest {
+                    cx.list_ranked(&resource.with("slowest", Some(true)), part, SESSIONS, "lag")
+                } else {
+                    cx.list(&resource, part, SESSIONS)
+                }
             }
             Self::Show { id } => {
                 cx.show_item(&Resource::new(["sessions"]), "session", text("id"), id)
@@ -260,7 +274,8 @@ impl AuditArgs {
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let resource = Resource::new(["audit"])
             .with("user", self.user.as_ref())
-            .with("result", self.result.as_ref());
+            .with("result", self.result.as_ref())
+            .with("reverse", self.reverse.then_some(true));
         cx.list(&resource, &self.part, EVENTS)
     }
 }

@@ -65,6 +65,20 @@ pub(crate) enum QueueCommand {
         #[arg(long = "as", value_enum, default_value_t, value_name = "FORMAT")]
         format: PayloadFormat,
     },
+    /// Move dead letters back to the queues in which they died.
+    Republish {
+        /// The queue that holds the dead letters.
+        name: String,
+        /// Move only this message, from `queue peek -o wide`. Can be repeated.
+        #[arg(long = "id", value_name = "ID")]
+        ids: Vec<String>,
+        /// Maximum number of messages, up to 1000 [default: 100]
+        #[arg(long, value_name = "N")]
+        limit: Option<u32>,
+        /// Move the messages to this queue instead.
+        #[arg(long, value_name = "QUEUE")]
+        to_queue: Option<String>,
+    },
 }
 
 /// The limits of a queue.
@@ -82,6 +96,9 @@ pub(crate) struct QueueLimits {
     /// Message time to live, such as 1h.
     #[arg(long, value_name = "TIME", value_parser = time_limit)]
     max_age: Option<Value>,
+    /// Send rejected, expired and dropped messages to this queue.
+    #[arg(long, value_name = "QUEUE")]
+    dead_letter_queue: Option<String>,
 }
 
 /// Subcommands of `exchange`.
@@ -146,7 +163,8 @@ const QUEUES: &[Column] = &[
     text("discard").wide(),
     span("message_ttl_ms").wide(),
 ];
-const MESSAGES: &[Column] = &[time("time_ms"), text("subject"), text("redelivered"), text("value")];
+const MESSAGES: &[Column] =
+    &[time("time_ms"), text("subject"), text("redelivered"), text("value"), text("id").wide()];
 const EXCHANGES: &[Column] = &[
     text("name"),
     text("kind"),
@@ -180,6 +198,7 @@ impl QueueCommand {
                     "max_bytes": limits.max_bytes,
                     "discard": limits.discard,
                     "message_ttl_ms": limits.max_age,
+                    "dead_letter_queue": limits.dead_letter_queue,
                 });
                 cx.change(Method::PUT, &at(name), Some(&body), &format!("created queue {name}"))
             }
@@ -204,6 +223,13 @@ impl QueueCommand {
                     }
                 }
                 cx.printer.list(&items, MESSAGES)
+            }
+            Self::Republish { name, ids, limit, to_queue } => {
+                let ids = Some(ids).filter(|ids| !ids.is_empty());
+                let body = json!({ "ids": ids, "limit": limit, "to_queue": to_queue });
+                let resource = Resource::new(["queues", name, "republish"]);
+                let result = cx.api.send(Method::POST, &resource, Some(&body))?;
+                cx.printer.one_ordered(&result, &["republished", "skipped"])
             }
         }
     }

@@ -58,7 +58,7 @@ impl RecordsArgs {
         let first = if self.last.is_none() { first.with("limit", Some(self.limit)) } else { first };
         let mut page = cx.api.get(&first)?;
         if !self.follow {
-            return self.show(cx, &items(&mut page));
+            return print_records(cx, &items(&mut page), self.format);
         }
         loop {
             for record in items(&mut page) {
@@ -70,23 +70,29 @@ impl RecordsArgs {
             page = cx.api.get(&at(next).with("wait", Some(wait)))?;
         }
     }
-
-    fn show(&self, cx: &CommandContext, items: &[Value]) -> Result<(), CliError> {
-        if cx.printer.is_structured() {
-            return cx.printer.list(items, COLUMNS);
-        }
-        let shown = items.iter().map(|record| {
-            let mut shown = record.clone();
-            for name in ["key", "value"] {
-                shown[name] = json!(self.format.show(&record[name]));
-            }
-            shown
-        });
-        cx.printer.list(&shown.collect::<Vec<_>>(), COLUMNS)
-    }
 }
 
-fn items(page: &mut Value) -> Vec<Value> {
+/// Prints records as a table, or unchanged if the output is structured.
+pub(super) fn print_records(
+    cx: &CommandContext,
+    items: &[Value],
+    format: PayloadFormat,
+) -> Result<(), CliError> {
+    if cx.printer.is_structured() {
+        return cx.printer.list(items, COLUMNS);
+    }
+    let shown = items.iter().map(|record| {
+        let mut shown = record.clone();
+        for name in ["key", "value"] {
+            shown[name] = json!(format.show(&record[name]));
+        }
+        shown
+    });
+    cx.printer.list(&shown.collect::<Vec<_>>(), COLUMNS)
+}
+
+/// Takes the items of a response.
+pub(super) fn items(page: &mut Value) -> Vec<Value> {
     match page.get_mut("items").map(Value::take) {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),

@@ -1,4 +1,4 @@
-//! `robust-ctl version`, `status`, `alarms` and `metrics`.
+//! `robust-ctl version`, `status`, `overview`, `alarms` and `metrics`.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -6,11 +6,22 @@ use serde_json::{Value, json};
 use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::error::{CliError, ErrorClass};
 use crate::ctl::http::Resource;
-use crate::ctl::output::table::{Column, text, time};
+use crate::ctl::output::table::{Column, count, text, time};
 use crate::ctl::prometheus::MetricsSnapshot;
 
 const ALARMS: &[Column] =
     &[text("number").wide(), text("kind"), time("raised_ms"), time("cleared_ms"), text("message")];
+
+const TRAFFIC: &[Column] = &[
+    text("protocol"),
+    count("connections"),
+    count("published"),
+    count("to_streams"),
+    count("to_queues"),
+    count("from_live"),
+    count("from_streams"),
+    count("from_queues"),
+];
 
 /// Arguments of `alarms`.
 #[derive(Clone, Debug, Args)]
@@ -67,6 +78,11 @@ pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
     }
     let reason = health.get("reason").and_then(Value::as_str).unwrap_or("no reason given");
     Err(CliError::new(ErrorClass::CheckFailed, format!("the server is not ready: {reason}")))
+}
+
+/// Prints the load of the server and the traffic of each protocol.
+pub(crate) fn overview(cx: &CommandContext) -> Result<(), CliError> {
+    cx.show_with(&Resource::new(["overview"]), "protocols", TRAFFIC)
 }
 
 impl AlarmsArgs {

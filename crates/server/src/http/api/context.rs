@@ -5,11 +5,14 @@
 //! requests and DNS rebinding, a foreign `Origin` is always rejected, and a foreign `Host` is
 //! rejected for anonymous requests.
 //!
+//! A request without an `Authorization` header can have the cookie of a login session instead.
+//!
 //! The `Tenant` header selects another tenant. The context then has two broker clients: one for
 //! that tenant's data, and one in the caller's own tenant for checking `admin` grants.
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use admin_api::{Code, WhoAmI};
 use axum::extract::{ConnectInfo, FromRequestParts};
@@ -24,7 +27,8 @@ use protocol::{ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secr
 use security::{Action, Grant, Identity};
 
 use super::audit_hook::{self, AuditedAction};
-use super::{ApiResult, HttpError, ServerStatus};
+use super::{ApiResult, HttpError, ServerStatus, browser};
+use crate::http::login_sessions::LoginSession;
 use crate::http::{Peer, Services};
 
 /// The prefix of a WebSocket subprotocol name that carries a bearer token.
@@ -32,6 +36,26 @@ const BEARER: &str = "base64url.bearer.authorization.robustmq.";
 
 /// The header that selects a tenant.
 const TENANT: HeaderName = HeaderName::from_static("tenant");
+
+/// The areas of `admin` grants.
+const AREAS: [&str; 13] = [
+    "alarms",
+    "audit",
+    "bans",
+    "config",
+    "connections",
+    "metrics",
+    "profile",
+    "quotas",
+    "roles",
+    "storage",
+    "tenants",
+    "trace",
+    "users",
+];
+
+/// Interval at which an idle event stream checks that its login session is still valid.
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The authenticated caller of one request.
 #[derive(Debug)]
@@ -42,6 +66,8 @@ pub(super) struct ApiContext {
     broker: Arc<Broker>,
     identity: Identity,
     has_token: bool,
+    /// The login session, if the request was authenticated by its cookie.
+    session: Option<Arc<LoginSession>>,
     peer: Peer,
     status: Arc<ServerStatus>,
 }
@@ -53,56 +79,107 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         parts: &mut Parts,
         status: &Arc<ServerStatus>,
     ) -> Result<Self, HttpError> {
-        let services = status.services.get().ok_or_else(HttpError::not_ready)?;
-        let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
-            return Err(HttpError::new(
-                Code::Internal,
-                "the peer address of the request is unknown",
-            ));
-        };
-        if !services.local_clients.is_address_allowed(peer.address.ip()) {
-            return Err(HttpError::new(Code::PermissionDenied, "the caller's address is banned"));
-        }
-        check_origin(&parts.headers)?;
+        let (services, peer) = admit(status, parts)?;
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
             None => websocket_token(&parts.headers)?,
         };
         let is_bearer = matches!(given, Some(Credentials::Token(_)));
-        let identity = match given {
-            Some(credentials) => authenticate(services, peer, credentials).await?,
-            None => anonymous_identity(services, peer, &parts.headers)?,
+        let session = browser::find_session(status, &parts.headers).filter(|_| given.is_none());
+        let identity = match (given, &session) {
+            (Some(credentials), _) => authenticate(services, peer, credentials).await?,
+            (None, Some(session)) => {
+                browser::use_session(session, parts)?;
+                session.identity.clone()
+            }
+            (None, None) => anonymous_identity(services, peer, &parts.headers)?,
         };
-        // A token can also be sent as a password. A built-in token sets `proof`, and a JWT sets
-        // `expires_ms`.
-        let has_token =
-            is_bearer || identity.credential_digest.is_some() || identity.expires_ms.is_some();
-        let Peer { address, encrypted } = peer;
-        let connect = || {
-            let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
-            let cx = services.local_clients.connect(origin, identity.clone());
-            cx.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
-        };
-        let (client, mut admin_client, policy) = (connect()?, None, services.broker.policy());
-        let named = header(&parts.headers, &TENANT)?.filter(|name| !name.is_empty());
-        let tenant = named.unwrap_or_else(|| policy.tenant(&identity));
-        let broker = services
-            .tenants
-            .broker(tenant)
-            .ok_or_else(|| HttpError::not_found("tenant", tenant))?;
-        if let Some(name) = named {
-            admin_client = Some(connect()?);
-            let name = Bytes::copy_from_slice(name.as_bytes());
-            client.request(Request::SelectTenant(name)).await.map_err(|error| {
-                let hint = "this requires the grant `allow describe admin tenants.NAME`";
-                HttpError::from(error).for_resource("tenant", tenant).hint(hint)
-            })?;
+        let mut cx = Self::connect(status, peer, identity)?;
+        cx.has_token |= is_bearer;
+        cx.session = session;
+        if let Some(name) = header(&parts.headers, &TENANT)? {
+            cx.select_tenant(name).await?;
         }
-        Ok(Self { client, admin_client, broker, identity, has_token, peer, status: status.clone() })
+        Ok(cx)
     }
 }
 
+/// Checks what all requests must satisfy, with or without credentials: the server has started, the
+/// address is not banned, and the origin is not foreign.
+pub(super) fn admit<'a>(
+    status: &'a ServerStatus,
+    parts: &Parts,
+) -> ApiResult<(&'a Services, Peer)> {
+    let services = status.services.get().ok_or_else(HttpError::not_ready)?;
+    let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().copied() else {
+        return Err(HttpError::new(Code::Internal, "the peer address of the request is unknown"));
+    };
+    if !services.local_clients.is_address_allowed(peer.address.ip()) {
+        return Err(HttpError::new(Code::PermissionDenied, "the caller's address is banned"));
+    }
+    check_origin(&parts.headers)?;
+    Ok((services, peer))
+}
+
+/// Connects a broker client for an authenticated identity. Fails if the user is banned or disabled.
+fn connect_client(
+    services: &Services,
+    peer: Peer,
+    identity: &Identity,
+) -> ApiResult<driver::LocalClient> {
+    let Peer { address, encrypted } = peer;
+    let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
+    let client = services.local_clients.connect(origin, identity.clone());
+    client.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
+}
+
+fn tenant_broker(services: &Services, tenant: &str) -> ApiResult<Arc<Broker>> {
+    services.tenants.broker(tenant).ok_or_else(|| HttpError::not_found("tenant", tenant))
+}
+
 impl ApiContext {
+    /// Creates the context of an authenticated identity in its own tenant.
+    pub(super) fn connect(
+        status: &Arc<ServerStatus>,
+        peer: Peer,
+        identity: Identity,
+    ) -> ApiResult<Self> {
+        let services = status.services.get().ok_or_else(HttpError::not_ready)?;
+        Ok(Self {
+            client: connect_client(services, peer, &identity)?,
+            admin_client: None,
+            broker: tenant_broker(services, services.broker.policy().tenant(&identity))?,
+            // A token can also be sent as a password. A built-in token has a digest, and a JWT has
+            // an expiry.
+            has_token: identity.credential_digest.is_some() || identity.expires_ms.is_some(),
+            identity,
+            session: None,
+            peer,
+            status: status.clone(),
+        })
+    }
+
+    /// Switches to the data of a tenant. An empty name keeps the current tenant.
+    pub(super) async fn select_tenant(&mut self, name: &str) -> ApiResult<()> {
+        if name.is_empty() {
+            return Ok(());
+        }
+        self.broker = tenant_broker(self.services()?, name)?;
+        self.admin_client = Some(connect_client(self.services()?, self.peer, &self.identity)?);
+        let select = Request::SelectTenant(Bytes::copy_from_slice(name.as_bytes()));
+        self.client.request(select).await.map(drop).map_err(|error| {
+            let hint = "this requires the grant `allow describe admin tenants.NAME`";
+            HttpError::from(error).for_resource("tenant", name).hint(hint)
+        })
+    }
+
+    /// Ends the login sessions that a change of the policy has made invalid, so that they stay
+    /// ended if the change is undone.
+    pub(super) fn prune_login_sessions(&self) -> ApiResult<()> {
+        self.status.logins.prune(&self.services()?.broker.policy(), driver::read_clocks());
+        Ok(())
+    }
+
     /// Sends a request to the broker. A request that changes a resource is recorded in the audit
     /// log.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
@@ -206,13 +283,24 @@ impl ApiContext {
     }
 
     /// Turns 403 into 401 for an anonymous caller, because authenticating may help.
-    fn explain(&self, error: HttpError) -> HttpError {
+    pub(super) fn explain(&self, error: HttpError) -> HttpError {
         if self.identity.is_anonymous() { error.into_unauthenticated() } else { error }
     }
 
-    /// Waits for the next delivery or notice.
+    /// Waits for the next delivery or notice. The end of the login session is reported like a
+    /// kick. This method is cancel safe.
     pub(super) async fn next(&self) -> driver::LocalEvent {
-        self.client.next().await
+        let (Some(session), Some(services)) = (&self.session, self.status.services()) else {
+            return self.client.next().await;
+        };
+        let is_valid = || session.is_valid(&services.broker.policy(), driver::read_clocks());
+        while is_valid() {
+            let event = tokio::time::timeout(SESSION_CHECK_INTERVAL, self.client.next()).await;
+            if let Some(event) = event.ok().filter(|_| is_valid()) {
+                return event;
+            }
+        }
+        driver::LocalEvent::Notice(protocol::Notice::Kicked)
     }
 
     /// Enables or disables events for connections that open and close.
@@ -273,8 +361,21 @@ impl ApiContext {
             roles.retain(|role| scope.contains(role));
             grants.clear();
         }
-        let address = self.peer.address.to_string();
-        WhoAmI { user: self.identity.user.to_string(), roles, grants, address }
+        let areas = |action| {
+            let allowed = |area: &&str| self.admin_client().has_permission(action, area);
+            AREAS.into_iter().filter(allowed).map(str::to_owned).collect()
+        };
+        let tenant =
+            |services: &Services| services.broker.policy().tenant(&self.identity).to_owned();
+        WhoAmI {
+            user: self.identity.user.to_string(),
+            roles,
+            grants,
+            address: self.peer.address.to_string(),
+            tenant: self.status.services().map(tenant).unwrap_or_default(),
+            can_describe: areas(Action::Describe),
+            can_alter: areas(Action::Alter),
+        }
     }
 }
 
@@ -304,7 +405,7 @@ fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
 }
 
 /// Returns the anonymous identity if the request is local and its `Host` is a loopback name.
-fn anonymous_identity(
+pub(super) fn anonymous_identity(
     services: &Services,
     peer: Peer,
     headers: &HeaderMap,
@@ -398,7 +499,7 @@ fn websocket_token(headers: &HeaderMap) -> ApiResult<Option<Credentials>> {
 }
 
 /// Authenticates credentials with the same service as the protocols.
-async fn authenticate(
+pub(super) async fn authenticate(
     services: &Services,
     peer: Peer,
     credentials: Credentials,

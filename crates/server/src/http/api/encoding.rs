@@ -49,6 +49,11 @@ pub(super) fn headers_of(record: &Record) -> Vec<Header> {
     record.headers.iter().map(convert).collect()
 }
 
+/// Returns the MIME type of a record's payload.
+pub(super) fn content_type_of(record: &Record) -> Option<String> {
+    record.properties.as_ref()?.content_type.as_deref().map(text)
+}
+
 /// Parses a subject in MQTT or NATS spelling.
 pub(super) fn subject(text: &str) -> ApiResult<Subject> {
     spelling::subject(text).map_err(HttpError::invalid)
@@ -73,8 +78,23 @@ pub(super) fn message(message: &Arc<protocol::Message>, retained: bool) -> Messa
         key: record.key.as_ref().map(to_content),
         value: record.value.as_ref().map(to_content),
         headers: headers_of(record),
+        content_type: content_type_of(record),
         retained,
         dropped: 0,
+    }
+}
+
+/// Converts a stored message.
+pub(super) fn record(offset: u64, message: &protocol::Message) -> admin_api::Record {
+    let record = &message.record;
+    admin_api::Record {
+        offset,
+        time_ms: record.timestamp_ms,
+        subject: message.subject().map(spelled).unwrap_or_default(),
+        key: record.key.as_ref().map(to_content),
+        value: record.value.as_ref().map(to_content),
+        headers: headers_of(record),
+        content_type: content_type_of(record),
     }
 }
 

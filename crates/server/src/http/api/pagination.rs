@@ -1,5 +1,7 @@
 //! Cursor-based pagination of lists.
 
+use std::time::{Duration, Instant};
+
 use admin_api::{LIMIT, LIMIT_MAX, Page, PageQuery};
 use broker::Page as BrokerPage;
 use bytes::Bytes;
@@ -9,6 +11,28 @@ use super::encoding::RESPONSE_BYTES_MAX;
 
 /// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
+
+/// Limits the work of one list request. A request that has spent its budget returns the items found
+/// so far with a cursor, so a selective filter can yield a short or empty page.
+#[derive(Debug)]
+pub(super) struct ScanBudget {
+    deadline: Instant,
+    scanned: usize,
+}
+
+impl ScanBudget {
+    /// The time for each 1,000 requested items.
+    const TIME: Duration = Duration::from_millis(80);
+    /// Number of objects that are scanned however long it takes, so that the pages of a small list
+    /// do not depend on the load of the machine.
+    const SCAN_MIN: usize = 10_000;
+
+    /// Counts scanned objects. Returns `true` if the budget is spent.
+    pub(super) fn spend(&mut self, scanned: usize) -> bool {
+        self.scanned += scanned;
+        self.scanned > Self::SCAN_MIN && Instant::now() >= self.deadline
+    }
+}
 
 /// The validated pagination parameters of a list request.
 #[derive(Debug)]
@@ -23,9 +47,6 @@ pub(super) struct Paginator {
 impl Paginator {
     /// Number of objects that are scanned while the broker's lock is held.
     const SCAN_BATCH: usize = 1_000;
-    /// Maximum number of scans per page. A selective pattern can therefore yield a short or empty
-    /// page.
-    pub(super) const ROUNDS: usize = 100;
 
     pub(super) fn of(query: PageQuery) -> Result<Self, HttpError> {
         let limit = query.limit.unwrap_or(LIMIT);
@@ -39,6 +60,12 @@ impl Paginator {
         }
         let after = query.after.unwrap_or_default();
         Ok(Self { after, limit: limit as usize, pattern: query.pattern })
+    }
+
+    /// Starts the budget for scanning this page.
+    pub(super) fn budget(&self) -> ScanBudget {
+        let thousands = u32::try_from(self.limit.div_ceil(1_000)).unwrap_or(1);
+        ScanBudget { deadline: Instant::now() + ScanBudget::TIME * thousands, scanned: 0 }
     }
 
     /// Returns `true` if the key matches the pattern, regardless of the page's bounds.
@@ -107,7 +134,8 @@ impl Paginator {
     ) -> Page<T> {
         let (mut items, mut bytes) = (Vec::new(), 0);
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
-        for _ in 0..Self::ROUNDS {
+        let mut budget = self.budget();
+        loop {
             let part = scan(&after, Self::SCAN_BATCH);
             for item in part.items.into_iter().filter(|item| self.matches(&key(item))) {
                 if items.len() == self.limit || bytes >= RESPONSE_BYTES_MAX {
@@ -119,9 +147,11 @@ impl Paginator {
             }
             let Some(next) = part.next else { return Page { items, next: None } };
             after = next;
+            if budget.spend(Self::SCAN_BATCH) {
+                return Page { items, next: Some(String::from_utf8_lossy(&after).into_owned()) };
+            }
             tokio::task::yield_now().await;
         }
-        Page { items, next: Some(String::from_utf8_lossy(&after).into_owned()) }
     }
 }
 
@@ -174,6 +204,14 @@ mod tests {
         assert_eq!(page("d", 9), Page { items: vec![], next: None });
         let some = window("", 1, Some("*d")).page(all.iter(), |item| item);
         assert_eq!(some, Page { items: vec![&"d"], next: None });
+    }
+
+    #[test]
+    fn budget_ends_only_after_deadline_and_minimum_scan() {
+        let mut late = ScanBudget { deadline: Instant::now(), scanned: 0 };
+        assert!(!late.spend(ScanBudget::SCAN_MIN) && late.spend(1));
+        let deadline = Instant::now() + Duration::from_secs(3600);
+        assert!(!ScanBudget { deadline, scanned: 0 }.spend(1_000_000));
     }
 
     #[test]

@@ -8,11 +8,14 @@ mod connections;
 mod events;
 mod exchanges;
 mod groups;
+mod login;
 mod messages;
 mod node;
+mod overview;
 mod policy;
 #[cfg(feature = "profile")]
 mod profile;
+mod queue_messages;
 mod queues;
 mod quotas;
 mod records;
@@ -20,6 +23,8 @@ mod roles;
 mod sessions;
 mod storage;
 mod streams;
+mod subject;
+mod subject_tree;
 mod subjects;
 mod subscriptions;
 mod tenants;
@@ -41,6 +46,8 @@ pub(super) fn resources() -> Routes {
     let routes = routes.merge(profile::routes());
     routes
         .merge(node::routes())
+        .merge(login::routes())
+        .merge(overview::routes())
         .merge(alarms::routes())
         .merge(users::routes())
         .merge(bans::routes())
@@ -60,7 +67,10 @@ pub(super) fn resources() -> Routes {
         .merge(records::routes())
         .merge(messages::routes())
         .merge(subjects::routes())
+        .merge(subject::routes())
+        .merge(subject_tree::routes())
         .merge(queues::routes())
+        .merge(queue_messages::routes())
         .merge(exchanges::routes())
         .merge(groups::routes())
         .merge(storage::routes())

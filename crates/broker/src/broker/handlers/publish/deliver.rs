@@ -199,5 +199,6 @@ fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
         deliveries: None,
         retained: false,
         settled: false,
+        queued: false,
     }
 }

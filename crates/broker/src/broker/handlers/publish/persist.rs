@@ -66,6 +66,10 @@ impl BrokerHandle {
         let mut durable = targets.accepted;
         let transient: Vec<QueueTarget> =
             durable.extract_if(.., |target| !is_durable_target(target)).collect();
+        let is_queued = !(durable.is_empty() && transient.is_empty());
+        if let Some(conn) = conn {
+            cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
+        }
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
         if persistent && !durable.is_empty() {
             mode = WriteMode::Durable;
@@ -106,7 +110,6 @@ impl BrokerHandle {
         };
         let delivered = delivering_worker.is_none();
         let worker = delivering_worker.filter(|_| log.is_none()).unwrap_or(worker);
-        let is_queued = !(durable.is_empty() && transient.is_empty());
         let needs_ordering = targets.must_wait || (is_queued && !delivered && !ops.is_empty());
         let slot =
             conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));

@@ -14,7 +14,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// Lists denied requests and administrative actions, oldest first. `match` applies to the action.
+/// Lists denied requests and administrative actions, oldest first unless `reverse` is set. `match`
+/// applies to the action.
 #[utoipa::path(
     get,
     path = "/audit",
@@ -28,26 +29,38 @@ async fn list(
 ) -> ApiResult<Json<Page<AuditEvent>>> {
     let broker = &cx.require_describe("audit")?.broker;
     let paginator = Paginator::of(request.page)?;
-    let mut after = paginator.number_after()?;
-    let AuditFilter { user, result } = request.filter;
-    let mut items = Vec::new();
+    let AuditFilter { user, result, reverse } = request.filter;
+    let is_reverse = reverse == Some(true);
+    let (first, last) = broker.audit_numbers();
+    // The number of the last event that was examined.
+    let mut cursor = match paginator.number_after()? {
+        0 if is_reverse => last + 1,
+        after if is_reverse => after.min(last + 1),
+        after => after,
+    };
+    let is_match = |event: &broker::AuditEvent| {
+        user.as_ref().is_none_or(|user| *user == event.user)
+            && result.as_ref().is_none_or(|result| result == event.result)
+            && paginator.matches(&event.action)
+    };
+    let (mut items, mut budget) = (Vec::new(), paginator.budget());
     loop {
-        let events = broker.audit(after, STEP);
-        let more = events.len() == STEP;
-        for event in events {
-            after = event.number;
-            let is_match = user.as_ref().is_none_or(|user| *user == event.user)
-                && result.as_ref().is_none_or(|result| result == event.result)
-                && paginator.matches(&event.action);
-            if is_match {
-                items.push(view(event));
-            }
-            if items.len() > paginator.limit {
-                return Ok(Json(paginator.cut(items, |event| event.number.to_string())));
-            }
+        let (events, next) = if is_reverse {
+            let from = cursor.saturating_sub(STEP as u64).max(1);
+            let events = broker.audit(from - 1, STEP).into_iter().rev();
+            (events.filter(|event| event.number < cursor).collect(), (from > first).then_some(from))
+        } else {
+            let events = broker.audit(cursor, STEP);
+            let next = events.get(STEP - 1).map(|event| event.number);
+            (events, next)
+        };
+        items.extend(events.into_iter().filter(is_match).map(view));
+        if items.len() > paginator.limit {
+            return Ok(Json(paginator.cut(items, |event| event.number.to_string())));
         }
-        if !more {
-            return Ok(Json(Page { items, next: None }));
+        match next {
+            Some(next) if !budget.spend(STEP) => cursor = next,
+            _ => return Ok(Json(Page { items, next: next.map(|next| next.to_string()) })),
         }
         tokio::task::yield_now().await;
     }

@@ -40,6 +40,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         dynamic: ReloadMode::of(&entry.key) == ReloadMode::Dynamic,
         key: entry.key,
         value: entry.value,
+        description: entry.description.to_owned(),
         pending_value: entry.pending_value,
         source: (entry.source != ValueSource::Default).then(|| entry.source.to_string()),
     })))

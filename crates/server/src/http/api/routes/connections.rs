@@ -21,9 +21,6 @@ use crate::http::api::pagination::Paginator;
 /// The area of `admin` grants.
 const AREA: &str = "connections";
 
-/// Maximum number of connections that are scanned for one page.
-const SCAN_MAX: usize = 100_000;
-
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
 }
@@ -108,7 +105,7 @@ async fn list(
         }
     };
     let mut scan = ConnectionScan::from(services, worker, slot);
-    let (mut items, mut scanned) = (Vec::new(), 0);
+    let (mut items, mut budget) = (Vec::new(), paginator.budget());
     while let Some(mut seen) = scan.next().await {
         seen.retain(|one| matcher.matches(one));
         for (one, (tenant, info)) in seen.iter().zip(client_infos(services, &seen)) {
@@ -117,11 +114,10 @@ async fn list(
                 items.push(view(services, one, (tenant, info)));
             }
         }
-        scanned += driver::QUERY_PAGE_SIZE;
         if items.len() > paginator.limit {
             return Ok(Json(paginator.cut(items, |connection| connection.id.clone())));
         }
-        if scanned >= SCAN_MAX {
+        if budget.spend(driver::QUERY_PAGE_SIZE) {
             // The next page continues after the scanned range, including connections that did not
             // match.
             return Ok(Json(Page { items, next: scan.cursor() }));

@@ -23,7 +23,7 @@ use tokio::time::MissedTickBehavior;
 use super::connections::id_of;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
-use crate::http::api::encoding::{filter, spelled};
+use crate::http::api::encoding::{content_type_of, filter, headers_of, spelled, to_content};
 use crate::http::api::extract::PlainQuery;
 use crate::http::metrics::broker_metric_name;
 
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Routes {
     responses((status = 101, description = "Each frame is an `Event`.", body = Event))
 )]
 async fn events(
-    cx: ApiContext,
+    mut cx: ApiContext,
     PlainQuery(request): PlainQuery<EventQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> ApiResult<Response> {
@@ -60,6 +60,7 @@ async fn events(
     if !(1..=RATE_MAX).contains(&rate) {
         return Err(HttpError::invalid(format!("rate must be between 1 and {RATE_MAX}")));
     }
+    cx.select_tenant(request.tenant.as_deref().unwrap_or_default()).await?;
     if request.metrics {
         cx.require_describe("metrics")?;
     }
@@ -211,6 +212,9 @@ fn message(delivery: &Delivery) -> Option<Event> {
         payload: text.map(str::to_owned),
         payload_base64: text.is_none().then(bytes),
         size: payload.len() as u64,
+        key: record.key.as_ref().map(to_content),
+        headers: headers_of(record),
+        content_type: content_type_of(record),
     })
 }
 

@@ -101,8 +101,8 @@ async fn bindings(
     let queue = request.filter.queue.map(Bytes::from);
     let mut after =
         if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
-    let mut items = Vec::new();
-    for _ in 0..Paginator::ROUNDS {
+    let (mut items, mut budget) = (Vec::new(), paginator.budget());
+    loop {
         let limit = paginator.limit - items.len();
         let BrokerPage { items: found, next } = cx.with_handle(|handle, conn| {
             handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit)
@@ -110,7 +110,7 @@ async fn bindings(
         let shown = found.iter().map(binding_view);
         items.extend(shown.filter(|binding| paginator.matches(&binding.filter)));
         after = next;
-        if after.is_none() || items.len() == paginator.limit {
+        if after.is_none() || items.len() == paginator.limit || budget.spend(limit) {
             break;
         }
         tokio::task::yield_now().await;

@@ -52,7 +52,9 @@ pub(super) async fn commit_change(
     let (broker, actor) = (cx.services()?.broker.clone(), cx.actor());
     let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now));
-    changed.await.map_err(|_| HttpError::unexpected_reply())?.map_err(|error| {
+    let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
+    cx.prune_login_sessions()?;
+    changed.map_err(|error| {
         let code = match &error {
             ChangeError::NotFound(..) => Code::NotFound,
             ChangeError::Invalid(_) | ChangeError::Ban(_) => Code::Invalid,

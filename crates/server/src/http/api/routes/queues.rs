@@ -1,35 +1,26 @@
-//! `/queues`: queues and their messages.
+//! `/queues`: queues and their settings.
 
 use admin_api::{
-    DeleteQueueQuery, Discard, Page, PageQuery, PeekQuery, Purged, Queue, QueueMessage,
-    QueueMessages, QueueSpec,
+    DeadLetterTarget, DeleteQueueQuery, Discard, Page, PageQuery, Purged, Queue, QueueSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{Page as BrokerPage, QueueSummary};
 use bytes::Bytes;
+use model::record::{Address, Exchange};
 use protocol::{
-    Declare, Delete, Overflow, Pull, QueueDeclaration, QueueOptions, Reply, Request, Settle,
-    Settlement,
+    DeadLetter, Declare, Delete, Overflow, QueueDeclaration, QueueOptions, Reply, Request,
 };
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{RESPONSE_BYTES_MAX, headers_of, spelled, text, to_content};
+use crate::http::api::encoding::{spelled, text};
 use crate::http::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::http::api::pagination::Paginator;
 use crate::registry::protocols;
 
-/// The default and maximum number of messages that a peek returns.
-const PEEK_DEFAULT: u32 = 10;
-const PEEK_MAX: u32 = 1_000;
-
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, put, remove))
-        .routes(routes!(purge))
-        .routes(routes!(peek))
+    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove)).routes(routes!(purge))
 }
 
 fn bytes(name: &str) -> Bytes {
@@ -52,6 +43,24 @@ fn view(queue: &QueueSummary) -> Queue {
         max_bytes: options.max_bytes,
         discard: if options.overflow == Overflow::DropHead { Discard::Old } else { Discard::New },
         message_ttl_ms: options.message_ttl_ms,
+        dead_letter: options.dead_letter.as_ref().map(dead_letter_target),
+    }
+}
+
+fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
+    let in_exchange = |exchange: &Exchange, subject| {
+        let name = broker::exchange_name(exchange).unwrap_or(protocols::SHARED_EXCHANGE);
+        DeadLetterTarget { queue: None, exchange: Some(name.to_owned()), subject }
+    };
+    match to {
+        DeadLetter::To(Address::Queue(name)) => {
+            DeadLetterTarget { queue: Some(text(name)), ..DeadLetterTarget::default() }
+        }
+        DeadLetter::To(Address::Subject(exchange, subject)) => {
+            in_exchange(exchange, Some(spelled(subject)))
+        }
+        DeadLetter::Within { exchange, .. } => in_exchange(exchange, None),
+        DeadLetter::ByName => DeadLetterTarget::default(),
     }
 }
 
@@ -118,6 +127,7 @@ async fn put(
         max_messages: to.max_messages,
         max_bytes: to.max_bytes,
         message_ttl_ms: to.message_ttl_ms,
+        dead_letter: to.dead_letter_queue.map(|name| DeadLetter::To(Address::Queue(name.into()))),
         overflow: match to.discard {
             Discard::Old => Overflow::DropHead,
             Discard::New => Overflow::RejectPublish,
@@ -171,49 +181,4 @@ async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purge
         return Err(HttpError::unexpected_reply());
     };
     Ok(Json(Purged { removed }))
-}
-
-/// Returns the next messages of a queue without removing or reordering them. Consumers cannot
-/// receive these messages while the request runs.
-#[utoipa::path(
-    get,
-    path = "/queues/{name}/messages",
-    tag = "queues",
-    params(("name" = String, Path, description = "The queue's name."), PeekQuery),
-    responses((status = 200, body = QueueMessages))
-)]
-async fn peek(
-    cx: ApiContext,
-    Path(name): Path<String>,
-    PlainQuery(request): PlainQuery<PeekQuery>,
-) -> ApiResult<Json<QueueMessages>> {
-    let limit = request.limit.unwrap_or(PEEK_DEFAULT);
-    if !(1..=PEEK_MAX).contains(&limit) {
-        return Err(HttpError::invalid(format!("limit must be between 1 and {PEEK_MAX}")));
-    }
-    let (mut items, mut tags, mut remaining, mut size) = (Vec::new(), Vec::new(), 0, 0);
-    // If the handler fails before it requeues the messages, dropping the context requeues them.
-    while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
-        let pull = Request::Pull(Pull { queue: bytes(&name), no_ack: false });
-        let pulled = cx.request(pull).await.map_err(|error| error.for_resource("queue", &name))?;
-        let Reply::Pulled(pulled) = pulled else { return Err(HttpError::unexpected_reply()) };
-        let Some(pulled) = pulled else { break };
-        remaining = pulled.remaining;
-        let message = &pulled.delivery.message;
-        size += message.record.size();
-        tags.extend(pulled.delivery.tag);
-        items.push(QueueMessage {
-            subject: message.subject().map(spelled),
-            time_ms: message.record.timestamp_ms,
-            redelivered: pulled.delivery.redelivered,
-            value: message.record.value.as_ref().map(to_content),
-            headers: headers_of(&message.record),
-        });
-    }
-    if !tags.is_empty() {
-        cx.request(Request::Settle(Settle { tags, outcome: Settlement::RequeueUndelivered }))
-            .await
-            .map_err(|error| error.for_resource("queue", &name))?;
-    }
-    Ok(Json(QueueMessages { items, remaining }))
 }

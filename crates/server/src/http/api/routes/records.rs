@@ -1,13 +1,13 @@
 //! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
-use admin_api::{LIMIT, LIMIT_MAX, Record, RecordQuery, Records};
+use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
 use axum::Json;
 use axum::extract::Path;
 use protocol::{Position, Read, ReadItem, Reply, Request};
 
 use super::streams::{named, partition_error};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{headers_of, spelled, to_content};
+use crate::http::api::encoding::record;
 use crate::http::api::extract::PlainQuery;
 
 /// Number of records that are returned by default.
@@ -78,14 +78,7 @@ async fn list(
     let ((start_offset, end_offset), found) =
         read.await.map_err(|_| HttpError::unexpected_reply())?;
     let (found, next) = found.map_err(|error| here(error.into()))?;
-    let items = found.iter().map(|(offset, message)| Record {
-        offset: *offset,
-        time_ms: message.record.timestamp_ms,
-        subject: message.subject().map(spelled).unwrap_or_default(),
-        key: message.record.key.as_ref().map(to_content),
-        value: message.record.value.as_ref().map(to_content),
-        headers: headers_of(&message.record),
-    });
+    let items = found.iter().map(|(offset, message)| record(*offset, message));
     Ok(Json(Records { items: items.collect(), next, start_offset, end_offset }))
 }
 

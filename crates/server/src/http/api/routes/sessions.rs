@@ -33,17 +33,19 @@ async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Js
     cx.require_describe(AREA)?;
     let broker = cx.broker();
     let paginator = Paginator::of(request.page)?;
-    let SessionFilter { user, connected, slowest } = request.filter;
+    let SessionFilter { user, connected, min_lag, min_unacked, slowest } = request.filter;
     let slowest = slowest == Some(true);
+    let min_lag = min_lag.unwrap_or(0).max(u64::from(slowest));
     let mut after = paginator.number_after()?;
-    let mut items = Vec::new();
+    let (mut items, mut budget) = (Vec::new(), paginator.budget());
     loop {
         let (found, next) = broker.sessions(after);
         let is_match = |session: &Session| {
             user.as_ref().is_none_or(|user| *user == session.user)
                 && connected.is_none_or(|connected| connected == session.connection.is_some())
                 && paginator.matches(&session.client)
-                && (!slowest || session.lag > 0)
+                && session.lag >= min_lag
+                && session.unacked >= min_unacked.unwrap_or(0)
         };
         items.extend(found.into_iter().map(view).filter(is_match));
         if slowest {
@@ -53,6 +55,9 @@ async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Js
             return Ok(Json(paginator.cut(items, |session| session.id.to_string())));
         }
         let Some(next) = next else { return Ok(Json(Page { items, next: None })) };
+        if budget.spend(ids_scanned(after, next)) {
+            return Ok(Json(Page { items, next: Some(next.to_string()) }));
+        }
         after = next;
         // Other requests run between batches.
         tokio::task::yield_now().await;
@@ -76,6 +81,11 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let client = String::from_utf8_lossy(&session.name);
     cx.audit(format!("delete session {number} of client {client:?}")).await?;
     if cx.delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+}
+
+/// Returns the number of session ids that a batch has examined.
+pub(super) fn ids_scanned(after: u64, next: u64) -> usize {
+    usize::try_from(next - after).unwrap_or(0)
 }
 
 fn view(session: SessionStatus) -> Session {

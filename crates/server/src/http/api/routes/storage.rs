@@ -20,12 +20,7 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
         .iter()
         .map(|(class, name)| ((*name).to_owned(), services.budget.used_by(*class)));
     Ok(Json(Storage {
-        health: match stats.health {
-            Health::Good => "good",
-            Health::Full => "full",
-            Health::Poisoned => "poisoned",
-        }
-        .to_owned(),
+        health: health_name(&stats.health).to_owned(),
         disk_bytes: stats.disk_bytes,
         pending_bytes: stats.pending_bytes,
         written_bytes: stats.written_bytes,
@@ -34,4 +29,13 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
         memory_budget_bytes: services.budget.limit(),
         memory_used_bytes: used.collect(),
     }))
+}
+
+/// Returns the name of a state of the engine.
+pub(super) fn health_name(health: &Health) -> &'static str {
+    match health {
+        Health::Good => "good",
+        Health::Full => "full",
+        Health::Poisoned => "poisoned",
+    }
 }

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use admin_api::{Message, Page, PageQuery, Subject, SubjectFilter};
 use axum::Json;
-use broker::{Page as BrokerPage, PartitionLogs};
+use broker::Page as BrokerPage;
 use bytes::Bytes;
 use driver::read_clocks;
 use model::filter::{Filter, WildcardScope};
-use storage::{LogId, SubjectSpan};
+use storage::LogId;
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::api::encoding::{filter, message, spelled, subject, text};
 use crate::http::api::extract::ListQuery;
 use crate::http::api::pagination::Paginator;
+use crate::http::api::subject_scan::{SubjectScan, run_blocking};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(subjects)).routes(routes!(retained))
@@ -35,17 +36,8 @@ fn named(text: &str) -> ApiResult<model::subject::Subject> {
     })
 }
 
-/// A subject in one partition. A page can end between two partitions of a subject, so the cursor is
-/// `LOG:SUBJECT`.
-struct Row {
-    name: model::subject::Subject,
-    stream: Bytes,
-    partition: u32,
-    log: LogId,
-    span: SubjectSpan,
-}
-
-/// The key of the row after which a page starts.
+/// The item after which a page starts. A page can end between two partitions of a subject, so the
+/// cursor is `LOG:SUBJECT`.
 type PageCursor = (model::subject::Subject, LogId);
 
 fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
@@ -59,32 +51,41 @@ fn parse_cursor(after: &str) -> ApiResult<Option<PageCursor>> {
     Ok(Some((named(name)?, LogId(log))))
 }
 
-/// Returns up to `limit` rows after a cursor, in key order.
-fn rows(
-    (engine, logs): &PartitionLogs,
-    filter: &Filter,
-    after: Option<&PageCursor>,
-    limit: usize,
-) -> Vec<Row> {
-    let mut found = Vec::new();
-    for (stream, partition, log) in logs {
-        let row = |(name, span)| {
-            let (stream, partition, log) = (stream.clone(), *partition, *log);
-            Row { name, stream, partition, log, span }
-        };
-        // A log that was deleted meanwhile has no subjects.
-        let look = |filter: &Filter, after| {
-            engine.subjects(*log, filter, after, limit).unwrap_or_default().into_iter().map(row)
-        };
-        // The previous page may have ended at this subject in an earlier log.
-        if let Some((name, _)) = after.filter(|(_, last)| log > last) {
-            found.extend(look(&Filter::literal(name), None));
+/// Scans for one page of subjects.
+fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResult<Page<Subject>> {
+    let after = parse_cursor(&paginator.after)?;
+    let (mut items, mut budget) = (Vec::new(), paginator.budget());
+    let mut scan = SubjectScan::new(cx, filter, after.as_ref().map(|(name, _)| name), false)?;
+    // The previous page may have ended before the last partition of its last subject.
+    let mut resumed = match &after {
+        Some((name, last)) => {
+            let found =
+                SubjectScan::new(cx, &Filter::literal(name), None, false)?.next_subject()?;
+            found.map(|(name, mut data)| {
+                data.stored.retain(|stored| stored.log > *last);
+                (name, data)
+            })
         }
-        found.extend(look(filter, after.map(|(name, _)| name)));
+        None => None,
+    };
+    let cursor = |log: u64, name: &model::subject::Subject| Some(format!("{log}:{name}"));
+    let mut last_item = None;
+    loop {
+        let found = if resumed.is_some() { resumed.take() } else { scan.next_subject()? };
+        let Some((name, data)) = found else { return Ok(Page { items, next: None }) };
+        if filter.matches(&name) && paginator.matches(&spelled(&name)) {
+            for stored in &data.stored {
+                if items.len() == paginator.limit {
+                    return Ok(Page { items, next: last_item });
+                }
+                items.push(stored.view(&name));
+                last_item = cursor(stored.log.0, &name);
+            }
+        }
+        if budget.spend(1) {
+            return Ok(Page { items, next: cursor(u64::MAX, &name) });
+        }
     }
-    found.sort_unstable_by(|one, other| (&one.name, one.log).cmp(&(&other.name, other.log)));
-    found.truncate(limit);
-    found
 }
 
 /// Lists the subjects that have visible records, in order, with one item per partition.
@@ -100,42 +101,8 @@ async fn subjects(
     request: ListQuery<SubjectFilter>,
 ) -> ApiResult<Json<Page<Subject>>> {
     let paginator = Paginator::of(request.page)?;
-    let (filter, mut after) = (requested_filter(&request.filter)?, parse_cursor(&paginator.after)?);
-    let logs = cx.with_handle(|handle, _| handle.logs_of(&filter));
-    let logs = Arc::new(
-        logs.map_err(|error| HttpError::from(error).for_resource("filter", &spelled(&filter)))?,
-    );
-    let mut items = Vec::new();
-    // A selective pattern can require several scans.
-    for _ in 0..Paginator::ROUNDS {
-        let (logs, filter) = (logs.clone(), filter.clone());
-        let (behind, limit) = (after.clone(), paginator.limit);
-        let round =
-            tokio::task::spawn_blocking(move || rows(&logs, &filter, behind.as_ref(), limit));
-        let found = round.await.map_err(|_| HttpError::unexpected_reply())?;
-        let is_end = found.len() < paginator.limit;
-        for Row { name, stream, partition, log, span } in found {
-            let shown = spelled(&name);
-            if paginator.matches(&shown)
-                && cx.with_handle(|handle, conn| handle.can_receive(conn, &name))
-            {
-                let (stream, first, last) = (text(&stream), span.first, span.last);
-                items.push(Subject { name: shown, stream, partition, first, last });
-            }
-            after = Some((name, log));
-            if items.len() == paginator.limit {
-                break;
-            }
-        }
-        if is_end && items.len() < paginator.limit {
-            return Ok(Json(Page { items, next: None }));
-        }
-        if items.len() == paginator.limit {
-            break;
-        }
-    }
-    let next = after.map(|(name, log)| format!("{}:{}", log.0, text(name.as_bytes())));
-    Ok(Json(Page { items, next }))
+    let filter = requested_filter(&request.filter)?;
+    run_blocking(cx, move |cx| scan_page(cx, &paginator, &filter)).await.map(Json)
 }
 
 /// Lists the retained messages, ordered by subject.

@@ -8,6 +8,7 @@ use broker::{Broker, SubscriptionStatus};
 use protocol::ConnId;
 
 use super::connections::{ConnectionScan, id_of, read_id};
+use super::sessions::ids_scanned;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
 use crate::http::api::encoding::spelled;
@@ -55,6 +56,12 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
+    /// Returns `false` for the subscriber at which the previous page ended. A page that ended there
+    /// again would make no progress.
+    fn is_new(&self, subscriber: Subscriber) -> bool {
+        self.after.is_none_or(|(last, _)| last != subscriber)
+    }
+
     /// Adds the subscriptions of one subscriber in order. Returns `true` once the page is full.
     fn add(&mut self, subscriber: Subscriber, found: Vec<SubscriptionStatus>) -> bool {
         let after = self.after.filter(|(of, _)| *of == subscriber).map(|(_, number)| number);
@@ -102,24 +109,26 @@ async fn list(
         id => Some(Subscriber::read(id).ok_or_else(|| HttpError::not_found("subscription", id))?),
     };
     let mut page = PageBuilder { paginator: &paginator, after, items: Vec::new() };
-    let complete = match (request.filter.connection, request.filter.session) {
+    let next = match (request.filter.connection, request.filter.session) {
         (None, None) => collect_all(services, cx.broker(), &mut page).await,
         (Some(id), None) => {
             let conn = read_id(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
-            !page.add(Subscriber::Connection(conn), cx.broker().live_subscriptions(conn))
+            page.add(Subscriber::Connection(conn), cx.broker().live_subscriptions(conn));
+            None
         }
         (None, Some(id)) => {
-            !page.add(Subscriber::Session(id), cx.broker().durable_subscriptions(id))
+            page.add(Subscriber::Session(id), cx.broker().durable_subscriptions(id));
+            None
         }
         (Some(_), Some(_)) => {
             return Err(HttpError::invalid("specify at most one of connection and session"));
         }
     };
     let items = page.items;
-    if complete {
-        return Ok(Json(Page { items, next: None }));
+    if items.len() > paginator.limit {
+        return Ok(Json(paginator.cut(items, |subscription| subscription.id.clone())));
     }
-    Ok(Json(paginator.cut(items, |subscription| subscription.id.clone())))
+    Ok(Json(Page { items, next: next.map(|last| format!("{}/{}", last.key(), u32::MAX)) }))
 }
 
 /// Deletes a durable subscription and its pending messages. Other subscriptions end only with their
@@ -146,9 +155,14 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     if cx.delete_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
-/// Scans all connections and sessions. Returns `true` if it reached the end before the page was
-/// full.
-async fn collect_all(services: &Services, broker: &Broker, page: &mut PageBuilder<'_>) -> bool {
+/// Scans connections and sessions until the page is full. Returns the last scanned subscriber if
+/// the budget ends first.
+async fn collect_all(
+    services: &Services,
+    broker: &Broker,
+    page: &mut PageBuilder<'_>,
+) -> Option<Subscriber> {
+    let mut budget = page.paginator.budget();
     let mut session = 0;
     let mut scan = match page.after {
         None => Some(ConnectionScan::from(services, 0, 0)),
@@ -164,19 +178,28 @@ async fn collect_all(services: &Services, broker: &Broker, page: &mut PageBuilde
         && let Some(seen) = scan.next().await
     {
         for one in seen {
-            if page.add(Subscriber::Connection(one.conn), broker.live_subscriptions(one.conn)) {
-                return false;
+            let (subscriber, found) =
+                (Subscriber::Connection(one.conn), broker.live_subscriptions(one.conn));
+            let is_spent = budget.spend(1 + found.len());
+            if page.add(subscriber, found) || (is_spent && page.is_new(subscriber)) {
+                return Some(subscriber);
             }
         }
     }
     loop {
         let (found, next) = broker.sessions(session);
         for one in found.into_iter().filter(|one| one.subscriptions > 0) {
-            if page.add(Subscriber::Session(one.id), broker.durable_subscriptions(one.id)) {
-                return false;
+            let subscriber = Subscriber::Session(one.id);
+            let is_spent = budget.spend(one.subscriptions);
+            let found = broker.durable_subscriptions(one.id);
+            if page.add(subscriber, found) || (is_spent && page.is_new(subscriber)) {
+                return Some(subscriber);
             }
         }
-        let Some(next) = next else { return true };
+        let next = next?;
+        if budget.spend(ids_scanned(session, next)) {
+            return Some(Subscriber::Session(next));
+        }
         session = next;
         tokio::task::yield_now().await;
     }

@@ -1,0 +1,54 @@
+//! Login sessions of browsers.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The credentials that start a login session.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Login {
+    /// The user name.
+    pub user: String,
+    /// The user's password, or one of the user's tokens.
+    pub password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// Whether the caller is logged in, and what it can do otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoginStatus {
+    /// The caller's login session; `null` if it has none.
+    pub session: Option<LoginSession>,
+    /// Whether no user exists yet.
+    pub setup_required: bool,
+    /// Whether the caller's requests without credentials are accepted as anonymous.
+    pub anonymous: bool,
+}
+
+/// A login session.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoginSession {
+    /// The user name.
+    pub user: String,
+    /// The user's tenant; empty for the default tenant.
+    pub tenant: String,
+    /// The value of the `X-CSRF-Token` header, which all requests other than GET and HEAD require.
+    pub csrf_token: String,
+    /// Time in milliseconds without a request after which the session ends.
+    pub idle_timeout_ms: u64,
+    /// The time at which the session ends at the latest, in milliseconds since the Unix epoch.
+    pub expires_ms: i64,
+}
+
+impl fmt::Debug for LoginSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoginSession").field("user", &self.user).finish_non_exhaustive()
+    }
+}

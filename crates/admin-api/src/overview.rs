@@ -1,0 +1,91 @@
+//! The load and health of the server at one point in time.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The load and health of the server, over all tenants. Counters start at 0 when the server starts;
+/// a rate is the difference between two samples.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Overview {
+    /// Sample time in milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// Start time of the server in milliseconds since the Unix epoch.
+    pub started_ms: i64,
+    /// Whether clients are served and can publish.
+    pub ready: bool,
+    /// The reason why the server is not ready.
+    pub not_ready_reason: Option<String>,
+    /// The state of the storage engine: `good`, `full` or `poisoned`.
+    pub storage_health: String,
+    /// Number of active alarms.
+    pub alarms: u64,
+    /// Counter of messages that clients have published.
+    pub messages_in: u64,
+    /// Counter of payload bytes received.
+    pub bytes_in: u64,
+    /// Counter of messages delivered to or fetched by clients.
+    pub messages_out: u64,
+    /// Counter of messages written to storage.
+    pub messages_stored: u64,
+    /// Counter of messages dropped because of a slow client, a full queue or the pin limit.
+    pub messages_dropped: u64,
+    /// Number of open connections.
+    pub connections: u64,
+    /// Number of sessions.
+    pub sessions: u64,
+    /// Number of subscriptions and bindings.
+    pub subscriptions: u64,
+    /// Number of streams.
+    pub streams: u64,
+    /// Number of queues.
+    pub queues: u64,
+    /// Number of retained messages.
+    pub retained_messages: u64,
+    /// Number of queue messages that are ready for delivery.
+    pub queue_ready: u64,
+    /// Number of queue messages that are unacknowledged or delayed.
+    pub queue_pending: u64,
+    /// Total lag of all consumer groups in records.
+    pub consumer_lag: u64,
+    /// Resident memory of the process in bytes.
+    pub memory_resident_bytes: u64,
+    /// Accounted memory in bytes.
+    pub memory_used_bytes: u64,
+    /// The memory budget in bytes.
+    pub memory_budget_bytes: u64,
+    /// Total size of the storage files in bytes.
+    pub storage_bytes: u64,
+    /// Free space on the disk of the data directory in bytes.
+    pub disk_free_bytes: u64,
+    /// Size of the disk of the data directory in bytes.
+    pub disk_size_bytes: u64,
+    /// Counter of the user and system CPU time of the process, in seconds.
+    pub cpu_seconds: f64,
+    /// The traffic of each protocol, followed by that of the admin API (`http`).
+    pub protocols: Vec<ProtocolTraffic>,
+}
+
+/// The messages that the clients of one protocol have sent and received.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProtocolTraffic {
+    /// The protocol. For `http`, only published and tailed messages are counted.
+    pub protocol: String,
+    /// Number of open connections.
+    pub connections: u64,
+    /// Counter of bytes read from sockets.
+    pub received_bytes: u64,
+    /// Counter of bytes written to sockets.
+    pub sent_bytes: u64,
+    /// Counter of published messages.
+    pub published: u64,
+    /// Counter of published messages that were routed to a stream.
+    pub to_streams: u64,
+    /// Counter of published messages that were routed to at least one queue.
+    pub to_queues: u64,
+    /// Counter of messages delivered directly from a publisher, or as retained messages.
+    pub from_live: u64,
+    /// Counter of messages delivered or fetched from streams.
+    pub from_streams: u64,
+    /// Counter of messages delivered or pulled from queues.
+    pub from_queues: u64,
+}

@@ -1,0 +1,125 @@
+//! The subject tree, and the names and records of one subject.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::{Content, Message, Record, Subject};
+
+/// Selects the node of the subject tree whose children are listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct SubjectTreeFilter {
+    /// The `subject` of the parent node. If omitted, the first levels are listed.
+    pub parent: Option<String>,
+}
+
+/// A node of the tree of the subjects that have stored records or a retained message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SubjectNode {
+    /// The last level of the subject, which can be empty.
+    pub level: String,
+    /// The subject, in MQTT spelling.
+    pub subject: String,
+    /// The filter that matches this subject and all subjects below it.
+    pub filter: String,
+    /// Whether the node has children.
+    pub has_children: bool,
+    /// Number of subjects at or below this node.
+    pub subjects: u64,
+    /// Whether `subjects` is exact. Otherwise it is a lower bound.
+    pub subjects_exact: bool,
+    /// The newest message of exactly this subject; `null` if it has none.
+    pub latest: Option<LatestValue>,
+}
+
+/// A preview of the newest message of a subject.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LatestValue {
+    /// Publish time in milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// At most the first 256 bytes of the payload; `null` for a tombstone.
+    pub value: Option<Content>,
+    /// Size of the complete payload in bytes.
+    pub size: u64,
+    /// Whether `value` is only the beginning of the payload.
+    pub truncated: bool,
+    /// Whether the subject has a retained message.
+    pub retained: bool,
+}
+
+/// Selects one subject.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct SubjectQuery {
+    /// The subject, such as `factory/line1/temp`.
+    pub subject: String,
+}
+
+/// The names of a subject, and its stored and retained messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SubjectDetail {
+    /// The subject, in MQTT spelling.
+    pub subject: String,
+    /// The name of the subject in each protocol.
+    pub names: Vec<SubjectName>,
+    /// The partitions that have records of the subject.
+    pub partitions: Vec<Subject>,
+    /// Number of stored records.
+    pub records: u64,
+    /// Whether `records` is exact. Otherwise it is a lower bound.
+    pub records_exact: bool,
+    /// The retained message, if there is one.
+    pub retained: Option<Message>,
+}
+
+/// The name of a subject in one protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SubjectName {
+    /// The protocol.
+    pub protocol: String,
+    /// The topic, subject or routing key; `null` if the protocol cannot address the subject.
+    pub name: Option<String>,
+    /// The exchange, if the protocol has exchanges.
+    pub exchange: Option<String>,
+    /// The protocol's unencrypted TCP port; `null` if it has none.
+    pub port: Option<u16>,
+}
+
+/// Selects records of one subject. The default is the newest records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct SubjectRecordQuery {
+    /// The subject, such as `factory/line1/temp`.
+    pub subject: String,
+    /// Read only from this stream.
+    pub stream: Option<String>,
+    /// Read only from this partition. The default is the partition with the newest record.
+    pub partition: Option<u32>,
+    /// Start at this offset.
+    pub offset: Option<u64>,
+    /// Start at this time, in milliseconds since the Unix epoch.
+    pub time: Option<i64>,
+    /// Return the newest records below this offset.
+    pub before: Option<u64>,
+    /// Maximum number of records (default 100).
+    #[param(minimum = 1, maximum = 1_000)]
+    pub limit: Option<u32>,
+}
+
+/// Records of one subject in one partition. There can be fewer than `limit` although more exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SubjectRecords {
+    /// The stream; `null` if the subject has no records.
+    pub stream: Option<String>,
+    /// The partition; `null` if the subject has no records.
+    pub partition: Option<u32>,
+    /// The records, ordered by offset.
+    pub items: Vec<Record>,
+    /// The `before` value for older records; `null` if there are none.
+    pub older: Option<u64>,
+    /// The `offset` value for newer records; `null` if there are none.
+    pub newer: Option<u64>,
+}

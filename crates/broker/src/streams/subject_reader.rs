@@ -1,0 +1,138 @@
+//! Reads the records of one subject in a log, forward or backward, with bounded work per call.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use model::filter::Filter;
+use model::subject::Subject;
+use protocol::{Message, RequestError};
+use storage::{Engine, LogId, ReadLimits, SubjectSpan};
+
+use super::reader::OffsetMessages;
+use super::source::{read_available, read_error};
+use crate::context::message::messages_of_batch;
+
+/// Maximum number of batch bytes that one call reads.
+const READ_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of offsets that one step of a backward search covers.
+const WINDOW_MAX: u64 = 1 << 20;
+/// Maximum number of steps of a backward search.
+const STEPS_MAX: usize = 32;
+
+/// A reader of one subject in one log. Its methods can block on the disk, and they fail with a
+/// [`RequestError`] if the log was deleted or cannot be read. The caller checks permissions.
+#[derive(Clone, Debug)]
+pub struct SubjectReader {
+    engine: Arc<dyn Engine>,
+    log: LogId,
+    filter: Filter,
+    span: SubjectSpan,
+}
+
+/// Consecutive records of a subject.
+#[derive(Debug)]
+pub struct SubjectPage {
+    /// The records, ordered by offset.
+    pub messages: OffsetMessages,
+    /// The offset below which older records can exist.
+    pub older: Option<u64>,
+    /// The offset from which newer records exist.
+    pub newer: Option<u64>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type documents the errors")]
+impl SubjectReader {
+    /// Creates a reader for the records of `subject` within `span`.
+    pub fn new(engine: Arc<dyn Engine>, log: LogId, subject: &Subject, span: SubjectSpan) -> Self {
+        Self { engine, log, filter: Filter::literal(subject), span }
+    }
+
+    /// Counts the records, up to `limit`.
+    pub fn count(&self, limit: usize) -> Result<usize, RequestError> {
+        Ok(self.offsets(self.span.first..self.end(), limit)?.len())
+    }
+
+    /// Returns the last record.
+    pub fn last(&self) -> Result<Option<Arc<Message>>, RequestError> {
+        let (mut messages, _) = self.load(&[self.span.last])?;
+        Ok(messages.pop().map(|(_, message)| message))
+    }
+
+    /// Returns the first offset of the log whose timestamp is at least `time_ms`, or the end.
+    pub fn offset_at(&self, time_ms: i64) -> Result<u64, RequestError> {
+        let found = self.engine.seek(self.log, time_ms).map_err(|error| read_error(&error))?;
+        Ok(found.map_or(self.end(), |(offset, _)| offset))
+    }
+
+    /// Returns up to `limit` records, starting at the offset `from`.
+    pub fn read_from(&self, from: u64, limit: usize) -> Result<SubjectPage, RequestError> {
+        let from = from.clamp(self.span.first, self.end());
+        let offsets = self.offsets(from..self.end(), limit)?;
+        let (messages, reached) = self.load(&offsets)?;
+        Ok(self.page(messages, from..reached.map_or(self.end(), |last| last + 1)))
+    }
+
+    /// Returns up to `limit` of the newest records below the offset `before`.
+    pub fn read_before(&self, before: u64, limit: usize) -> Result<SubjectPage, RequestError> {
+        let before = before.clamp(self.span.first, self.end());
+        let (mut from, mut window, mut offsets) = (before, limit as u64, Vec::new());
+        // The index is searched only forward, so the search looks at ever larger windows.
+        for _ in 0..STEPS_MAX {
+            if offsets.len() >= limit || from == self.span.first {
+                break;
+            }
+            let start = from.saturating_sub(window).max(self.span.first);
+            offsets.extend(self.offsets(start..from, usize::MAX)?.into_iter().rev());
+            (from, window) = (start, (window * 2).min(WINDOW_MAX));
+        }
+        let oldest = offsets.last().copied();
+        offsets.truncate(limit);
+        let (mut messages, reached) = self.load(&offsets)?;
+        messages.reverse();
+        let from = reached.filter(|_| reached != oldest).unwrap_or(from);
+        Ok(self.page(messages, from..before))
+    }
+
+    fn end(&self) -> u64 {
+        self.span.last + 1
+    }
+
+    /// Builds the page for messages that are all records of the subject in `covered`.
+    fn page(&self, messages: OffsetMessages, covered: Range<u64>) -> SubjectPage {
+        SubjectPage {
+            messages,
+            older: (covered.start > self.span.first).then_some(covered.start),
+            newer: (covered.end < self.end()).then_some(covered.end),
+        }
+    }
+
+    fn offsets(&self, range: Range<u64>, limit: usize) -> Result<Vec<u64>, RequestError> {
+        let found = self.engine.offsets(self.log, &self.filter, range, limit);
+        found.map_err(|error| read_error(&error))
+    }
+
+    /// Loads records in the given order until [`READ_BYTES_MAX`] is reached. Also returns the last
+    /// offset that was handled. A record that was deleted meanwhile is left out.
+    fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
+        let (mut messages, mut reached, mut bytes) = (Vec::new(), None, 0);
+        let mut batch = OffsetMessages::new();
+        let position = |batch: &OffsetMessages, offset: u64| {
+            batch.binary_search_by_key(&offset, |(at, _)| *at).ok()
+        };
+        for &offset in offsets {
+            if position(&batch, offset).is_none() {
+                if bytes >= READ_BYTES_MAX {
+                    break;
+                }
+                let limits = ReadLimits { max_bytes: 1, include_pinned: false };
+                let read = read_available(&*self.engine, self.log, offset, limits);
+                let read = read.map_err(|error| read_error(&error))?;
+                batch = read.first().map(|one| messages_of_batch(one, 0)).unwrap_or_default();
+                bytes += batch.iter().map(|(_, message)| message.record.size()).sum::<usize>();
+            }
+            messages.extend(position(&batch, offset).map(|at| batch[at].clone()));
+            reached = Some(offset);
+        }
+        Ok((messages, reached))
+    }
+}
