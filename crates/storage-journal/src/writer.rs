@@ -556,7 +556,7 @@ impl WalWriter {
             }
             let position = u32::try_from(placed.position + *start as u64);
             let position = position.expect("a segment is shorter than 4 GiB");
-            let length = u32::try_from(*length).expect("a frame is at most 16 MiB");
+            let length = u32::try_from(*length).expect("a frame is at most 264 MiB");
             batches.push(BatchLocation::Disk { segment: segment_id, position, length });
             if let Some(payload) = bytes(*start).and_then(entry::payload_of) {
                 let own = match &shared {

@@ -128,7 +128,7 @@ pub enum Op {
         table: Table,
         /// The key, at most 64 KiB.
         key: Bytes,
-        /// The value, at most 9 MiB.
+        /// The value, at most 257 MiB.
         value: Bytes,
     },
     /// Removes a row.
@@ -349,7 +349,7 @@ pub enum SubmitError {
     /// The log is at its limit and its policy is [`DiscardPolicy::New`].
     #[error("the log has reached its record or byte limit")]
     Limit(LogId),
-    /// The write exceeds 24 MiB, or an operation is invalid or too large.
+    /// The write exceeds 524 MiB, or an operation is invalid or too large.
     #[error("invalid write: {0}")]
     Bound(&'static str),
     /// The write queue is full. The write can be retried later.

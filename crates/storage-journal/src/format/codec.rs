@@ -73,7 +73,7 @@ impl FieldReader {
 }
 
 pub(crate) fn put_length(out: &mut Vec<u8>, length: usize) {
-    out.put_u32_le(u32::try_from(length).expect("a frame is at most 16 MiB"));
+    out.put_u32_le(u32::try_from(length).expect("a frame is at most 264 MiB"));
 }
 
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {

@@ -45,7 +45,7 @@ pub(crate) fn put_batch(
     out.put_u32_le(0);
     payload(out);
     let length = out.len() - start - DATA_HEADER_BYTES;
-    let length = u32::try_from(length).expect("a frame is at most 16 MiB");
+    let length = u32::try_from(length).expect("a frame is at most 264 MiB");
     let codec = out.get(start + DATA_HEADER_BYTES + 22).copied().unwrap_or_default() & 7;
     crate::format::frame::put(out, start + 20, &[codec]);
     crate::format::frame::put(out, start + 30, &length.to_le_bytes());

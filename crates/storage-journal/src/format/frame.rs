@@ -18,7 +18,7 @@ use crate::random::Uuid;
 /// The size of the frame header in bytes.
 pub const HEADER_BYTES: usize = 32;
 /// The maximum frame size, for both writing and reading.
-pub const FRAME_BYTES_MAX: usize = 16 << 20;
+pub const FRAME_BYTES_MAX: usize = 264 << 20;
 /// The alignment of frames within a group.
 pub(crate) const ALIGN: usize = 8;
 

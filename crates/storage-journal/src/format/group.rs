@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 64;
 /// The alignment of groups within a segment.
 pub const ALIGN: u64 = 4096;
 /// The maximum group size, for both writing and reading.
-pub const GROUP_BYTES_MAX: usize = 64 << 20;
+pub const GROUP_BYTES_MAX: usize = 576 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RQGP");
 const FORMAT: u16 = 1;

@@ -79,6 +79,8 @@ struct Queues {
     /// The bytes of data writes and of control writes that are queued or being committed.
     data_bytes: usize,
     control_bytes: usize,
+    /// The part of `data_bytes` that is exempt from the limit; see [`Self::reserve`].
+    large_bytes: usize,
     /// The number of queued writes that are not lazy.
     urgent: usize,
     /// The arrival time of the oldest queued write.
@@ -219,17 +221,12 @@ impl WriteQueue {
             drop(queues);
             return (waiting.done)(Err(SubmitError::Poisoned));
         }
-        // An empty queue accepts a write of any size. Otherwise a large write could never succeed.
-        let (bytes, limit) = match class.control {
-            true => (&mut queues.control_bytes, self.options.max_pending_bytes / 4),
-            false => (&mut queues.data_bytes, self.options.max_pending_bytes),
-        };
-        if *bytes > 0 && *bytes + class.bytes > limit {
+        let limit = self.options.max_pending_bytes / if class.control { 4 } else { 1 };
+        if !queues.reserve(class, limit) {
             drop(queues);
             Metrics::count(&self.status.metrics.rejected_busy);
             return (waiting.done)(Err(SubmitError::Busy));
         }
-        *bytes += class.bytes;
         queues.push(waiting, overtakes);
         self.publish_queue_size(&queues);
         if queues.should_wake() {
@@ -505,6 +502,30 @@ impl Queues {
         batch.push((waiting.write, waiting.done), waiting.class);
     }
 
+    /// Reserves queue capacity for a write. Returns `false` if that would exceed `limit`.
+    ///
+    /// A queue that is at most half full accepts a write of any size, and the last data write of
+    /// more than half the limit does not count against it. Otherwise a large write could never
+    /// succeed on a busy server, and it would make all other writes fail.
+    fn reserve(&mut self, class: WriteClass, limit: usize) -> bool {
+        if self.data_bytes < self.large_bytes {
+            self.large_bytes = 0;
+        }
+        let (bytes, exempt) = match class.control {
+            true => (&mut self.control_bytes, 0),
+            false => (&mut self.data_bytes, self.large_bytes),
+        };
+        let counted = *bytes - exempt;
+        if counted > limit / 2 && counted + class.bytes > limit {
+            return false;
+        }
+        *bytes += class.bytes;
+        if !class.control && class.bytes > limit / 2 {
+            self.large_bytes = class.bytes;
+        }
+        true
+    }
+
     /// Releases the queue capacity of completed writes.
     fn finish(&mut self, finished: FinishedWrites) {
         self.data_bytes = self.data_bytes.saturating_sub(finished.data_bytes);
@@ -552,6 +573,17 @@ mod tests {
         assert_eq!(keys(&queues.take(false)), [GROUP_BYTES - 2_000]);
         assert_eq!(keys(&queues.take(false)), [4_000, 1, 2]);
         assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn one_large_write_neither_fails_nor_fills_the_queue() {
+        let mut queues = Queues::default();
+        let mut reserve =
+            |bytes| queues.reserve(WriteClass { bytes, control: false, lazy: false }, 100);
+        assert_eq!(
+            [10, 500, 50, 40, 1, 500].map(&mut reserve),
+            [true, true, true, true, false, false]
+        );
     }
 
     #[test]

@@ -240,7 +240,7 @@ fn state_table_enforces_key_and_value_size_limits() {
     let mut model = Model::new();
     for last in 0..4 {
         let key = [vec![7; KEY_BYTES_MAX - 1], vec![last]].concat();
-        let length = if last % 2 == 0 { VALUE_BYTES_MAX } else { 3 };
+        let length = if last % 2 == 0 { 17 << 20 } else { 3 };
         model.insert(key, Some(Bytes::from(vec![last; length])));
     }
     let table = write(&sim, ID, &model);

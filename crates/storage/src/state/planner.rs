@@ -24,12 +24,12 @@ use crate::format::batch::BatchHeader;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
-pub const WRITE_BYTES_MAX: usize = 24 << 20;
-/// Maximum size of a row value in bytes: an 8 MiB message with its metadata. It is also the limit
+pub const WRITE_BYTES_MAX: usize = 524 << 20;
+/// Maximum size of a row value in bytes: a 256 MiB message with its metadata. It is also the limit
 /// of state tables.
-const VALUE_BYTES_MAX: usize = 9 << 20;
-/// Maximum size of one batch in bytes: a 16 MiB WAL frame minus space for its columns.
-const BATCH_BYTES_MAX: usize = 15 << 20;
+pub(crate) const VALUE_BYTES_MAX: usize = 257 << 20;
+/// Maximum size of one batch in bytes: a 264 MiB WAL frame minus space for its columns.
+pub(crate) const BATCH_BYTES_MAX: usize = 263 << 20;
 /// An open batch is closed at this size in bytes.
 const OPEN_BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of acknowledged ranges, and of pending records, per cursor.
@@ -300,7 +300,7 @@ impl<'a, P: Location> Planner<'a, P> {
             }
         }
         if bytes > WRITE_BYTES_MAX {
-            return Err(SubmitError::Bound("the write exceeds 24 MiB"));
+            return Err(SubmitError::Bound("the write exceeds 524 MiB"));
         }
         Ok(mode)
     }
@@ -651,7 +651,7 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
                 Body::Batch { bytes, subject, .. } => bytes.len() + subject.as_bytes().len(),
             };
             let targets = 20 * append.targets.len();
-            bound(bytes + targets <= BATCH_BYTES_MAX, "the batch exceeds 15 MiB")?;
+            bound(bytes + targets <= BATCH_BYTES_MAX, "the batch exceeds 263 MiB")?;
             Ok(128 + bytes + targets)
         }
         Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => Ok(64 + 16 * ranges.len()),
@@ -665,7 +665,7 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
         Op::Put { table, key, value } => {
             bound(table.len() <= 64, "the table name exceeds 64 bytes")?;
             bound(key.len() <= NAME_MAX, "the key exceeds 64 KiB")?;
-            bound(value.len() <= VALUE_BYTES_MAX, "the value exceeds 9 MiB")?;
+            bound(value.len() <= VALUE_BYTES_MAX, "the value exceeds 257 MiB")?;
             Ok(64 + key.len() + value.len())
         }
         Op::Remove { table, key } => {

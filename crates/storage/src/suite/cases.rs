@@ -12,6 +12,7 @@ use crate::engine::{
     RefState, RefTarget, StoredRecord, SubmitError, WriteBatch, WriteMode,
 };
 use crate::format::batch;
+use crate::state::planner::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 
 pub(super) type Case = fn(&dyn Engine);
 
@@ -260,18 +261,18 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
         key: Bytes::from(vec![0; key]),
         value: Bytes::from(vec![0; value]),
     };
-    // One write must fit an 8 MiB message and a row with a second copy of it.
-    let message = record(LOG, "a", &"x".repeat(8 << 20));
-    commit_ok(engine, [Op::Append(message), put(64 << 10, 9 << 20)]);
+    // One write must fit a message of the default maximum size and a row with a second copy of it.
+    let message = record(LOG, "a", &"x".repeat(16 << 20));
+    commit_ok(engine, [Op::Append(message), put(64 << 10, 17 << 20)]);
     let rejected = |op| match commit(engine, write([op])) {
         Err(SubmitError::Bound(_)) => {}
         other => panic!("expected a size limit error, got {other:?}"),
     };
     rejected(put(65 << 10, 0));
-    rejected(put(0, (9 << 20) + 1));
+    rejected(put(0, VALUE_BYTES_MAX + 1));
     let mut long = record(LOG, "a", "");
     if let Body::Record(record) = &mut long.body {
-        record.tail = Bytes::from(vec![0; 16 << 20]);
+        record.tail = Bytes::from(vec![0; BATCH_BYTES_MAX + 1]);
     }
     rejected(Op::Append(long));
     let mut stray = record(LOG, "a", "x");
@@ -279,7 +280,7 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
     rejected(Op::Append(stray));
     let body = Body::Batch { bytes: Bytes::new(), subject: subject("a"), producer: None };
     rejected(Op::Append(Append { log: LOG, body, targets: Vec::new(), dedup_id: None }));
-    let many = (0..3).map(|_| put(0, 9 << 20)).collect::<Vec<_>>();
+    let many = (0..3).map(|_| put(0, VALUE_BYTES_MAX)).collect::<Vec<_>>();
     assert!(matches!(commit(engine, write(many)), Err(SubmitError::Bound(_))));
 }
 

@@ -314,7 +314,7 @@ impl OpenExtent {
         block.records += records;
         block.max_timestamp_ms = block.max_timestamp_ms.max(entry.max_timestamp_ms);
         block.appended_ms = block.appended_ms.max(entry.appended_ms);
-        block.length += u32::try_from(entry.bytes.len()).expect("checked to be at most 16 MiB");
+        block.length += u32::try_from(entry.bytes.len()).expect("checked to be at most 264 MiB");
         block.crc = crc32c::crc32c_append(block.crc, entry.bytes);
         block.batches += 1;
         self.entries.push(BatchEntry {

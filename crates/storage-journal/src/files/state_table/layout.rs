@@ -11,7 +11,7 @@ use crate::format::frame::{put, u32_at, u64_at};
 /// The maximum key length, for both writing and reading.
 pub const KEY_BYTES_MAX: usize = 70 << 10;
 /// The maximum value length, for both writing and reading.
-pub const VALUE_BYTES_MAX: usize = 9 << 20;
+pub const VALUE_BYTES_MAX: usize = 257 << 20;
 
 pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FOOTER_BYTES: usize = 64;
