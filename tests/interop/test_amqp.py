@@ -593,7 +593,7 @@ def test_large_bodies_survive_frame_splitting(address):
 
 def test_oversized_message_closes_channel(robustmq):
     connection = connect(robustmq.address("amqp"))
-    code, text = channel_error(connection, lambda c: c.basic_publish("", "x", b"x" * 1_100_000))
+    code, text = channel_error(connection, lambda c: c.basic_publish("", "x", b"x" * 17_000_000))
     assert code == 406 and text.startswith("PRECONDITION_FAILED - message size"), text
     assert connection.channel().is_open
     connection.close()

@@ -43,7 +43,7 @@ def test_empty_configuration_is_valid(tmp_path):
     effective = tomllib.loads(done.stdout)
     for protocol, port in (("mqtt", 1883), ("kafka", 9092), ("nats", 4222), ("amqp", 5672), ("http", 8088)):
         assert effective[protocol]["listen"] == [f"127.0.0.1:{port}", f"[::1]:{port}"]
-    assert effective["limits"]["max_message_bytes"] == 1 << 20
+    assert effective["limits"]["max_message_bytes"] == 16 << 20
     # The output is itself a valid configuration.
     assert run_cli("config", "check", "--config", write(tmp_path, done.stdout)).returncode == 0
 

@@ -355,7 +355,8 @@ def test_transient_messages_stay_within_memory_budget(low_memory):
 
 def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
     server = Server(tmp_path, more='\n[memory]\nbudget = "1MiB"\n')
-    with contextlib.closing(server), mqtt.RawClient(server.address("mqtt")).connect() as sender:
-        # The server buffers the message while its last byte is missing.
-        sender.send(mqtt.publish_packet("a", BODY * 10)[:-1])
-        assert_alarm_clears(server, "memory", sender.close)
+    with contextlib.closing(server), contextlib.ExitStack() as clients:
+        # Each incomplete message is too small for the server to close its connection.
+        for sender in [clients.enter_context(mqtt.RawClient(server.address("mqtt")).connect()) for _ in range(150)]:
+            sender.send(mqtt.publish_packet("a", bytes(7_000))[:-1])
+        assert_alarm_clears(server, "memory", clients.close)

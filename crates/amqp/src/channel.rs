@@ -7,6 +7,7 @@ use hashbrown::HashMap;
 use model::record::Address;
 use model::subject::Subject;
 
+use crate::consume::detached;
 use crate::error::{AmqpError, unexpected_frame};
 use crate::unacked::UnackedDeliveries;
 
@@ -74,6 +75,14 @@ impl Channel {
         }
     }
 
+    /// Returns the approximate memory use in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>()
+            + self.assembler.memory()
+            + self.unacked.memory()
+            + self.consumers.allocation_size()
+    }
+
     /// Assigns the next delivery tag. basic.deliver and basic.get-ok share the sequence.
     pub(crate) fn next_delivery(&mut self) -> u64 {
         self.last_delivery += 1;
@@ -88,6 +97,12 @@ pub(crate) struct PublishMethod {
     pub(crate) routing_key: ShortStr,
     pub(crate) address: Address,
     pub(crate) mandatory: bool,
+}
+
+impl PublishMethod {
+    fn detach(&mut self) {
+        (self.exchange, self.routing_key) = (detached(&self.exchange), detached(&self.routing_key));
+    }
 }
 
 /// Assembles a message from its method, header and body frames.
@@ -123,6 +138,30 @@ impl ContentAssembler {
         match self {
             Self::Body(body) => body.parts.len(),
             Self::Idle | Self::Header(_) => 0,
+        }
+    }
+
+    /// Returns the memory that the incomplete message uses, in bytes.
+    fn memory(&self) -> usize {
+        match self {
+            Self::Body(body) => {
+                size_of::<PartialBody>() + body.properties.as_bytes().len() + body.parts.capacity()
+            }
+            Self::Idle | Self::Header(_) => 0,
+        }
+    }
+
+    /// Copies the method and the properties of an incomplete message, which would otherwise keep
+    /// whole read buffers alive.
+    pub(crate) fn detach(&mut self) {
+        match self {
+            Self::Idle => {}
+            Self::Header(method) => method.detach(),
+            Self::Body(body) => {
+                body.method.detach();
+                let block = Bytes::copy_from_slice(body.properties.as_bytes());
+                body.properties = Properties::from_stored(block);
+            }
         }
     }
 

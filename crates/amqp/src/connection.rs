@@ -46,6 +46,8 @@ pub(crate) struct OpenConnection {
     pub(crate) uses_quorum: bool,
     /// The total size of incomplete message bodies.
     pub(crate) assembling: usize,
+    /// The channel of the last basic.publish or content header, if it was in the current input.
+    last_assembled: Option<u16>,
     generations: u64,
     /// The last number assigned to a consumer, subscription or window.
     numbers: u32,
@@ -244,6 +246,7 @@ impl OpenConnection {
             exclusive: false,
             uses_quorum: false,
             assembling: 0,
+            last_assembled: None,
             generations: 0,
             numbers: 0,
             windows_free: Vec::new(),
@@ -257,6 +260,29 @@ impl OpenConnection {
             ChannelSlot::Open(channel) => Some(channel),
             ChannelSlot::Closing => None,
         }
+    }
+
+    /// Records that a channel's assembler is about to refer to the read buffer, and copies what the
+    /// previous such channel still refers to. `None` marks the end of an input. A message whose
+    /// frames arrive together is therefore never copied.
+    pub(crate) fn set_last_assembled(&mut self, number: Option<u16>) {
+        let before = std::mem::replace(&mut self.last_assembled, number);
+        if before != number
+            && let Some(channel) = before.and_then(|before| self.channel(before))
+        {
+            channel.assembler.detach();
+        }
+    }
+
+    /// Returns the approximate memory use of the channels, consumers and publishes, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let of = |slot: &ChannelSlot| match slot {
+            ChannelSlot::Open(channel) => channel.memory(),
+            ChannelSlot::Closing => 0,
+        };
+        self.channels.values().map(of).sum::<usize>()
+            + self.consumers.allocation_size()
+            + self.publishes.entries.capacity() * size_of::<Option<PendingPublish>>()
     }
 
     /// Submits a request to the broker and pauses reading until the reply arrives.

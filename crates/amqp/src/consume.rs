@@ -230,6 +230,6 @@ impl OpenConnection {
 }
 
 /// Returns a copy that does not keep the read buffer alive.
-fn detached(text: &ShortStr) -> ShortStr {
+pub(crate) fn detached(text: &ShortStr) -> ShortStr {
     ShortStr::new(Bytes::copy_from_slice(text.as_bytes())).unwrap_or_default()
 }

@@ -22,7 +22,8 @@ use crate::exchange::{self, ExchangeInfo};
 use crate::field_map;
 use crate::session::{Context, Termination};
 
-/// The maximum total size of incomplete messages on all channels of a connection.
+/// The maximum total size of incomplete messages on all channels of a connection, unless the
+/// message size limit is higher.
 const ASSEMBLING_MAX: usize = 64 << 20;
 
 /// The class ID and method ID of basic.publish.
@@ -84,6 +85,7 @@ impl OpenConnection {
     }
 
     fn expect_content(&mut self, number: u16, publish: basic::Publish, address: Address) {
+        self.set_last_assembled(Some(number));
         let Some(channel) = self.channel(number) else { return };
         let basic::Publish { exchange, routing_key, mandatory, .. } = publish;
         let known = channel.last_route.as_ref().is_some_and(|route| route.address == address);
@@ -105,16 +107,18 @@ impl OpenConnection {
         number: u16,
         header: ContentHeader,
     ) -> Result<(), AmqpError> {
-        let limit = self.node.limits.max_message_bytes;
+        let limit = self.node.limits.message_limit();
         let size = header.body_size;
+        self.set_last_assembled(Some(number));
         let user = std::mem::take(&mut self.client.user);
         let checked = field_map::check(&header.properties.view(), &user);
         self.client.user = user;
         let Some(channel) = self.channel(number) else { return Ok(()) };
         let content = channel.assembler.header(header)?;
         checked?;
-        if size > limit as u64 {
-            return Err(too_large(Some(size), limit));
+        if size > limit.bytes as u64 {
+            cx.out.oversized = Some(limit);
+            return Err(too_large(Some(size), limit.bytes));
         }
         match content {
             Some(content) => self.publish(cx, number, content),
@@ -133,8 +137,9 @@ impl OpenConnection {
         let content = channel.assembler.body(payload)?;
         let after = channel.assembler.buffered_bytes();
         self.assembling = (self.assembling + after).saturating_sub(before);
-        if self.assembling > ASSEMBLING_MAX {
-            let text = format!("more than {ASSEMBLING_MAX} bytes of unfinished messages");
+        let max = ASSEMBLING_MAX.max(self.node.limits.max_message_bytes);
+        if self.assembling > max {
+            let text = format!("more than {max} bytes of unfinished messages");
             return Err(AmqpError::new(ReplyCode::ResourceError, text));
         }
         match content {

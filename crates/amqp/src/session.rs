@@ -432,6 +432,9 @@ impl Session for AmqpSession {
             Input::Notice(notice) => self.notice(&mut cx, notice),
             Input::Timeout => self.timeout(&mut cx),
         };
+        if let Stage::Open(open_connection) = &mut self.stage {
+            open_connection.set_last_assembled(None);
+        }
         if !out.has_no_frames() {
             self.last_sent = now.instant;
         }
@@ -439,6 +442,14 @@ impl Session for AmqpSession {
             out.pause();
         }
         result
+    }
+
+    fn memory(&self) -> usize {
+        if let Stage::Open(open_connection) = &self.stage { open_connection.memory() } else { 0 }
+    }
+
+    fn close_reason(&self) -> Option<Close> {
+        if let Stage::Closing(reason) = &self.stage { Some(reason.clone()) } else { None }
     }
 
     fn on_read_delayed(&mut self, now: Now) {

@@ -375,7 +375,7 @@ impl OpenConnection {
         (ready, consumer_count): (u64, u32),
     ) {
         if let Some(channel) = self.channel(number) {
-            channel.last_queue = Some(name.clone());
+            channel.last_queue = Some(crate::consume::detached(name));
         }
         if !nowait {
             let message_count = u32::try_from(ready).unwrap_or(u32::MAX);

@@ -32,6 +32,11 @@ impl UnackedDeliveries {
         self.entries.len() == self.holes
     }
 
+    /// Returns the memory use in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.entries.capacity() * size_of::<Entry>()
+    }
+
     fn position(&self, delivery_tag: u64) -> Option<usize> {
         let found = self.entries.binary_search_by_key(&delivery_tag, |entry| entry.delivery_tag);
         let at = found.ok()?;

@@ -1,10 +1,12 @@
 //! The broker interface that workers use. It is a trait so that tests can substitute a fake broker.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use broker::{BrokerEvent, ConnectionSink, Quota, TenantDispatcher, TenantId};
 use bytes::Bytes;
+use model::budget::MemoryAccount;
 use protocol::{ConnId, Now, Request, RequestId, StreamRef};
 
 /// A broker event together with the tenant that it belongs to.
@@ -75,6 +77,12 @@ pub trait BrokerApi: Send + 'static {
         0
     }
 
+    /// Returns the memory account of a connection's tenant, or that of the default tenant for an
+    /// unknown connection. `None` charges connections only to the budget.
+    fn memory_account(&self, _conn: ConnId) -> Option<&Arc<MemoryAccount>> {
+        None
+    }
+
     /// Resolves a stream reference, which may be an id, to the stream's name.
     fn stream_name(&self, _conn: ConnId, _stream: &StreamRef) -> Option<Bytes> {
         None
@@ -143,6 +151,10 @@ impl BrokerApi for TenantDispatcher {
 
     fn tenant(&self, conn: ConnId) -> TenantId {
         self.tenant_of(conn)
+    }
+
+    fn memory_account(&self, conn: ConnId) -> Option<&Arc<MemoryAccount>> {
+        Some(Self::memory_account(self, conn))
     }
 
     fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {

@@ -1,5 +1,6 @@
 //! The per-connection state of a worker. An idle connection holds no buffers.
 
+pub(crate) mod deferred;
 mod framing;
 pub(crate) mod slab;
 pub(crate) mod snapshot;
@@ -31,7 +32,7 @@ pub(crate) struct Connection {
     /// the latter case pending output is still flushed and input is discarded.
     pub(crate) session: Option<Box<dyn Session>>,
     /// Index of the protocol in the settings.
-    pub(crate) protocol: u16,
+    pub(crate) protocol: u8,
     /// How the connection counts against the connection limits.
     pub(crate) admission: Admission,
     /// The session has not received its first input yet.
@@ -70,6 +71,10 @@ pub(crate) struct Connection {
     pub(crate) authenticating: bool,
     /// The write side of the socket is shut down.
     pub(crate) write_closed: bool,
+    /// Requests of the connection wait for its next time slice.
+    pub(crate) has_deferred: bool,
+    /// The pending output includes a message that would fill most of the pending-bytes limit.
+    pub(crate) has_large_message: bool,
     /// Bytes that the session has queued for the peer.
     pub(crate) session_bytes: u32,
     /// Bytes currently charged to the memory budget.
@@ -97,7 +102,7 @@ impl Connection {
         socket: TcpStream,
         tls: Option<Box<Tls>>,
         transport: Option<Box<TransportState>>,
-        protocol: u16,
+        protocol: u8,
     ) -> Self {
         Self {
             socket,
@@ -123,6 +128,8 @@ impl Connection {
             timer_due: false,
             authenticating: false,
             write_closed: false,
+            has_deferred: false,
+            has_large_message: false,
             session_bytes: 0,
             accounted_bytes: 0,
             connected_at_secs: 0,
@@ -220,18 +227,21 @@ impl Connection {
         flushed
     }
 
-    /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> u32 {
+    /// Returns the approximate memory use that every connection of this kind has, in bytes.
+    pub(crate) fn fixed_bytes(&self) -> usize {
         /// Estimate for the session, the slab entry and the broker's per-connection state.
         const BASE: usize = 1024;
-        let tls = self.tls.as_ref().map_or(0, |tls| tls.memory());
-        let transport = self.transport.as_ref().map_or(0, |_| size_of::<TransportState>());
-        let bytes = BASE
-            + tls
-            + transport
+        let tls = self.tls.as_ref().map_or(0, |tls| tls.fixed_bytes());
+        BASE + tls + self.transport.as_ref().map_or(0, |_| size_of::<TransportState>())
+    }
+
+    /// Returns the approximate memory use that the peer can grow, in bytes: unparsed input, session
+    /// state and pending output.
+    pub(crate) fn variable_bytes(&self) -> usize {
+        self.tls.as_ref().map_or(0, |tls| tls.variable_bytes())
             + self.buffered.as_ref().map_or(0, |buffered| buffered.capacity())
-            + self.backlog();
-        u32::try_from(bytes).unwrap_or(u32::MAX)
+            + self.session.as_ref().map_or(0, |session| session.memory())
+            + self.backlog()
     }
 
     /// Returns the bytes that wait for the peer, in the write buffer and in the session's send

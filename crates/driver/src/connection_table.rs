@@ -1,32 +1,34 @@
 //! The connections of one worker. The table is the broker's sink: it puts output for its own
 //! connections into their inboxes, and batches output for other workers' mailboxes.
 
+mod backpressure;
+mod memory;
 mod query;
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use broker::{ConnectionSink, Quota};
-use model::budget::{MemoryClass, PressureLevel};
-use protocol::{ConnId, Delivery, Notice, PeerInfo, Reply, RequestId, SlowReceiver};
+use model::budget::{MemoryAccount, PressureLevel};
+use model::log_throttle::LogThrottle;
+use protocol::{ConnId, Delivery, Notice, Now, PeerInfo, Reply, RequestId, SlowReceiver};
 
 use crate::client_trace::ClientTraces;
+use crate::clock::read_clocks;
+use crate::connection::deferred::DeferredRequests;
 use crate::connection::slab::Slab;
 use crate::connection::timers::ConnectionTimers;
 use crate::connection::{Connection, Inbox, InboxEvent};
+use crate::connection_table::memory::MemoryLedger;
 use crate::limits::rate::{RateLimiter, RateLimiters};
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage};
 use crate::shared::Shared;
 
 /// Bytes charged per delivery in an inbox, in addition to the record.
 const DELIVERY_BYTES: usize = 64;
-
-/// Multiplier of the pending-bytes limit for retained messages, which arrive in a burst after a
-/// subscription.
-const RETAINED_FACTOR: usize = 8;
 
 /// Total deliveries in all inboxes above which they are drained before more input is read.
 const MAX_INBOX_DELIVERIES: usize = 32 * 1024;
@@ -36,9 +38,6 @@ const INBOX_BYTES: usize = 256 * 1024;
 
 /// Bytes batched for other workers above which they are sent before the iteration ends.
 const MAX_OUTGOING_BYTES: usize = 1024 * 1024;
-
-/// Divisor of the pending-bytes limit under overload.
-const OVERLOAD_DIVISOR: usize = 8;
 
 /// Maximum number of pooled inboxes.
 const POOL: usize = 256;
@@ -73,10 +72,27 @@ pub(crate) struct ConnectionTable<C> {
     outgoing_bytes: usize,
     /// Whether the pending-bytes limit is reduced because of overload.
     pub(crate) is_overloaded: bool,
+    /// The requests that wait for their connection's next time slice, by slot.
+    pub(crate) deferred: HashMap<u32, DeferredRequests>,
+    memory: MemoryLedger,
+    /// The start of the current iteration.
+    now: Now,
+    /// See [`Self::delivered`].
+    delivered: usize,
+    /// The publisher that was last paced in this iteration.
+    last_paced: Option<ConnId>,
+    /// Limits the log lines about dropped messages.
+    drop_log: LogThrottle,
 }
 
 impl<C> ConnectionTable<C> {
-    pub(crate) fn new(worker: u16, shared: Arc<Shared>, mailboxes: Arc<Mailboxes<C>>) -> Self {
+    /// Creates an empty table. New connections are charged to `account`.
+    pub(crate) fn new(
+        worker: u16,
+        shared: Arc<Shared>,
+        mailboxes: Arc<Mailboxes<C>>,
+        account: Arc<MemoryAccount>,
+    ) -> Self {
         let policies = shared.settings.protocols.iter().map(|p| p.slow_receiver()).collect();
         let outgoing = (0..mailboxes.len()).map(|_| (Vec::new(), 0)).collect();
         Self {
@@ -95,6 +111,12 @@ impl<C> ConnectionTable<C> {
             outgoing,
             outgoing_bytes: 0,
             is_overloaded: false,
+            deferred: HashMap::new(),
+            memory: MemoryLedger::new(account),
+            now: read_clocks(),
+            delivered: 0,
+            last_paced: None,
+            drop_log: LogThrottle::new(1),
         }
     }
 
@@ -119,19 +141,26 @@ impl<C> ConnectionTable<C> {
         std::mem::take(&mut self.with_inbox)
     }
 
-    /// Updates a connection's charge to the memory budget.
-    pub(crate) fn account(&mut self, slot: u32) {
-        let Some(connection) = self.slab.get(slot) else { return };
-        let (before, now) = (connection.accounted_bytes, connection.memory());
-        if before == now {
-            return;
-        }
-        connection.accounted_bytes = now;
-        let budget = &self.shared.settings.budget;
-        match now.checked_sub(before) {
-            Some(more) => budget.add(MemoryClass::Connections, more as usize),
-            None => budget.release(MemoryClass::Connections, (before - now) as usize),
-        }
+    /// Returns the protocol name and the address of a connection, for the log.
+    pub(crate) fn describe(&mut self, slot: u32) -> (&'static str, String) {
+        let connection = self.slab.get(slot);
+        let protocols = &self.shared.settings.protocols;
+        let protocol = connection.as_ref().and_then(|one| protocols.get(usize::from(one.protocol)));
+        let peer = connection.and_then(|connection| connection.remote());
+        (
+            protocol.map_or("", |one| one.name()),
+            peer.map_or_else(|| "?".into(), |at| at.to_string()),
+        )
+    }
+
+    /// Starts an event-loop iteration.
+    pub(crate) fn begin_iteration(&mut self, now: Now) {
+        (self.now, self.last_paced) = (now, None);
+    }
+
+    /// Returns the number of deliveries that have been made, which wraps around.
+    pub(crate) fn delivered(&self) -> usize {
+        self.delivered
     }
 
     /// Returns the memory pressure level, and frees the inbox pool under pressure. Called at the
@@ -267,25 +296,17 @@ impl<C> ConnectionTable<C> {
         if connection.session.is_none() {
             return;
         }
-        let bytes = DELIVERY_BYTES + delivery.message.record.size();
-        if delivery.is_live() {
-            let divisor = if self.is_overloaded { OVERLOAD_DIVISOR } else { 1 };
-            let limit =
-                self.shared.settings.limits.max_pending_bytes.load(Ordering::Relaxed) / divisor;
-            let limit = if delivery.retained { limit * RETAINED_FACTOR } else { limit };
-            let waiting =
-                connection.pending_bytes() + connection.inbox.as_ref().map_or(0, |i| i.bytes);
-            if connection.slow || waiting + bytes > limit {
-                let protocol = connection.protocol;
-                self.shared.counters.count_dropped(protocol, &delivery.message);
-                let closes = self.policies.get(usize::from(protocol)) == Some(&SlowReceiver::Close);
-                if closes && !connection.slow {
-                    connection.slow = true;
-                    self.push_event(conn, InboxEvent::Notice(Notice::SlowReceiver));
-                }
-                return;
-            }
+        let message = &*delivery.message;
+        let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
+        let mut bytes = DELIVERY_BYTES + subject + message.record.size();
+        if self.policies.get(usize::from(connection.protocol)) == Some(&SlowReceiver::Close) {
+            // Such a protocol sends the message once for each matching subscription.
+            bytes = bytes.saturating_mul(delivery.matched.as_slice().len());
         }
+        if delivery.is_live() && !self.admit_transient(conn, &delivery, bytes) {
+            return;
+        }
+        let Some(connection) = self.slab.get(conn.slot) else { return };
         let inbox = inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot);
         inbox.deliveries.push(delivery);
         inbox.bytes += bytes;
@@ -309,6 +330,7 @@ fn inbox<'a>(
 
 impl<C> ConnectionSink for ConnectionTable<C> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+        self.delivered = self.delivered.wrapping_add(1);
         if conn.worker == self.worker {
             self.push_delivery(conn, delivery);
         } else {
@@ -319,6 +341,11 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         if conn.worker == self.worker {
+            if let Reply::Read(outcomes) = &reply {
+                // Many delayed fetches can complete at once, and an inbox is not charged.
+                let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
+                self.full |= batches.map(|batch| batch.len()).sum::<usize>() > INBOX_BYTES;
+            }
             self.push_event(conn, InboxEvent::Reply(token, reply));
         } else {
             let message = WorkerMessage::Reply(conn, token, Box::new(reply));

@@ -14,7 +14,7 @@
 //!  connection        per-connection state, slab and timers
 //!  client_trace      the events behind `robust-ctl trace`
 //!  transport         TLS, PROXY protocol, WebSocket state, read and write buffers
-//!  limits            connection limits, rate limits and load shedding
+//!  limits            connection limits, rate limits, time slices, memory and load shedding
 //!  telemetry         metrics and OpenTelemetry tracing
 //!  clock             the monotonic clock and the wall clock
 //! ```
@@ -26,7 +26,7 @@
 //!
 //! Backpressure: a socket is not read while its session is paused, has too many requests in flight,
 //! or has too much pending output. A worker stops reading altogether while another worker's mailbox
-//! is congested.
+//! is congested. A connection whose time slice is used up waits for the next iteration.
 //!
 //! This crate contains no protocol logic.
 

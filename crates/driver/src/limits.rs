@@ -1,5 +1,7 @@
-//! Admission control: connection limits, rate limits and load shedding.
+//! Admission control: connection limits, rate limits, time slices, memory and load shedding.
 
 pub(crate) mod connections;
+pub(crate) mod memory;
 pub(crate) mod overload;
 pub(crate) mod rate;
+pub(crate) mod time_slice;

@@ -197,7 +197,10 @@ impl LocalClients {
                             client.push(LocalEvent::Trace(event), bytes);
                         }
                     }
-                    WorkerMessage::Adopt(..) | WorkerMessage::Query(_) => {
+                    WorkerMessage::Adopt(..)
+                    | WorkerMessage::Query(_)
+                    | WorkerMessage::Pace(_)
+                    | WorkerMessage::Evict(..) => {
                         debug_assert!(false, "connection messages go only to workers");
                     }
                 }

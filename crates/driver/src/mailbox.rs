@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use crate::client_trace::{ClientTraces, TraceEvent};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
+use crate::limits::memory::MemoryLimit;
 use crate::transport::listener::ListenerInfo;
 use crate::transport::state::BridgedPeer;
 
@@ -49,6 +50,10 @@ pub(crate) enum WorkerMessage<C> {
     Reply(ConnId, protocol::RequestId, Box<Reply>),
     Notice(ConnId, Notice),
     Completion(C),
+    /// A publisher must be slowed down for a subscriber on the sending worker.
+    Pace(ConnId),
+    /// A connection must be closed to free memory.
+    Evict(ConnId, MemoryLimit),
     /// A new connection for the worker, with its listener's attributes and, if it is bridged, its
     /// real peer.
     Adopt(TcpStream, ListenerInfo, Option<Box<BridgedPeer>>),

@@ -13,6 +13,7 @@ use security::IpNet;
 use websocket::HandshakeConfig;
 
 use crate::limits::connections::{ConnectionLimiter, ConnectionLimits, PortLimit};
+use crate::limits::memory::LargeConnections;
 use crate::limits::overload::{OverloadLevel, WorkerLoads};
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::otel::Tracer;
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     pub(crate) draining: AtomicBool,
     pub(crate) counters: Arc<Counters>,
     pub(crate) loads: WorkerLoads,
+    pub(crate) large: LargeConnections,
 }
 
 impl Shared {
@@ -83,6 +85,7 @@ impl Shared {
             draining: AtomicBool::new(false),
             counters: Arc::new(counters),
             loads: WorkerLoads::new(workers),
+            large: LargeConnections::default(),
         })
     }
 

@@ -1,27 +1,36 @@
 //! An I/O worker: a thread that runs an event loop over its sockets, its mailbox and its timers.
 
 pub(crate) mod acceptor;
+mod close;
 mod event_loop;
 mod handshake;
 mod io;
+mod requests;
 mod trace_hooks;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mio::Poll;
-use protocol::{Now, Outbox};
+use model::budget::MemoryAccount;
+use model::log_throttle::LogThrottle;
+use protocol::{ConnId, Now, Outbox};
 
 use crate::broker_api::BrokerApi;
 use crate::clock::read_clocks;
 use crate::connection_table::ConnectionTable;
 use crate::limits::overload::{LoopLatency, OverloadLevel};
+use crate::limits::time_slice::{SLICE_MAX, TimeSlice};
 use crate::mailbox::{Mailboxes, WorkerMessage};
 use crate::shared::Shared;
 use crate::telemetry::otel::WorkerTracer;
 use crate::transport::read_buffer::ReadBuffer;
 use crate::transport::tls::TlsBuffers;
 use crate::worker::acceptor::Acceptor;
+
+/// Maximum number of log lines per second and worker about closed connections and rejected
+/// messages.
+const LOG_LINES_PER_SECOND: u64 = 100;
 
 /// One I/O thread.
 #[derive(Debug)]
@@ -41,8 +50,12 @@ pub(crate) struct Worker<R: BrokerApi> {
     incoming: Vec<WorkerMessage<R::Completion>>,
     /// The time at which the shutdown started.
     draining: Option<Instant>,
-    /// The time of the last scan for slow consumers.
-    shed: Option<Instant>,
+    /// The time slice of the connection that is being processed.
+    slice: TimeSlice,
+    /// The length of the time slices in this iteration, and its upper bound.
+    slice_length: Duration,
+    slice_max: Duration,
+    log: LogThrottle,
     latency: LoopLatency,
     /// The current overload level.
     load: OverloadLevel,
@@ -63,10 +76,14 @@ impl<R: BrokerApi> Worker<R> {
             acceptor.register(poll.registry())?;
         }
         let tracing = shared.settings.tracer.clone().map(WorkerTracer::new);
+        // The broker knows no connection yet, so it returns the default tenant's account.
+        let account = broker.memory_account(ConnId { worker: number, slot: 0, generation: 0 });
+        let own = || Arc::new(MemoryAccount::new(shared.settings.budget.clone()));
+        let account = account.cloned().unwrap_or_else(own);
         Ok(Self {
             poll,
             broker,
-            table: ConnectionTable::new(number, shared, mailboxes),
+            table: ConnectionTable::new(number, shared, mailboxes, account),
             now: read_clocks(),
             read_buffer: ReadBuffer::default(),
             tls_buffers: TlsBuffers::default(),
@@ -76,7 +93,10 @@ impl<R: BrokerApi> Worker<R> {
             acceptor,
             incoming: Vec::new(),
             draining: None,
-            shed: None,
+            slice: TimeSlice::default(),
+            slice_length: SLICE_MAX,
+            slice_max: SLICE_MAX,
+            log: LogThrottle::new(LOG_LINES_PER_SECOND),
             latency: LoopLatency::default(),
             load: OverloadLevel::Normal,
             tracing,

@@ -20,6 +20,7 @@ use kafka_codec::messages::ApiVersionsResponse;
 use kafka_codec::{
     AnyResponse, ApiKey, Limits, RequestHeader, frame, header, response_frame, response_frame_of,
 };
+use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, RequestId, Session};
 
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
@@ -28,6 +29,9 @@ use crate::{dispatch, versions};
 
 /// The maximum number of in-flight requests per connection. Reading pauses at the limit.
 const PENDING_MAX: usize = 256;
+/// The maximum number of requests other than Produce that wait for the broker. Reading pauses at
+/// the limit, because a request of a few bytes can have a response of many megabytes.
+const QUERIES_MAX: usize = 2;
 /// The maximum total size of responses queued behind an earlier request. Reading pauses at the
 /// limit.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -35,7 +39,8 @@ const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum memory for the decoded array elements of one request.
 const ELEMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The time within which a new connection must send a complete request.
+/// The time within which a new connection must send a complete request and, if that is
+/// required, authenticate.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which an idle connection is closed (Kafka's `connections.max.idle.ms`).
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -53,6 +58,10 @@ pub struct KafkaSession {
     first_sequence: u64,
     buffered_bytes: usize,
     pending_bytes: usize,
+    /// The number of requests other than Produce that wait for the broker.
+    queries: usize,
+    /// The time by which the client must have authenticated. `None` if it has, or need not.
+    login_deadline: Option<Instant>,
     /// The time of the last complete request or broker reply.
     active_at: Instant,
     received_request: bool,
@@ -87,13 +96,16 @@ enum ResponseState {
 impl KafkaSession {
     /// Creates the session of a newly accepted connection.
     pub fn new(now: Now, peer: Peer) -> Self {
+        let frame_bytes = peer.node.limits.max_request_bytes;
         Self {
+            login_deadline: peer.auth_required.then(|| now.instant + FIRST_REQUEST_TIMEOUT),
             peer,
-            limits: Limits { element_bytes: ELEMENT_BYTES_MAX, ..Limits::default() },
+            limits: Limits { frame_bytes, element_bytes: ELEMENT_BYTES_MAX },
             pending: VecDeque::new(),
             first_sequence: 0,
             buffered_bytes: 0,
             pending_bytes: 0,
+            queries: 0,
             active_at: now.instant,
             received_request: false,
             draining: false,
@@ -106,6 +118,7 @@ impl KafkaSession {
         matches!(self.sasl, SaslState::Verifying(_) | SaslState::Failed)
             || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
             || self.pending.len() >= PENDING_MAX
+            || self.queries >= QUERIES_MAX
             || self.buffered_bytes >= BUFFERED_BYTES_MAX
             || self.pending_bytes >= PENDING_BYTES_MAX
     }
@@ -147,7 +160,10 @@ impl KafkaSession {
         let mut cx = RequestContext { peer: &self.peer, header: &header, sasl, sequence, out };
         let started = dispatch::begin(api, body, &self.limits, &mut cx).map_err(violation)?;
         let state = match started {
-            HandlerResult::Pending(handler) => ResponseState::Pending(handler),
+            HandlerResult::Pending(handler) => {
+                self.queries += usize::from(api != ApiKey::Produce);
+                ResponseState::Pending(handler)
+            }
             HandlerResult::Complete(status) => {
                 encode_response(&header, api, status, self.throttle_ms(now))?
             }
@@ -187,6 +203,10 @@ impl KafkaSession {
         if !matches!(status, RequestStatus::Pending) {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
             self.buffered_bytes += pending.state.bytes();
+            self.queries -= usize::from(pending.api != ApiKey::Produce);
+        }
+        if self.sasl == SaslState::Authenticated {
+            self.login_deadline = None;
         }
         Ok(())
     }
@@ -209,6 +229,19 @@ impl KafkaSession {
         }
     }
 
+    /// Removes the next frame from the buffer. Its size is checked as soon as its prefix arrives.
+    fn next_frame(&self, buffer: &mut bytes::BytesMut) -> Result<Option<Bytes>, Close> {
+        let (frame_bytes, context) =
+            if self.peer.auth_required && self.sasl != SaslState::Authenticated {
+                (UNAUTHENTICATED_FRAME_BYTES_MAX, "before authentication")
+            } else {
+                (self.limits.frame_bytes, "(an eighth of memory.budget, at most 100 MiB)")
+            };
+        frame::decode(buffer, &Limits { frame_bytes, ..self.limits }).map_err(|error| {
+            Close::Violation(format!("{error}; the limit is {frame_bytes} bytes {context}"))
+        })
+    }
+
     fn read(
         &mut self,
         now: Now,
@@ -216,10 +249,7 @@ impl KafkaSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         while !self.is_full() && !self.draining {
-            let next = frame::decode(buffer, &self.limits);
-            let Some(frame) = next.map_err(|error| Close::Violation(error.to_string()))? else {
-                return Ok(());
-            };
+            let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
             let result = self.request(now, frame, out);
@@ -311,11 +341,17 @@ impl Session for KafkaSession {
         if self.is_full() || self.draining {
             out.pause();
         }
+        out.set_queued_bytes(self.buffered_bytes);
         Ok(())
     }
 
     fn deadline(&self) -> Option<Instant> {
         let timeout = if self.received_request { IDLE_MAX } else { FIRST_REQUEST_TIMEOUT };
-        self.pending.is_empty().then(|| self.active_at + timeout)
+        let idle = self.active_at + timeout;
+        self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle))
+    }
+
+    fn memory(&self) -> usize {
+        self.pending_bytes + self.pending.capacity() * size_of::<InflightRequest>()
     }
 }

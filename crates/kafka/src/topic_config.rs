@@ -113,7 +113,7 @@ pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEnt
         own(
             "max.message.bytes",
             INT,
-            or(retention.max_message_bytes.map(u64::from), node.limits.max_message_bytes as u64),
+            or(retention.max_message_bytes.map(u64::from), node.limits.record_limit().bytes as u64),
             "message.max.bytes",
             "The maximum size of a message and, if set on the topic, of a batch, in bytes.",
         ),
@@ -187,7 +187,7 @@ pub(crate) fn node_configs(node: &Node) -> Vec<ConfigEntry> {
         set("log.retention.ms", "-1".to_owned(), LONG, "The default age limit of a record."),
         set(
             "message.max.bytes",
-            node.limits.max_message_bytes.to_string(),
+            node.limits.record_limit().bytes.to_string(),
             INT,
             "The maximum message size in bytes.",
         ),
@@ -249,7 +249,7 @@ pub(crate) fn set(
         }
         "max.message.bytes" => {
             let bytes = value.parse::<u32>().ok();
-            let max = node.limits.max_message_bytes;
+            let max = node.limits.record_limit().bytes;
             let bytes = bytes.filter(|bytes| *bytes as usize <= max);
             let bytes = bytes.ok_or_else(|| {
                 format!("invalid value {value:?} for {name}: expected an integer from 0 to {max}")

@@ -10,6 +10,7 @@
 //! fields    how each protocol carries the fields of a record
 //! limits    message and connection limits
 //! budget    memory accounting
+//! log_throttle  a rate limit for log lines
 //! ```
 //!
 //! This crate contains no protocol packets, I/O, clocks or locks.
@@ -20,6 +21,7 @@ pub mod fields;
 pub mod filter;
 pub mod index;
 pub mod limits;
+pub mod log_throttle;
 pub mod record;
 pub mod render;
 mod small_set;

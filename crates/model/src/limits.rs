@@ -1,15 +1,33 @@
 //! Limits that all protocols share.
 
+use std::fmt;
+
+/// The highest value of [`Limits::max_message_bytes`].
+pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
+
+/// Maximum size of a frame from a client that has not authenticated yet, in bytes.
+pub const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 64 << 10;
+
 /// Message and connection limits of a node. Each protocol advertises them in its own way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum payload size of one message in bytes (`limits.max_message_bytes`).
+    /// Maximum payload size of one message in bytes, in any protocol.
     pub max_message_bytes: usize,
+    /// Maximum value size of a record in a batch that a client appends, in bytes. See
+    /// [`Limits::record_limit`].
+    pub max_record_bytes: usize,
+    /// Maximum size of the headers and the payload of a NATS message in bytes. See
+    /// [`Limits::payload_limit`].
+    pub max_payload_bytes: usize,
+    /// Maximum size of a request that carries several batches, in bytes.
+    pub max_request_bytes: usize,
     /// Maximum number of headers per message.
     pub max_headers: usize,
-    /// Maximum number of unsent bytes before a connection counts as a slow consumer. It also bounds
+    /// Maximum number of unsent bytes before a connection loses transient messages. It also bounds
     /// the total size of the messages counted by [`Limits::max_queued_messages`].
     pub max_pending_bytes: usize,
+    /// Maximum number of unsent bytes in a protocol that disconnects a slow consumer instead.
+    pub slow_consumer_bytes: usize,
     /// Maximum number of messages that a non-durable session queues while the client's receive
     /// window is full.
     pub max_queued_messages: usize,
@@ -22,12 +40,64 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            max_message_bytes: 1024 * 1024,
+            max_message_bytes: 16 << 20,
+            max_record_bytes: 1 << 20,
+            max_payload_bytes: 1 << 20,
+            max_request_bytes: 100 << 20,
             max_headers: 1024,
-            max_pending_bytes: 64 * 1024 * 1024,
+            max_pending_bytes: 64 << 20,
+            slow_consumer_bytes: 64 << 20,
             max_queued_messages: 1000,
             max_subscriptions: 100_000,
             max_keep_alive_secs: None,
         }
+    }
+}
+
+impl Limits {
+    /// Returns the size limit of a message in the protocols that have no limit of their own.
+    pub const fn message_limit(&self) -> SizeLimit {
+        SizeLimit { bytes: self.max_message_bytes, setting: "limits.max_message_bytes" }
+    }
+
+    /// Returns the size limit of a record in a batch that a client appends.
+    pub const fn record_limit(&self) -> SizeLimit {
+        self.lower(SizeLimit { bytes: self.max_record_bytes, setting: "kafka.max_message_bytes" })
+    }
+
+    /// Returns the size limit of a NATS message.
+    pub const fn payload_limit(&self) -> SizeLimit {
+        self.lower(SizeLimit { bytes: self.max_payload_bytes, setting: "nats.max_message_bytes" })
+    }
+
+    const fn lower(&self, own: SizeLimit) -> SizeLimit {
+        if own.bytes <= self.max_message_bytes { own } else { self.message_limit() }
+    }
+}
+
+/// A size limit and the setting that determines it. It is displayed as both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SizeLimit {
+    /// The limit in bytes.
+    pub bytes: usize,
+    /// The name of the setting.
+    pub setting: &'static str,
+}
+
+impl fmt::Display for SizeLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({} bytes)", self.setting, self.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_limit_names_the_lower_setting() {
+        let limits = Limits { max_message_bytes: 500, max_record_bytes: 100, ..Limits::default() };
+        assert_eq!(limits.record_limit().to_string(), "kafka.max_message_bytes (100 bytes)");
+        assert_eq!(limits.payload_limit().to_string(), "limits.max_message_bytes (500 bytes)");
     }
 }

@@ -48,6 +48,11 @@ impl OutboundAliases {
         Some(Alias { number, is_known: known.is_some_and(|known| **known == *topic) })
     }
 
+    /// Returns the size of the stored topic names in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.known.iter().map(|topic| size_of::<Box<[u8]>>() + topic.len()).sum()
+    }
+
     /// Records that the topic name was sent to the client together with its alias.
     pub(crate) fn record(&mut self, alias: Alias, topic: &[u8]) {
         if self.known.is_empty() {

@@ -494,6 +494,14 @@ impl Connected {
         }
     }
 
+    /// Returns the approximate size in bytes of the will, the topic aliases and the messages in
+    /// flight. The broker accounts for the subscriptions.
+    pub(crate) fn memory(&self) -> usize {
+        self.will.as_ref().map_or(0, |will| will.memory())
+            + self.inbound.as_ref().map_or(0, |inbound| inbound.memory())
+            + self.outbound.as_ref().map_or(0, |outbound| outbound.memory())
+    }
+
     /// Drops the queued messages that the client is no longer permitted to receive.
     pub(crate) fn retain_permitted(&mut self, scope: &protocol::Scope, cx: &mut Context<'_>) {
         if let Some(outbound) = &mut self.outbound {

@@ -87,6 +87,18 @@ impl Inbound {
         !self.pending.is_empty()
     }
 
+    /// Returns the approximate size in bytes of the topic aliases and the pending acknowledgements.
+    pub(crate) fn memory(&self) -> usize {
+        let topic_bytes = |address: &Address| match address {
+            Address::Subject(_, subject) => subject.as_bytes().len(),
+            Address::Queue(name) => name.len(),
+        };
+        let aliases = self.aliases.as_deref().map_or(0, |aliases| {
+            size_of::<InboundAliases>() + aliases.iter().flatten().map(topic_bytes).sum::<usize>()
+        });
+        aliases + self.pending.capacity() * size_of::<PendingAck>()
+    }
+
     /// Handles a PUBLISH.
     pub(crate) fn publish(
         &mut self,
@@ -101,6 +113,7 @@ impl Inbound {
             return Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason));
         }
         if publish.payload.len() > limits.max_message_bytes {
+            cx.out.oversized = Some(limits.message_limit());
             let reason = format!("payload exceeds the limit of {} bytes", limits.max_message_bytes);
             return Err(DisconnectCause::Violation(ReasonCode::PacketTooLarge, reason));
         }

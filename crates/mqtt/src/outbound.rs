@@ -337,6 +337,17 @@ impl Outbound {
         true
     }
 
+    /// Returns the approximate size in bytes of the topic aliases and the send window, without the
+    /// queue.
+    pub(crate) fn memory(&self) -> usize {
+        // Only a persistent session keeps messages after it has sent them.
+        let sent = self.in_flight.iter().take_while(|_| self.durable);
+        let kept = sent.filter_map(|sent| sent.outgoing.as_ref());
+        kept.map(|outgoing| outgoing.message.record.size()).sum::<usize>()
+            + self.in_flight.capacity() * size_of::<InFlight>()
+            + self.aliases.as_ref().map_or(0, |aliases| aliases.memory())
+    }
+
     /// Returns the queue of messages that wait for the window.
     pub(crate) fn queue(&self) -> &SendQueue {
         &self.pending

@@ -134,6 +134,10 @@ impl protocol::Session for DataStreamSession {
         self.session.deadline()
     }
 
+    fn memory(&self) -> usize {
+        self.session.memory()
+    }
+
     fn on_read_delayed(&mut self, now: Now) {
         self.session.on_read_delayed(now);
     }

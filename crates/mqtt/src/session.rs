@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use model::limits::{SizeLimit, UNAUTHENTICATED_FRAME_BYTES_MAX};
 use mqtt_codec::connect::level_of;
 use mqtt_codec::{
     ConnAck, Connect, DecodeError, Limits, MqttString, Packet, PacketType, Properties, ReasonCode,
@@ -37,6 +38,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Allowance for the topic and properties on top of the maximum payload size.
 const HEAD_BYTES_MAX: usize = 64 * 1024 + 4096;
+
+/// The highest Remaining Length (MQTT 5.0 §2.1.4). Clients reject a higher Maximum Packet Size.
+const PACKET_BYTES_MAX: u32 = 268_435_455;
+
+/// Maximum size of a packet other than PUBLISH, which bounds the work of decoding it.
+const CONTROL_PACKET_BYTES_MAX: u32 = 1024 * 1024 + 64 * 1024;
 
 /// The state machine of one MQTT connection.
 #[derive(Debug)]
@@ -126,7 +133,7 @@ impl Session {
     /// Returns the maximum packet size, which is announced to MQTT 5 clients.
     fn packet_bytes_max(&self) -> u32 {
         let bytes = self.node.limits.max_message_bytes.saturating_add(HEAD_BYTES_MAX);
-        u32::try_from(bytes).unwrap_or(u32::MAX)
+        u32::try_from(bytes).unwrap_or(u32::MAX).min(PACKET_BYTES_MAX)
     }
 
     fn wire_limits(&self) -> Limits {
@@ -185,12 +192,14 @@ impl Session {
             }
         }
         if let State::Attaching(attaching) = &mut self.state {
-            return attaching.bytes(buffer, &wire, cx);
+            let packet_bytes_max = UNAUTHENTICATED_FRAME_BYTES_MAX as u32;
+            return attaching.bytes(buffer, &Limits { packet_bytes_max, ..wire }, cx);
         }
         if let State::Connected(connected) = &mut self.state {
             let version = connected.writer().version;
             let mut packets = 0;
-            while let Some(mut packet) = decode(buffer, version, &wire)? {
+            let size_limit = self.node.limits.message_limit();
+            while let Some(mut packet) = next_packet(buffer, version, wire, size_limit, cx)? {
                 if let Some(hooks) = &self.hooks {
                     hooks.rewrite_packet(&mut packet);
                     if let Packet::Unsubscribe(unsubscribe) = &packet {
@@ -555,6 +564,27 @@ impl Attaching {
     }
 }
 
+/// Decodes the next packet of a connected client. Only PUBLISH can have the full packet size, and
+/// an oversized one is reported with `size_limit`.
+#[inline]
+fn next_packet(
+    buffer: &mut BytesMut,
+    version: Version,
+    mut wire: Limits,
+    size_limit: SizeLimit,
+    cx: &mut Context<'_>,
+) -> Result<Option<Packet>, DecodeError> {
+    let is_publish = buffer.first().is_some_and(|first| first >> 4 == PacketType::Publish as u8);
+    if !is_publish {
+        wire.packet_bytes_max = wire.packet_bytes_max.min(CONTROL_PACKET_BYTES_MAX);
+    }
+    decode(buffer, version, &wire).inspect_err(|error| {
+        if is_publish && matches!(error, DecodeError::TooLarge { .. }) {
+            cx.out.oversized = Some(size_limit);
+        }
+    })
+}
+
 /// Returns how long the session lasts after the connection closes.
 fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
     match connect.version {
@@ -623,6 +653,17 @@ impl protocol::Session for Session {
             State::Attaching(attaching) => Some(attaching.deadline),
             State::Connected(connected) => connected.keep_alive.deadline(),
             State::Ended => None,
+        }
+    }
+
+    fn memory(&self) -> usize {
+        match &self.state {
+            State::Attaching(attaching) => {
+                attaching.name.len()
+                    + attaching.negotiated.will.as_ref().map_or(0, |will| will.memory())
+            }
+            State::Connected(connected) => connected.memory(),
+            State::AwaitingConnect(_) | State::Ended => 0,
         }
     }
 

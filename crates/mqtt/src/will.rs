@@ -21,6 +21,8 @@ pub(crate) struct Will {
     /// The additional delay from a `$delayed/SECONDS/TOPIC` topic.
     postponed_ms: u64,
     properties: Option<Box<MessageProperties>>,
+    /// The approximate size of the topic, the payload and the user properties in bytes.
+    memory: usize,
 }
 
 impl Will {
@@ -43,7 +45,12 @@ impl Will {
         if is_reserved(&to) {
             return Ok(None);
         }
+        let user_properties = will.properties.iter().flat_map(|all| &all.user_properties);
+        let property_bytes: usize = user_properties
+            .map(|(name, value)| name.as_bytes().len() + value.as_bytes().len())
+            .sum();
         Ok(Some(Self {
+            memory: will.topic.as_bytes().len() + will.payload.as_bytes().len() + property_bytes,
             to,
             payload: will.payload.detached().into_bytes(),
             qos: will.qos,
@@ -52,6 +59,11 @@ impl Will {
             postponed_ms,
             properties: will.properties.as_ref().map(|properties| Box::new(properties.detached())),
         }))
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
     }
 
     /// Returns the Will Delay Interval in milliseconds.

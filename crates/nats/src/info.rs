@@ -30,7 +30,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
         nonce: Some(auth::nonce(peer)),
-        max_payload: node.limits.max_message_bytes as u64,
+        max_payload: node.limits.payload_limit().bytes as u64,
         // Keep the ID within 53 bits, which JavaScript clients can represent exactly.
         client_id: Some(peer.seed >> 11),
         client_ip: Some(peer.remote.ip().to_string()),

@@ -28,10 +28,9 @@ use crate::info;
 use crate::publish::{self, SubjectReader};
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
 
-/// The time within which a client must send its first operation. nats-server applies such a timeout
-/// only if authentication is required, but a silent peer should not hold a connection in either
-/// case.
-const FIRST_OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a client must authenticate, if that is required. Otherwise a silent client
+/// is closed only as a stale connection, as in nats-server.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle time after which the server sends PING.
 const PING_INTERVAL: Duration = Duration::from_secs(120);
@@ -117,6 +116,7 @@ enum PendingReply {
 
 impl NatsSession {
     pub(crate) fn new(now: Now, peer: Peer, private: Exchange) -> Self {
+        let timeout = if peer.auth_required { AUTHENTICATION_TIMEOUT } else { PING_INTERVAL };
         Self {
             peer,
             private,
@@ -129,31 +129,42 @@ impl NatsSession {
             next_token: 0,
             pong_due: false,
             authenticating: false,
-            deadline: now.instant + FIRST_OPERATION_TIMEOUT,
+            deadline: now.instant + timeout,
             active: false,
             pings_out: 0,
         }
     }
 
     fn bytes(&mut self, now: Now, buffer: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
-        let limits =
-            Limits { payload_max: self.peer.node.limits.max_message_bytes, ..Limits::default() };
+        let size_limit = self.peer.node.limits.payload_limit();
+        // Only CONNECT is valid before authentication, so no payload is buffered until then.
+        let awaits_login = self.awaits_login();
+        let payload_max = if awaits_login { 0 } else { size_limit.bytes };
+        let limits = Limits { payload_max, ..Limits::default() };
         while !self.is_blocked() {
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => self.operation(now, op, out)?,
                 Ok(None) => break,
-                Err(error) => return Err(close_on_decode_error(error, out)),
+                Err(DecodeError::PayloadTooLarge) if awaits_login => {
+                    return Err(close_with_error("Authorization Violation", out));
+                }
+                Err(error) => {
+                    out.oversized = (error == DecodeError::PayloadTooLarge).then_some(size_limit);
+                    return Err(close_on_decode_error(error, out));
+                }
             }
         }
         Ok(())
     }
 
+    /// Returns `true` if the client must authenticate and has not done so.
+    fn awaits_login(&self) -> bool {
+        self.peer.auth_required && !matches!(self.stage, Stage::Connected | Stage::InfoSent)
+    }
+
     fn operation(&mut self, now: Now, op: ClientOp, out: &mut Outbox) -> Result<(), Close> {
         self.active = true;
-        if self.peer.auth_required
-            && !matches!(self.stage, Stage::Connected | Stage::InfoSent)
-            && !matches!(op, ClientOp::Connect(_))
-        {
+        if self.awaits_login() && !matches!(op, ClientOp::Connect(_)) {
             return Err(close_with_error("Authorization Violation", out));
         }
         // If authentication is required, the initial deadline stays in effect.
@@ -482,9 +493,7 @@ impl NatsSession {
         if now.instant < self.deadline {
             return Ok(());
         }
-        let waits =
-            self.peer.auth_required && !matches!(self.stage, Stage::Connected | Stage::InfoSent);
-        if waits || self.stage == Stage::Initial {
+        if self.awaits_login() {
             encode::err(out.buffer(), "Authentication Timeout");
             return Err(Close::Timeout);
         }
@@ -556,6 +565,11 @@ impl Session for NatsSession {
 
     fn deadline(&self) -> Option<Instant> {
         Some(self.deadline)
+    }
+
+    fn memory(&self) -> usize {
+        self.subscriptions.memory()
+            + self.pending.capacity() * size_of::<(RequestId, PendingReply)>()
     }
 }
 

@@ -21,6 +21,8 @@ pub(crate) struct Subscriptions {
     /// The subscriptions without a queue group, indexed by filter.
     by_filter: FilterIndex<u32>,
     next: u32,
+    /// The total length of the sids.
+    sid_bytes: usize,
 }
 
 impl Default for Subscriptions {
@@ -30,6 +32,7 @@ impl Default for Subscriptions {
             by_sid: HashMap::default(),
             by_filter: FilterIndex::seeded(RandomState::default().hash_one(0)),
             next: 0,
+            sid_bytes: 0,
         }
     }
 }
@@ -90,6 +93,12 @@ impl Subscriptions {
         self.by_sid.len()
     }
 
+    /// Returns the approximate memory use in bytes, without the filters, which the broker accounts
+    /// for.
+    pub(crate) fn memory(&self) -> usize {
+        self.by_number.allocation_size() + self.by_sid.allocation_size() + self.sid_bytes
+    }
+
     /// Adds a subscription. Returns `None` if the sid is in use, which nats-server ignores, or if
     /// the connection has exhausted its two billion IDs.
     pub(crate) fn add(
@@ -113,6 +122,7 @@ impl Subscriptions {
             self.by_filter.insert(filter, base);
         }
         let subscription = Subscription { sid, filter, both, delivered: 0, max: 0 };
+        self.sid_bytes += subscription.sid.len();
         self.by_number.insert(base, subscription);
         Some(SubscriptionIds { base, both })
     }
@@ -146,6 +156,7 @@ impl Subscriptions {
     pub(crate) fn remove(&mut self, number: u32) -> Option<SubscriptionIds> {
         let base = number & !1;
         let subscription = self.by_number.remove(&base)?;
+        self.sid_bytes -= subscription.sid.len();
         if self.by_sid.get(&subscription.sid) == Some(&base) {
             self.by_sid.remove(&subscription.sid);
         }

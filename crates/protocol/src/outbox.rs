@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use model::limits::SizeLimit;
 
 use crate::{Message, Request, RequestId};
 
@@ -21,6 +22,9 @@ pub struct Outbox {
     /// Messages that the session dropped because the peer is too slow or they exceed its size
     /// limit. The driver counts them.
     pub dropped: Vec<Arc<Message>>,
+    /// The limit that a message from the peer exceeded, if the session rejected one. The driver
+    /// counts and logs it.
+    pub oversized: Option<SizeLimit>,
     /// The requests in order. Only requests with an id receive a reply.
     pub requests: Vec<(Option<RequestId>, Request)>,
 }

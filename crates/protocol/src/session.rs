@@ -34,6 +34,19 @@ pub trait Session: Send {
     /// Called before [`Input::Timeout`] if the driver has postponed reading from the peer because
     /// of load or a rate limit. The session must not treat the peer as idle in that case.
     fn on_read_delayed(&mut self, _: Now) {}
+
+    /// Returns the approximate size in bytes of the state that the peer can grow, such as
+    /// incomplete messages and topic aliases. It excludes the messages that
+    /// [`Outbox::set_queued_bytes`] reports. The driver charges it to the connection's tenant.
+    fn memory(&self) -> usize {
+        0
+    }
+
+    /// Returns the reason if the session has asked the peer to close the connection and is waiting
+    /// for that. The driver reports this reason if the peer then closes its socket.
+    fn close_reason(&self) -> Option<Close> {
+        None
+    }
 }
 
 /// An input to a session.
@@ -111,7 +124,8 @@ pub enum SlowReceiver {
     /// The deliveries are dropped and counted, and the connection stays open.
     #[default]
     Drop,
-    /// The session gets [`Notice::SlowReceiver`] and the connection is closed.
+    /// The publishers are slowed down first. If that does not help, the session gets
+    /// [`Notice::SlowReceiver`] and the connection is closed.
     Close,
 }
 
@@ -285,7 +299,7 @@ pub trait Protocol: Send + Sync {
         self.open(now, peer)
     }
 
-    /// Returns the handling of at-most-once deliveries beyond `limits.max_pending_bytes`.
+    /// Returns the handling of at-most-once deliveries to a peer that reads too slowly.
     fn slow_receiver(&self) -> SlowReceiver {
         SlowReceiver::Drop
     }

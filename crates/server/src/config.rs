@@ -141,6 +141,12 @@ pub struct NodeConfig {
 pub struct LimitsConfig {
     /// Maximum payload size.
     pub max_message_bytes: ByteSize,
+    /// Maximum value size of a record in a batch that a client appends.
+    pub max_record_bytes: ByteSize,
+    /// Maximum size of a message in the protocol that counts headers and payload together.
+    pub max_payload_bytes: ByteSize,
+    /// Pending output at which a slow consumer is disconnected, in the protocol that does so.
+    pub slow_consumer_bytes: ByteSize,
     /// Maximum number of headers per message.
     pub max_headers: u32,
     /// Maximum number of connections.
@@ -333,7 +339,10 @@ impl Config {
                 log_format: LogFormat::Text,
             },
             limits: LimitsConfig {
-                max_message_bytes: ByteSize(1 << 20),
+                max_message_bytes: ByteSize(16 << 20),
+                max_record_bytes: ByteSize(1 << 20),
+                max_payload_bytes: ByteSize(1 << 20),
+                slow_consumer_bytes: ByteSize(64 << 20),
                 max_headers: 1024,
                 max_connections: 65_536,
                 max_connections_per_port: PortLimits::default(),

@@ -265,7 +265,8 @@ impl ConfigManager {
     }
 
     /// Applies the dynamic keys to the running components.
-    fn apply(&self, loaded: &LoadedConfig, validated: ValidatedConfig) {
+    fn apply(&self, loaded: &LoadedConfig, mut validated: ValidatedConfig) {
+        loaded.fit_to_budget(&mut validated.limits, budget_bytes(&self.started.config));
         let ReloadTargets { tenants, monitor, node: current, limits, .. } = &self.targets;
         let node = node(&loaded.config, &validated, current.get().cluster_id.clone());
         apply_connection_limits(limits, &loaded.config, &node.limits);
@@ -274,6 +275,12 @@ impl ConfigManager {
         tenants.first().set_quota(loaded.config.quota.quota());
         monitor.set_thresholds(loaded.config.alarms.thresholds());
     }
+}
+
+/// Returns the configured memory budget in bytes, or half of the available memory.
+pub fn budget_bytes(config: &Config) -> u64 {
+    let configured = config.memory.budget.0.map(|size| size.0);
+    configured.or_else(|| process::memory_bytes().map(|bytes| bytes / 2)).unwrap_or(u64::MAX)
 }
 
 /// Builds the server properties that protocol sessions read.
@@ -310,6 +317,7 @@ pub fn apply_connection_limits(bounds: &ConnectionLimits, config: &Config, limit
         tracing::info!("limiting connections to {allowed}, because the open file limit is {files}");
     }
     bounds.max_pending_bytes.store(limits.max_pending_bytes, Ordering::Relaxed);
+    bounds.slow_consumer_bytes.store(limits.slow_consumer_bytes, Ordering::Relaxed);
     bounds.max_inflight_requests.store(config.limits.max_inflight_requests, Ordering::Relaxed);
     let rates = config.limits.rate_limits_per_port.0.clone();
     *bounds.port_rates.write().expect("no panic under this lock") = rates;

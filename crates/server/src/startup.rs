@@ -35,7 +35,7 @@ use crate::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "quic")]
 use crate::net::quic;
 use crate::net::tls::{self, CertificateStore};
-use crate::os::{VERSION, allocator, code_pages, process, systemd};
+use crate::os::{VERSION, allocator, code_pages, systemd};
 use crate::registry::{engines, protocols};
 use crate::reload::{self, ConfigManager, ReloadTargets};
 use crate::sys_topics;
@@ -103,7 +103,7 @@ fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
 /// Returns a [`StartError`] if the server cannot start.
 pub fn run(
     (sources, loaded): (&config::ConfigSources, &LoadedConfig),
-    validated: ValidatedConfig,
+    mut validated: ValidatedConfig,
     began: Instant,
 ) -> Result<(), StartError> {
     let purge_delay_ms = allocator::set_purge_delay(0);
@@ -121,7 +121,8 @@ pub fn run(
     let http_runtime = serve_http(&status, http_sockets)?;
 
     let engine = engines::open(&loaded.config)?;
-    let budget = Arc::new(budget(loaded));
+    let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(config)));
+    loaded.fit_to_budget(&mut validated.limits, budget.limit());
     let (polls, mailboxes) =
         driver::mailboxes(validated.workers).map_err(system("failed to create the event loops"))?;
     let node = node(loaded, &validated, &*engine)?;
@@ -508,15 +509,6 @@ fn bind(
         }
     }
     Ok(bound)
-}
-
-/// Returns the configured memory budget, or half of the available memory.
-fn budget(loaded: &LoadedConfig) -> MemoryBudget {
-    let configured = loaded.config.memory.budget.0.map(|size| size.0);
-    match configured.or_else(|| process::memory_bytes().map(|bytes| bytes / 2)) {
-        Some(bytes) => MemoryBudget::new(bytes),
-        None => MemoryBudget::default(),
-    }
 }
 
 /// Builds the server properties that protocol sessions read.

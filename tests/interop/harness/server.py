@@ -175,10 +175,10 @@ class Server:
         self._hold_ports()
         return status
 
-    def rss_bytes(self):
-        """Returns the resident memory of the process."""
+    def rss_bytes(self, peak=False):
+        """Returns the current or the highest resident memory of the process."""
         for line in Path(f"/proc/{self.process.pid}/status").read_text().splitlines():
-            if line.startswith("VmRSS:"):
+            if line.startswith("VmHWM:" if peak else "VmRSS:"):
                 return int(line.split()[1]) * 1024
         raise AssertionError("no VmRSS")
 

@@ -224,7 +224,7 @@ fn invalid_publish_is_rejected_before_its_body() {
     harness.channel_error(
         1,
         406,
-        "PRECONDITION_FAILED - message size 1099511627776 is larger than configured max size 1048576",
+        "PRECONDITION_FAILED - message size 1099511627776 is larger than configured max size 16777216",
     );
     harness.open_channel(1);
     let user = PropertyView { user_id: Some(b"other"), ..PLAIN };

@@ -428,7 +428,7 @@ fn reply_to_alias_reaches_requester_with_correlation_data() {
 fn publish_over_size_limit_is_rejected() {
     let mut broker = TestBroker::new();
     let mut publish = message("big", "", AtLeastOnce);
-    publish.record.value = Some(Bytes::from(vec![0; (1 << 20) + 1]));
+    publish.record.value = Some(Bytes::from(vec![0; (16 << 20) + 1]));
     let reply = broker.request(conn(1), Request::Publish(publish));
     assert!(matches!(reply, Some(Reply::Error(RequestError::TooLarge(_)))), "{reply:?}");
 }

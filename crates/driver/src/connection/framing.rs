@@ -98,7 +98,10 @@ fn close_code(reason: &CloseReason) -> Option<u16> {
         CloseReason::Closed(Close::Done | Close::SessionTakenOver) => 1000,
         CloseReason::Closed(Close::Draining) => 1001,
         CloseReason::Closed(Close::Violation(_)) => 1002,
-        CloseReason::Closed(Close::Timeout | Close::Rejected(_)) | CloseReason::Slow => 1008,
+        CloseReason::Closed(Close::Timeout | Close::Rejected(_))
+        | CloseReason::Slow
+        | CloseReason::Stalled
+        | CloseReason::Memory(_) => 1008,
         CloseReason::Panicked => 1011,
         CloseReason::PeerClosed
         | CloseReason::Reset(_)

@@ -48,7 +48,7 @@ impl ConnectionSnapshot {
         Self {
             conn,
             tenant,
-            protocol: connection.protocol,
+            protocol: connection.protocol.into(),
             remote: connection.remote(),
             encrypted: connection.is_encrypted(),
             connected_at_ms: i64::from(connection.connected_at_secs) * 1000,

@@ -53,6 +53,8 @@ pub struct ConnectionLimits {
     pub max_connections: AtomicUsize,
     /// Maximum pending bytes of transient messages per connection.
     pub max_pending_bytes: AtomicUsize,
+    /// Maximum pending bytes per connection in a protocol that disconnects slow consumers.
+    pub slow_consumer_bytes: AtomicUsize,
     /// Maximum number of in-flight requests per connection.
     pub max_inflight_requests: AtomicU32,
     /// Per-connection rate limits, by port.

@@ -3,11 +3,24 @@
 //! A connection over its inbound rate is not read, so TCP backpressure slows the client down in any
 //! protocol. A connection over its outbound rate is not written to, and its output builds up as it
 //! does for a slow consumer. Other connections are not affected.
+//!
+//! A publisher whose subscriber is about to be disconnected as a slow consumer is paced: it gets a
+//! temporary inbound rate (ADR 36).
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use broker::Quota;
+
+/// The inbound rate of a paced publisher in bytes per second. nats-server's stalls allow about
+/// 6 MB/s, so every subscriber that it keeps connected also stays connected here.
+const PACED_BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// The bytes that a publisher can send without a pause when pacing starts.
+const PACED_BURST_BYTES: f64 = 32.0 * 1024.0;
+
+/// How long pacing lasts after the last message for the congested subscriber.
+const PACED_FOR: Duration = Duration::from_millis(50);
 
 /// A token bucket whose capacity is one second of its rate.
 #[derive(Debug)]
@@ -54,8 +67,12 @@ impl DirectionLimit {
             bucket.as_mut().map_or(Duration::ZERO, |bucket| bucket.take(now, amount))
         };
         let wait = of(&mut self.messages, messages).max(of(&mut self.bytes, bytes));
+        self.block(now, wait);
+    }
+
+    fn block(&mut self, now: Instant, wait: Duration) {
         if !wait.is_zero() {
-            self.blocked_until = Some(now + wait);
+            self.blocked_until = self.blocked_until.max(Some(now + wait));
         }
     }
 
@@ -70,11 +87,17 @@ pub(crate) struct RateLimiter {
     quota: Quota,
     inbound: DirectionLimit,
     outbound: DirectionLimit,
+    /// The temporary inbound rate of a paced publisher, and the time at which it ends.
+    pace: Option<(TokenBucket, Instant)>,
 }
 
 impl RateLimiter {
     /// Returns `None` if the quota has no rate limit.
     fn new(quota: &Quota, now: Instant) -> Option<Box<Self>> {
+        Some(Self::of(quota, now)).filter(Self::has_rate).map(Box::new)
+    }
+
+    fn of(quota: &Quota, now: Instant) -> Self {
         let flow = |messages, bytes| DirectionLimit {
             messages: TokenBucket::new(messages, now),
             bytes: TokenBucket::new(bytes, now),
@@ -82,14 +105,23 @@ impl RateLimiter {
         };
         let inbound = flow(quota.messages_in, quota.bytes_in);
         let outbound = flow(quota.messages_out, quota.bytes_out);
-        let flows = [&inbound, &outbound];
-        let any = flows.iter().any(|flow| flow.messages.is_some() || flow.bytes.is_some());
-        any.then(|| Box::new(Self { quota: *quota, inbound, outbound }))
+        Self { quota: *quota, inbound, outbound, pace: None }
+    }
+
+    /// Returns `true` if any rate applies.
+    fn has_rate(&self) -> bool {
+        let flows = [&self.inbound, &self.outbound];
+        self.pace.is_some()
+            || flows.iter().any(|flow| flow.messages.is_some() || flow.bytes.is_some())
     }
 
     /// Charges inbound traffic.
     pub(crate) fn received(&mut self, now: Instant, messages: usize, bytes: usize) {
         self.inbound.take(now, messages, bytes);
+        self.pace.take_if(|(_, until)| *until <= now);
+        if let Some((bucket, _)) = &mut self.pace {
+            self.inbound.block(now, bucket.take(now, bytes));
+        }
     }
 
     /// Charges outbound traffic.
@@ -144,6 +176,19 @@ impl RateLimiters {
         }
     }
 
+    /// Starts or extends the pacing of a publisher. Returns `true` if it was not paced.
+    pub(crate) fn pace(&mut self, slot: u32, now: Instant) -> bool {
+        let unlimited = || Box::new(RateLimiter::of(&Quota::default(), now));
+        let limiter = self.by_slot.entry(slot).or_insert_with(unlimited);
+        let current = limiter.pace.take().filter(|(_, until)| *until > now);
+        let starts = current.is_none();
+        let (per_second, tokens) = (PACED_BYTES_PER_SECOND, PACED_BURST_BYTES);
+        let bucket = current
+            .map_or(TokenBucket { per_second, tokens, updated_at: now }, |(bucket, _)| bucket);
+        limiter.pace = Some((bucket, now + PACED_FOR));
+        starts
+    }
+
     pub(crate) fn remove(&mut self, slot: u32) {
         let resumes_at = self.by_slot.remove(&slot).and_then(|limiter| limiter.next());
         if let Some(until) = resumes_at {
@@ -168,7 +213,11 @@ impl RateLimiters {
                 self.throttled.remove(&(until, slot));
             }
         }
-        Some((limiter.can_read(), limiter.can_write()))
+        let allowed = (limiter.can_read(), limiter.can_write());
+        if after.is_none() && !limiter.has_rate() {
+            self.by_slot.remove(&slot);
+        }
+        Some(allowed)
     }
 
     /// Returns `true` if the connection is over its outbound rate.
@@ -216,6 +265,23 @@ mod tests {
         assert!(limiter.can_read());
         limiter.received(at(500), 1, 0);
         assert_eq!(limiter.next(), Some(at(600)));
+    }
+
+    #[test]
+    fn paced_publisher_pauses_after_a_burst_until_pacing_expires() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut limiters = RateLimiters::default();
+        let read = |limiters: &mut RateLimiters, ms| {
+            limiters.charge(1, |limiter| limiter.received(at(ms), 0, 32 * 1024))
+        };
+        assert!(limiters.pace(1, start) && !limiters.pace(1, start));
+        assert_eq!(read(&mut limiters, 0), Some((true, true)));
+        assert_eq!(read(&mut limiters, 0), Some((false, true)));
+        assert_eq!(limiters.pop_due(at(15)), None);
+        assert_eq!(limiters.pop_due(at(16)), Some((1, (true, true))));
+        assert_eq!(read(&mut limiters, 50), Some((true, true)));
+        assert!(limiters.is_empty());
     }
 
     #[test]

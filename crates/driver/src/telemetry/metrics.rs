@@ -52,6 +52,10 @@ totals! {
     redeliveries: "Deliveries of messages that were delivered before.",
     /// Deliveries dropped because the client is too slow or the message exceeds its size limit.
     dropped_deliveries: "Deliveries dropped because the client is too slow or the message is too large for it.",
+    /// Messages rejected by their announced size, before they reached the broker.
+    oversized_messages: "Messages rejected by their announced size, before they reached the broker.",
+    /// Times that a publisher was slowed down for a subscriber that does not keep up.
+    publisher_stalls: "Times that a publisher was slowed down for a subscriber that does not keep up.",
     /// Messages pulled from queues with automatic acknowledgement.
     pulled: "Messages pulled from queues with automatic acknowledgement.",
     /// Messages pulled from queues that the client must acknowledge.
@@ -109,6 +113,8 @@ labels! {
         Reset = "reset",
         /// The peer read too slowly.
         Slow = "slow",
+        /// The connection held the most memory when the budget or its tenant's quota ran low.
+        Memory = "memory",
         /// The session panicked.
         Panicked = "panicked",
         /// The TLS handshake or a TLS record failed.
@@ -418,6 +424,8 @@ pub struct Counters {
     /// Event-loop iterations in which a worker skipped reading because another worker was
     /// congested.
     pub backpressure: AtomicU64,
+    /// Times that a connection used up its time slice and had requests deferred.
+    pub yields: AtomicU64,
     /// Message counters for the configured topic filters.
     pub topics: Vec<TopicCounters>,
     /// The start of each worker's current iteration in milliseconds since `epoch`, or 0 while it
@@ -432,6 +440,7 @@ impl Counters {
             protocols: (0..protocols).map(|_| ProtocolTotals::default()).collect(),
             rejected: AtomicU64::new(0),
             backpressure: AtomicU64::new(0),
+            yields: AtomicU64::new(0),
             topics: topics.iter().map(TopicCounters::new).collect(),
             iteration_starts: (0..workers).map(|_| AtomicU64::new(0)).collect(),
             epoch: Instant::now(),
@@ -491,7 +500,7 @@ impl Counters {
     }
 
     /// Counts a message that was dropped instead of being delivered to a client of this protocol.
-    pub(crate) fn count_dropped(&self, protocol: u16, message: &Message) {
+    pub(crate) fn count_dropped(&self, protocol: u8, message: &Message) {
         if let Some(totals) = self.protocols.get(usize::from(protocol)) {
             add(&totals.dropped_deliveries, 1);
         }

@@ -4,6 +4,7 @@ use std::io;
 
 use protocol::Close;
 
+use crate::limits::memory::MemoryLimit;
 use crate::telemetry::metrics::CloseLabel;
 
 /// The reason why the driver closes a connection.
@@ -12,7 +13,12 @@ pub(crate) enum CloseReason {
     Closed(Close),
     PeerClosed,
     Reset(io::Error),
+    /// The pending output exceeded the limit of a protocol that disconnects slow consumers.
     Slow,
+    /// The peer read nothing of its pending output for too long.
+    Stalled,
+    /// The connection held the most memory when a limit was nearly reached.
+    Memory(MemoryLimit),
     Panicked,
     /// The TLS handshake or a TLS record failed, with the error text.
     Tls(String),
@@ -32,7 +38,8 @@ impl CloseReason {
             Self::Closed(Close::Draining) => CloseLabel::Draining,
             Self::PeerClosed => CloseLabel::PeerClosed,
             Self::Reset(_) | Self::Gone => CloseLabel::Reset,
-            Self::Slow => CloseLabel::Slow,
+            Self::Slow | Self::Stalled => CloseLabel::Slow,
+            Self::Memory(_) => CloseLabel::Memory,
             Self::Panicked => CloseLabel::Panicked,
             Self::Tls(_) => CloseLabel::Tls,
         }

@@ -202,9 +202,14 @@ impl Tls {
         self.ciphertext.len()
     }
 
-    /// Returns the approximate memory use, excluding pending output.
-    pub(crate) fn memory(&self) -> usize {
-        MEMORY + self.partial.capacity()
+    /// Returns the approximate memory use of the TLS state without its buffers, in bytes.
+    pub(crate) const fn fixed_bytes(&self) -> usize {
+        MEMORY
+    }
+
+    /// Returns the memory that incomplete records use, in bytes.
+    pub(crate) fn variable_bytes(&self) -> usize {
+        self.partial.capacity()
     }
 
     /// Returns the names in the verified client certificate.

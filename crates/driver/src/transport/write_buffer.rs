@@ -2,9 +2,16 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
+
+use crate::limits::memory::FrameCharge;
+
+/// Frames of at least this size stay shared while they wait. A smaller one is copied, because it
+/// can be a slice of a much larger read buffer.
+const SHARED_BYTES: usize = 32 * 1024;
 
 /// Small writes are coalesced up to this size.
 const MAX_COALESCE_BYTES: usize = 64 * 1024;
@@ -12,10 +19,31 @@ const MAX_COALESCE_BYTES: usize = 64 * 1024;
 /// Maximum number of slices per vectored write.
 const PIECES: usize = 32;
 
+#[derive(Debug)]
+struct Piece {
+    bytes: Bytes,
+    storage: Storage,
+}
+
+/// The way in which the memory of a piece is accounted.
+#[derive(Debug)]
+enum Storage {
+    /// The piece has its own allocation, which is charged to the connection.
+    Owned,
+    /// The piece refers to other memory, and [`WriteBuffer::charge_frames`] has not seen it yet.
+    Borrowed,
+    /// The piece is part of a large frame, which is charged once for all connections.
+    Shared { _charge: Arc<FrameCharge> },
+}
+
 /// An ordered queue of output. Large frames stay shared with other subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
-    pieces: VecDeque<Bytes>,
+    pieces: VecDeque<Piece>,
+    /// The number of pieces that were added since [`Self::charge_frames`] last ran.
+    new_pieces: usize,
+    /// The queued bytes of the shared pieces.
+    shared_bytes: usize,
     tail: BytesMut,
     bytes: usize,
     /// The time of the last write progress, or the time at which the output was first queued.
@@ -26,6 +54,39 @@ impl WriteBuffer {
     /// Returns the number of queued bytes.
     pub(crate) fn len(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the queued bytes that a [`FrameCharge`] covers.
+    pub(crate) fn shared_bytes(&self) -> usize {
+        self.shared_bytes
+    }
+
+    /// Prepares the new frames for waiting: copies the small ones, and attaches to each large one
+    /// the charge that `charge_at` returns for the address of its end.
+    pub(crate) fn charge_frames(&mut self, mut charge_at: impl FnMut(usize) -> Arc<FrameCharge>) {
+        // A message can be split into adjacent slices, any of which keeps all of them alive. They
+        // share one charge. This is its address range so far.
+        let mut run: Option<(usize, usize, Arc<FrameCharge>)> = None;
+        for piece in self.pieces.iter_mut().rev().take(std::mem::take(&mut self.new_pieces)) {
+            if !matches!(piece.storage, Storage::Borrowed) {
+                continue;
+            }
+            if piece.bytes.len() < SHARED_BYTES {
+                *piece =
+                    Piece { bytes: Bytes::copy_from_slice(&piece.bytes), storage: Storage::Owned };
+                continue;
+            }
+            let start = piece.bytes.as_ptr().addr();
+            let own_end = start + piece.bytes.len();
+            let (end, charge) = match run.take() {
+                Some((next_start, end, charge)) if next_start == own_end => (end, charge),
+                Some(_) | None => (own_end, charge_at(own_end)),
+            };
+            charge.cover(end - start);
+            self.shared_bytes += piece.bytes.len();
+            piece.storage = Storage::Shared { _charge: charge.clone() };
+            run = Some((start, end, charge));
+        }
     }
 
     /// Appends a copy.
@@ -44,7 +105,7 @@ impl WriteBuffer {
         }
         self.close_tail();
         self.bytes += frame.len();
-        self.pieces.push_back(frame);
+        self.push_piece(frame, Storage::Borrowed);
     }
 
     /// Writes until the queue is empty (`true`) or the socket would block (`false`).
@@ -58,7 +119,7 @@ impl WriteBuffer {
             let mut slices = [IoSlice::new(&[]); PIECES];
             let mut count = 0;
             for (slice, piece) in slices.iter_mut().zip(&self.pieces) {
-                *slice = IoSlice::new(piece);
+                *slice = IoSlice::new(&piece.bytes);
                 count += 1;
             }
             match socket.write_vectored(&slices[..count]) {
@@ -74,18 +135,27 @@ impl WriteBuffer {
 
     fn close_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.pieces.push_back(std::mem::take(&mut self.tail).freeze());
+            let bytes = std::mem::take(&mut self.tail).freeze();
+            self.push_piece(bytes, Storage::Owned);
         }
+    }
+
+    fn push_piece(&mut self, bytes: Bytes, storage: Storage) {
+        self.pieces.push_back(Piece { bytes, storage });
+        self.new_pieces += 1;
     }
 
     fn advance(&mut self, mut written: usize) {
         self.bytes -= written.min(self.bytes);
         while let Some(piece) = self.pieces.front_mut() {
-            if written < piece.len() {
-                piece.advance(written);
+            if let Storage::Shared { .. } = piece.storage {
+                self.shared_bytes -= written.min(piece.bytes.len());
+            }
+            if written < piece.bytes.len() {
+                piece.bytes.advance(written);
                 return;
             }
-            written -= piece.len();
+            written -= piece.bytes.len();
             self.pieces.pop_front();
         }
     }
@@ -111,7 +181,10 @@ pub(crate) fn is_retryable(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use model::budget::MemoryAccount;
+
     use super::*;
+    use crate::limits::memory::FrameCharges;
 
     /// Accepts `capacity` bytes, then would block.
     struct SlowSocket {
@@ -133,6 +206,35 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn large_frame_is_charged_once_and_in_full_until_all_have_written_it() {
+        let (account, mut charges) = (Arc::<MemoryAccount>::default(), FrameCharges::default());
+        let message = Bytes::from(vec![1; 2 * SHARED_BYTES]);
+        let [mut first, second] = [(); 2].map(|()| {
+            let mut buffer = WriteBuffer::default();
+            buffer.push(message.slice(..SHARED_BYTES));
+            buffer.push_copy(b"head");
+            buffer.push(message.slice(SHARED_BYTES..));
+            buffer.charge_frames(|end| charges.get(end, &account));
+            buffer
+        });
+        drop(second);
+        first.advance(2 * SHARED_BYTES);
+        assert_eq!((first.shared_bytes(), account.usage()), (4, message.len() as u64));
+        first.advance(4);
+        assert_eq!((first.shared_bytes(), account.usage()), (0, 0));
+    }
+
+    #[test]
+    fn small_frame_releases_its_read_buffer_while_it_waits() {
+        let block = Bytes::from(vec![1; 64 * 1024]);
+        let mut buffer = WriteBuffer::default();
+        buffer.push(block.slice(..3000));
+        assert!(!block.is_unique());
+        buffer.charge_frames(|_| unreachable!("the frame is small"));
+        assert!(block.is_unique());
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::clock::read_clocks;
 use crate::connection::Connection;
 use crate::limits::connections::Admission;
 use crate::limits::overload::OverloadLevel;
+use crate::limits::time_slice::TimeSlice;
 use crate::mailbox::{MESSAGE_OVERHEAD, WAKE, WorkerMessage};
 use crate::telemetry::metrics::{ProtocolTotals, add};
 use crate::transport::close::CloseReason;
@@ -31,12 +32,6 @@ const EVENTS: usize = 256;
 
 /// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
 const ROUNDS: usize = 8;
-
-/// Minimum interval between two scans for slow consumers when memory is exhausted.
-const SHED_EVERY: Duration = Duration::from_millis(100);
-
-/// Connections with a smaller backlog are not closed to free memory.
-const MIN_SHED_BACKLOG: usize = 64 * 1024;
 
 /// Poll timeout while the worker must not read.
 const BACKOFF: Duration = Duration::from_millis(1);
@@ -76,12 +71,11 @@ impl<R: BrokerApi> Worker<R> {
             let idle = self.now.instant.saturating_duration_since(poll_start);
             self.latency.record(poll_start.saturating_duration_since(began), idle);
             self.handshakes = 0;
+            self.table.begin_iteration(self.now);
             self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
             let level = self.table.check_memory();
             self.update_load(level);
-            if level == PressureLevel::ShedConnections {
-                self.shed();
-            }
+            self.shed();
             for event in &events {
                 self.on_event(event);
             }
@@ -116,33 +110,6 @@ impl<R: BrokerApi> Worker<R> {
                 "overload level changed from {before:?} to {now:?}"
             );
         }
-    }
-
-    /// Closes the connections with the largest backlog until the memory pressure falls or no large
-    /// backlog remains.
-    fn shed(&mut self) {
-        if self.shed.is_some_and(|last| self.now.instant < last + SHED_EVERY) {
-            return;
-        }
-        self.shed = Some(self.now.instant);
-        let mut candidates: Vec<(usize, u32)> = self
-            .table
-            .slab
-            .slots()
-            .into_iter()
-            .filter_map(|slot| Some((self.table.slab.get(slot)?.backlog(), slot)))
-            .filter(|(backlog, _)| *backlog >= MIN_SHED_BACKLOG)
-            .collect();
-        candidates.sort_unstable();
-        let mut out = self.outboxes.pop().unwrap_or_default();
-        while self.table.shared.settings.budget.level() == PressureLevel::ShedConnections
-            && let Some((_, slot)) = candidates.pop()
-        {
-            self.close(slot, CloseReason::Slow, &mut out);
-            // Do not linger: the pending output would stay in memory until the client reads it.
-            self.remove(slot);
-        }
-        self.outboxes.push(out);
     }
 
     /// Returns the poll timeout, or `None` to wait indefinitely.
@@ -247,7 +214,7 @@ impl<R: BrokerApi> Worker<R> {
         if !is_proxy && !self.is_address_allowed(addrs) {
             return self.release_slot(info.admission);
         }
-        let protocol = u16::try_from(info.protocol).unwrap_or(u16::MAX);
+        let protocol = u8::try_from(info.protocol).unwrap_or(u8::MAX);
         let connected_at_secs = u32::try_from(self.now.unix_ms / 1000).unwrap_or_default();
         let mut connection = Connection {
             connected_at_secs,
@@ -294,6 +261,8 @@ impl<R: BrokerApi> Worker<R> {
                     self.broker.complete(self.now, completion, &mut self.table);
                 }
                 WorkerMessage::Adopt(stream, info, bridged) => self.adopt(stream, info, bridged),
+                WorkerMessage::Pace(conn) => self.table.pace(conn),
+                WorkerMessage::Evict(conn, limit) => self.evict(conn, limit),
                 WorkerMessage::Query(query) => {
                     let broker = &self.broker;
                     self.table.answer_query(query, |conn| broker.tenant(conn));
@@ -340,6 +309,7 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Processes the ready connections, then drains the inboxes.
     fn process_ready(&mut self) {
+        self.slice_length = TimeSlice::length(self.table.ready.len(), self.slice_max);
         if !self.table.ready.is_empty() && !self.table.is_congested() {
             for _ in 0..self.table.ready.len() {
                 // Checked before each socket, because many sockets can fill the write queue in one
@@ -390,7 +360,9 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         };
         let waiting = self.table.slab.iter().any(|connection| {
-            let busy = connection.write_buffer.is_some() || connection.inbox.is_some();
+            let busy = connection.write_buffer.is_some()
+                || connection.inbox.is_some()
+                || connection.has_deferred;
             let lingers = connection.session.is_none() && now < since + CLOSE_TIMEOUT;
             busy || lingers || (connection.in_flight > 0 && now < since + CLOSE_TIMEOUT)
         });
@@ -502,6 +474,7 @@ mod tests {
         let shared = Shared::new(settings, 1);
         let mut worker = Worker::new(0, poll, NullBroker, mailboxes, shared, None)
             .expect("there is no listener to register");
+        worker.slice_max = Duration::from_secs(600);
         for _ in 0..100 {
             worker.latency.record(iteration, Duration::ZERO);
         }

@@ -1,20 +1,20 @@
 //! Per-connection I/O: feeds input to the session, passes its requests to the broker, writes its
 //! output to the socket, and closes the connection.
 
-use std::io::{self, IoSlice, Read, Write};
-use std::net::Shutdown;
+use std::io::{self, IoSlice, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use model::budget::MemoryClass;
+use model::limits::SizeLimit;
 use protocol::{Close, ConnId, Delivery, Input, Notice, Outbox, Reply};
 
 use crate::broker_api::BrokerApi;
 use crate::connection::{Inbox, InboxEvent};
 use crate::limits::overload::OverloadLevel;
-use crate::telemetry::metrics::{add, published_count};
+use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
+use crate::telemetry::metrics::add;
 use crate::transport::close::CloseReason;
 use crate::transport::read_buffer::MAX_PREFIX_BYTES;
 use crate::transport::write_buffer::{WriteBuffer, is_flushed, is_retryable};
@@ -27,7 +27,7 @@ const HIGH_WATER_BYTES: usize = 256 * 1024;
 const LOW_WATER_BYTES: usize = 64 * 1024;
 
 /// Maximum bytes read from one connection per event-loop iteration.
-const READ_BUDGET: usize = 128 * 1024;
+pub(super) const READ_BUDGET: usize = 128 * 1024;
 
 /// The read budget at the highest overload level, which allows a single read.
 const READ_BUDGET_OVERLOADED: usize = 1;
@@ -41,35 +41,38 @@ const DELIVERY_BATCH: usize = 256;
 /// Maximum buffer capacity that a reused outbox keeps.
 const OUTBOX_BYTES: usize = 256 * 1024;
 
-/// Time that the peer of a closed session has to read the remaining output and close its side.
-const LINGER: Duration = Duration::from_secs(2);
-
 impl<R: BrokerApi> Worker<R> {
     /// Processes the pending work of a connection. The socket is read only if `reads` is `true`.
     pub(super) fn process(&mut self, slot: u32, reads: bool) {
-        match self.table.slab.get(slot) {
-            None => return,
-            Some(connection)
-                if connection.session.is_none() && connection.handshake_stage().is_none() =>
-            {
-                return self.linger(slot);
-            }
-            Some(_) => {}
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        let has_ended = connection.session.is_none() && connection.handshake_stage().is_none();
+        if has_ended && !connection.has_deferred {
+            return self.linger(slot);
         }
-        let mut out = self.outboxes.pop().unwrap_or_default();
+        let slice = TimeSlice::new(self.slice_length, reads.then(Instant::now));
+        let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.depth += 1;
-        let outcome =
-            self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
-        match outcome {
-            Ok(()) => self.finish_connection(slot),
-            Err(reason) => self.close(slot, reason, &mut out),
+        if has_ended {
+            self.resume_close(slot, reads);
+        } else {
+            let mut out = self.outboxes.pop().unwrap_or_default();
+            let outcome =
+                self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
+            match outcome {
+                Ok(()) => self.finish_connection(slot),
+                Err(reason) => self.close(slot, reason, &mut out),
+            }
+            trim(&mut out);
+            self.outboxes.push(out);
         }
         self.depth -= 1;
-        trim(&mut out);
-        self.outboxes.push(out);
+        self.slice = outer_slice;
+        if self.depth == 0 && self.table.has_grown() {
+            self.shed();
+        }
     }
 
-    /// Feeds the session until it has no more input or its read budget is used up.
+    /// Feeds the session until it has no more input, or its read budget or time slice is used up.
     fn feed_inputs(&mut self, slot: u32, reads: bool, out: &mut Outbox) -> Result<(), CloseReason> {
         let requests =
             self.table.shared.settings.limits.max_inflight_requests.load(Ordering::Relaxed);
@@ -79,6 +82,9 @@ impl<R: BrokerApi> Worker<R> {
         loop {
             let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
             let accepts_input = connection.accepts_input(requests);
+            // A connection in the ready queue gets its time slice there, and no second one here.
+            let has_time = !self.slice.is_over() && (reads || !connection.queued);
+            let parses = accepts_input && has_time && !connection.has_deferred;
             if connection.opening {
                 if !self.open(slot, out)? {
                     return Ok(());
@@ -91,19 +97,36 @@ impl<R: BrokerApi> Worker<R> {
                     self.table.recycle_inbox(inbox);
                     outcome?;
                 }
-            } else if connection.has_unparsed && accepts_input {
+            } else if connection.has_deferred && has_time && reads {
+                self.dispatch_deferred(slot);
+            } else if connection.has_unparsed && parses {
                 let buffered = connection.buffered.take().unwrap_or_default();
                 self.feed_buffered(slot, *buffered, out)?;
-            } else if connection.readable && accepts_input && budget > 0 {
+                self.slice.spend(CHECK_UNITS);
+            } else if connection.readable && parses && budget > 0 {
                 budget = budget.saturating_sub(self.read(slot, out)?);
-            } else if connection.broken && !accepts_input {
+                self.slice.spend(CHECK_UNITS);
+            } else if connection.broken && !accepts_input && !connection.has_deferred {
                 return Err(CloseReason::PeerClosed);
             } else {
                 return Ok(());
             }
             if out.outbound_bytes() >= FLUSH_BYTES {
                 self.flush(slot, out)?;
+                self.update_output_full(slot);
             }
+        }
+    }
+
+    /// Stops or resumes reading according to the pending output.
+    fn update_output_full(&mut self, slot: u32) {
+        let output = self.table.slab.get(slot).map_or(0, |connection| connection.pending_bytes());
+        // Some clients do not read while they write. They must still be read while transient
+        // messages fill their buffer, so this limit is at least as high as that for transient
+        // messages.
+        let is_full = output > HIGH_WATER_BYTES && output > self.table.pending_limit(slot);
+        if let Some(connection) = self.table.slab.get(slot) {
+            connection.output_full = is_full;
         }
     }
 
@@ -126,7 +149,7 @@ impl<R: BrokerApi> Worker<R> {
                 self.flush(slot, out)?;
                 let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
                 if connection.write_buffer.as_deref().is_some_and(is_due) {
-                    return Err(CloseReason::Slow);
+                    return Err(CloseReason::Stalled);
                 }
             }
         }
@@ -135,7 +158,7 @@ impl<R: BrokerApi> Worker<R> {
         if session.deadline().is_none_or(|deadline| deadline > now) {
             return Ok(());
         }
-        if connection.readable {
+        if connection.readable || connection.has_deferred {
             session.on_read_delayed(self.now);
         }
         self.feed(slot, Input::Timeout, out)
@@ -157,7 +180,14 @@ impl<R: BrokerApi> Worker<R> {
         connection.near_capacity = out.take_deliveries_paused();
         connection.session_bytes = u32::try_from(out.take_queued_bytes()).unwrap_or(u32::MAX);
         for message in out.dropped.drain(..) {
-            self.table.shared.counters.count_dropped(connection.protocol, &message);
+            self.table.on_dropped(
+                slot,
+                &message,
+                "it exceeds the client's size limit or its queue is full",
+            );
+        }
+        if let Some(limit) = out.oversized.take() {
+            self.on_oversized(slot, limit);
         }
         match outcome {
             Ok(result) => {
@@ -171,39 +201,20 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    /// Passes a session's requests to the broker, in order.
-    fn dispatch_requests(&mut self, slot: u32, out: &mut Outbox) {
-        if out.requests.is_empty() {
-            return;
+    /// Counts and logs a message that a session rejected because of its size.
+    fn on_oversized(&mut self, slot: u32, limit: SizeLimit) {
+        if let Some(totals) = self.totals(slot) {
+            add(&totals.oversized_messages, 1);
         }
-        let conn = self.id(slot);
-        let mut requests = std::mem::take(&mut out.requests);
-        let authenticating =
-            self.totals(slot).is_some_and(|totals| totals.count_requests(&requests));
-        if let Some(connection) = self.table.slab.get(slot) {
-            let awaiting_reply = requests.iter().filter(|(token, _)| token.is_some()).count();
-            connection.in_flight += u32::try_from(awaiting_reply).unwrap_or(u32::MAX / 2);
-            connection.authenticating |= authenticating;
+        if let Some(suppressed) = self.log.admit(self.now.unix_ms) {
+            let (name, peer) = self.table.describe(slot);
+            tracing::warn!(
+                %peer,
+                suppressed,
+                "rejected a message from a {name} client that exceeds {limit}; raise that setting \
+                 or send smaller messages"
+            );
         }
-        if !self.table.rate_limiters.is_empty() {
-            let messages = requests.iter().map(|(_, request)| published_count(request)).sum();
-            let now = self.now.instant;
-            self.table.charge(slot, |limiter| limiter.received(now, messages, 0));
-        }
-        if self.tracing.is_some() {
-            self.otel_requests(slot, &mut requests);
-        }
-        if self.table.is_traced() {
-            self.trace_client_requests(slot, &requests);
-        }
-        for (token, request) in requests.drain(..) {
-            self.table.shared.counters.count_published(&request);
-            self.broker.request(self.now, conn, token, request, &mut self.table);
-            if self.depth == 1 && self.table.should_drain() {
-                self.drain_inboxes(Some(slot));
-            }
-        }
-        out.requests = requests;
     }
 
     /// Delivers the contents of all inboxes before more input is read. Skips `except`, the
@@ -261,8 +272,13 @@ impl<R: BrokerApi> Worker<R> {
                         | Notice::PublishingBlocked(_)
                         | Notice::Throttled(_) => Ok(()),
                     };
-                    self.feed(slot, Input::Notice(notice), out)?;
-                    reason?;
+                    let fed = self.feed(slot, Input::Notice(notice), out);
+                    // A session has no reason of its own for a slow consumer.
+                    let is_slow = matches!(
+                        (&reason, &fed),
+                        (Err(CloseReason::Slow), Err(CloseReason::Closed(_)))
+                    );
+                    if is_slow { reason? } else { fed.and(reason)? }
                 }
             }
         }
@@ -364,7 +380,7 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Writes the session's output and buffers the part that the socket does not accept.
-    fn flush(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+    pub(super) fn flush(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         connection.frame(out);
         if out.has_no_frames() && (connection.blocked || connection.write_buffer.is_none()) {
@@ -420,9 +436,12 @@ impl<R: BrokerApi> Worker<R> {
         let conn = self.id(slot);
         let limits = &self.table.shared.settings.limits;
         let requests = limits.max_inflight_requests.load(Ordering::Relaxed);
-        let max_pending = limits.max_pending_bytes.load(Ordering::Relaxed);
         let soonest = self.now.instant + Duration::from_millis(1);
+        if let Some(account) = self.broker.memory_account(conn) {
+            self.table.set_account(slot, account);
+        }
         self.table.account(slot);
+        self.update_output_full(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
         let output = connection.pending_bytes();
         let crossed = if connection.above_high_water {
@@ -431,10 +450,6 @@ impl<R: BrokerApi> Worker<R> {
             output > HIGH_WATER_BYTES
         };
         connection.above_high_water ^= crossed;
-        // Some clients do not read while they write. They must still be read while transient
-        // messages fill their buffer, so this limit is at least as high as that for transient
-        // messages.
-        connection.output_full = output > max_pending.max(HIGH_WATER_BYTES);
         let flow_paused = connection.above_high_water || connection.near_capacity;
         if connection.flow_paused != flow_paused {
             connection.flow_paused = flow_paused;
@@ -446,161 +461,10 @@ impl<R: BrokerApi> Worker<R> {
         let deadline = deadline.map(|deadline| deadline.max(soonest));
         let more =
             (connection.readable || connection.has_unparsed) && connection.accepts_input(requests);
-        if more {
+        if more || connection.has_deferred {
             self.table.queue(slot);
         }
         self.table.arm(slot, deadline);
-    }
-
-    /// Ends the session. The socket stays open until the peer has read the remaining output.
-    pub(super) fn close(&mut self, slot: u32, reason: CloseReason, out: &mut Outbox) {
-        let usable = match &reason {
-            CloseReason::Gone => return,
-            CloseReason::Closed(_)
-            | CloseReason::PeerClosed
-            | CloseReason::Slow
-            | CloseReason::Panicked
-            | CloseReason::Tls(_) => true,
-            CloseReason::Reset(_) => false,
-        };
-        let usable = usable && self.flush(slot, out).is_ok();
-        out.buffer().clear();
-        out.ready().clear();
-        let conn = self.id(slot);
-        let Some(connection) = self.table.slab.get(slot) else { return };
-        let session = connection.session.take();
-        (connection.buffered, connection.session_bytes) = (None, 0);
-        if let Some(transport) = &mut connection.transport {
-            transport.stage = None;
-        }
-        connection.close_websocket(&reason);
-        if let Some(totals) = self.totals(slot) {
-            totals.count_close(reason.label());
-        }
-        self.log_close(slot, &reason);
-        if let Some(mut session) = session {
-            let now = self.now;
-            let panicked = matches!(reason, CloseReason::Panicked)
-                || catch_unwind(AssertUnwindSafe(|| session.handle(now, Input::End, out))).is_err();
-            if panicked {
-                out.requests.clear();
-            }
-            self.dispatch_requests(slot, out);
-            // A panic in `Drop` must not stop the worker.
-            if catch_unwind(AssertUnwindSafe(|| drop(session))).is_err() {
-                tracing::error!("session panicked while being dropped");
-            }
-        }
-        out.take_pause();
-        out.take_deliveries_paused();
-        out.take_queued_bytes();
-        out.dropped.clear();
-        out.buffer().clear();
-        out.ready().clear();
-        self.broker.on_disconnect(self.now, conn, &mut self.table);
-        if let Some(tracing) = &mut self.tracing {
-            tracing.on_disconnect(conn);
-        }
-        if self.table.is_traced() {
-            self.trace_client_close(conn, &reason);
-        }
-        self.table.clear_state(slot);
-        let Some(connection) = self.table.slab.get(slot) else { return };
-        let nothing_left = matches!(reason, CloseReason::PeerClosed)
-            && connection.write_buffer.is_none()
-            && connection.tls.is_none();
-        if !usable || nothing_left {
-            self.remove(slot);
-        } else {
-            self.table.arm(slot, Some(self.now.instant + LINGER));
-            self.linger(slot);
-        }
-    }
-
-    fn log_close(&mut self, slot: u32, reason: &CloseReason) {
-        let Some(connection) = self.table.slab.get(slot) else { return };
-        let name = self
-            .table
-            .shared
-            .settings
-            .protocols
-            .get(usize::from(connection.protocol))
-            .map_or("", |protocol| protocol.name());
-        let peer = connection.remote().map_or_else(|| "?".into(), |a| a.to_string());
-        match reason {
-            CloseReason::Closed(close) => {
-                tracing::debug!(%peer, ?close, "{name} connection closed")
-            }
-            CloseReason::PeerClosed => {
-                tracing::debug!(%peer, "{name} connection closed by the peer")
-            }
-            CloseReason::Reset(error) => {
-                tracing::debug!(%peer, %error, "{name} connection closed: socket error")
-            }
-            CloseReason::Slow => {
-                tracing::info!(%peer, "{name} connection closed: slow consumer")
-            }
-            CloseReason::Panicked => {
-                tracing::error!(%peer, "{name} connection closed: session panicked");
-            }
-            CloseReason::Tls(message) => {
-                tracing::debug!(%peer, %message, "{name} connection closed: TLS error")
-            }
-            CloseReason::Gone => {}
-        }
-    }
-
-    /// Drives a connection whose session has ended: flushes the remaining output, then discards
-    /// input until the peer closes or the linger time expires. Closing immediately would reset the
-    /// connection, and the peer could lose the output.
-    fn linger(&mut self, slot: u32) {
-        let Some(connection) = self.table.slab.get(slot) else { return };
-        if std::mem::take(&mut connection.timer_due) {
-            return self.remove(slot);
-        }
-        if !connection.blocked && !connection.write_closed {
-            match connection.finish(&mut self.tls_buffers) {
-                Ok(true) => connection.write_buffer = None,
-                Ok(false) => connection.blocked = true,
-                Err(_) => return self.remove(slot),
-            }
-        }
-        if connection.write_buffer.is_none() && !connection.write_closed {
-            connection.write_closed = true;
-            if connection.socket.shutdown(Shutdown::Write).is_err() {
-                return self.remove(slot);
-            }
-        }
-        let mut budget = READ_BUDGET;
-        while connection.readable && budget > 0 {
-            match connection.socket.read(self.read_buffer.prepare(&[])) {
-                Ok(0) if connection.write_buffer.is_none() => return self.remove(slot),
-                Ok(0) => connection.readable = false,
-                Ok(count) => budget = budget.saturating_sub(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    connection.readable = false;
-                }
-                Err(_) => return self.remove(slot),
-            }
-        }
-        if connection.readable {
-            self.table.queue(slot);
-        }
-    }
-
-    /// Closes the socket and frees its slot.
-    pub(super) fn remove(&mut self, slot: u32) {
-        self.table.clear_state(slot);
-        let conn = self.id(slot);
-        if let Some(connection) = self.table.slab.remove(slot) {
-            self.table
-                .shared
-                .settings
-                .budget
-                .release(MemoryClass::Connections, connection.accounted_bytes as usize);
-            self.table.notify_disconnected(conn);
-            self.release_slot(connection.admission);
-        }
     }
 
     pub(super) fn id(&self, slot: u32) -> ConnId {

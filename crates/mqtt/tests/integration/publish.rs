@@ -248,10 +248,10 @@ fn qos2_exchange_continues_after_message_expiry() {
 #[test]
 fn oversized_payload_closes_the_connection() {
     let mut packet = plain_publish("a", AtMostOnce, 0);
-    packet.payload = vec![b'x'; 1024 * 1024].into();
+    packet.payload = vec![b'x'; 16 << 20].into();
     let output = Script::open(V5).send_packet(Packet::Publish(packet.clone()));
     assert_eq!(output, "publish a AtMostOnce");
-    packet.payload = vec![b'x'; 1024 * 1024 + 1].into();
+    packet.payload = vec![b'x'; (16 << 20) + 1].into();
     let output = Script::open(V5).send_packet(Packet::Publish(packet.clone()));
     assert_eq!(output, "DISCONNECT 95; close violation");
     assert_eq!(Script::open(V311).send_packet(Packet::Publish(packet)), "close violation");

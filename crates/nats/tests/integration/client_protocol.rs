@@ -502,8 +502,32 @@ fn broker_errors_use_nats_server_texts() {
 }
 
 #[test]
-fn silent_new_connection_times_out() {
+fn first_operation_can_be_late_when_authentication_is_not_required() {
     let mut broker = TestBroker::new();
+    broker.open("a");
+    broker.run("wait 60\na> PING\na< PONG");
+}
+
+#[test]
+fn silent_new_connection_becomes_stale_when_authentication_is_not_required() {
+    let mut broker = TestBroker::new();
+    broker.open("a");
+    broker.run("wait 120\na< PING\nwait 120\na< PING\nwait 120\na< -ERR 'Stale Connection'");
+    assert_eq!(broker.closed("a"), Some(&Close::Timeout));
+}
+
+#[test]
+fn payload_is_rejected_by_its_control_line_when_unauthenticated() {
+    let mut broker = TestBroker::new();
+    broker.auth_required = true;
+    broker.run("a> PUB foo 100000\na< -ERR 'Authorization Violation'");
+    assert!(broker.closed("a").is_some());
+}
+
+#[test]
+fn silent_new_connection_times_out_when_authentication_is_required() {
+    let mut broker = TestBroker::new();
+    broker.auth_required = true;
     broker.open("a");
     broker.send("a", b"CONN");
     broker.run("wait 9");

@@ -44,6 +44,8 @@ pub(crate) struct TestBroker {
     limits: Limits,
     /// If set, every subscription and publish is rejected with this error.
     pub(crate) reject_with: Option<RequestError>,
+    /// Whether new connections must authenticate.
+    pub(crate) auth_required: bool,
     /// The published messages, in order.
     pub(crate) published: Vec<(Address, Record)>,
     /// The reply alias of messages from other protocols.
@@ -72,6 +74,7 @@ impl TestBroker {
             subscriptions: Vec::new(),
             limits,
             reject_with: None,
+            auth_required: false,
             published: Vec::new(),
             alias: None,
         }
@@ -129,7 +132,7 @@ impl TestBroker {
             local: SocketAddr::from((Ipv4Addr::LOCALHOST, 4222)),
             seed: 1 << 20,
             conn,
-            auth_required: false,
+            auth_required: self.auth_required,
             encrypted: false,
             node: Arc::new(node),
         };

@@ -2,7 +2,8 @@
 
 use super::sections::protocols::{
     ADVERTISED_ADDRESS, AUTO_CREATE_TOPICS, AUTO_SUBSCRIBE, CLIENT_EVENTS, DEFAULT_PARTITIONS,
-    MAX_KEEP_ALIVE, SERVER_REFERENCE, TLS_ADVERTISED_ADDRESS, TOPIC_REWRITE,
+    MAX_KEEP_ALIVE, MAX_PAYLOAD_BYTES, MAX_RECORD_BYTES, SERVER_REFERENCE, SLOW_CONSUMER_BYTES,
+    TLS_ADVERTISED_ADDRESS, TOPIC_REWRITE,
 };
 
 /// When a new value of a key takes effect.
@@ -22,7 +23,8 @@ impl ReloadMode {
     pub fn of(key: &str) -> Self {
         match key {
             "node.log_level" | AUTO_CREATE_TOPICS | CLIENT_EVENTS | DEFAULT_PARTITIONS
-            | MAX_KEEP_ALIVE | TOPIC_REWRITE | AUTO_SUBSCRIBE => Self::Dynamic,
+            | MAX_KEEP_ALIVE | TOPIC_REWRITE | AUTO_SUBSCRIBE | MAX_RECORD_BYTES
+            | MAX_PAYLOAD_BYTES | SLOW_CONSUMER_BYTES => Self::Dynamic,
             ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
             "limits.max_connections_per_port" => Self::Restart,
             _ => match key.split('.').next() {

@@ -123,8 +123,9 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "max_message_bytes",
         limits.max_message_bytes,
-        "Maximum payload size of a message in all protocols, up to 8MiB. Protocols that \
-             can announce the limit to clients do so."
+        "Maximum payload size of a message, up to 256MiB. Above 1MiB, it can be at most an eighth \
+             of `memory.budget`, and the default is reduced to that. Kafka and NATS also have \
+             their own, lower `max_message_bytes`."
     ),
     key!(
         Config,
@@ -180,8 +181,8 @@ pub const KEYS: &[Key<Config>] = &[
         "max_pending_bytes",
         limits.max_pending_bytes,
         "Maximum size of the non-persistent messages that are buffered for one connection. \
-             A slower consumer loses further messages or is disconnected, depending on its \
-             protocol. Stored messages wait in the log instead."
+             A slower consumer loses further messages. Stored messages wait in the log instead. \
+             NATS uses `nats.max_pending_bytes`."
     ),
     key!(
         Config,

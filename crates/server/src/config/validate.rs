@@ -6,6 +6,7 @@ use bytes::Bytes;
 use driver::TOPICS_MAX;
 use driver::otel::Endpoint;
 use model::filter::Filter;
+use model::limits::{Limits, MESSAGE_BYTES_MAX};
 use protocol::{Cleanup, ClientRules, Compaction, PER_SUBJECT_MAX, Retention, StreamDeclaration};
 
 use super::load::LoadedConfig;
@@ -15,11 +16,23 @@ use super::value::{Addresses, OptionalLimit};
 use super::{ConfigError, Discard, Endpoints, ProtocolSection, RetentionPolicy, StreamConfig};
 use crate::spelling;
 
+/// The key of the message size limit.
+const MAX_MESSAGE_BYTES: &str = "limits.max_message_bytes";
+
+/// The memory budget must be this many times the size of a message, which exists in several copies
+/// while it is received, stored and retained.
+const BUDGET_PER_MESSAGE: u64 = 8;
+
+/// Returns the size of the largest message that a memory budget allows, which is at least 1 MiB.
+fn message_bytes_within(budget: u64) -> u64 {
+    (budget / BUDGET_PER_MESSAGE).max(1 << 20)
+}
+
 /// Validated values in the form in which the server uses them.
 #[derive(Clone, Debug)]
 pub struct ValidatedConfig {
     /// The limits of all protocol sessions.
-    pub limits: model::limits::Limits,
+    pub limits: Limits,
     /// Number of I/O threads.
     pub workers: u16,
     /// The advertised host and port.
@@ -56,14 +69,18 @@ impl LoadedConfig {
     ) -> Result<ValidatedConfig, ConfigError> {
         let config = &self.config;
         self.ranges()?;
+        self.check_message_size()?;
         self.check_tls(sections)?;
         self.check_transport()?;
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),
             given => given,
         };
-        let mut limits = model::limits::Limits::default();
+        let mut limits = Limits::default();
         limits.max_message_bytes = to_usize(config.limits.max_message_bytes.0);
+        limits.max_record_bytes = to_usize(config.limits.max_record_bytes.0);
+        limits.max_payload_bytes = to_usize(config.limits.max_payload_bytes.0);
+        limits.slow_consumer_bytes = to_usize(config.limits.slow_consumer_bytes.0);
         limits.max_headers = config.limits.max_headers as usize;
         limits.max_pending_bytes = to_usize(config.limits.max_pending_bytes.0);
         limits.max_queued_messages = config.limits.max_queued_messages as usize;
@@ -118,6 +135,52 @@ impl LoadedConfig {
         Ok(())
     }
 
+    /// Reduces the limits that a memory budget of `budget` bytes cannot hold, and logs a reduced
+    /// message size. The budget can depend on the machine, so [`Self::check`] cannot do this.
+    pub fn fit_to_budget(&self, limits: &mut Limits, budget: u64) {
+        let most = to_usize(message_bytes_within(budget));
+        if limits.max_message_bytes > most {
+            limits.max_message_bytes = most;
+            tracing::info!(
+                "reducing {MAX_MESSAGE_BYTES} to {most}, because memory.budget is {budget} bytes"
+            );
+        }
+        if limits.slow_consumer_bytes == Limits::default().slow_consumer_bytes {
+            limits.slow_consumer_bytes = limits.slow_consumer_bytes.min(most);
+        }
+        // A request must fit one record of the maximum size with its key and headers.
+        let least = 2 * limits.record_limit().bytes;
+        limits.max_request_bytes = limits.max_request_bytes.min(most.max(least));
+    }
+
+    /// Rejects a configured message size that the budget or the general limit does not allow. A
+    /// default value is reduced instead.
+    fn check_message_size(&self) -> Result<(), ConfigError> {
+        let limits = &self.config.limits;
+        let budget = self.config.memory.budget.0.map_or(u64::MAX, |size| size.0);
+        let defaults = Limits::default();
+        let sizes = [
+            (MAX_MESSAGE_BYTES, limits.max_message_bytes.0, defaults.max_message_bytes),
+            (protocols::MAX_RECORD_BYTES, limits.max_record_bytes.0, defaults.max_record_bytes),
+            (protocols::MAX_PAYLOAD_BYTES, limits.max_payload_bytes.0, defaults.max_payload_bytes),
+        ];
+        for (key, size, default) in sizes {
+            let remedy = if to_usize(size) == default {
+                continue;
+            } else if size > message_bytes_within(budget) {
+                format!("memory.budget to at least {}", size * BUDGET_PER_MESSAGE)
+            } else if size > limits.max_message_bytes.0 {
+                format!("{MAX_MESSAGE_BYTES} to at least {size}")
+            } else {
+                continue;
+            };
+            return Err(
+                self.invalid(key, &format!("{size} is too large; lower it, or raise {remedy}"))
+            );
+        }
+        Ok(())
+    }
+
     fn clients(&self) -> Result<ClientRules, ConfigError> {
         let keys = &self.config.clients;
         let rules =
@@ -153,7 +216,14 @@ impl LoadedConfig {
         let mib: u64 = 1 << 20;
         let ranges: &[(&str, u64, RangeInclusive<u64>)] = &[
             ("node.workers", config.node.workers.into(), 0..=64),
-            ("limits.max_message_bytes", config.limits.max_message_bytes.0, 1..=8 * mib),
+            (MAX_MESSAGE_BYTES, config.limits.max_message_bytes.0, 1..=MESSAGE_BYTES_MAX as u64),
+            (protocols::MAX_RECORD_BYTES, config.limits.max_record_bytes.0, 1..=8 * mib),
+            (protocols::MAX_PAYLOAD_BYTES, config.limits.max_payload_bytes.0, 1..=64 * mib),
+            (
+                protocols::SLOW_CONSUMER_BYTES,
+                config.limits.slow_consumer_bytes.0,
+                64 * kib..=4096 * mib,
+            ),
             ("limits.max_headers", config.limits.max_headers.into(), 16..=65_536),
             ("limits.max_connections", config.limits.max_connections.into(), 1..=4_000_000),
             (
@@ -178,7 +248,6 @@ impl LoadedConfig {
         self.within(&[
             ("storage.segment_bytes", storage.segment_bytes.0, mib..=1024 * mib),
             ("storage.preallocated_segments", storage.preallocated_segments.into(), 0..=64),
-            // A message of the maximum size must fit, including protocol overhead.
             ("storage.max_pending_bytes", storage.max_pending_bytes.0, 16 * mib..=16_384 * mib),
             ("storage.tail_cache_bytes", storage.tail_cache_bytes.0, 0..=65_536 * mib),
             ("storage.index_cache_bytes", storage.index_cache_bytes.0, mib / 4..=65_536 * mib),
@@ -305,8 +374,9 @@ fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)>
         .max_message_bytes
         .0
         .map(|size| {
-            u32::try_from(size.0).map_err(|_| {
-                ("max_message_bytes", format!("expected up to 8MiB, found {}", size.0))
+            let bytes = u32::try_from(size.0).ok();
+            bytes.filter(|bytes| *bytes as usize <= MESSAGE_BYTES_MAX).ok_or_else(|| {
+                ("max_message_bytes", format!("expected up to 256MiB, found {}", size.0))
             })
         })
         .transpose()?;

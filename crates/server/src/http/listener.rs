@@ -27,8 +27,7 @@ use crate::net::tls::CertificateStore;
 /// Maximum number of connections per listen address.
 const CONNECTIONS: usize = 64;
 
-/// Maximum size of a request, including headers. A message of the default maximum size fits as
-/// base64.
+/// Maximum size of a request, including headers. A message of 1 MiB fits as base64.
 const REQUEST_BYTES: usize = 2 * 1024 * 1024;
 
 /// Maximum time between two responses.

@@ -176,6 +176,9 @@ fn workers(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     let help = "Event-loop iterations in which a worker paused reading because another worker \
                 had a backlog.";
     out.counter("worker_backpressure_total", help, counters.backpressure.load(Ordering::Relaxed))?;
+    let help = "Times that a connection used up its time slice, so that its remaining requests had \
+                to wait for other connections.";
+    out.counter("worker_yields_total", help, counters.yields.load(Ordering::Relaxed))?;
     let help = "Duration of the longest event-loop iteration that is in progress.";
     out.gauge("worker_stall_seconds", help, counters.longest_stall(Instant::now()).as_secs_f64())
 }

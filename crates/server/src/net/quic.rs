@@ -49,6 +49,15 @@ const IDLE: Duration = Duration::from_secs(900);
 /// Maximum number of concurrent streams per connection.
 const STREAMS: u32 = 64;
 
+/// Bytes that a client can send ahead on all streams until the server has responded on the first.
+const INITIAL_WINDOW: u32 = 128 * 1024;
+
+/// Bytes that a connection buffers in each direction afterwards, on all streams together.
+const WINDOW: u32 = 2 * 1024 * 1024;
+
+/// Bytes that a client can send ahead on one stream, so that one stream cannot block the others.
+const STREAM_WINDOW: u32 = WINDOW / 4;
+
 /// Number of connections without a stream from which new clients must validate their address.
 const RETRY_THRESHOLD: usize = 64;
 
@@ -172,6 +181,10 @@ impl QuicEndpoint {
         transport
             .max_concurrent_bidi_streams(STREAMS.into())
             .max_concurrent_uni_streams(VarInt::from_u32(0))
+            .receive_window(INITIAL_WINDOW.into())
+            .stream_receive_window(STREAM_WINDOW.into())
+            .send_window(WINDOW.into())
+            .datagram_receive_buffer_size(None)
             .keep_alive_interval(Some(KEEPALIVE))
             .max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
         config.transport_config(Arc::new(transport));
@@ -195,6 +208,7 @@ impl QuicEndpoint {
             let (send, mut receive) = first;
             let mut worker = self.inject(client.clone())?;
             answered.send_replace(Some(relay_preamble(&mut worker, &mut receive).await?));
+            connection.set_receive_window(WINDOW.into());
             relay(worker, send, receive).await
         };
         let others = async {

@@ -52,8 +52,8 @@ fn unknown_key_error_has_line_and_suggestion() {
     );
     check_line("[node]\nfoobar = 1\n", "robust.toml:2: unknown key \"foobar\" in [node]");
     check_line(
-        "max_message_bytes = 5\n",
-        "robust.toml:1: unknown key \"max_message_bytes\"; did you mean the one in [limits]?",
+        "max_headers = 5\n",
+        "robust.toml:1: unknown key \"max_headers\"; did you mean the one in [limits]?",
     );
     check_line(
         "[storage]\ndata_dir = \"x\"\n",
@@ -77,7 +77,21 @@ fn invalid_value_error_has_line_key_and_expectation() {
     );
     check_line(
         "[limits]\n# too much\nmax_message_bytes = \"1GiB\"\n",
-        "robust.toml:3: limits.max_message_bytes: expected 1 to 8388608, found 1073741824",
+        "robust.toml:3: limits.max_message_bytes: expected 1 to 268435456, found 1073741824",
+    );
+}
+
+#[test]
+fn message_size_is_checked_against_budget_and_general_limit() {
+    check_line(
+        "[limits]\nmax_message_bytes = \"32MiB\"\n[memory]\nbudget = \"64MiB\"\n",
+        "robust.toml:2: limits.max_message_bytes: 33554432 is too large; lower it, or raise \
+         memory.budget to at least 268435456",
+    );
+    check_line(
+        "[nats]\nmax_message_bytes = \"32MiB\"\n",
+        "robust.toml:2: nats.max_message_bytes: 33554432 is too large; lower it, or raise \
+         limits.max_message_bytes to at least 33554432",
     );
     check_line(
         "[default_stream]\nmax_age = 7\n",

@@ -301,6 +301,75 @@ fn slow_consumer_is_closed_when_protocol_requires_it() {
 }
 
 #[test]
+fn publisher_is_slowed_down_for_a_steady_subscriber() {
+    const COUNT: u32 = 3_000;
+    let server = Server::start(1, FakeProtocol { slow: Slow::Close, ..FakeProtocol::default() });
+    let mut subscriber = Client::connect(&server);
+    subscriber.send(b'S', b"").receive();
+    let mut publisher = Client::connect(&server);
+    let thread = std::thread::spawn(move || flood(&mut publisher, COUNT));
+    let stalls = || server.totals().publisher_stalls.load(Ordering::Relaxed);
+    wait_until("the publisher is slowed down", || stalls() > 0);
+    for number in 0..COUNT {
+        assert_eq!(subscriber.receive().1.len(), 20_000);
+        if number % 2 == 0 {
+            // Read at most 40 MB/s.
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+    thread.join().unwrap();
+    assert_eq!(server.totals().closed(CloseLabel::Slow), 0);
+    server.stop();
+}
+
+#[test]
+fn transient_message_larger_than_the_pending_limit_is_delivered() {
+    let server = Server::start(1, FakeProtocol::default());
+    let mut client = Client::connect(&server);
+    client.send(b'S', b"").receive();
+    client.send(b'P', &vec![1; 1 << 20]).send(b'P', b"next");
+    assert_eq!([(); 2].map(|()| client.receive().1.len()), [1 << 20, 4]);
+    server.stop();
+}
+
+#[test]
+fn buffer_of_expensive_requests_does_not_delay_a_bystander() {
+    const COUNT: usize = 1_000;
+    let server = Server::start(1, FakeProtocol::default());
+    let mut bystander = Client::connect(&server);
+    bystander.send(b'S', b"").receive();
+    let mut busy = Client::connect(&server);
+    // The session ends in the same read, before most of its requests have run.
+    let input = [frame(b'K', b"").repeat(COUNT), frame(b'P', b"last"), frame(b'B', b"")];
+    busy.socket.write_all(&input.concat()).unwrap();
+    wait_until("the first request", || server.requests() > 1);
+    assert_eq!(bystander.send(b'E', b"x").receive().0, b'E');
+    assert!(server.requests() < COUNT, "the bystander waited for all requests");
+    assert_eq!(bystander.receive(), (b'M', b"last".to_vec()));
+    assert_eq!(server.requests(), 1 + COUNT + 1, "no request is lost or overtaken");
+    assert_eq!(server.stop(), 2);
+}
+
+#[test]
+fn largest_incomplete_frame_is_closed_on_whichever_worker_it_is() {
+    let server = Server::start(2, FakeProtocol::default());
+    let connections = || server.budget.used_by(MemoryClass::Connections);
+    let [mut small, mut large] = [100_000, 1_000_000].map(|bytes| {
+        let mut client = Client::connect(&server);
+        client.socket.write_all(&frame(b'E', &vec![0; bytes])[..bytes]).unwrap();
+        client
+    });
+    let received = || server.totals().received_bytes.load(Ordering::Relaxed);
+    wait_until("the input is accounted", || received() == 1_100_000 && connections() > 1_100_000);
+    server.budget.set(MemoryClass::State, crate::fake_protocol::BUDGET / 100 * 95 - 500_000);
+    small.socket.write_all(&[0; 5]).unwrap();
+    assert_eq!(small.receive().1.len(), 100_000);
+    assert!(large.ends());
+    assert_eq!(server.totals().closed(CloseLabel::Memory), 1);
+    server.stop();
+}
+
+#[test]
 fn stalled_peer_is_closed_but_slow_peer_is_not() {
     let stalled_max = Some(Duration::from_secs(2));
     let server = Server::start(1, FakeProtocol { stalled_max, ..FakeProtocol::default() });
@@ -486,7 +555,7 @@ fn connection_memory_pressure_rejects_new_clients_and_closes_slowest() {
     server.budget.set(MemoryClass::State, crate::fake_protocol::BUDGET / 100 * 67);
     assert!(Client::connect(&server).ends(), "no memory is left for another connection");
     assert_eq!(fair.send(b'E', b"x").receive().0, b'E');
-    assert_eq!(server.totals().closed(CloseLabel::Slow), 0);
+    assert_eq!(server.totals().closed(CloseLabel::Memory), 0);
     // Fill the budget so that the slow consumer's backlog crosses the threshold.
     server.budget.set(
         MemoryClass::State,
@@ -494,7 +563,7 @@ fn connection_memory_pressure_rejects_new_clients_and_closes_slowest() {
     );
     wait_until("the slow consumer is closed", || {
         fair.send(b'E', b"x").receive();
-        server.totals().closed(CloseLabel::Slow) == 1
+        server.totals().closed(CloseLabel::Memory) == 1
     });
     wait_until("its memory is released", || connections() < many + 10_000);
     assert_eq!(fair.send(b'E', b"x").receive().0, b'E', "other connections are still served");

@@ -7,6 +7,7 @@
 //!  P  publish to all subscribers
 //!  A  send a request that another thread answers
 //!  W  like A, but pause input until the reply
+//!  K  send a request that takes the broker a millisecond
 //!  T  set a deadline in milliseconds; the reply says whether reading was delayed
 //!  B  close gracefully
 //!  X  panic
@@ -40,6 +41,9 @@ pub(crate) const CONNECTIONS: usize = 30;
 
 /// The memory budget, far above the needs of the tests.
 pub(crate) const BUDGET: u64 = 1 << 30;
+
+/// The pending output at which a slow consumer is closed.
+const SLOW_CONSUMER_BYTES: usize = 16 << 20;
 
 const FRAME_MAX: usize = 1 << 20;
 
@@ -136,6 +140,7 @@ impl FakeSession {
                 self.pending.push((token, kind, body));
                 out.send_request(token, Request::InitProducerId);
             }
+            b'K' => out.send_oneway(Request::SetPrefetch { prefetch_id: 0, size: 0 }),
             b'T' => {
                 let ms = u32::from_be_bytes([body[0], body[1], body[2], body[3]]);
                 self.deadline = Some(now.instant + Duration::from_millis(ms.into()));
@@ -212,6 +217,7 @@ impl Session for FakeSession {
                 send(out, b'N', &[u8::from(on)]);
                 Ok(())
             }
+            Input::Notice(Notice::SlowReceiver) => Err(Close::Rejected("slow".to_owned())),
             Input::Notice(_) => Ok(()),
             Input::Timeout => {
                 if self.deadline.take().is_some_and(|deadline| deadline <= now.instant) {
@@ -265,7 +271,7 @@ struct FakeBroker {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the fake protocol sends only four kinds of request"
+    reason = "the fake protocol sends only five kinds of request"
 )]
 impl BrokerApi for FakeBroker {
     type Completion = (ConnId, RequestId);
@@ -297,6 +303,7 @@ impl BrokerApi for FakeBroker {
                     sink.deliver(*subscriber, delivery(message.clone()));
                 }
             }
+            Request::SetPrefetch { .. } => std::thread::sleep(Duration::from_millis(1)),
             Request::InitProducerId => {
                 self.shared.waiting.lock().unwrap().push((conn, token.unwrap()));
             }
@@ -380,6 +387,7 @@ impl Server {
         let bounds = ConnectionLimits {
             max_connections: CONNECTIONS.into(),
             max_pending_bytes: (1 << 20).into(),
+            slow_consumer_bytes: SLOW_CONSUMER_BYTES.into(),
             max_inflight_requests: 1000.into(),
             ..ConnectionLimits::default()
         };

@@ -26,6 +26,8 @@ use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
 const ITEMS_MAX: usize = 100_000;
 /// Maximum size of one reply in bytes, regardless of the request.
 const READ_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of one reply as a percentage of the memory budget. A reply always has one batch.
+const READ_SHARE: u64 = 3;
 /// An upper bound of a stored record's size without its key, value and headers.
 const RECORD_BYTES: usize = 100;
 
@@ -67,7 +69,7 @@ impl BrokerHandle {
                 renew_capture_lease(cx, subject);
             }
         }
-        let max_bytes = read.max_bytes.min(READ_BYTES_MAX);
+        let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         let first = read_partitions(&self.broker, &items, max_bytes);
         if read.wait_ms == 0 || first.is_enough(read.min_bytes) {
             return cx.reply(reply_to, Reply::Read(first.outcomes));

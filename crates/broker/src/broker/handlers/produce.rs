@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use meta::Stream;
+use model::limits::SizeLimit;
 use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{
@@ -15,6 +16,7 @@ use storage::{
     batch,
 };
 
+use super::publish::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
@@ -119,9 +121,10 @@ impl BrokerHandle {
             Resolved::Promotable(_) => None,
         };
         if let Some(limit) = max_batch_bytes.filter(|limit| append.batch.len() > *limit) {
-            return Err(RequestError::TooLarge(limit));
+            return Err(too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING }));
         }
-        let mut checked = batch::check(&append.batch, &check_limits(cx)).map_err(batch_error)?;
+        let mut checked = batch::check(&append.batch, &check_limits(cx))
+            .map_err(|error| batch_error(cx, error))?;
         let partition = match existing {
             Resolved::Partition(partition) => partition,
             Resolved::Promotable(_) => self.broker.lock().promote_to_write(cx, conn, append)?,
@@ -347,7 +350,7 @@ impl BrokerState {
 /// the batch needs.
 fn check_limits(cx: &RequestContext<'_>) -> CheckLimits {
     let (limits, defaults) = (cx.shared.node.get().limits, CheckLimits::default());
-    let message_bytes = limits.max_message_bytes;
+    let message_bytes = limits.record_limit().bytes;
     let decompressed = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
     let bytes = decompressed.max(message_bytes.saturating_mul(2)).min(defaults.decode.bytes);
     CheckLimits {
@@ -366,7 +369,7 @@ fn keyless_records(batch: &Bytes) -> Vec<u32> {
     keyless.map(|(index, _)| index).take(LISTED_RECORDS_MAX).collect()
 }
 
-fn batch_error(error: BatchError) -> RequestError {
+fn batch_error(cx: &RequestContext<'_>, error: BatchError) -> RequestError {
     match error {
         BatchError::Length | BatchError::Checksum => RequestError::Corrupt,
         BatchError::Magic(_) | BatchError::Codec => RequestError::UnsupportedFormat,
@@ -381,7 +384,12 @@ fn batch_error(error: BatchError) -> RequestError {
         }
         // The Java producer splits a batch that is too large and sends its parts.
         BatchError::TooLarge(limit) | BatchError::Compression(DecodeError::TooLarge(limit)) => {
-            RequestError::TooLarge(limit)
+            let record_limit = cx.shared.node.get().limits.record_limit();
+            if limit == record_limit.bytes {
+                too_large(cx, record_limit)
+            } else {
+                RequestError::TooLarge(limit)
+            }
         }
         BatchError::Compression(DecodeError::Invalid | DecodeError::Unsupported) => {
             RequestError::InvalidRecord("records cannot be decompressed")

@@ -123,7 +123,7 @@ fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestEr
     let limits = cx.shared.node.get().limits;
     let payload = publish.record.value.as_ref().map_or(0, Bytes::len);
     if payload > limits.max_message_bytes {
-        return Err(RequestError::TooLarge(limits.max_message_bytes));
+        return Err(reply::too_large(cx, limits.message_limit()));
     }
     if publish.record.headers.len() > limits.max_headers {
         return Err(RequestError::Limit("headers per message"));

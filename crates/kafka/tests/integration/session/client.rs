@@ -40,13 +40,18 @@ impl TestClient {
     }
 
     pub(crate) fn with_node(node: Node) -> Self {
+        Self::open(node, false)
+    }
+
+    /// Opens a session on a listener that may require authentication.
+    pub(crate) fn open(node: Node, auth_required: bool) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_700_000_000_000 };
         let peer = Peer {
             remote: "127.0.0.1:50000".parse().unwrap(),
             local: "127.0.0.1:9092".parse().unwrap(),
             seed: 7,
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
-            auth_required: false,
+            auth_required,
             encrypted: false,
             node: Arc::new(node),
         };

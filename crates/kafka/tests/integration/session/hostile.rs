@@ -63,6 +63,24 @@ fn resource_count_per_request_is_limited() {
 }
 
 #[test]
+fn large_frame_is_rejected_by_its_prefix_when_unauthenticated() {
+    let announce = |auth_required, bytes: i32| {
+        TestClient::open(super::client::node(), auth_required).bytes(&bytes.to_be_bytes())
+    };
+    assert_eq!(announce(true, 65_536), Ok(()));
+    assert!(matches!(announce(true, 65_537), Err(Close::Violation(_))));
+    assert_eq!(announce(false, 65_537), Ok(()));
+}
+
+#[test]
+fn api_versions_does_not_extend_the_time_to_authenticate() {
+    let mut client = TestClient::open(super::client::node(), true);
+    client.timeout(std::time::Duration::from_secs(20)).unwrap();
+    client.send(ApiVersionsRequest::default(), 0).unwrap();
+    assert_eq!(client.timeout(std::time::Duration::from_secs(10)), Err(Close::Timeout));
+}
+
+#[test]
 fn inflight_request_bytes_are_limited() {
     let mut client = TestClient::new();
     let records = Some(Records::from(batch(0, 1 << 20)));

@@ -69,15 +69,27 @@ fn responses_before_a_violation_are_still_sent() {
 #[test]
 fn inflight_request_limit_pauses_reading() {
     let mut client = TestClient::new();
+    client.send(fetch(), 11).unwrap();
+    let mut queued = 1;
+    while !client.paused {
+        client.send(ApiVersionsRequest::default(), 0).unwrap();
+        queued += 1;
+    }
+    assert_eq!(queued, 256);
+}
+
+#[test]
+fn pipelined_fetches_are_read_two_at_a_time() {
+    let mut client = TestClient::new();
     let frames: Vec<_> = (0..300).map(|_| client.frame(&fetch().into(), 11)).collect();
     client.bytes(&frames.concat()).unwrap();
     assert!(client.paused);
-    assert_eq!(client.requests.len(), 256);
+    assert_eq!(client.requests.len(), 2);
     let (first, _) = client.requests.remove(0);
     client.reply(first.unwrap(), Reply::Read(Vec::new())).unwrap();
     assert!(!client.paused, "reading resumes below the limit");
     client.feed_again().unwrap();
-    assert_eq!(client.requests.len(), 256, "one more request was read");
+    assert_eq!(client.requests.len(), 2, "one more request was read");
 }
 
 #[test]

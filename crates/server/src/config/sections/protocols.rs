@@ -1,4 +1,4 @@
-//! The keys of `[mqtt]` and `[kafka]`. No other part of the configuration names a protocol.
+//! The keys of `[mqtt]`, `[kafka]` and `[nats]`. No other part of the configuration names a protocol.
 
 use broker::BalanceStrategy;
 use protocol::ClientRules;
@@ -70,6 +70,15 @@ pub(in crate::config) const AUTO_CREATE_TOPICS: &str = "kafka.auto_create_topics
 
 /// The key of the default number of partitions.
 pub(in crate::config) const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
+
+/// The key of the size limit of a record in a batch.
+pub(in crate::config) const MAX_RECORD_BYTES: &str = "kafka.max_message_bytes";
+
+/// The key of the size limit of headers and payload together.
+pub(in crate::config) const MAX_PAYLOAD_BYTES: &str = "nats.max_message_bytes";
+
+/// The key of the pending output at which a slow consumer is disconnected.
+pub(in crate::config) const SLOW_CONSUMER_BYTES: &str = "nats.max_pending_bytes";
 
 /// The keys in the sections of protocols, except the listener keys.
 pub(in crate::config) const KEYS: &[Key<Config>] = &[
@@ -244,6 +253,34 @@ pub(in crate::config) const KEYS: &[Key<Config>] = &[
         "auto_create_topics",
         catalog.auto_create_topics,
         "Whether a request for an unknown topic can create it."
+    ),
+    key!(
+        Config,
+        ByteSize,
+        "kafka",
+        "max_message_bytes",
+        limits.max_record_bytes,
+        "Maximum size of the value of a record that a Kafka client produces, up to 8MiB. \
+             `limits.max_message_bytes` also applies."
+    ),
+    key!(
+        Config,
+        ByteSize,
+        "nats",
+        "max_message_bytes",
+        limits.max_payload_bytes,
+        "Maximum size of a message that a NATS client publishes, including its headers, up to \
+             64MiB. INFO announces it as `max_payload`. `limits.max_message_bytes` also applies."
+    ),
+    key!(
+        Config,
+        ByteSize,
+        "nats",
+        "max_pending_bytes",
+        limits.slow_consumer_bytes,
+        "Pending output at which a NATS client is disconnected as a slow consumer. Its \
+             publishers are slowed down from half of this size. The default is reduced to an \
+             eighth of `memory.budget`."
     ),
 ];
 

@@ -1,5 +1,7 @@
 //! Replies to publishers.
 
+use model::limits::SizeLimit;
+use model::log_throttle::LogThrottle;
 use protocol::{Published, Reply, RequestError, RequestId};
 
 use crate::context::Context;
@@ -27,6 +29,21 @@ pub(super) fn reply_to_publisher(
     let matched = count_receivers(&pending.route, &pending.chained_routes, queues);
     let queues = u32::try_from(queues).unwrap_or(u32::MAX);
     cx.sink.reply(conn, request_id, Reply::Published(Published { matched, queues }));
+}
+
+/// The name of a stream's own message size limit, for the log.
+pub(crate) const STREAM_SIZE_SETTING: &str = "max_message_bytes of the stream";
+
+/// Logs that a message exceeds a size limit, and returns the error for its publisher.
+pub(crate) fn too_large(cx: &RequestContext<'_>, limit: SizeLimit) -> RequestError {
+    static THROTTLE: LogThrottle = LogThrottle::new(10);
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "rejected a message that exceeds {limit}; raise that setting or send smaller messages"
+        );
+    }
+    RequestError::TooLarge(limit.bytes)
 }
 
 /// Counts a rejected publish, and replies if the publisher expects a reply.

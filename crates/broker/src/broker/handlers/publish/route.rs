@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hashbrown::HashSet;
+use model::limits::SizeLimit;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
 use protocol::{Message, Publish, RequestError};
 
-use super::reply::reject_publish;
+use super::reply::{STREAM_SIZE_SETTING, reject_publish, too_large};
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
@@ -79,7 +80,7 @@ impl BrokerHandle {
         if let Some(limit) = shared.stream.as_ref().and_then(|stream| stream.max_message_bytes)
             && message.record.value.as_ref().map_or(0, Bytes::len) > limit
         {
-            let rejection = RequestError::TooLarge(limit);
+            let rejection = too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING });
             self.block_or_reject(cx, reply_to, (&message, options), rejection);
             return RouteOutcome::Stopped;
         }

@@ -1,0 +1,118 @@
+//! Charges the memory of a worker's connections to their tenants.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use model::budget::{MemoryAccount, MemoryClass};
+use protocol::ConnId;
+
+use crate::connection::deferred::DeferredRequests;
+use crate::connection_table::ConnectionTable;
+use crate::limits::memory::{FrameCharges, LARGE_BYTES, MemoryLimit};
+
+/// The accounts and sizes with which the connections of one worker are currently charged.
+#[derive(Debug)]
+pub(crate) struct MemoryLedger {
+    default_account: Arc<MemoryAccount>,
+    /// The accounts of the connections that are not in the default tenant, by slot.
+    accounts: HashMap<u32, Arc<MemoryAccount>>,
+    /// The ranked sizes of the large connections, by slot.
+    large: HashMap<u32, usize>,
+    frames: FrameCharges,
+    /// The accounts in which a large connection has grown since the last check.
+    grown: Vec<Arc<MemoryAccount>>,
+}
+
+impl MemoryLedger {
+    pub(crate) fn new(default_account: Arc<MemoryAccount>) -> Self {
+        let (accounts, large) = (HashMap::new(), HashMap::new());
+        Self {
+            default_account,
+            accounts,
+            large,
+            frames: FrameCharges::default(),
+            grown: Vec::new(),
+        }
+    }
+}
+
+impl<C> ConnectionTable<C> {
+    /// Moves the charge of a connection to another tenant's account, if it is not there yet. The
+    /// caller must then call [`Self::account`].
+    pub(crate) fn set_account(&mut self, slot: u32, account: &Arc<MemoryAccount>) {
+        let current = self.memory.accounts.get(&slot).unwrap_or(&self.memory.default_account);
+        if Arc::ptr_eq(current, account) {
+            return;
+        }
+        self.release_memory(slot);
+        if !Arc::ptr_eq(&self.memory.default_account, account) {
+            self.memory.accounts.insert(slot, account.clone());
+        }
+    }
+
+    /// Updates a connection's charge and its rank among the large connections.
+    pub(crate) fn account(&mut self, slot: u32) {
+        let conn = self.id(slot);
+        let Some(connection) = self.slab.get(slot) else { return };
+        let MemoryLedger { default_account, accounts, large, frames, grown } = &mut self.memory;
+        let account = accounts.get(&slot).unwrap_or(default_account);
+        let shared = connection.write_buffer.as_mut().map_or(0, |output| {
+            output.charge_frames(|end| frames.get(end, account));
+            output.shared_bytes()
+        });
+        let held = connection.variable_bytes()
+            + self.deferred.get(&slot).map_or(0, DeferredRequests::memory);
+        let own = u32::try_from(connection.fixed_bytes() + held - shared).unwrap_or(u32::MAX);
+        let before = std::mem::replace(&mut connection.accounted_bytes, own);
+        if before != own {
+            account.adjust(MemoryClass::Connections, before.into(), own.into());
+        }
+        let size = held / LARGE_BYTES * LARGE_BYTES;
+        let ranked = large.get(&slot).copied().unwrap_or(0);
+        if size == ranked {
+            return;
+        }
+        self.shared.large.set(conn, account, size);
+        if size == 0 {
+            large.remove(&slot);
+        } else {
+            large.insert(slot, size);
+        }
+        if size > ranked && !grown.iter().any(|other| Arc::ptr_eq(other, account)) {
+            grown.push(account.clone());
+        }
+    }
+
+    /// Releases a connection's charge.
+    pub(crate) fn release_memory(&mut self, slot: u32) {
+        let conn = self.id(slot);
+        let Some(connection) = self.slab.get(slot) else { return };
+        let own = self.memory.accounts.remove(&slot);
+        let account = own.as_ref().unwrap_or(&self.memory.default_account);
+        let before = std::mem::take(&mut connection.accounted_bytes);
+        account.adjust(MemoryClass::Connections, before.into(), 0);
+        if self.memory.large.remove(&slot).is_some() {
+            self.shared.large.set(conn, account, 0);
+        }
+    }
+
+    /// Returns `true` if a large connection has grown since [`Self::next_eviction`] last returned
+    /// `None`.
+    pub(crate) fn has_grown(&self) -> bool {
+        !self.memory.grown.is_empty()
+    }
+
+    /// Returns the next connection, of any worker, that must be closed to free memory.
+    pub(crate) fn next_eviction(&mut self) -> Option<(ConnId, MemoryLimit)> {
+        let (large, budget) = (&self.shared.large, &self.shared.settings.budget);
+        while let Some(account) = self.memory.grown.last() {
+            if account.quota() < budget.limit()
+                && let Some(conn) = large.select_in_tenant(account)
+            {
+                return Some((conn, MemoryLimit::TenantQuota));
+            }
+            self.memory.grown.pop();
+        }
+        Some((large.select(budget)?, MemoryLimit::Budget))
+    }
+}
