@@ -214,7 +214,8 @@ def test_subject_deny_blocks_reading_whole_stream(broker):
         ([everything, "deny consume subject o/secret/**"], {"alias"}),
         ([everything, "deny consume subject c/x"], {"o"}),
         (["allow consume subject o"], set()),
-        (["allow consume stream o", "deny consume subject o/secret/**"], {"o"}),
+        (["allow consume stream o", "deny consume subject o/secret/**"], set()),
+        (["allow consume stream o", "deny consume subject other/**"], {"o"}),
     ):
         set_grants(broker, grants)
         for method, read in reads.items():

@@ -383,7 +383,7 @@ def test_can_i_reports_verdict_and_reason(ctl):
     answer = ctl.json("can-i", "", "publish", "subject", "a/b")
     assert answer["verdict"] == "allowed" and answer["reason"]
     assert "user" in ctl.run("can-i", "unknown-user", "publish", "subject", "a", code=5)
-    assert "login" in ctl.run("user", "set", "alice", code=4).lower()
+    assert "robust-ctl setup" in ctl.run("user", "set", "alice", code=4)
 
 
 def test_top_requires_terminal(ctl):

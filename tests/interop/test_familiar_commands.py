@@ -210,7 +210,7 @@ def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
         ("stream create z --filter g.>.x", 2, "must be the last level"),
         ("stream purge _default --filter log.1 -y", 6, 'stream "_default" is managed by the server'),
         (f"publish {token} second", 1, f'subject "{token}": the stream is full'),
-        ("user create al", 4, "robust-server init"),
+        ("user create al", 4, "robust-ctl setup"),
     ]:
         assert expected in ctl.run(*command.split(), code=code)
 

@@ -96,6 +96,37 @@ def test_paho_over_unix_socket(server, token):
     exchange(Client((f"{server.directory}/mqtt.sock",), transport="unix"), token)
 
 
+@pytest.mark.parametrize(
+    ("origin", "host", "listed", "expected"),
+    [
+        ("http://localhost:3000", HOST, "[]", ACCEPTED),
+        ("https://app.example", HOST, "[]", NOT_AUTHORIZED),
+        ("http://rebound.example", "rebound.example", "[]", NOT_AUTHORIZED),
+        ("https://app.example", HOST, '["https://app.example"]', ACCEPTED),
+    ],
+)
+def test_websocket_from_foreign_origin_must_authenticate(tmp_path, origin, host, listed, expected):
+    def connect(packet):
+        with socket.create_connection(server.address("mqtt websocket"), TIMEOUT) as page:
+            page.sendall(
+                f"GET /mqtt HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+                f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n\r\n".encode()
+            )
+            assert page.recv(4096).startswith(b"HTTP/1.1 101")
+            page.sendall(bytes([0x82, 0x80 | len(packet)]) + bytes(4) + packet)
+            return page.recv(6, socket.MSG_WAITALL)[2:]
+
+    sections = {"mqtt": ['websocket_listen = ["127.0.0.1:0"]'], "node": [f"websocket_origins = {listed}"]}
+    server = Server(tmp_path, sections=sections)
+    try:
+        assert connect(CONNECT) == expected
+        assert Api(server).request("POST", "setup", {"user": "ada", "password": "secret"})[0] == 201
+        assert connect(CONNECT) == expected
+        assert connect(b"\x10\x1a\x00\x04MQTT\x04\xc2\x00\x3c\x00\x01q\x00\x03ada\x00\x06secret") == ACCEPTED
+    finally:
+        server.close()
+
+
 def through_proxy(server, header, source=HOST):
     """Sends a PROXY header and a CONNECT. Returns the socket and the response."""
     client = socket.create_connection(server.address("mqtt"), TIMEOUT, (source, 0))

@@ -66,6 +66,22 @@ impl fmt::Debug for NewPassword {
     }
 }
 
+/// A request to create the first user.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FirstUser {
+    /// The user name, such as `admin`.
+    pub user: String,
+    /// The password. The server stores only hashes of it.
+    pub password: String,
+}
+
+impl fmt::Debug for FirstUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FirstUser").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
 /// A request to create an API token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -48,8 +48,8 @@ mod subject;
 mod trace;
 
 pub use access::{
-    AccessCheck, AccessCheckResult, Ban, CreatedToken, NewBan, NewPassword, NewToken, Role,
-    RoleSpec, Tenant, Token, User, UserFilter, UserSpec, Verdict,
+    AccessCheck, AccessCheckResult, Ban, CreatedToken, FirstUser, NewBan, NewPassword, NewToken,
+    Role, RoleSpec, Tenant, Token, User, UserFilter, UserSpec, Verdict,
 };
 pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};

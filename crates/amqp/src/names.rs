@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 use model::subject::Subject;
+use protocol::{SecureRandom, Seed};
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 /// A per-connection generator of unpredictable names.
 #[derive(Debug)]
-pub(crate) struct NameGenerator(u64);
+pub(crate) struct NameGenerator(SecureRandom);
 
 impl NameGenerator {
-    pub(crate) const fn new(seed: u64) -> Self {
-        Self(seed)
+    pub(crate) const fn new(seed: Seed) -> Self {
+        Self(SecureRandom::new(seed))
     }
 
     /// `amq.gen-JzTY20BRgKO-HjmUJj0wLg`
@@ -33,22 +34,13 @@ impl NameGenerator {
 
     /// Returns 128 random bits encoded as 22 characters.
     fn token(&mut self) -> String {
-        let bits = u128::from(self.next()) << 64 | u128::from(self.next());
+        let bits = self.0.next_u128();
         (0..22)
             .map(|at| {
                 let sextet = (bits >> (6 * at)) as usize & 63;
                 char::from(ALPHABET.get(sextet).copied().unwrap_or(b'A'))
             })
             .collect()
-    }
-
-    /// `SplitMix64`.
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
     }
 }
 
@@ -58,12 +50,12 @@ mod tests {
 
     #[test]
     fn generated_names_are_unique_and_have_rabbitmq_format() {
-        let mut names = NameGenerator::new(7);
+        let mut names = NameGenerator::new(Seed([7; 32]));
         let first = names.queue();
         assert!(first.starts_with(b"amq.gen-"));
         assert_eq!(first.len(), 30);
         assert_ne!(first, names.queue());
-        assert_ne!(NameGenerator::new(8).queue(), first);
+        assert_ne!(NameGenerator::new(Seed([8; 32])).queue(), first);
         let inbox = names.reply();
         assert!(inbox.is_inbox());
         let name = inbox.tokens().nth(1).expect("a random token");

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use hashbrown::HashSet;
 use meta::Catalog;
 use model::budget::MemoryAccount;
-use protocol::{Durability, Now, Retention};
+use protocol::{Durability, Now, Retention, SecureRandom};
 use storage::{Engine, LogId};
 
 use self::handle::BrokerHandle;
@@ -31,7 +31,6 @@ use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::restore_policy;
 use crate::connections::PausedConnections;
 use crate::context::metrics::{BrokerStats, Counters, set};
-use crate::context::random::next_random;
 use crate::context::sink::NullSink;
 use crate::context::tables::{
     DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking,
@@ -81,7 +80,7 @@ impl Broker {
         let policy = restore_policy(&*engine)?;
         let bans = restore_bans(&*engine)?;
         let audit = AuditLog::open(&*engine, options.audit)?;
-        let mut random = options.seed;
+        let mut random = options.seed.short_value(0);
         let budget = Arc::new(MemoryAccount::new(options.budget));
         let default = options.default_stream;
         let default_row = system_stream(
@@ -114,7 +113,7 @@ impl Broker {
             router: SharedRouter::new(),
 
             retained: RetainedStore::new(budget.clone(), options.retained),
-            aliases: ReplyAliases::new(next_random(&mut random)),
+            aliases: ReplyAliases::new(options.seed.derive(1)),
             counters: Counters::default(),
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),
@@ -134,7 +133,8 @@ impl Broker {
         });
         let owners = ResourceOwners::restore(&*shared.engine)?;
         let coordinators = Coordinators::new(options.coordinators);
-        let queues = Queues::new(budget, !options.seed);
+        let queues = Queues::new(budget, options.seed.short_value(2));
+        let random = (random, SecureRandom::new(options.seed.derive(3)));
         let mut state = BrokerState::new(catalog, queues, coordinators, owners, random);
         state.restore(&shared, options.builtins, options.now)?;
         let mut sink = NullSink;

@@ -16,7 +16,7 @@ pub(crate) mod tables;
 pub(crate) mod timers;
 
 use model::budget::MemoryAccount;
-use protocol::{Now, Reply, RequestError};
+use protocol::{ConnId, Message, Now, Reply, RequestError};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use self::ids::SessionId;
@@ -55,6 +55,10 @@ pub(crate) trait Context {
 
     /// Submits a write whose result is not needed.
     fn submit_detached(&self, ops: Vec<Op>, mode: WriteMode);
+
+    /// Returns `true` unless a grant denies a connection the subject, exchange or earlier queue of a
+    /// message in a queue. A denial is recorded in the audit log.
+    fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool;
 
     /// Sends a reply, unless the request was sent without a request id.
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {

@@ -39,6 +39,7 @@ use self::consumers::QueueConsumers;
 use self::dead_letters::DeadLetterBuffer;
 use self::delayed::{PageOutBatch, PageOutWrite, PagedDelays};
 use self::entry::QueueEntry;
+use crate::auth::creators::Creator;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::TimerId;
 use crate::routing::balance::BalanceStrategy;
@@ -58,6 +59,8 @@ pub(crate) const OFFSETS_PER_OP: usize = 65_536;
 pub(crate) struct Queue {
     pub(crate) declaration: QueueDeclaration,
     pub(crate) owner: Option<ConnId>,
+    /// The client that declared the dead-letter destination, if it is known.
+    creator: Option<Arc<Creator>>,
     backlog: Backlog,
     paged: PagedDelays,
     consumers: QueueConsumers,
@@ -96,6 +99,7 @@ impl Queue {
             timed: declaration.options().message_ttl_ms.is_some(),
             declaration,
             owner,
+            creator: None,
             backlog: Backlog::default(),
             paged: PagedDelays::default(),
             consumers: QueueConsumers::default(),

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use meta::Catalog;
 use model::budget::MemoryAccount;
-use protocol::{ConnId, Now, Reply, RequestId};
+use protocol::{ConnId, Message, Now, Reply, RequestId};
 use security::{Action, Identity, Permissions};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
@@ -162,6 +162,11 @@ impl Context for RequestContext<'_> {
 
     fn deferred(&mut self) -> &mut DeferredWork {
         &mut self.deferred
+    }
+
+    fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool {
+        let checked = self.shared.authorizer.check_queued(conn, message);
+        checked.map_err(|denied_action| self.deny(conn, denied_action)).is_ok()
     }
 
     fn wake_timer_worker(&self) {

@@ -9,9 +9,10 @@ use model::subject::Subject;
 use protocol::{CurrentNode, Protocol};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteBatch, WriteMode};
 
+use crate::auth::AuthEvent;
 use crate::auth::audit::AuditLog;
 use crate::auth::authenticator::Authenticator;
-use crate::auth::authorizer::Authorizer;
+use crate::auth::authorizer::{AffectedConnections, Authorizer};
 use crate::connections::PausedConnections;
 use crate::context::metrics::Counters;
 use crate::event::{BrokerEvent, EventKind, EventSender};
@@ -87,6 +88,18 @@ impl SharedState {
         let mut route = router.route(exchange, subject);
         self.authorizer.filter_route(subject, &mut route);
         route
+    }
+
+    /// Makes every worker authorize the affected connections again after permissions have changed.
+    pub(crate) fn reauthorize(&self, affected: AffectedConnections) {
+        let affected = Arc::new(affected);
+        self.router.invalidate();
+        for conn in &affected.to_kick {
+            self.post(conn.worker, AuthEvent::Kick(*conn));
+        }
+        for worker in 0..self.handles.load(Ordering::Relaxed) {
+            self.post(worker, AuthEvent::Reauthorize(affected.clone()));
+        }
     }
 
     /// Queues an event for `worker`.

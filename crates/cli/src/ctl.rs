@@ -67,6 +67,8 @@ enum Command {
 /// Commands that run once and need no connection to the current server.
 #[derive(Debug, Subcommand)]
 enum LocalCommand {
+    /// Create the first user of a server on this machine, with all permissions, and log in.
+    Setup(login::SetupArgs),
     /// Log in to a server and save a token for later commands.
     Login(login::LoginArgs),
     /// Log out and revoke the saved token.
@@ -208,6 +210,7 @@ pub fn main() -> ExitCode {
 impl LocalCommand {
     fn run(self, options: &Options) -> Result<(), CliError> {
         match self {
+            Self::Setup(setup) => setup.run(options),
             Self::Login(login) => login.run(options),
             Self::Logout(logout) => logout.run(options),
             Self::Context(command) => context::run(command, options),

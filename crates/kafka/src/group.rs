@@ -82,7 +82,7 @@ pub struct GroupCoordinator {
 impl GroupCoordinator {
     /// Creates a coordinator without groups. Member IDs are derived from `seed`, which must be
     /// unpredictable.
-    pub const fn new(seed: u64) -> Self {
+    pub const fn new(seed: protocol::Seed) -> Self {
         Self {
             groups: BTreeMap::new(),
             timers: Timers::new(),

@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn group_admin_resets_describes_and_deletes_a_group() {
-        let groups = &mut group::GroupCoordinator::new(1);
+        let groups = &mut group::GroupCoordinator::new(protocol::Seed([1; 32]));
         let offsets = [
             GroupPosition { stream: Bytes::from_static(b"a.b"), partition: 0, offset: 7 },
             GroupPosition { stream: Bytes::from_static(b"a.b"), partition: 3, offset: 0 },

@@ -76,7 +76,7 @@ impl Protocol for Kafka {
         Some(Box::new(group_admin::KafkaGroupAdmin))
     }
 
-    fn coordinators(&self, seed: u64) -> Vec<Box<dyn Coordinator>> {
+    fn coordinators(&self, seed: protocol::Seed) -> Vec<Box<dyn Coordinator>> {
         vec![Box::new(group::GroupCoordinator::new(seed))]
     }
 }

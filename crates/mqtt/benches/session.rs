@@ -37,7 +37,7 @@ fn open(version: Version, out: &mut Outbox) -> Box<dyn Session> {
     let peer = Peer {
         remote: address,
         local: address,
-        seed: 1,
+        seed: protocol::Seed([0; 32]),
         conn,
         auth_required: false,
         encrypted: false,

@@ -27,7 +27,7 @@ const CONNECT: u8 = 1;
 pub(crate) struct DataStreamSession {
     session: Session,
     /// Makes the session name unique among the streams of one client.
-    seed: u64,
+    suffix: u64,
     state: State,
 }
 
@@ -60,8 +60,9 @@ impl DataStreamSession {
     /// Creates the session of a new stream.
     pub(crate) fn new(rules: RewriteRules, now: Now, peer: Peer, first: Bytes) -> Self {
         let session = Session::with_rules(rules.clone(), now, &peer);
-        let (seed, origin) = (peer.seed, Box::new(StreamOrigin { first, rules, peer }));
-        Self { session, seed, state: State::AwaitingData(origin) }
+        let suffix = peer.seed.short_value(0);
+        let origin = Box::new(StreamOrigin { first, rules, peer });
+        Self { session, suffix, state: State::AwaitingData(origin) }
     }
 
     /// Gives the session a name distinct from the first stream's, and removes the CONNACK from the
@@ -70,7 +71,7 @@ impl DataStreamSession {
         for (_, request) in &mut out.requests {
             if let Request::AttachSession(claim) = request {
                 let name = String::from_utf8_lossy(&claim.name);
-                claim.name = format!("{name}~{:016x}", self.seed).into();
+                claim.name = format!("{name}~{:016x}", self.suffix).into();
             }
         }
         let output = out.buffer();

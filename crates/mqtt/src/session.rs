@@ -19,7 +19,7 @@ use mqtt_codec::{
 };
 use protocol::{
     AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox,
-    Peer, Reply, Request, Secret,
+    Peer, Reply, Request, Secret, Seed,
 };
 
 use crate::client_events::ClientHooks;
@@ -69,7 +69,7 @@ enum State {
 struct AwaitingConnect {
     deadline: Instant,
     /// A random seed for unique names.
-    seed: u64,
+    seed: Seed,
     /// Whether the client must authenticate.
     login: bool,
 }
@@ -101,16 +101,17 @@ enum HandshakeStep {
 }
 
 /// Generates a unique client identifier [MQTT-3.1.3-6].
-fn assigned_id(seed: u64) -> MqttString {
-    MqttString::new(Bytes::from(format!("auto-{seed:016x}")))
+fn assigned_id(seed: Seed) -> MqttString {
+    MqttString::new(Bytes::from(format!("auto-{:016x}", seed.short_value(0))))
         .expect("a short ASCII text is a valid field")
 }
 
 /// Returns a unique response topic if the client requested Response Information [MQTT-3.1.2-28].
 /// The client needs no grant to subscribe to it.
-fn response_information(props: &Properties, seed: u64) -> Option<MqttString> {
+fn response_information(props: &Properties, seed: Seed) -> Option<MqttString> {
     props.request_response_information.filter(|wants| *wants)?;
-    MqttString::new(Bytes::from(format!("_INBOX/{seed:016x}"))).ok()
+    // Others can learn the client identifier, so the topic is an independent value.
+    MqttString::new(Bytes::from(format!("_INBOX/{:032x}", seed.value(1)))).ok()
 }
 
 impl Session {

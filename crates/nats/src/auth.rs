@@ -9,10 +9,7 @@ use protocol::{Credentials, Peer, Secret};
 /// Returns the nonce that an NKey client must sign. It is unpredictable and specific to the
 /// connection.
 pub(crate) fn nonce(peer: &Peer) -> String {
-    let mut bytes = [0; 12];
-    bytes[..8].copy_from_slice(&peer.seed.to_be_bytes());
-    bytes[8..].copy_from_slice(&peer.conn.slot.to_be_bytes());
-    URL_SAFE_NO_PAD.encode(bytes)
+    URL_SAFE_NO_PAD.encode(&peer.seed.value(1).to_be_bytes()[..12])
 }
 
 /// Returns the credentials, in nats-server's order of precedence. Returns `None` if the signature

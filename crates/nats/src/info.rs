@@ -32,7 +32,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         nonce: Some(auth::nonce(peer)),
         max_payload: node.limits.payload_limit().bytes as u64,
         // Keep the ID within 53 bits, which JavaScript clients can represent exactly.
-        client_id: Some(peer.seed >> 11),
+        client_id: Some(peer.seed.short_value(0) >> 11),
         client_ip: Some(peer.remote.ip().to_string()),
         ..Info::default()
     }

@@ -510,7 +510,7 @@ impl NatsSession {
         Ok(())
     }
 
-    fn notice(&self, notice: &Notice, out: &mut Outbox) -> Result<(), Close> {
+    fn notice(&mut self, notice: &Notice, out: &mut Outbox) -> Result<(), Close> {
         match notice {
             Notice::Draining => {
                 if self.options.async_info
@@ -532,10 +532,16 @@ impl NatsSession {
                 }
                 Ok(())
             }
-            // A NATS connection has no broker session and no queue consumers, and its messages are
-            // transient.
+            // Like nats-server after a reload, report the subscription that lost its permission.
+            Notice::ConsumerCancelled(number) => {
+                if let Some(subject) = self.subscriptions.get_mut(*number).map(|s| s.subject()) {
+                    let error = RequestError::PermissionDenied;
+                    self.on_subscribe_rejected(*number, &subject, None, &error, out);
+                }
+                Ok(())
+            }
+            // A NATS connection has no broker session, and its messages are transient.
             Notice::SessionTakenOver
-            | Notice::ConsumerCancelled(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
             | Notice::PermissionsReduced(_) => Ok(()),

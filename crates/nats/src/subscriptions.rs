@@ -41,8 +41,10 @@ impl Default for Subscriptions {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     sid: Bytes,
-    /// The filter across both exchanges, or `None` if the subscription has a queue group.
-    filter: Option<Filter>,
+    /// The filter across both exchanges.
+    filter: Filter,
+    /// Whether the subscription has a queue group.
+    grouped: bool,
     /// Whether the second ID is subscribed on the private exchange.
     both: bool,
     /// The number of messages delivered since the subscription started.
@@ -62,6 +64,11 @@ impl Subscription {
     /// Returns the client's subscription ID.
     pub(crate) fn sid(&self) -> &[u8] {
         &self.sid
+    }
+
+    /// Returns the subject that the client subscribed to.
+    pub(crate) fn subject(&self) -> Bytes {
+        self.filter.to_nats().unwrap_or_default()
     }
 
     /// Counts a delivered message. Returns `true` if the auto-unsubscribe count is reached.
@@ -116,12 +123,11 @@ impl Subscriptions {
         // Copy the sid, which would otherwise keep the whole read buffer alive.
         let sid = Bytes::copy_from_slice(sid);
         self.by_sid.insert(sid.clone(), base);
-        let filter =
-            (!grouped).then(|| if both { filter.with_scope(WildcardScope::All) } else { filter });
-        if let Some(filter) = &filter {
-            self.by_filter.insert(filter, base);
+        let filter = if both { filter.with_scope(WildcardScope::All) } else { filter };
+        if !grouped {
+            self.by_filter.insert(&filter, base);
         }
-        let subscription = Subscription { sid, filter, both, delivered: 0, max: 0 };
+        let subscription = Subscription { sid, filter, grouped, both, delivered: 0, max: 0 };
         self.sid_bytes += subscription.sid.len();
         self.by_number.insert(base, subscription);
         Some(SubscriptionIds { base, both })
@@ -147,7 +153,7 @@ impl Subscriptions {
     /// of messages that it can still get.
     pub(crate) fn group_limit(&self, sid: &Bytes) -> Option<(SubscriptionIds, u64)> {
         let base = *self.by_sid.get(sid)?;
-        let member = self.by_number.get(&base).filter(|member| member.filter.is_none())?;
+        let member = self.by_number.get(&base).filter(|member| member.grouped)?;
         let remaining = member.max.checked_sub(member.delivered).filter(|left| *left > 0)?;
         Some((SubscriptionIds { base, both: member.both }, remaining))
     }
@@ -160,9 +166,7 @@ impl Subscriptions {
         if self.by_sid.get(&subscription.sid) == Some(&base) {
             self.by_sid.remove(&subscription.sid);
         }
-        if let Some(filter) = &subscription.filter {
-            self.by_filter.remove(filter, &base);
-        }
+        self.by_filter.remove(&subscription.filter, &base);
         Some(SubscriptionIds { base, both: subscription.both })
     }
 

@@ -16,6 +16,7 @@ mod coordinator;
 mod delivery;
 mod group_admin;
 mod outbox;
+mod random;
 mod reply;
 mod request;
 mod retention;
@@ -27,6 +28,7 @@ pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message};
 pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
 pub use outbox::Outbox;
+pub use random::{SecureRandom, Seed};
 pub use reply::{
     Appended, Declared, DurableSubscription, ExchangeStatus, Located, Published, Pulled,
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,

@@ -14,7 +14,7 @@ use model::limits::Limits;
 use model::record::Address;
 use model::subject::Subject;
 
-use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply};
+use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply, Seed};
 
 /// One client connection as a state machine: no sockets, no clock, no tasks.
 pub trait Session: Send {
@@ -76,8 +76,8 @@ pub enum Input<'a> {
 pub enum Notice {
     /// Another connection attached to this session. The session must detach and then close.
     SessionTakenOver,
-    /// The queue or shared cursor of a consumer was deleted. Contains the number from `Consume` or
-    /// `OpenCursor`.
+    /// The broker has ended a consumer or subscription, because its source was deleted or its
+    /// permission was revoked. Contains the number from `Consume`, `OpenCursor` or `Subscribe`.
     ConsumerCancelled(u32),
     /// The server is shutting down. The session should close the connection gracefully.
     Draining,
@@ -270,7 +270,7 @@ pub struct Peer {
     /// The local address that the peer connected to.
     pub local: SocketAddr,
     /// A unique and unpredictable seed for the ids that the session generates.
-    pub seed: u64,
+    pub seed: Seed,
     /// The connection's id.
     pub conn: ConnId,
     /// `true` if the client must authenticate before it is served.
@@ -347,7 +347,7 @@ pub trait Protocol: Send + Sync {
     }
 
     /// Creates the protocol's coordinators. They derive any generated ids from the seed.
-    fn coordinators(&self, _seed: u64) -> Vec<Box<dyn Coordinator>> {
+    fn coordinators(&self, _seed: Seed) -> Vec<Box<dyn Coordinator>> {
         Vec::new()
     }
 }

@@ -55,6 +55,8 @@ impl fmt::Display for Grantee {
 pub enum Change {
     /// Adds or replaces a user.
     PutUser(User),
+    /// Adds a user, provided that no user exists.
+    PutFirstUser(User),
     /// Removes a user, which closes the user's connections.
     RemoveUser(String),
     /// Changes part of the named user.
@@ -103,6 +105,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PutUser(user) => write!(f, "put user {}", user.name),
+            Self::PutFirstUser(user) => write!(f, "create the first user {}", user.name),
             Self::Edit(name, edit) => write!(f, "{edit} user {name}"),
             Self::RemoveUser(name) => write!(f, "remove user {name}"),
             Self::PutRole(role) => write!(f, "put role {}", role.name),
@@ -129,7 +132,8 @@ impl Policy {
     /// Returns [`ChangeError`] and leaves the policy unchanged if the change is invalid.
     pub fn change(&mut self, change: Change) -> Result<Grantee, ChangeError> {
         match change {
-            Change::PutUser(user) => self.put_checked(user),
+            Change::PutFirstUser(_) if self.has_users() => Err(PolicyError::UsersExist.into()),
+            Change::PutUser(user) | Change::PutFirstUser(user) => self.put_checked(user),
             Change::Edit(name, edit) => {
                 let user = edit.apply(&name, self.user(&name).map(|user| &**user));
                 let user = user.ok_or_else(|| match self.user(&name) {

@@ -283,6 +283,45 @@ impl Glob {
         Self::new(vec![Atom::All], separator)
     }
 
+    /// Returns a glob that matches at least the names that `filter` matches.
+    pub(crate) fn of_filter(filter: &[Symbol], separator: u8) -> Self {
+        let mut atoms = Vec::new();
+        for (at, symbol) in filter.iter().enumerate() {
+            match symbol {
+                Symbol::Byte(byte) => atoms.push(Atom::Byte(*byte)),
+                Symbol::One => atoms.push(Atom::Run),
+                Symbol::Rest if at + 1 == filter.len() => atoms.extend([Atom::Below, Atom::All]),
+                Symbol::Rest | Symbol::Any => atoms.push(Atom::All),
+            }
+        }
+        Self::new(atoms, separator)
+    }
+
+    /// Converts the glob to names with another separator. `convert` converts the literal text
+    /// between two separators or wildcards.
+    pub(crate) fn converted(&self, separator: u8, convert: impl Fn(&[u8]) -> Vec<u8>) -> Self {
+        let (mut atoms, mut text) = (Vec::new(), Vec::new());
+        let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
+        for atom in prefix.chain(self.atoms.iter().copied()).map(Some).chain([None]) {
+            let boundary = match atom {
+                Some(Atom::Byte(byte)) if byte != self.separator => {
+                    text.push(byte);
+                    continue;
+                }
+                Some(Atom::Byte(_)) => Some(Atom::Byte(separator)),
+                Some(Atom::Run | Atom::All | Atom::Below) | None => atom,
+            };
+            atoms.extend(convert(&std::mem::take(&mut text)).into_iter().map(Atom::Byte));
+            atoms.extend(boundary);
+        }
+        Self::new(atoms, separator)
+    }
+
+    /// Returns the literal text with which every match begins.
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
     pub(crate) fn is_everything(&self) -> bool {
         self.prefix.is_empty() && *self.atoms == [Atom::All]
     }
@@ -418,7 +457,15 @@ impl Glob {
                             }
                         }
                     }
-                    Symbol::Rest | Symbol::Any => (at..=end).for_each(|to| next.add(to)),
+                    // Further tokens begin with a separator.
+                    Symbol::Rest => match self.atoms.get(at) {
+                        Some(Atom::Byte(byte)) if *byte != self.separator => next.add(at),
+                        Some(Atom::Run) | None => next.add(at),
+                        Some(Atom::Byte(_) | Atom::Below | Atom::All) => {
+                            (at..=end).for_each(|to| next.add(to));
+                        }
+                    },
+                    Symbol::Any => (at..=end).for_each(|to| next.add(to)),
                 }
             }
             self.skip_empty(&mut next);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::pattern::Glob;
-use crate::{Action, Effect, Grant, ResourceKind, Symbol};
+use crate::{Action, Actions, Effect, Grant, ResourceKind, Symbol};
 
 /// The result of checking a name against the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub struct Permissions {
 struct KindRules {
     /// A bit set of the actions that are allowed for every name and denied for none.
     unrestricted: u8,
+    /// A bit set of the actions that are denied for some name.
+    denied: u8,
     allow: Vec<Rule>,
     deny: Vec<Rule>,
 }
@@ -54,8 +56,42 @@ struct KindRules {
 #[derive(Debug, PartialEq, Eq)]
 struct Rule {
     grant: Grant,
+    /// The actions of the grant, and those that it implies.
+    actions: Actions,
     glob: Glob,
     source: Arc<str>,
+}
+
+impl Rule {
+    /// Describes the grant and its source.
+    fn reason(&self) -> String {
+        format!("{} ({})", self.grant, self.source)
+    }
+}
+
+impl KindRules {
+    /// Computes the bit sets from the rules.
+    fn summarize(&mut self) {
+        (self.unrestricted, self.denied) = (0, 0);
+        for bit in 0..u8::BITS {
+            let on = |rule: &Rule| rule.actions.has_bit(bit);
+            if self.deny.iter().any(on) {
+                self.denied |= 1 << bit;
+            } else if self.allow.iter().any(|rule| on(rule) && rule.glob.is_everything()) {
+                self.unrestricted |= 1 << bit;
+            }
+        }
+    }
+}
+
+/// Returns the actions of a grant. Denying all actions on subjects also denies the operations on a
+/// stream that remove their records.
+fn actions_of(grant: &Grant) -> Actions {
+    let denies_all = grant.effect == Effect::Deny && grant.actions == grant.kind.actions();
+    match denies_all && grant.kind == ResourceKind::Subject {
+        true => grant.actions.with([Action::Purge, Action::Delete, Action::Alter]),
+        false => grant.actions,
+    }
 }
 
 /// Compiles grants into [`Permissions`].
@@ -90,20 +126,13 @@ impl<'a> PermissionsBuilder<'a> {
                 Effect::Allow => &mut kind.allow,
                 Effect::Deny => &mut kind.deny,
             };
-            rules.push(Rule { grant: grant.clone(), glob, source: source.clone() });
+            let actions = actions_of(grant);
+            rules.push(Rule { grant: grant.clone(), actions, glob, source: source.clone() });
         }
     }
 
     pub(crate) fn finish(mut self) -> Permissions {
-        for kind in &mut self.permissions.kinds {
-            for bit in 0..u8::BITS {
-                let on = |rule: &Rule| rule.grant.actions.has_bit(bit);
-                let all = kind.allow.iter().any(|rule| on(rule) && rule.glob.is_everything());
-                if all && !kind.deny.iter().any(on) {
-                    kind.unrestricted |= 1 << bit;
-                }
-            }
-        }
+        self.permissions.kinds.iter_mut().for_each(KindRules::summarize);
         self.permissions
     }
 }
@@ -112,6 +141,79 @@ impl Permissions {
     /// Returns `true` if `action` is allowed on every resource of this kind.
     pub fn allows_all(&self, action: Action, kind: ResourceKind) -> bool {
         self.kinds[kind as usize].unrestricted & (1 << action as u8) != 0
+    }
+
+    /// Extends every deny grant for streams to the subjects that those streams stand for (ADR 38).
+    ///
+    /// A stream name stands for the subject with the same tokens, and `to_subject` converts the
+    /// text of one token. `captures` has the name and one filter of each stream that captures other
+    /// subjects.
+    pub fn extend_stream_denies<'a>(
+        &mut self,
+        to_subject: impl Fn(&[u8]) -> Vec<u8>,
+        captures: &(impl Iterator<Item = (&'a [u8], &'a [Symbol])> + Clone),
+    ) {
+        let separator = ResourceKind::Subject.separator();
+        let mut implied = Vec::new();
+        for Rule { grant, actions, glob, source } in &self.kinds[ResourceKind::Stream as usize].deny
+        {
+            let named = glob.converted(separator, &to_subject);
+            let captured = captures.clone().filter(|(name, _)| glob.matches(name));
+            let captured = captured.map(|(_, filter)| Glob::of_filter(filter, separator));
+            implied.extend(std::iter::once(named).chain(captured).map(|glob| Rule {
+                grant: grant.clone(),
+                actions: *actions,
+                glob,
+                source: source.clone(),
+            }));
+        }
+        if !implied.is_empty() {
+            let subjects = &mut self.kinds[ResourceKind::Subject as usize];
+            subjects.deny.extend(implied);
+            subjects.summarize();
+        }
+    }
+
+    /// Returns `true` if a grant denies `action` on some resource of this kind.
+    pub fn has_deny(&self, action: Action, kind: ResourceKind) -> bool {
+        self.kinds[kind as usize].denied & (1 << action as u8) != 0
+    }
+
+    /// Returns `true` if a grant denies any action on some resource of this kind.
+    pub fn has_any_deny(&self, kind: ResourceKind) -> bool {
+        self.kinds[kind as usize].denied != 0
+    }
+
+    /// Returns `true` if a grant allows any action on some resource of this kind.
+    pub fn has_any_allow(&self, kind: ResourceKind) -> bool {
+        !self.kinds[kind as usize].allow.is_empty()
+    }
+
+    /// Returns `true` if a grant denies `action` on the named resource.
+    pub fn denies(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
+        self.deny_rules(action, kind).any(|rule| rule.glob.matches(name))
+    }
+
+    /// Returns `true` if one grant denies `action` on every subject that a filter matches.
+    pub fn denies_all_subjects(&self, action: Action, filter: &[Symbol]) -> bool {
+        self.deny_rules(action, ResourceKind::Subject).any(|rule| rule.glob.covers(filter))
+    }
+
+    /// Describes a grant that denies `action` on a subject that a filter may match, if there is
+    /// one. `is_excluded` returns `true` for a prefix that no match of the filter has.
+    pub fn overlapping_deny(
+        &self,
+        action: Action,
+        filter: &[Symbol],
+        is_excluded: impl Fn(&[u8]) -> bool,
+    ) -> Option<String> {
+        let overlaps =
+            |rule: &&Rule| !is_excluded(rule.glob.prefix()) && rule.glob.overlaps(filter);
+        self.deny_rules(action, ResourceKind::Subject).find(overlaps).map(Rule::reason)
+    }
+
+    fn deny_rules(&self, action: Action, kind: ResourceKind) -> impl Iterator<Item = &Rule> {
+        self.kinds[kind as usize].deny.iter().filter(move |rule| rule.actions.has(action))
     }
 
     /// Returns `true` if a grant uses `${client}`, so other clients of the same user can have
@@ -145,7 +247,7 @@ impl Permissions {
             return FilterCoverage::Full;
         }
         let KindRules { allow, deny, .. } = &self.kinds[kind as usize];
-        let of = |rule: &&Rule| rule.grant.actions.has(action);
+        let of = |rule: &&Rule| rule.actions.has(action);
         if !allow.iter().filter(of).any(|rule| rule.glob.covers(filter))
             || deny.iter().filter(of).any(|rule| rule.glob.covers(filter))
         {
@@ -161,7 +263,7 @@ impl Permissions {
     pub fn explain(&self, action: Action, kind: ResourceKind, name: &[u8]) -> Explanation {
         let (decision, rule) = self.deciding_rule(action, kind, name);
         let reason = match rule {
-            Some(rule) => format!("{} ({})", rule.grant, rule.source),
+            Some(rule) => rule.reason(),
             None => {
                 let name = String::from_utf8_lossy(name);
                 format!("no grant allows {} {} {name}", action.as_str(), kind.as_str())
@@ -179,7 +281,7 @@ impl Permissions {
         let KindRules { allow, deny, .. } = &self.kinds[kind as usize];
         for (rules, decision) in [(deny, Decision::Denied), (allow, Decision::Allowed)] {
             for rule in rules {
-                if rule.grant.actions.has(action) && rule.glob.matches(name) {
+                if rule.actions.has(action) && rule.glob.matches(name) {
                     return (decision, Some(rule));
                 }
             }

@@ -86,6 +86,9 @@ pub enum PolicyError {
          administrator"
     )]
     SelfLockout,
+    /// The first user cannot be created again.
+    #[error("cannot create the first user, because a user already exists; log in instead")]
+    UsersExist,
     /// The limit on the number of users or roles is reached.
     #[error("limit of {OBJECTS_MAX} users or roles reached; delete unused ones")]
     TooMany,

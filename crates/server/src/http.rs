@@ -68,6 +68,13 @@ pub enum Stage {
     Draining = 2,
 }
 
+impl Services {
+    /// Returns `true` if a built-in user or an external authentication backend exists.
+    pub fn has_users(&self) -> bool {
+        broker::Authenticator::has_users(&*self.auth, &self.broker.policy())
+    }
+}
+
 /// The components that the HTTP handlers use.
 #[derive(Debug)]
 pub struct Services {

@@ -79,13 +79,27 @@ pub(crate) fn subject(text: &str) -> Result<Subject, String> {
     parsed.map_err(|error| format!("invalid subject {text:?}: {error}"))
 }
 
+/// Parses a grant, and rejects a subject pattern in NATS spelling, which would not match as
+/// intended.
+///
+/// # Errors
+///
+/// Returns the reason why the grant is invalid.
+pub(crate) fn grant(text: &str) -> Result<security::Grant, String> {
+    // This check comes first, because its message contains the complete correct pattern.
+    if let [_, _, "subject", pattern] = text.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        check_grant_pattern(pattern)?;
+    }
+    text.parse().map_err(|error: security::GrantError| error.to_string())
+}
+
 /// Checks that the subject pattern of a grant is not in NATS spelling. Grants are globs over
 /// levels that are separated by `/`, and a backslash makes the next character literal.
 ///
 /// # Errors
 ///
 /// Returns a message with the equivalent glob.
-pub(crate) fn check_grant_pattern(pattern: &str) -> Result<(), String> {
+fn check_grant_pattern(pattern: &str) -> Result<(), String> {
     let has_dot_separators = !pattern.contains('/') && pattern.replace("\\.", "").contains('.');
     if !has_dot_separators && !levels(pattern).any(|level| level == ">") {
         return Ok(());

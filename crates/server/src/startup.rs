@@ -19,7 +19,7 @@ use driver::{
     Settings,
 };
 use model::budget::MemoryBudget;
-use protocol::{CurrentNode, Node, Now, Protocol, StreamDeclaration};
+use protocol::{CurrentNode, Node, Now, Protocol, Seed, StreamDeclaration};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tokio::runtime::Handle;
@@ -128,8 +128,7 @@ pub fn run(
     let node = node(loaded, &validated, &*engine)?;
     let cluster_id = node.cluster_id.clone();
     let auth = start_auth(&*engine, &loaded.config)?;
-    let seed =
-        getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
+    let seed = random_seed()?;
     let tracer = tracer(validated.otlp_endpoint, loaded.config.tracing.sample_ratio, &cluster_id)?;
     let limits = Arc::<ConnectionLimits>::default();
     reload::apply_connection_limits(&limits, &loaded.config, &node.limits);
@@ -302,9 +301,18 @@ fn open_certificates(keys: &TlsConfig) -> Result<Option<Arc<CertificateStore>>, 
     Ok(Some(certificates))
 }
 
+/// Returns a seed from the operating system's generator.
+fn random_seed() -> Result<Seed, StartError> {
+    let mut seed = Seed([0; 32]);
+    getrandom::fill(&mut seed.0)
+        .map_err(io::Error::other)
+        .map_err(system("failed to get random bytes"))?;
+    Ok(seed)
+}
+
 /// Returns a function that builds the options of each tenant's broker.
 fn options(
-    (seed, auth): (u64, Arc<AuthService>),
+    (seed, auth): (Seed, Arc<AuthService>),
     settings: Settings,
     config: &Config,
     streams: Vec<StreamDeclaration>,
@@ -313,21 +321,21 @@ fn options(
     let (audit, quota) = (config.audit.bounds(), config.quota.quota());
     let (shared_subscriptions, retained) =
         (config.shared_subscriptions.to_broker_config(), config.retained.bounds());
-    // Each tenant gets its own random seed.
-    let seeds = AtomicU64::new(seed);
+    // The broker and the coordinators of each tenant get independent seeds.
+    let seeds = AtomicU64::new(0);
     Box::new(move || {
-        let seed = seeds.fetch_add(1, Ordering::Relaxed);
+        let next_seed = || seed.derive(seeds.fetch_add(1, Ordering::Relaxed));
         let Settings { protocols, node, budget, .. } = &settings;
         BrokerOptions {
             node: node.clone(),
-            seed,
+            seed: next_seed(),
             default_stream,
             streams: streams.clone(),
             protocols: Protocols(protocols.clone()),
             builtins: protocols.iter().flat_map(|protocol| protocol.builtins()).collect(),
             coordinators: protocols
                 .iter()
-                .flat_map(|protocol| protocol.coordinators(seed))
+                .flat_map(|protocol| protocol.coordinators(next_seed()))
                 .collect(),
             authenticator: Some(auth.clone()),
             audit,

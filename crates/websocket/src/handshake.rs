@@ -1,5 +1,7 @@
 //! The opening handshake: parses the upgrade request and builds the response (RFC 6455 §4.2).
 
+use std::net::IpAddr;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use httparse::{EMPTY_HEADER, Header, Request, Status};
@@ -25,8 +27,8 @@ pub struct HandshakeConfig {
     /// The supported subprotocols. If the list is not empty, a client that offers only others is
     /// rejected. A client that offers none is accepted.
     pub subprotocols: &'static [&'static str],
-    /// The allowed values of `Origin`. An empty list allows all. Requests without the header, which
-    /// do not come from browsers, are always allowed.
+    /// The allowed values of `Origin`. An empty list and the entry `*` allow all. Requests without
+    /// the header, which do not come from browsers, are always allowed.
     pub origins: Vec<String>,
 }
 
@@ -41,6 +43,65 @@ pub struct HandshakeResponse {
     pub forwarded_for: Vec<String>,
     /// Whether the request has any of [`PROXY_HEADERS`].
     pub proxied: bool,
+    /// The kind of page that sent the request.
+    pub origin: OriginKind,
+}
+
+/// The relation of a request's `Origin` to the server. Browsers let every page open a WebSocket to
+/// every address (RFC 6455 §10.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OriginKind {
+    /// The request has no origin, a configured origin, or an origin on the loopback interface.
+    Trusted,
+    /// The origin has the host that the request is addressed to. Some client libraries send this,
+    /// but so does a foreign page after DNS rebinding.
+    SameHost,
+    /// Any other origin, including `null`.
+    Foreign,
+}
+
+/// Returns `true` if a host, with an optional port, is `localhost` or a loopback address.
+pub fn is_loopback_host(host: &str) -> bool {
+    let name = without_port(host);
+    let address = name.trim_start_matches('[').trim_end_matches(']');
+    name.eq_ignore_ascii_case("localhost")
+        || address.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    }
+}
+
+/// Returns `true` if the configuration names an origin.
+fn is_listed(origin: &[u8], config: &HandshakeConfig) -> bool {
+    let matches = |entry: &String| entry == "*" || entry.as_bytes().eq_ignore_ascii_case(origin);
+    config.origins.iter().any(matches)
+}
+
+/// Returns the values of all `Origin` headers.
+fn origins<'a>(headers: &'a [Header<'_>]) -> impl Iterator<Item = &'a [u8]> {
+    let named = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("origin"));
+    named.map(|header| header.value)
+}
+
+/// Classifies the least trusted origin of a request.
+fn origin_kind(headers: &[Header<'_>], config: &HandshakeConfig) -> OriginKind {
+    let target = header_values(headers, "host").next().map(without_port);
+    let kind = |origin: &[u8]| {
+        let host = std::str::from_utf8(origin).ok().and_then(|text| text.split_once("://"));
+        let host = host.map(|(_, host)| without_port(host));
+        if is_listed(origin, config) || host.is_some_and(is_loopback_host) {
+            OriginKind::Trusted
+        } else if host.zip(target).is_some_and(|(host, target)| host.eq_ignore_ascii_case(target)) {
+            OriginKind::SameHost
+        } else {
+            OriginKind::Foreign
+        }
+    };
+    origins(headers).map(kind).max().unwrap_or(OriginKind::Trusted)
 }
 
 /// Parses an upgrade request and returns the response, or `None` if the request is incomplete.
@@ -65,8 +126,9 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
         PROXY_HEADERS.iter().any(|name| name.eq_ignore_ascii_case(header.name))
     };
     let proxied = parsed.headers.iter().any(is_proxy_header);
+    let origin = origin_kind(parsed.headers, config);
     Some(match outcome {
-        Ok(bytes) => HandshakeResponse { bytes, error: None, forwarded_for, proxied },
+        Ok(bytes) => HandshakeResponse { bytes, error: None, forwarded_for, proxied, origin },
         Err((status, reason)) => {
             let length = reason.len() + 1;
             let text = format!(
@@ -78,6 +140,7 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
                 error: Some(reason),
                 forwarded_for,
                 proxied,
+                origin,
             }
         }
     })
@@ -116,11 +179,7 @@ fn accept(request: &Request<'_, '_>, config: &HandshakeConfig) -> Result<Vec<u8>
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
         return Err((BAD, "Sec-WebSocket-Key must be 16 bytes in Base64"));
     }
-    let mut origins = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("origin"));
-    let allowed = |origin: &Header<'_>| {
-        config.origins.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(origin.value))
-    };
-    if !config.origins.is_empty() && !origins.all(allowed) {
+    if !config.origins.is_empty() && !origins(headers).all(|origin| is_listed(origin, config)) {
         return Err(("403 Forbidden", "origin is not allowed"));
     }
     let subprotocol = subprotocol(headers, config.subprotocols)?;

@@ -16,5 +16,6 @@ mod handshake;
 
 pub use frames::{Decoded, FrameDecoder, ProtocolError, close, put_head};
 pub use handshake::{
-    HandshakeConfig, HandshakeResponse, PROXY_HEADERS, REQUEST_BYTES_MAX, respond,
+    HandshakeConfig, HandshakeResponse, OriginKind, PROXY_HEADERS, REQUEST_BYTES_MAX,
+    is_loopback_host, respond,
 };

@@ -93,7 +93,7 @@ impl Server {
         let queue = Arc::new(EventQueue::default());
         let options = BrokerOptions {
             node: Node::clone(&node).into(),
-            seed: 7,
+            seed: protocol::Seed([0; 32]),
             default_stream: DefaultStream {
                 partitions: 1,
                 max_age_ms: None,
@@ -129,7 +129,7 @@ impl Server {
         let peer = Peer {
             remote: address,
             local: address,
-            seed: 5,
+            seed: protocol::Seed([0; 32]),
             conn: id(self.next),
             auth_required: false,
             encrypted: false,

@@ -9,17 +9,23 @@
 //! - Retained messages and wills are checked again on delivery, because their publisher may have
 //!   lost its permission.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use model::record::Address;
+use meta::Stream;
+use model::filter::Filter;
+use model::record::{Address, Exchange};
+use model::render;
 use model::subject::Subject;
-use protocol::{Authenticated, ConnId, RequestError};
-use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, ResourceKind};
+use protocol::{Authenticated, ConnId, Message, RequestError};
+use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, ResourceKind, Symbol};
 
-use super::permissions::{can_receive, resource_of};
+use super::denies::{check_message, has_deny};
+use super::inboxes::{InboxName, Inboxes};
+use super::permissions::{can_receive, resource_of, symbols};
 use super::principal::Principal;
 use crate::context::ids::SessionId;
 use crate::routing::router::Route;
@@ -67,9 +73,40 @@ struct ConnectedUser {
     quota: Arc<Quota>,
 }
 
+/// The filters of the streams that capture other subjects than the one that they are named after.
+#[derive(Debug, Default)]
+struct Captures(BTreeMap<Bytes, Vec<Vec<Symbol>>>);
+
+impl Captures {
+    /// Compiles the permissions of a client. Its denies for streams also apply to their subjects.
+    fn compile(&self, policy: &Policy, identity: &Identity, client: &[u8]) -> Permissions {
+        let mut permissions = policy.permissions(identity, client);
+        let to_subject = |token: &[u8]| {
+            let subject = render::stream_name::parse(token);
+            subject.map_or_else(|_| token.to_vec(), |subject| subject.as_bytes().to_vec())
+        };
+        let filters = self
+            .0
+            .iter()
+            .flat_map(|(name, filters)| filters.iter().map(move |filter| (&name[..], &filter[..])));
+        permissions.extend_stream_denies(to_subject, &filters);
+        permissions
+    }
+
+    /// Adds a stream. Returns `false` if nothing has changed.
+    fn add(&mut self, stream: &Stream) -> bool {
+        let named = render::stream_name::parse(&stream.name).ok();
+        if stream.filters.is_empty() || (named.is_some() && stream.single_subject() == named) {
+            return false;
+        }
+        self.0.insert(stream.name.clone(), stream.filters.iter().map(symbols).collect()).is_none()
+    }
+}
+
 #[derive(Debug, Default)]
 struct AuthState {
     policy: Policy,
+    captures: Captures,
     anonymous: Arc<Permissions>,
     connections: HashMap<ConnId, ConnectionAuth>,
     /// The server-wide default quota, and the quota of anonymous connections.
@@ -86,6 +123,8 @@ struct AuthState {
     owners: HashMap<SessionId, ConnId>,
     /// The number of connections that need per-subject checks, plus one if anonymous clients do.
     restricted: usize,
+    /// Whether a client may be denied messages in a queue that it can consume.
+    any_consume_deny: bool,
 }
 
 impl AuthState {
@@ -95,6 +134,7 @@ impl AuthState {
 
     fn insert(&mut self, conn: ConnId, auth: ConnectionAuth) {
         self.restricted += usize::from(auth.is_restricted());
+        self.any_consume_deny |= has_deny(&auth.permissions, Action::Consume);
         if let (Some(name), Some(principal)) = (auth.counted_user(), &auth.principal) {
             let (permissions, quota) = (auth.permissions.clone(), auth.quota.clone());
             let first = || ConnectedUser {
@@ -149,15 +189,21 @@ impl AuthState {
         }
     }
 
-    /// Applies a new policy and returns the affected connections.
-    fn set_policy(&mut self, policy: Policy) -> AffectedConnections {
+    /// Applies a new policy and returns the affected connections. `captures_changed` is `true` if
+    /// the denies for streams may now stand for other subjects.
+    fn set_policy(&mut self, policy: Policy, captures_changed: bool) -> AffectedConnections {
         let mut affected = AffectedConnections::default();
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
         for (conn, auth) in &mut self.connections {
             let Some(principal) = &auth.principal else { continue };
+            // The admin API serves anonymous clients only until the first user exists.
+            if !auth.counts && principal.identity.is_anonymous() && policy.has_users() {
+                affected.to_kick.push(*conn);
+            }
             // Skip unaffected users quickly: most changes affect few, and all workers wait for this
             // lock.
             if connection_quota == self.connection_quota
+                && !(captures_changed && auth.permissions.has_any_deny(ResourceKind::Stream))
                 && policy.is_unchanged_for(&principal.identity, &self.policy)
             {
                 continue;
@@ -169,7 +215,8 @@ impl AuthState {
             if is_moved || !policy.is_active(&principal.identity) {
                 affected.to_kick.push(*conn);
             }
-            let permissions = policy.permissions(&principal.identity, &principal.client);
+            let permissions =
+                self.captures.compile(&policy, &principal.identity, &principal.client);
             let quota = policy.quota(&principal.identity).or(connection_quota);
             if permissions != *auth.permissions || quota != *auth.quota {
                 let known = self.users.get_mut(&principal.identity.user);
@@ -183,7 +230,7 @@ impl AuthState {
                 affected.conns.insert(*conn);
             }
         }
-        let anonymous = policy.permissions(&Identity::anonymous(), b"");
+        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"");
         if anonymous != *self.anonymous {
             self.anonymous = Arc::new(anonymous);
             affected.anonymous = true;
@@ -193,7 +240,20 @@ impl AuthState {
         self.policy = policy;
         self.restricted = self.connections.values().filter(|auth| auth.is_restricted()).count()
             + usize::from(is_restricted(&self.anonymous));
+        let mut all =
+            self.connections.values().map(|auth| &auth.permissions).chain([&self.anonymous]);
+        self.any_consume_deny = all.any(|permissions| has_deny(permissions, Action::Consume));
         affected
+    }
+
+    /// Returns `true` if a client can read an inbox that has this owner. An inbox without an owner is
+    /// open to anonymous clients until the first user exists.
+    fn can_read_inbox(&self, conn: Option<ConnId>, owner: Option<&str>) -> bool {
+        let user = conn.and_then(|conn| self.connections.get(&conn)?.user());
+        match owner {
+            Some(owner) => user.as_deref().unwrap_or_default() == owner,
+            None => user.is_none() && !self.policy.has_users(),
+        }
     }
 
     /// Returns the current permissions of a principal, ignoring the scope of its original
@@ -206,7 +266,7 @@ impl AuthState {
                     credential_digest: None,
                     ..(*principal.identity).clone()
                 };
-                Arc::new(self.policy.permissions(&user, &principal.client))
+                Arc::new(self.captures.compile(&self.policy, &user, &principal.client))
             }
             None => self.anonymous.clone(),
         }
@@ -230,6 +290,9 @@ pub(crate) struct Authorizer {
     epoch: AtomicU64,
     /// A copy of the number of restricted connections, readable without the lock.
     restricted: AtomicUsize,
+    /// A copy of the state's field, readable without the lock.
+    any_consume_deny: AtomicBool,
+    inboxes: Inboxes,
     /// The earliest credential expiry, readable without the lock.
     next_expiry: AtomicI64,
     bans: RwLock<Bans>,
@@ -245,6 +308,8 @@ impl Authorizer {
             state: RwLock::new(AuthState { default_quota, tenant, ..AuthState::default() }),
             epoch: AtomicU64::new(0),
             restricted: AtomicUsize::new(0),
+            any_consume_deny: AtomicBool::new(false),
+            inboxes: Inboxes::default(),
             next_expiry: AtomicI64::new(i64::MAX),
             bans: RwLock::default(),
             any_bans: AtomicBool::new(false),
@@ -302,6 +367,7 @@ impl Authorizer {
         let mut state = self.state.write().expect("lock is not poisoned");
         let result = change(&mut state);
         self.restricted.store(state.restricted, Ordering::Release);
+        self.any_consume_deny.store(state.any_consume_deny, Ordering::Release);
         result
     }
 
@@ -311,9 +377,87 @@ impl Authorizer {
 
     /// Applies a new policy and returns the affected connections.
     pub(crate) fn set_policy(&self, policy: Policy) -> AffectedConnections {
-        let affected = self.write(|state| state.set_policy(policy));
+        let affected = self.write(|state| state.set_policy(policy, false));
         self.epoch.fetch_add(1, Ordering::Release);
         affected
+    }
+
+    /// Extends the denies for streams to the subjects that these streams capture. Returns the
+    /// affected connections, or `None` if no permissions can have changed.
+    pub(crate) fn add_streams<'a>(
+        &self,
+        streams: impl Iterator<Item = &'a Stream>,
+    ) -> Option<AffectedConnections> {
+        self.change_captures(|captures| streams.filter(|stream| captures.add(stream)).count() > 0)
+    }
+
+    /// Reverses [`Self::add_streams`] for a deleted stream.
+    pub(crate) fn remove_stream(&self, name: &[u8]) -> Option<AffectedConnections> {
+        self.change_captures(|captures| captures.0.remove(name).is_some())
+    }
+
+    fn change_captures(
+        &self,
+        change: impl FnOnce(&mut Captures) -> bool,
+    ) -> Option<AffectedConnections> {
+        let affected = self.write(|state| {
+            let policy = state.policy.clone();
+            change(&mut state.captures).then(|| state.set_policy(policy, true))
+        })?;
+        self.epoch.fetch_add(1, Ordering::Release);
+        Some(affected)
+    }
+
+    /// Returns `true` if a built-in user exists.
+    pub(crate) fn has_users(&self) -> bool {
+        self.read(|state| state.policy.has_users())
+    }
+
+    /// Compiles the permissions of an identity that uses the client id `client`.
+    pub(crate) fn compile(&self, identity: &Identity, client: &[u8]) -> Permissions {
+        self.read(|state| state.captures.compile(&state.policy, identity, client))
+    }
+
+    /// Returns `true` if a subscription would name an inbox of another user.
+    pub(crate) fn is_foreign_inbox(
+        &self,
+        conn: ConnId,
+        exchange: &Exchange,
+        filter: &Filter,
+    ) -> bool {
+        let owner =
+            InboxName::of_filter(exchange, filter).and_then(|name| self.inboxes.owner_of(&name));
+        owner
+            .is_some_and(|owner| !self.read(|state| state.can_read_inbox(Some(conn), Some(&owner))))
+    }
+
+    /// Claims the inbox that a subscription names, if any, in place of the claim of the subscription
+    /// that it replaces. The caller must invalidate the cached routes.
+    pub(crate) fn claim_inbox(
+        &self,
+        (conn, number): (ConnId, u32),
+        exchange: &Exchange,
+        filter: &Filter,
+    ) {
+        match InboxName::of_filter(exchange, filter) {
+            Some(name) => {
+                self.inboxes.claim((conn, number), name, self.user(conn).unwrap_or_default())
+            }
+            None => self.release_inbox(conn, number),
+        }
+    }
+
+    /// Removes the claim of a subscription that has ended.
+    pub(crate) fn release_inbox(&self, conn: ConnId, number: u32) {
+        self.inboxes.release(conn, number..=number);
+    }
+
+    /// Checks that a connection can receive a message from a queue that it consumes.
+    pub(crate) fn check_queued(&self, conn: ConnId, message: &Message) -> Result<(), String> {
+        if !self.any_consume_deny.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        check_message(&self.permissions(conn), message)
     }
 
     /// Returns `true` if a policy change affected this connection.
@@ -437,7 +581,7 @@ impl Authorizer {
             if is_full(quota.connections, others) {
                 return Err(RequestError::Limit("connections per user"));
             }
-            let permissions = state.policy.permissions(&identity, &client);
+            let permissions = state.captures.compile(&state.policy, &identity, &client);
             let permissions = intern(known.map(|user| &user.permissions), permissions);
             let shared_quota = intern(known.map(|user| &user.quota), quota);
             let session = state.connections.get(&conn).and_then(|auth| auth.session);
@@ -474,6 +618,7 @@ impl Authorizer {
 
     /// Removes a closed connection.
     pub(crate) fn on_disconnect(&self, conn: ConnId) {
+        self.inboxes.release(conn, 0..=u32::MAX);
         let known = self.read(|state| state.connections.contains_key(&conn));
         if known {
             self.write(|state| state.remove(conn));
@@ -501,6 +646,12 @@ impl Authorizer {
 
     /// Returns `true` if a message with this subject can be delivered to a connection.
     pub(crate) fn can_receive(&self, conn: ConnId, subject: &Subject) -> bool {
+        if subject.is_inbox() {
+            let owner = self.inboxes.owner(subject);
+            if !self.read(|state| state.can_read_inbox(Some(conn), owner.as_deref())) {
+                return false;
+            }
+        }
         if self.restricted.load(Ordering::Acquire) == 0 {
             return true;
         }
@@ -509,6 +660,10 @@ impl Authorizer {
 
     /// Removes the subscribers from a route that have no permission for the subject.
     pub(crate) fn filter_route(&self, subject: &Subject, route: &mut Route) {
+        if subject.is_inbox() {
+            let owner = self.inboxes.owner(subject);
+            self.read(|state| filter_inbox_route(state, owner.as_deref(), route));
+        }
         if self.restricted.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -529,15 +684,6 @@ impl Authorizer {
     /// Returns the current permissions of a principal.
     pub(crate) fn permissions_of(&self, principal: &Option<Arc<Principal>>) -> Arc<Permissions> {
         self.read(|state| state.permissions_of(principal))
-    }
-
-    /// Returns `true` if a principal can currently publish to an address.
-    pub(crate) fn can_publish(
-        &self,
-        principal: &Option<Arc<Principal>>,
-        address: &Address,
-    ) -> bool {
-        PublisherAuthCache::default().can_publish(self, principal, address)
     }
 }
 
@@ -615,6 +761,26 @@ fn intern<T: PartialEq>(known: Option<&Arc<T>>, value: T) -> Arc<T> {
 /// Returns `true` if deliveries must be authorized per subject.
 fn is_restricted(permissions: &Permissions) -> bool {
     !permissions.allows_all(Action::Consume, ResourceKind::Subject)
+}
+
+/// Removes the receivers of an inbox other than its owner.
+fn filter_inbox_route(state: &AuthState, owner: Option<&str>, route: &mut Route) {
+    let allowed = |conn| state.can_read_inbox(Some(conn), owner);
+    route.live.retain(|target| allowed(target.conn));
+    for group in &mut route.groups {
+        group.members.retain(|member| allowed(member.conn));
+    }
+    route.groups.retain(|group| !group.members.is_empty());
+    route.sessions.retain(|(id, _)| state.can_read_inbox(state.owners.get(id).copied(), owner));
+    // Other users could consume a queue.
+    let is_private = state.policy.has_users() || owner.is_some_and(|owner| !owner.is_empty());
+    if route.shared && is_private {
+        route.queues.clear();
+        route.conditional.clear();
+    }
+    for chained in route.chained.values_mut().filter_map(Arc::get_mut) {
+        filter_inbox_route(state, owner, chained);
+    }
 }
 
 fn filter_route(state: &AuthState, subject: &Subject, route: &mut Route) {

@@ -7,6 +7,7 @@ use model::record::{Address, Exchange};
 use model::subject::Subject;
 use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
 
+use super::denies::{check_queue, overlapping_deny};
 use crate::routing::bindings::EXCHANGE_PREFIX;
 use crate::routing::groups::shared_queue_filter;
 use crate::routing::target::subject_of_stream;
@@ -25,9 +26,11 @@ pub(crate) trait PermissionChecks {
     /// be allowed. Otherwise denied subjects are tolerated and are filtered out on delivery.
     fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, whole: bool) -> bool;
     /// Returns `true` if an action is allowed on the named stream, or on the named view if `stream`
-    /// is `None`. Grants on the stream take precedence over grants on the subjects that the action
-    /// reads or writes.
+    /// is `None`. It needs a grant for the stream, or for the subjects that the action reads or
+    /// writes. A deny for either overrides it.
     fn can_access_stream(&self, action: Action, name: &[u8], stream: Option<&Stream>) -> bool;
+    /// Returns `true` if an action is allowed on every stream and view, whatever it contains.
+    fn allows_all_streams(&self, action: Action) -> bool;
     /// Returns `true` if all subjects of a stream can be subscribed to. `whole` has the same
     /// meaning as for a filter.
     fn can_receive_all(&self, name: &[u8], stream: Option<&Stream>, whole: bool) -> bool;
@@ -55,6 +58,9 @@ impl PermissionChecks for Permissions {
 
     fn can_access_stream(&self, action: Action, name: &[u8], stream: Option<&Stream>) -> bool {
         use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
+        if contents_deny(self, action, name, stream).is_some() {
+            return false;
+        }
         match (self.decide(action, ResourceKind::Stream, name), action) {
             (Decision::Allowed, _) => true,
             (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
@@ -68,6 +74,11 @@ impl PermissionChecks for Permissions {
                 .into_iter()
                 .any(|action| self.can_access_stream(action, name, stream)),
         }
+    }
+
+    fn allows_all_streams(&self, action: Action) -> bool {
+        self.allows_all(action, ResourceKind::Stream)
+            && !self.has_deny(action, ResourceKind::Subject)
     }
 
     fn can_receive_all(&self, name: &[u8], stream: Option<&Stream>, whole: bool) -> bool {
@@ -89,13 +100,41 @@ impl PermissionChecks for Permissions {
     }
 }
 
+/// Describes a grant that denies an action on the subjects of the named stream, or of the named view
+/// if `stream` is `None`.
+pub(crate) fn contents_deny(
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+    stream: Option<&Stream>,
+) -> Option<String> {
+    use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
+    if !permissions.has_deny(action, ResourceKind::Subject) {
+        return None;
+    }
+    let deny = |filter: &Filter| overlapping_deny(permissions, action, filter);
+    let written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
+    match (action, stream) {
+        // A stream stays visible if only some of its views are hidden.
+        (Create | Describe, Some(_)) => None,
+        (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => written(),
+        // The default stream can contain any subject.
+        (Consume | Purge | Delete | Alter, Some(stream)) if stream.filters.is_empty() => {
+            deny(&Filter::everything(WildcardScope::All))
+        }
+        (Consume | Purge | Delete | Alter, Some(stream)) => {
+            stream.filters.iter().find_map(deny).or_else(written)
+        }
+    }
+}
+
 /// Formats a required permission in the syntax of grants.
 pub(crate) fn describe_permission((action, kind, name): RequiredPermission<'_>) -> String {
     format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(name))
 }
 
 /// Returns `true` if a message with this subject can be delivered. Inbox subjects need no grant
-/// here, because inbox subscriptions are checked when they are created.
+/// here, because only the owner of an inbox receives its messages.
 pub(crate) fn can_receive(permissions: &Permissions, subject: &Subject) -> bool {
     match permissions.decide(Action::Consume, ResourceKind::Subject, subject.as_bytes()) {
         Decision::Allowed => true,
@@ -107,9 +146,10 @@ pub(crate) fn can_receive(permissions: &Permissions, subject: &Subject) -> bool 
 /// Returns `true` if a queue can be consumed. For the queue of a shared subscription, permission
 /// for all subjects of its filter is enough.
 pub(crate) fn can_consume(permissions: &Permissions, queue: &Bytes) -> bool {
-    permissions.allows(Action::Consume, ResourceKind::Queue, queue)
-        || shared_queue_filter(queue)
-            .is_some_and(|filter| permissions.can_subscribe(&Exchange::SHARED, &filter, true))
+    let can_subscribe = |filter| permissions.can_subscribe(&Exchange::SHARED, &filter, true);
+    check_queue(permissions, Action::Consume, queue).is_ok()
+        && (permissions.allows(Action::Consume, ResourceKind::Queue, queue)
+            || shared_queue_filter(queue).is_some_and(can_subscribe))
 }
 
 /// Returns `true` if the address is a reply inbox.

@@ -25,6 +25,15 @@ impl Principal {
     /// refers to it, so an anonymous client usually encodes as an empty row.
     pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {
         let client = if permissions.depends_on_client_id() { &self.client[..] } else { b"" };
+        self.encode_as(client)
+    }
+
+    /// Encodes the principal with its client id, to which a later grant can refer.
+    pub(crate) fn encode_with_client(&self) -> Bytes {
+        self.encode_as(&self.client)
+    }
+
+    fn encode_as(&self, client: &[u8]) -> Bytes {
         // The tenant is implied by where the row is stored. The credential's scope and validity
         // were checked at publish time; later checks use only the user's permissions.
         let Identity { user, roles, grants, builtin, .. } = &*self.identity;

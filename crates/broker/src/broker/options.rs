@@ -38,8 +38,8 @@ impl DefaultStream {
 pub struct BrokerOptions {
     /// The node's identity and limits.
     pub node: CurrentNode,
-    /// The seed of the random number generator.
-    pub seed: u64,
+    /// The secret seed from which the broker derives all random values.
+    pub seed: protocol::Seed,
     /// The settings of the default stream.
     pub default_stream: DefaultStream,
     /// The streams that the configuration declares.

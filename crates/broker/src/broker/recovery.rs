@@ -75,6 +75,7 @@ impl BrokerState {
             write_blocking(&**engine, ops.to_vec())?;
         }
         self.delete_unused_shared_queues(shared, now);
+        self.restore_authorization(cx)?;
         self.restore_deadlines(cx);
         restore_retained(&**engine, &shared.retained)?;
         self.coordinators.restore(&**engine);

@@ -7,9 +7,10 @@
 //! that stores nothing takes only the router's read lock, and only if its route is not cached.
 
 use meta::Catalog;
-use protocol::ConnId;
+use protocol::{ConnId, SecureRandom};
 use storage::{LogId, Op};
 
+use crate::auth::creators::Creators;
 use crate::connections::ConnectionStates;
 use crate::consumers::SharedConsumers;
 use crate::context::durable_timers::DurableTimers;
@@ -62,12 +63,15 @@ pub(crate) struct BrokerState {
     pub(super) compactor: Compactor,
     pub(super) pins: PinLimiter,
     pub(super) owners: ResourceOwners,
+    pub(super) creators: Creators,
     pub(super) connect_rate: ConnectRateLimiter,
     pub(super) blocked: BlockedPublishes,
     pub(super) timers: Timers<TimerEvent>,
     pub(super) deadlines: DurableTimers,
-    /// State of the random number generator.
+    /// State of the fast generator, for values that need not be secret.
     pub(super) random: u64,
+    /// The generator of secret values.
+    pub(super) secrets: SecureRandom,
     /// Number of sweeps since startup.
     pub(super) ticks: u64,
     /// Memory of sessions and connections at the last measurement.
@@ -83,7 +87,7 @@ impl BrokerState {
         queues: Queues,
         coordinators: Coordinators,
         owners: ResourceOwners,
-        random: u64,
+        (random, secrets): (u64, SecureRandom),
     ) -> Self {
         Self {
             catalog,
@@ -106,11 +110,13 @@ impl BrokerState {
             compactor: Compactor::default(),
             pins: PinLimiter::default(),
             owners,
+            creators: Creators::default(),
             connect_rate: ConnectRateLimiter::default(),
             blocked: BlockedPublishes::default(),
             timers: Timers::new(|| TimerEvent::Flush),
             deadlines: DurableTimers::default(),
             random,
+            secrets,
             ticks: 0,
             memory_usage: MemoryUsage::default(),
             blocked_reason: None,

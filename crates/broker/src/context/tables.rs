@@ -41,6 +41,8 @@ pub(crate) mod table {
     pub(crate) const SECURITY: Table = "security";
     /// Resource owners: key = kind, name.
     pub(crate) const OWNERS: Table = "makers";
+    /// The creators of bindings and dead-letter routes: key = kind, identity of the route.
+    pub(crate) const CREATORS: Table = "creators";
     /// Bans: key = the banned user, client id or network.
     pub(crate) const BANS: Table = "bans";
     /// The audit log: key = sequence number.

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use storage::SubmitError;
 
 use super::entry::{QueueEntry, load_entry};
 use super::{Queue, QueueEvent, QueueTimer, Queues};
+use crate::auth::creators::Creator;
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
@@ -49,6 +51,8 @@ pub(crate) struct PendingDeadLetter {
     /// deleted first.
     pub(crate) name: Bytes,
     pub(crate) to: DeadLetter,
+    /// The client that declared the destination, if it is known.
+    pub(crate) creator: Option<Arc<Creator>>,
     pub(crate) entry: QueueEntry,
     pub(crate) reason: DeadLetterReason,
     /// The message is kept until a destination accepts it.
@@ -190,16 +194,25 @@ impl Queues {
         {
             entry.cache(message);
         }
+        let creator = self.get(id).and_then(|queue| queue.creator.clone());
         let worker = cx.worker_of(id.log());
         let buffer = &mut self.dead_letters;
         buffer.last += 1;
         let number = buffer.last;
-        let dead = PendingDeadLetter { queue: id, name, to, entry, reason, is_kept, number };
+        let dead =
+            PendingDeadLetter { queue: id, name, to, creator, entry, reason, is_kept, number };
         let waiting = buffer.put(worker, dead);
         if worker == cx.worker() {
             cx.deferred().dead_letters = true;
         } else if waiting == 1 {
             cx.post(worker, QueueEvent::PublishDeadLetters);
+        }
+    }
+
+    /// Sets the client on whose behalf a queue publishes its dead letters.
+    pub(crate) fn set_creator(&mut self, id: QueueId, creator: Option<Arc<Creator>>) {
+        if let Some(queue) = self.get_mut(id) {
+            queue.creator = creator;
         }
     }
 

@@ -250,6 +250,10 @@ impl Queues {
             let Some((entry, message)) = self.next_entry(cx, timers, id, is_fresh) else {
                 return false;
             };
+            if !cx.authorize_queued(conn, &message) {
+                self.cancel_denied((conn, number), id, entry, cx);
+                continue;
+            }
             bytes += message.record.size();
             let tag = entry.tag(id);
             cx.sink().deliver(
@@ -280,6 +284,26 @@ impl Queues {
         // Continue in the next iteration, after slow connections have been paused.
         cx.post(cx.worker(), QueueEvent::Dispatch(id));
         false
+    }
+
+    /// Cancels a consumer that must not receive an entry. The entry stays for the other consumers.
+    fn cancel_denied(
+        &mut self,
+        (conn, number): (ConnId, u32),
+        id: QueueId,
+        entry: QueueEntry,
+        cx: &mut impl Context,
+    ) {
+        self.put_back(id, entry);
+        self.remove_consumer(conn, number);
+        cx.sink().notice(conn, protocol::Notice::ConsumerCancelled(number));
+    }
+
+    /// Returns an entry that was taken but not delivered to its position.
+    fn put_back(&mut self, id: QueueId, entry: QueueEntry) {
+        if let Some(queue) = self.get_mut(id) {
+            queue.backlog.put_back(entry);
+        }
     }
 
     /// Records a delivery that needs an acknowledgement.
@@ -379,6 +403,10 @@ impl Queues {
         let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
             return cx.reply(reply_to, Reply::Pulled(None));
         };
+        if !cx.authorize_queued(conn, &message) {
+            self.put_back(id, entry);
+            return cx.reject(reply_to, RequestError::PermissionDenied);
+        }
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
         let tag = entry.tag(id);

@@ -11,16 +11,15 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use model::record::Address;
 use model::subject::Subject;
-use protocol::ConnId;
-use security::Permissions;
-
-use crate::context::random::next_random;
+use protocol::{ConnId, SecureRandom, Seed};
+use security::{Identity, Permissions};
 
 /// Maximum number of aliases.
 const ALIASES_MAX: usize = 65_536;
 /// Lifetime of an alias, which limits how long a reply can take.
 const ALIAS_TTL_MS: i64 = 300_000;
-const PREFIX: &[u8] = b"_INBOX/reply/";
+/// The beginning of every alias.
+pub(crate) const ALIAS_PREFIX: &[u8] = b"_INBOX/reply/";
 
 /// The destination of a reply that is published to an alias.
 #[derive(Clone, Debug)]
@@ -31,15 +30,20 @@ pub(crate) struct ReplyTarget {
     /// address that the requester could publish to.
     pub(crate) requester: Option<ConnId>,
     pub(crate) permissions: Arc<Permissions>,
+    /// The policy epoch of `permissions`.
+    pub(crate) epoch: u64,
+    /// The requester's identity and client id, or `None` if it is anonymous. They give its
+    /// permissions after a policy change.
+    pub(crate) identity: Option<(Arc<Identity>, Bytes)>,
 }
 
 #[derive(Debug)]
 pub(crate) struct ReplyAliases(Mutex<AliasTable>);
 
 impl ReplyAliases {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: Seed) -> Self {
         Self(Mutex::new(AliasTable {
-            random: seed,
+            random: SecureRandom::new(seed),
             by_name: HashMap::new(),
             by_age: VecDeque::new(),
         }))
@@ -48,11 +52,8 @@ impl ReplyAliases {
     /// Creates an alias and returns its subject.
     pub(crate) fn create(&self, unix_ms: i64, target: ReplyTarget) -> Subject {
         let mut table = self.0.lock().expect("lock is not poisoned");
-        let mut name = BytesMut::from(PREFIX);
-        for _ in 0..2 {
-            let word = next_random(&mut table.random);
-            name.extend_from_slice(format!("{word:016x}").as_bytes());
-        }
+        let mut name = BytesMut::from(ALIAS_PREFIX);
+        name.extend_from_slice(format!("{:032x}", table.random.next_u128()).as_bytes());
         let name = name.freeze();
         table.by_name.insert(name.clone(), target);
         table.by_age.push_back((unix_ms, name.clone()));
@@ -72,7 +73,7 @@ impl ReplyAliases {
     /// Returns the destination of an alias, or `None` if the address is not a known alias.
     pub(crate) fn resolve(&self, address: &Address) -> Option<ReplyTarget> {
         let Address::Subject(exchange, subject) = address else { return None };
-        if !exchange.is_shared() || !subject.as_bytes().starts_with(PREFIX) {
+        if !exchange.is_shared() || !subject.as_bytes().starts_with(ALIAS_PREFIX) {
             return None;
         }
         self.0.lock().expect("lock is not poisoned").by_name.get(subject.as_bytes()).cloned()
@@ -81,7 +82,7 @@ impl ReplyAliases {
 
 #[derive(Debug)]
 struct AliasTable {
-    random: u64,
+    random: SecureRandom,
     by_name: HashMap<Bytes, ReplyTarget>,
     by_age: VecDeque<(i64, Bytes)>,
 }

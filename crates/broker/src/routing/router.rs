@@ -59,6 +59,8 @@ pub(crate) struct Route {
     /// The routes of the exchanges that header bindings can lead to. They are separate because the
     /// path depends on each message.
     pub(crate) chained: HashMap<Exchange, Arc<Self>>,
+    /// The exchanges that the message reaches through bindings.
+    pub(crate) bound_exchanges: Vec<Exchange>,
     /// The route passes through the shared exchange, where streams capture messages.
     pub(crate) shared: bool,
     pub(crate) stream: Option<Arc<TargetStream>>,
@@ -213,6 +215,8 @@ impl Router {
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         }
+        route.bound_exchanges =
+            visited.iter().filter(|other| *other != exchange).cloned().collect();
         next.extend(route.exchanges_by_headers());
         while let Some(exchange) = next.pop() {
             if !visited.contains(&exchange) {
@@ -275,6 +279,7 @@ impl Router {
             .map(|exchange| (always.clone(), BindingDestination::Exchange(exchange)));
         builder.conditional.extend(next_hop);
         let mut route = builder.into_route(&self.random);
+        route.bound_exchanges = vec![exchange.clone()];
         if exchange.is_shared() {
             self.capture(subject, &mut route);
         }

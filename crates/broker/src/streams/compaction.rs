@@ -32,7 +32,6 @@ use storage::{Engine, LogId, Op, ReadLimits, WriteMode, batch, ranges};
 
 use super::{StreamEvent, StreamTimer};
 use crate::context::metrics::add;
-use crate::context::random::next_random;
 use crate::context::tables::table;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -129,7 +128,7 @@ impl Compactor {
         cx: &impl Context,
         timers: &mut Timers<impl From<StreamTimer>>,
         catalog: &Catalog,
-        random: &mut u64,
+        random: &mut protocol::SecureRandom,
     ) {
         if self.running {
             return;
@@ -158,7 +157,7 @@ impl Compactor {
         let all = looked_at <= LOGS_PER_TICK && found.is_none();
         self.last_stream = upto.filter(|_| !all);
         let Some(due) = found else { return };
-        let secret = (next_random(random), next_random(random));
+        let secret = (random.next_u64(), random.next_u64());
         let limit = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
         let keys = OffsetMap { newest: HashMap::new(), capacity: limit.max(1), secret };
         self.running = true;

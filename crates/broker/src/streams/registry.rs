@@ -9,7 +9,7 @@ use storage::{LogId, Op, WriteMode};
 
 use super::retention::log_policy;
 use crate::auth::permissions::PermissionChecks;
-use crate::context::tables::{SPOOL, catalog_ops};
+use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 
 /// The stream or view that a name or id resolves to.
 #[derive(Clone, Debug)]
@@ -81,8 +81,27 @@ pub(crate) fn can_access_stream(
     action: Action,
     name: &[u8],
 ) -> bool {
-    permissions.allows_all(action, ResourceKind::Stream)
-        || permissions.can_access_stream(action, name, catalog.stream(name))
+    permissions.allows_all_streams(action)
+        || (!is_denied_as_default_stream(catalog, permissions, action, name)
+            && permissions.can_access_stream(action, name, catalog.stream(name)))
+}
+
+/// Returns `true` if an action on the default stream is denied, and the named view or promoted
+/// stream has records there.
+pub(crate) fn is_denied_as_default_stream(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+) -> bool {
+    if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
+        return false;
+    }
+    // A promoted stream appends only to its own logs.
+    let predecessor = || catalog.stream(name)?.predecessor.filter(|_| action != Action::Publish);
+    let log = catalog.view(name).map(|view| view.log).or_else(|| Some(predecessor()?.log));
+    log.zip(catalog.stream(DEFAULT_STREAM))
+        .is_some_and(|(log, default)| default.logs.contains(&log))
 }
 
 /// Looks up a stream or view. The spool is hidden from all clients.

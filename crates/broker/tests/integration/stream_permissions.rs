@@ -50,13 +50,15 @@ fn stream_fetch_needs_permission_for_all_its_subjects() {
         (&["allow consume subject **", "deny consume subject secret/**"], &["orders", "fleet"]),
         (
             &["allow consume subject **", "deny consume stream orders"],
-            &["_default", "alias", "fleet"],
+            // The default stream can have records from before the stream was created.
+            &["alias", "fleet"],
         ),
         (&["allow consume subject _default"], &[]),
         (&["allow consume subject orders"], &[]),
         (&["allow consume subject orders/**"], &["orders"]),
         (&["allow consume subject orders/**", "deny consume subject orders/eu/*"], &[]),
-        (&["allow consume stream orders", "deny consume subject orders/eu/*"], &["orders"]),
+        (&["allow consume stream orders", "deny consume subject orders/eu/*"], &[]),
+        (&["allow consume stream orders", "deny consume subject orders-eu"], &["orders"]),
         (&["allow consume subject alias"], &[]),
         (&["allow consume subject secret/y"], &["alias"]),
         // Records produced by stream name have that name as their subject.

@@ -319,7 +319,7 @@ fn error_from_response(status: u16, text: &str) -> CliError {
     let message = field_text("/error/message")
         .unwrap_or_else(|| format!("the server returned HTTP {status}"));
     let failure = CliError::new(kind, message);
-    let is_about_first_user = |hint: &str| hint.contains("robust-server init");
+    let is_about_first_user = |hint: &str| hint.contains("robust-ctl setup");
     match field_text("/error/hint").filter(|hint| status != 401 || is_about_first_user(hint)) {
         Some(hint) => failure.hint(hint),
         None if status == 401 => failure.hint("log in with `robust-ctl login`"),

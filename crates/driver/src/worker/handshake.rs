@@ -182,6 +182,17 @@ impl<R: BrokerApi> Worker<R> {
                 // remote.
                 stage.listener.requires_auth |= shared.settings.remote_login;
             }
+            // A page of another site must not get the trust of the machine that its browser runs on.
+            let is_foreign = match response.origin {
+                websocket::OriginKind::Trusted => false,
+                websocket::OriginKind::SameHost => {
+                    transport.addrs.remote.ip().to_canonical().is_loopback()
+                }
+                websocket::OriginKind::Foreign => true,
+            };
+            if let Some(stage) = &mut transport.stage {
+                stage.listener.requires_auth |= is_foreign;
+            }
         }
         self.start_session(slot)?;
         Ok(true)
@@ -236,7 +247,8 @@ impl<R: BrokerApi> Worker<R> {
         let shared = self.table.shared.clone();
         let settings = &shared.settings;
         let handler = settings.protocols.get(info.protocol)?;
-        let seed = getrandom::u64().ok()?;
+        let mut seed = protocol::Seed([0; 32]);
+        getrandom::fill(&mut seed.0).ok()?;
         let is_remote = !remote.ip().to_canonical().is_loopback();
         let over_limit = info.admission.over_limit;
         let auth_required =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kafka_codec::{Message, Text};
-use protocol::{ConnId, Effects, Now, Requester};
+use protocol::{ConnId, Effects, Now, Requester, SecureRandom, Seed};
 
 use super::timers::Timers;
 
@@ -17,26 +17,18 @@ pub(super) struct ReplyTo {
 /// The connection, group ID and member ID of each parked or pending member.
 pub(super) type ParkedByConnection = BTreeSet<(ConnId, Text, Text)>;
 
-/// A seeded random number generator (SplitMix64).
+/// Generates member IDs, which authorize a member's requests and must not be predictable.
 #[derive(Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Random(SecureRandom);
 
 impl Random {
-    pub(super) const fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.0;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
+    pub(super) const fn new(seed: Seed) -> Self {
+        Self(SecureRandom::new(seed))
     }
 
     /// Returns a random version 4 UUID.
     pub(super) fn uuid(&mut self) -> String {
-        let (high, low) = (self.bits(), self.bits());
+        let (high, low) = (self.0.next_u64(), self.0.next_u64());
         let high = high & !0xf000 | 0x4000;
         let low = low & !(0b11 << 62) | 0b10 << 62;
         format!(
@@ -73,12 +65,12 @@ mod tests {
 
     #[test]
     fn random_uuids_are_valid_and_depend_only_on_the_seed() {
-        let mut random = Random::new(7);
+        let mut random = Random::new(Seed([7; 32]));
         let first = random.uuid();
         assert_eq!(first.len(), 36);
         assert_eq!(first.as_bytes()[14], b'4');
         assert!(b"89ab".contains(&first.as_bytes()[19]));
         assert_ne!(first, random.uuid());
-        assert_eq!(first, Random::new(7).uuid());
+        assert_eq!(first, Random::new(Seed([7; 32])).uuid());
     }
 }

@@ -74,10 +74,10 @@ fn empty_client_id_is_assigned_when_version_allows() {
         (script, output)
     };
     let (mut script, output) = unnamed(V5, false);
-    assert_eq!(output, "attach auto-000000000000abcd 0s window=256");
-    assert_eq!(script.reply(attached()), "CONNACK id=auto-000000000000abcd");
+    assert_eq!(output, "attach auto-903df1a0ade0b876 0s window=256");
+    assert_eq!(script.reply(attached()), "CONNACK id=auto-903df1a0ade0b876");
     let (mut script, output) = unnamed(V311, true);
-    assert_eq!(output, "attach auto-000000000000abcd clean 0s window=256");
+    assert_eq!(output, "attach auto-903df1a0ade0b876 clean 0s window=256");
     assert_eq!(script.reply(attached()), "CONNACK");
     assert_eq!(unnamed(V311, false).1, "CONNACK 85; close rejected");
     assert_eq!(unnamed(V31, true).1, "CONNACK 85; close rejected");
@@ -181,7 +181,7 @@ fn response_information_is_sent_on_request() {
         script.send_packet(Packet::Connect(Box::new(packet)));
         script.reply(attached())
     };
-    assert_eq!(connected(Some(true)), "CONNACK reply=_INBOX/000000000000abcd");
+    assert_eq!(connected(Some(true)), "CONNACK reply=_INBOX/803bd33dbd35cff5fb7815c6d6df3fef");
     assert_eq!(connected(Some(false)), "CONNACK");
     assert_eq!(connected(None), "CONNACK");
 }

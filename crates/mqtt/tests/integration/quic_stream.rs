@@ -32,7 +32,7 @@ fn join_at(node: Node, first: &'static [u8]) -> Box<dyn Session> {
     let peer = Peer {
         remote: address,
         local: address,
-        seed: 0xABCD,
+        seed: protocol::Seed([0; 32]),
         conn,
         auth_required,
         encrypted,
@@ -62,7 +62,7 @@ fn quic_stream_inherits_the_first_streams_client() {
         panic!("expected an attach request")
     };
     assert_eq!(
-        claim.name, "c~000000000000abcd",
+        claim.name, "c~903df1a0ade0b876",
         "the session name differs from the first stream's"
     );
     assert!(claim.clean);

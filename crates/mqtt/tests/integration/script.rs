@@ -69,7 +69,7 @@ impl Script {
         let peer = Peer {
             remote: address,
             local: address,
-            seed: 0xABCD,
+            seed: protocol::Seed([0; 32]),
             conn,
             auth_required: false,
             encrypted: false,

@@ -130,7 +130,7 @@ impl TestBroker {
         let peer = Peer {
             remote: SocketAddr::from((Ipv4Addr::LOCALHOST, 50_000)),
             local: SocketAddr::from((Ipv4Addr::LOCALHOST, 4222)),
-            seed: 1 << 20,
+            seed: protocol::Seed([0; 32]),
             conn,
             auth_required: self.auth_required,
             encrypted: false,

@@ -105,3 +105,27 @@ fn forwarded_for_entries_keep_their_order() {
     assert_eq!(response.forwarded_for, ["203.0.113.7", "10.0.0.1", "10.0.0.2"]);
     assert!(response.proxied);
 }
+
+#[test]
+fn origin_is_trusted_only_if_local_or_listed() {
+    use websocket::OriginKind::{Foreign, SameHost, Trusted};
+    let kind = |origins: &[&str], listed: &[&str]| {
+        let headers: String =
+            origins.iter().flat_map(|origin| ["Origin: ", origin, "\r\n"]).collect();
+        let request = format!("GET / HTTP/1.1\r\nHost: broker.example:8083\r\n{headers}\r\n");
+        let origins = listed.iter().map(|origin| (*origin).to_owned()).collect();
+        let config = HandshakeConfig { origins, ..HandshakeConfig::default() };
+        respond(request.as_bytes(), &config).expect("a complete request").origin
+    };
+    assert_eq!(kind(&[], &[]), Trusted);
+    for local in ["http://localhost:3000", "https://127.0.0.1", "http://[::1]:80"] {
+        assert_eq!(kind(&[local], &[]), Trusted, "{local}");
+    }
+    assert_eq!(kind(&["https://Broker.example"], &[]), SameHost);
+    for foreign in ["https://app.example", "null", "", "http://localhost.example", "localhost"] {
+        assert_eq!(kind(&[foreign], &[]), Foreign, "{foreign}");
+        assert_eq!(kind(&["http://localhost", foreign], &[]), Foreign, "{foreign}");
+        assert_eq!(kind(&[foreign], &[foreign]), Trusted, "{foreign}");
+        assert_eq!(kind(&[foreign], &["*"]), Trusted, "{foreign}");
+    }
+}

@@ -6,23 +6,26 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
+use meta::Catalog;
 use protocol::{ConnId, Now, RequestError};
-use security::{Action, Decision, Explanation, Identity, ResourceKind};
+use security::{Action, Decision, Explanation, Identity, Permissions, ResourceKind};
 use storage::LogId;
 
 use crate::auth::AuthEvent;
-use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
+use crate::auth::denies::{check_queue, check_queue_sources};
+use crate::auth::permissions::{STREAM_ACTIONS, contents_deny, describe_permission};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::connections::ActiveSubscription;
 use crate::context::ids::SessionId;
 use crate::context::sink::ConnectionSink;
+use crate::context::tables::DEFAULT_STREAM;
 use crate::request_context::RequestContext;
 use crate::routing::groups::{group_label, shared_queue_filter};
 use crate::routing::router::RouteTarget;
 use crate::routing::target::subject_of_stream;
 use crate::sessions::listing::{SessionStatus, SubscriptionStatus};
-use crate::streams::registry::can_access_stream;
+use crate::streams::registry::{can_access_stream, is_denied_as_default_stream};
 
 /// The identity of a connected client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,12 +129,17 @@ impl Broker {
         client: &[u8],
         (action, kind, name): (Action, ResourceKind, &str),
     ) -> Explanation {
-        let permissions = self.policy().permissions(identity, client);
+        let permissions = self.shared.authorizer.compile(identity, client);
         let explained = permissions.explain(action, kind, name.as_bytes());
+        let state = self.lock();
+        if explained.decision != Decision::Denied
+            && let Some(reason) = indirect_deny(&state.catalog, &permissions, (action, kind, name))
+        {
+            return Explanation { decision: Decision::Denied, reason };
+        }
         if kind != ResourceKind::Stream || explained.decision != Decision::NoMatch {
             return explained;
         }
-        let state = self.lock();
         let can = |action| can_access_stream(&state.catalog, &permissions, action, name.as_bytes());
         if !can(action) {
             let more = match action == Action::Consume {
@@ -153,6 +161,29 @@ impl Broker {
             Some(_) | None => of_stream,
         }
     }
+}
+
+/// Describes a deny grant for another name that leads to the data of a stream, view or queue.
+fn indirect_deny(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    (action, kind, name): (Action, ResourceKind, &str),
+) -> Option<String> {
+    let name = Bytes::copy_from_slice(name.as_bytes());
+    if kind == ResourceKind::Queue {
+        let checked = match action == Action::Consume {
+            true => check_queue_sources(catalog, permissions, &name),
+            false => check_queue(permissions, action, &name),
+        };
+        return checked.err().map(|denied_action| format!("a grant denies {denied_action}"));
+    }
+    if kind != ResourceKind::Stream {
+        return None;
+    }
+    if is_denied_as_default_stream(catalog, permissions, action, &name) {
+        return Some(permissions.explain(action, kind, DEFAULT_STREAM).reason);
+    }
+    contents_deny(permissions, action, &name, catalog.stream(&name))
 }
 
 impl BrokerHandle {

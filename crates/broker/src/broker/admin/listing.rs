@@ -278,19 +278,21 @@ impl BrokerHandle {
         Page { items, next: page.more_after }
     }
 
-    /// Returns the engine and the logs that can contain subjects matching `filter`.
+    /// Returns the engine and the logs that can contain subjects matching `filter`, except those of
+    /// streams that the caller is denied.
     ///
     /// # Errors
     ///
     /// Returns a limit error if there are too many such logs to search.
-    pub fn logs_of(&self, filter: &Filter) -> Result<PartitionLogs, RequestError> {
+    pub fn logs_of(&self, conn: ConnId, filter: &Filter) -> Result<PartitionLogs, RequestError> {
+        let permissions = self.broker.shared.authorizer.permissions(conn);
         let state = self.broker.lock();
         let mut logs = Vec::new();
         for stream in state.catalog.streams().filter(|stream| stream.name != SPOOL) {
             // The default stream has no filters and can contain any subject.
             let holds =
                 stream.filters.is_empty() || stream.filters.iter().any(|own| own.overlaps(filter));
-            if holds {
+            if holds && !permissions.denies(Action::Consume, ResourceKind::Stream, &stream.name) {
                 let each = (0..).zip(&stream.logs);
                 logs.extend(each.map(|(number, log)| (stream.name.clone(), number, LogId(*log))));
             }

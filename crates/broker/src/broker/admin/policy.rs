@@ -6,7 +6,6 @@ use std::sync::Arc;
 use security::{Change, ChangeError, Policy, Quota};
 use storage::Op;
 
-use crate::auth::AuthEvent;
 use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::policy_store::grantee_rows;
 use crate::broker::Broker;
@@ -121,15 +120,7 @@ impl Broker {
 
     /// Applies a policy and has every worker authorize the affected connections again.
     fn apply_policy(&self, policy: Policy) {
-        let shared = &self.shared;
-        let affected = Arc::new(shared.authorizer.set_policy(policy));
-        shared.router.invalidate();
-        for conn in &affected.to_kick {
-            shared.post(conn.worker, AuthEvent::Kick(*conn));
-        }
-        for worker in 0..shared.handles.load(std::sync::atomic::Ordering::Relaxed) {
-            shared.post(worker, AuthEvent::Reauthorize(affected.clone()));
-        }
+        self.shared.reauthorize(self.shared.authorizer.set_policy(policy));
     }
 
     /// Records an administrative action other than a policy change in the audit log. Blocks for one

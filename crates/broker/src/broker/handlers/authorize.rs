@@ -1,28 +1,29 @@
 //! Authorizes each request before it runs. Fetches and listings that name several resources are
 //! authorized per resource, where the resources are looked up.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
-use model::record::{Address, Exchange};
-use model::subject::{INBOX, Subject};
+use model::record::Exchange;
 use protocol::{
-    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, QueueDeclaration, Request,
-    RequestError, StreamRef, Subscribe,
+    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish, QueueDeclaration,
+    Request, RequestError, StreamRef, Subscribe,
 };
-use security::{Action, Decision, Permissions, ResourceKind};
+use security::{Action, Decision, Identity, Permissions, ResourceKind};
 
+use crate::auth::denies;
+use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
     PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of,
 };
 use crate::broker::handle::BrokerHandle;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::{EXCHANGE_PREFIX, exchange_named};
+use crate::routing::groups::{group_key, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
-use crate::streams::registry::{can_access_stream, stream_name};
-
-/// Minimum length of an inbox name that is considered unguessable. NATS clients generate 22
-/// characters.
-const INBOX_NAME_MIN: usize = 16;
+use crate::routing::target::subject_of_stream;
+use crate::streams::registry::{can_access_stream, is_denied_as_default_stream, stream_name};
 
 impl BrokerHandle {
     /// Checks the permissions that a request needs, and records a denial in the audit log.
@@ -37,10 +38,10 @@ impl BrokerHandle {
         let check =
             |action, kind, name: &[u8]| check_permission(&permissions, (action, kind, name));
         let result = match request {
-            Request::Publish(publish) => self.check_publish(cx, &permissions, &publish.to),
-            Request::Append(append) => {
-                self.check_stream(&permissions, Action::Publish, &append.stream)
-            }
+            Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
+            Request::Append(append) => self
+                .check_stream(&permissions, Action::Publish, &append.stream)
+                .and_then(|()| self.check_append_denies(cx, &permissions, &append.stream)),
             Request::ListOffset(stream, ..) => {
                 self.check_stream(&permissions, Action::Describe, stream)
             }
@@ -51,19 +52,9 @@ impl BrokerHandle {
             Request::OpenCursor(open) => self
                 .check_stream(&permissions, Action::Consume, &open.stream)
                 .and_then(|()| check(Action::Consume, ResourceKind::Group, &open.name))
+                .and_then(|()| self.broker.lock().check_cursor(&permissions, &open.name))
                 .and_then(|()| check_dead_letter(&permissions, open.policy.dead_letter.as_ref())),
-            Request::Subscribe(subscribe) => {
-                // Group members are not authorized per message, because a message denied to the
-                // chosen member would be lost. They need permission for the whole filter.
-                let whole = subscribe.group.is_some();
-                check_subscribe(&permissions, &subscribe.exchange, &subscribe.filter, whole)
-                    .or_else(|denied_action| {
-                        match is_own_inbox(cx, conn, &permissions, subscribe) {
-                            true => Ok(()),
-                            false => Err(denied_action),
-                        }
-                    })
-            }
+            Request::Subscribe(subscribe) => check_subscribe_request(cx, &permissions, subscribe),
             Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
             Request::AttachSession(attach) => check_attach(cx, conn, &permissions, &attach.name),
             Request::Declare(Declare::Stream(stream)) => {
@@ -81,18 +72,18 @@ impl BrokerHandle {
                 check(Action::Delete, ResourceKind::Exchange, name)
             }
             Request::Delete(Delete::Queue { name, .. }) => {
-                check(Action::Delete, ResourceKind::Queue, name)
+                check_queue(&permissions, Action::Delete, name)
             }
-            Request::Bind(binding) | Request::Unbind(binding) => check_bind(&permissions, binding),
+            Request::Bind(binding) => check_bind(&permissions, binding)
+                .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
+            Request::Unbind(binding) => check_bind(&permissions, binding),
             Request::DescribeQueue(name) => check_describe(&permissions, ResourceKind::Queue, name),
             Request::DescribeExchange(name) => {
                 check_describe(&permissions, ResourceKind::Exchange, name)
             }
-            Request::PurgeQueue(name) => check(Action::Purge, ResourceKind::Queue, name),
-            Request::Consume(consume) => {
-                check(Action::Consume, ResourceKind::Queue, &consume.queue)
-            }
-            Request::Pull(pull) => check(Action::Consume, ResourceKind::Queue, &pull.queue),
+            Request::PurgeQueue(name) => check_queue(&permissions, Action::Purge, name),
+            Request::Consume(consume) => self.check_consume(&permissions, &consume.queue),
+            Request::Pull(pull) => self.check_consume(&permissions, &pull.queue),
             Request::Coordinator(command) => {
                 let allowed = |action| check(action, ResourceKind::Group, &command.key);
                 match command.operation {
@@ -139,35 +130,50 @@ impl BrokerHandle {
     /// Checks a publish. A reply alias is resolved first, so that it cannot bypass the permissions
     /// of the address behind it.
     fn check_publish(
-        &self,
+        &mut self,
         cx: &mut RequestContext<'_>,
+        conn: ConnId,
         permissions: &Permissions,
-        address: &Address,
+        publish: &Publish,
     ) -> Result<(), String> {
-        cx.reply_target = cx.shared.aliases.resolve(address);
-        let address = cx.reply_target.as_ref().map_or(address, |target| &target.address);
-        let Some((kind, name)) = resource_of(address) else { return Ok(()) };
-        let allowed = match permissions.decide(Action::Publish, kind, name) {
-            Decision::Allowed => true,
-            Decision::Denied => false,
-            Decision::NoMatch => {
-                // A responder can reply without a grant, because only it knows the reply address.
-                is_inbox(address)
-                    || cx.reply_target.as_ref().is_some_and(|target| {
-                        target.permissions.allows(Action::Publish, kind, name)
-                            || self.is_own_queue(target)
-                    })
+        let target = cx.shared.aliases.resolve(&publish.to);
+        let address = target.as_ref().map_or(&publish.to, |target| &target.address);
+        if let Some((kind, name)) = resource_of(address) {
+            // The requester's own inbox or queue needs no grant, because only the responder knows it.
+            let is_own =
+                |requester| is_inbox(address) || self.is_exclusive_queue_of(requester, address);
+            let of_requester = target.as_ref().map_or(Decision::NoMatch, |target| {
+                requester_permissions(cx, target).decide(Action::Publish, kind, name)
+            });
+            let allowed = match (permissions.decide(Action::Publish, kind, name), of_requester) {
+                (Decision::Denied, _) => false,
+                (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
+                | (Decision::NoMatch, Decision::Allowed) => true,
+                (Decision::Allowed, Decision::Denied)
+                | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
+                    is_own(target.as_ref().and_then(|target| target.requester))
+                }
+            };
+            if !allowed {
+                return Err(describe_permission((Action::Publish, kind, name)));
             }
-        };
-        if allowed { Ok(()) } else { Err(describe_permission((Action::Publish, kind, name))) }
+        }
+        self.check_publish_denies(cx, (Some(conn), permissions), address, publish)?;
+        cx.reply_target = target;
+        Ok(())
     }
 
-    /// Returns `true` if the reply address is an exclusive queue of the requester.
-    fn is_own_queue(&self, target: &ReplyTarget) -> bool {
-        let Address::Queue(name) = &target.address else { return false };
-        let queues = &self.broker.lock().queues;
-        let owner = queues.id(name).and_then(|id| queues.get(id)?.owner);
-        owner.is_some() && owner == target.requester
+    /// Checks the consumption of a queue.
+    pub(crate) fn check_consume(
+        &self,
+        permissions: &Permissions,
+        queue: &Bytes,
+    ) -> Result<(), String> {
+        check_permission(permissions, (Action::Consume, ResourceKind::Queue, queue))?;
+        if !denies::has_deny(permissions, Action::Consume) {
+            return Ok(());
+        }
+        denies::check_queue_sources(&self.broker.lock().catalog, permissions, queue)
     }
 
     fn check_stream(
@@ -176,7 +182,7 @@ impl BrokerHandle {
         action: Action,
         stream: &StreamRef,
     ) -> Result<(), String> {
-        if permissions.allows_all(action, ResourceKind::Stream) {
+        if permissions.allows_all_streams(action) {
             return Ok(());
         }
         let state = self.broker.lock();
@@ -201,6 +207,15 @@ impl BrokerHandle {
         let state = self.broker.lock();
         let Some(name) = stream_name(&state.catalog, stream) else { return Ok(()) };
         let required = (Action::Consume, ResourceKind::Stream, &name[..]);
+        denies::check_subscription(permissions, filter, None)?;
+        if state.catalog.stream(name).is_none()
+            && let Some(subject) = subject_of_stream(name, None)
+        {
+            denies::check_subscription(permissions, &Filter::literal(&subject), None)?;
+        }
+        if is_denied_as_default_stream(&state.catalog, permissions, Action::Consume, name) {
+            return Err(describe_permission(required));
+        }
         let allowed = match permissions.decide(required.0, required.1, required.2) {
             Decision::Allowed => true,
             Decision::Denied => false,
@@ -218,49 +233,72 @@ impl BrokerHandle {
 /// to them, unless the client can already read every stream.
 fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), String> {
     match permissions.allows_all(Action::Consume, ResourceKind::Stream) {
-        true => Ok(()),
+        true => {
+            filters.iter().try_for_each(|f| denies::check_filter(permissions, Action::Consume, f))
+        }
         false => filters
             .iter()
             .try_for_each(|f| check_subscribe(permissions, &Exchange::SHARED, f, true)),
     }
 }
 
-/// Returns `true` if a subscription is to the client's own reply inbox: the name is unguessable,
-/// and no other user subscribes to it. The second condition keeps a responder from reading the
-/// replies of other responders.
-fn is_own_inbox(
+/// Returns the current permissions of the client that a reply is for.
+fn requester_permissions(cx: &RequestContext<'_>, target: &ReplyTarget) -> Arc<Permissions> {
+    let authorizer = &cx.shared.authorizer;
+    if target.epoch == authorizer.epoch() {
+        return target.permissions.clone();
+    }
+    Arc::new(match &target.identity {
+        Some((identity, client)) => authorizer.compile(identity, client),
+        None => authorizer.compile(&Identity::anonymous(), b""),
+    })
+}
+
+fn check_subscribe_request(
     cx: &RequestContext<'_>,
-    conn: ConnId,
     permissions: &Permissions,
     subscribe: &Subscribe,
-) -> bool {
-    let mut tokens = subscribe.filter.tokens();
-    let is_long = |name: &[u8]| name.len() >= INBOX_NAME_MIN;
-    let named = tokens.next() == Some(FilterToken::Literal(INBOX))
-        && matches!(tokens.next(), Some(FilterToken::Literal(name)) if is_long(name));
-    if !named || subscribe.group.is_some() || subscribe.durable {
-        return false;
+) -> Result<(), String> {
+    let Subscribe { exchange, filter, group, .. } = subscribe;
+    let key = group.as_ref().map(|group| group_key(group, filter));
+    denies::check_subscription(permissions, filter, key.as_ref())?;
+    if key.as_ref().is_some_and(|key| is_shared_queue(key)) {
+        check_not_inbox(cx, exchange, filter)?;
     }
-    let one = subscribe.filter.tokens().map(|token| match token {
-        FilterToken::Literal(literal) => literal,
-        FilterToken::One | FilterToken::TailZero | FilterToken::TailOne | FilterToken::AnyZero => {
-            b"x"
-        }
-    });
-    let one = one.collect::<Vec<_>>().join(&b'/');
-    let Ok(subject) = Subject::from_canonical(one.into()) else { return false };
-    if permissions.decide(Action::Consume, ResourceKind::Subject, subject.as_bytes())
-        == Decision::Denied
-    {
-        return false;
+    if is_unique_inbox(subscribe) {
+        return Ok(());
     }
-    let authorizer = &cx.shared.authorizer;
-    let user = |conn| authorizer.principal(conn).map(|principal| principal.identity.user.clone());
-    let is_same = |other| other == conn || (user(other) == user(conn) && user(conn).is_some());
-    let route = cx.shared.fresh_route(&subscribe.exchange, &subject);
-    route.live.iter().all(|target| is_same(target.conn))
-        && route.groups.is_empty()
-        && route.sessions.is_empty()
+    // Group members are not authorized per message, because a message denied to the chosen member
+    // would be lost. They need permission for the whole filter.
+    check_subscribe(permissions, exchange, filter, group.is_some())
+}
+
+/// Returns `true` if a subscription is to an inbox with an unguessable name, which needs no grant.
+/// The subscription still fails if the inbox belongs to another user.
+fn is_unique_inbox(subscribe: &Subscribe) -> bool {
+    let is_unique =
+        |token| matches!(token, FilterToken::Literal(name) if name.len() >= UNIQUE_TOKEN_MIN);
+    is_inbox_filter(&subscribe.exchange, &subscribe.filter)
+        && subscribe.filter.tokens().nth(1).is_some_and(is_unique)
+        && subscribe.group.is_none()
+        && !subscribe.durable
+}
+
+/// Checks that a filter does not route inboxes to a queue, which other users could consume.
+fn check_not_inbox(
+    cx: &RequestContext<'_>,
+    exchange: &Exchange,
+    filter: &Filter,
+) -> Result<(), String> {
+    match is_inbox_filter(exchange, filter) && cx.shared.authorizer.has_users() {
+        true => Err(format!("route the inboxes {filter} to a queue")),
+        false => Ok(()),
+    }
+}
+
+fn check_queue(permissions: &Permissions, action: Action, name: &Bytes) -> Result<(), String> {
+    check_permission(permissions, (action, ResourceKind::Queue, name))?;
+    denies::check_queue(permissions, action, name)
 }
 
 fn check_permission(
@@ -290,11 +328,11 @@ pub(crate) fn check_describe(
 }
 
 fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> Result<(), String> {
-    check_permission(permissions, (Action::Create, ResourceKind::Queue, &queue.name))?;
-    check_dead_letter(
-        permissions,
-        queue.options.as_ref().and_then(|options| options.dead_letter.as_ref()),
-    )
+    check_queue(permissions, Action::Create, &queue.name)?;
+    let Some(dead_letter) = &queue.options().dead_letter else { return Ok(()) };
+    // Dead-lettering takes messages out of the queue.
+    denies::check_queue(permissions, Action::Consume, &queue.name)?;
+    check_dead_letter(permissions, Some(dead_letter))
 }
 
 /// Checks that the creator of a queue or consumer can publish to its dead-letter destination, since
@@ -333,7 +371,7 @@ fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String
             check_exchange(permissions, Action::Publish, &exchange_named(name))?
         }
     }
-    // Messages that flow through the binding are not authorized again.
+    denies::check_binding(permissions, binding)?;
     check_subscribe(permissions, &binding.source, &binding.filter, true)
 }
 

@@ -30,7 +30,7 @@ use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::start_queue_ttl;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{Route, count_receivers};
 use crate::streams::reader::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
@@ -72,6 +72,10 @@ impl BrokerHandle {
             }
         };
         match copy {
+            Some(copy) if !self.authorize_dead_letter(cx, dead.creator.as_deref(), &copy) => {
+                let state = &mut *self.broker.lock();
+                state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+            }
             Some(copy) => self.publish_dead_letter(cx, copy, DeadLetterSource::Queue(dead)),
             None => {
                 let state = &mut *self.broker.lock();
@@ -104,12 +108,7 @@ impl BrokerHandle {
         source: DeadLetterSource,
     ) {
         let route = self.route(cx, &copy.address);
-        let routing_headers = if route.conditional.is_empty() {
-            Vec::new()
-        } else {
-            let mut protocols = cx.shared.protocols.0.iter();
-            protocols.find_map(|protocol| protocol.routing_headers(&copy)).unwrap_or_default()
-        };
+        let routing_headers = routing_headers_of(cx, &route, &copy);
         let (mut queues, chained_routes) = resolve_header_bindings(&route, &routing_headers);
         let has_destination = count_receivers(&route, &chained_routes, queues.len()) > 0
             || shared_route(&route, &chained_routes).stream.is_some();
@@ -231,6 +230,19 @@ impl BrokerState {
             }
         }
     }
+}
+
+/// Reconstructs the routing headers of a dead letter, if its route depends on them.
+pub(super) fn routing_headers_of(
+    cx: &RequestContext<'_>,
+    route: &Route,
+    copy: &Message,
+) -> Vec<(Bytes, Bytes)> {
+    if route.conditional.is_empty() {
+        return Vec::new();
+    }
+    let mut protocols = cx.shared.protocols.0.iter();
+    protocols.find_map(|protocol| protocol.routing_headers(copy)).unwrap_or_default()
 }
 
 fn deaths(record: &Record) -> &[Death] {

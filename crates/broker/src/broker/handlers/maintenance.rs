@@ -153,7 +153,7 @@ impl BrokerState {
             let ops = keys.into_iter().map(remove).collect();
             cx.submit_detached(ops, WriteMode::Async);
         });
-        self.compactor.start(cx, &mut self.timers, &self.catalog, &mut self.random);
+        self.compactor.start(cx, &mut self.timers, &self.catalog, &mut self.secrets);
         if cx.shared.resources.storage_error().is_none() {
             self.sessions.retry_wills();
         }

@@ -9,6 +9,7 @@ use protocol::{
 };
 use storage::{Op, WriteMode};
 
+use crate::auth::creators::RouteKey;
 use crate::broker::state::BrokerState;
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
@@ -98,6 +99,11 @@ impl BrokerState {
             id.is_durable(),
             &mut ops,
         );
+        if declaration.options().dead_letter.is_some() {
+            let route = (RouteKey::dead_letters(&declaration.name), id.is_durable());
+            let creator = self.creators.record(&cx.shared.authorizer, conn, route, &mut ops);
+            self.queues.set_creator(id, creator);
+        }
         if declaration.exclusive {
             self.connections.register(conn);
         }
@@ -187,6 +193,7 @@ impl BrokerState {
         self.catalog.remove_queue(name, &mut changes);
         ops.extend(catalog_ops(changes));
         self.owners.remove(OwnedKind::Queue, name, &mut ops);
+        self.creators.remove(RouteKey::dead_letters(name), &mut ops);
         if id.is_durable() {
             // Dropping the log deletes its references.
             ops.push(Op::DropLog(id.log()));

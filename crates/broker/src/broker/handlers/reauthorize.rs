@@ -6,22 +6,32 @@
 //! delayed fetches, tail readers   fail with a permission error
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
-//! subscriptions                   remain, but are left out of routes to denied subjects
+//! subscriptions                   end if they are denied; others are left out of denied routes
+//! bindings                        are deleted if their creator is denied
 //! ```
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{CloseCursor, ConnId, Notice, Scope};
+use protocol::{Binding, CloseCursor, ConnId, Notice, Scope, SessionAttached};
 use security::{Action, Permissions, ResourceKind};
+use storage::WriteMode;
 
 use crate::auth::authorizer::AffectedConnections;
+use crate::auth::creators::{Creators, RouteKey};
+use crate::auth::denies;
+use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::{PermissionChecks, can_consume, can_receive, describe_permission};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::request_context::RequestContext;
-
+use crate::context::Context;
+use crate::context::ids::{ConsumerId, QueueId, SessionId};
 use crate::context::sink::ReplyTo;
+use crate::context::tables::{OpenError, SCAN_PAGE_ROWS};
+use crate::request_context::RequestContext;
+use crate::routing::router::RouteTarget;
 
 impl BrokerHandle {
     /// Authorizes this worker's affected connections again after a policy change.
@@ -35,12 +45,25 @@ impl BrokerHandle {
         let worker = cx.worker;
         let is_affected =
             |conn: ConnId| conn.worker == worker && shared.authorizer.is_affected(affected, conn);
+        broker.lock().remove_denied_bindings(cx);
+        let connections = broker.lock().connections.with_sessions(is_affected);
+        for (conn, _) in &connections {
+            let permissions = self.permissions.get(&shared.authorizer, *conn);
+            for number in broker.lock().end_denied_subscriptions(cx, *conn, &permissions) {
+                cx.sink.notice(*conn, Notice::ConsumerCancelled(number));
+            }
+        }
         let consumers = broker.lock().queues.consumers_where(is_affected);
         for (conn, number, queue) in consumers {
-            if !can_consume(&self.permissions.get(&shared.authorizer, conn), &queue) {
+            let permissions = self.permissions.get(&shared.authorizer, conn);
+            let checked = match can_consume(&permissions, &queue) {
+                true => denies::check_queue_sources(&broker.lock().catalog, &permissions, &queue),
+                false => Err(describe_permission((Action::Consume, ResourceKind::Queue, &queue))),
+            };
+            if let Err(denied_action) = checked {
                 broker.lock().cancel(cx, conn, number);
                 cx.sink.notice(conn, Notice::ConsumerCancelled(number));
-                cx.deny(conn, describe_permission((Action::Consume, ResourceKind::Queue, &queue)));
+                cx.deny(conn, denied_action);
             }
         }
         let members: Vec<(ConnId, u32)> =
@@ -57,7 +80,6 @@ impl BrokerHandle {
         }
         self.reauthorize_fetches(cx, is_affected);
         self.reauthorize_tail_readers(cx, is_affected);
-        let connections = broker.lock().connections.with_sessions(is_affected);
         for (conn, session) in connections {
             cx.sink.set_rate_limit(conn, &shared.authorizer.quota(conn));
             if let Some(session) = session {
@@ -74,6 +96,124 @@ impl BrokerHandle {
 }
 
 impl BrokerState {
+    /// Restores what authorization knows about streams and routes. It also completes a policy
+    /// change that a crash has interrupted.
+    pub(crate) fn restore_authorization(
+        &mut self,
+        cx: &RequestContext<'_>,
+    ) -> Result<(), OpenError> {
+        cx.shared.authorizer.add_streams(self.catalog.streams());
+        self.creators = Creators::restore(&*cx.shared.engine)?;
+        for queue in self.catalog.queues() {
+            let creator = self.creators.get(&RouteKey::dead_letters(&queue.declaration.name));
+            self.queues.set_creator(QueueId(queue.log), creator.cloned());
+        }
+        self.remove_denied_bindings(cx);
+        Ok(())
+    }
+
+    /// Deletes the bindings whose creators are denied one of their ends. A creator that has only
+    /// lost an allow grant, or was deleted, keeps its bindings, because other users rely on them.
+    fn remove_denied_bindings(&mut self, cx: &RequestContext<'_>) {
+        let authorizer = &cx.shared.authorizer;
+        if !self.creators.take_changed(authorizer) {
+            return;
+        }
+        let is_denied = |binding: &&Binding| {
+            let Some(creator) = self.creators.get(&RouteKey::binding(binding)) else {
+                return false;
+            };
+            let checked = denies::check_binding(&creator.permissions(authorizer), binding);
+            let Err(denied_action) = checked else { return false };
+            tracing::warn!(
+                target = ?binding.target,
+                filter = %binding.filter,
+                "deleting a binding: its creator is denied {denied_action}"
+            );
+            cx.deny_principal(&creator.principal, None, denied_action);
+            true
+        };
+        let denied: Vec<Binding> = self.catalog.bindings().filter(is_denied).cloned().collect();
+        for ops in self.unbind(cx, &denied).chunks(SCAN_PAGE_ROWS) {
+            cx.submit_detached(ops.to_vec(), WriteMode::Durable);
+        }
+    }
+
+    /// Ends the live and durable subscriptions of a connection that a grant denies, and returns
+    /// their numbers.
+    fn end_denied_subscriptions(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+    ) -> Vec<u32> {
+        if !denies::has_deny(permissions, Action::Consume) {
+            return Vec::new();
+        }
+        let mut denied = Vec::new();
+        let mut check = |number: u32, filter: &Filter, group: Option<&Bytes>| {
+            let checked = denies::check_subscription(permissions, filter, group);
+            denied.extend(checked.err().map(|denied_action| (number, denied_action)));
+        };
+        for live in self.connections.get(conn).iter().flat_map(|state| state.subscriptions()) {
+            let group = if let RouteTarget::Member { group, .. } = &live.target {
+                Some(&**group)
+            } else {
+                None
+            };
+            check(live.number, &live.filter, group);
+        }
+        let session = self.session_of(conn).and_then(|id| self.sessions.get(id));
+        for (number, durable) in session.iter().flat_map(|session| session.subscriptions.iter()) {
+            check(*number, &durable.filter, durable.queue().as_ref());
+        }
+        let end = |(number, denied_action)| {
+            self.unsubscribe(cx, ReplyTo::silent(conn), number);
+            cx.deny(conn, denied_action);
+            number
+        };
+        denied.into_iter().map(end).collect()
+    }
+
+    /// Authorizes the subscriptions of a resumed session, because its user's grants may have
+    /// changed while it was offline, and claims the inboxes that they name.
+    pub(crate) fn reauthorize_session(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        id: SessionId,
+        attached: &mut SessionAttached,
+    ) {
+        let permissions = cx.shared.authorizer.permissions(conn);
+        if !self.end_denied_subscriptions(cx, conn, &permissions).is_empty() {
+            attached
+                .subscriptions
+                .retain(|durable| self.sessions.has_subscription(id, durable.number));
+        }
+        let Some(session) = self.sessions.get(id) else { return };
+        for (number, durable) in session.subscriptions.iter() {
+            if is_inbox_filter(&durable.exchange, &durable.filter) {
+                cx.shared.authorizer.claim_inbox(
+                    (conn, *number),
+                    &durable.exchange,
+                    &durable.filter,
+                );
+                cx.shared.router.invalidate();
+            }
+        }
+    }
+
+    /// Checks the stream of the shared consumer with this name, if it exists. A request to join it
+    /// can name another stream.
+    pub(crate) fn check_cursor(
+        &self,
+        permissions: &Permissions,
+        name: &Bytes,
+    ) -> Result<(), String> {
+        let denied = self.consumers.id(name).and_then(|id| self.denied_cursor(permissions, id));
+        denied.map_or(Ok(()), Err)
+    }
+
     /// Returns the permission that a member of a shared consumer has lost, if any.
     fn denied_member(
         &self,
@@ -81,7 +221,11 @@ impl BrokerState {
         conn: ConnId,
         number: u32,
     ) -> Option<String> {
-        let cursor = self.consumers.joined_as(conn, number)?;
+        self.denied_cursor(permissions, self.consumers.joined_as(conn, number)?)
+    }
+
+    /// Returns a permission for a shared consumer that a client lacks, if any.
+    fn denied_cursor(&self, permissions: &Permissions, cursor: ConsumerId) -> Option<String> {
         let (name, log, filter) = self.consumers.describe(cursor)?;
         let required = (Action::Consume, ResourceKind::Group, &name[..]);
         if !permissions.allows(required.0, required.1, required.2) {
@@ -92,6 +236,7 @@ impl BrokerState {
             // A view of an internal stream is authorized by its subject, not by the stream.
             Some(filter) if stream.internal => {
                 permissions.can_subscribe(&Exchange::SHARED, filter, true)
+                    && !permissions.denies(Action::Consume, ResourceKind::Stream, &stream.name)
             }
             Some(_) | None => {
                 permissions.can_access_stream(Action::Consume, &stream.name, Some(stream))

@@ -8,10 +8,9 @@ use protocol::{
     AttachSession, ConnId, DeliveryTag, DetachSession, Notice, Publish, PutSessionState, Reply,
     RequestError, SessionAttached,
 };
-use security::{Action, ResourceKind};
 use storage::{Engine, LogId, Op, WriteMode};
 
-use crate::auth::permissions::{can_consume, describe_permission};
+use crate::auth::permissions::can_consume;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::connections::ActiveSubscription;
@@ -81,34 +80,24 @@ impl BrokerState {
         let known = self.sessions.id_of(&attach.name);
         let user = user_of(cx, conn);
         let mut is_more = known.is_none();
-        // Any client can take over a session that an anonymous client created.
         if let Some(id) = known
-            && let Some(session) = self.sessions.get(id)
-            && let Some(creator) = &session.user
-            && session.user != user
+            && let Err(denied_action) = self.check_takeover(cx, conn, id, &attach.name)
         {
-            let required = (Action::Consume, ResourceKind::Session, &attach.name[..]);
-            let can_replace = session.owner.is_none()
-                && user.is_some()
-                && cx
-                    .shared
-                    .authorizer
-                    .permissions(conn)
-                    .allows(required.0, required.1, required.2);
-            if !can_replace {
-                let remedy = format!("robust-ctl session delete {} ends it", id.0);
-                cx.deny(
-                    conn,
-                    format!("{} of user {creator}; {remedy}", describe_permission(required)),
-                );
-                return cx.reject(reply_to, RequestError::PermissionDenied);
-            }
+            cx.deny(conn, denied_action);
+            return cx.reject(reply_to, RequestError::PermissionDenied);
+        }
+        let creator = known.and_then(|id| self.sessions.get(id)?.user.as_ref());
+        if creator.is_some() && creator != user.as_ref() {
             // The session's contents belong to the other user, so start clean.
             attach.clean = true;
             is_more = true;
         }
         if let Some(limit) = cx.shared.authorizer.quota(conn).connects
-            && !self.connect_rate.try_connect(&attach.name, limit, cx.now.instant)
+            && !self.connect_rate.try_connect(
+                &rate_key(user.as_deref(), &attach.name),
+                limit,
+                cx.now.instant,
+            )
         {
             return cx.reject(reply_to, RequestError::Limit("connects per minute of a client"));
         }
@@ -205,6 +194,7 @@ impl BrokerState {
         }
         if attached.present {
             attached.state = read_session_state(cx, id);
+            self.reauthorize_session(cx, reply_to.conn, id, &mut attached);
         }
         cx.reply(reply_to, Reply::SessionAttached(attached));
         self.resume_deliveries(cx, id);
@@ -411,6 +401,7 @@ impl BrokerState {
         let Some(ended) = self.sessions.remove_subscription(id, number) else { return false };
         if let Some(owner) = owner {
             self.cancel(cx, owner, number);
+            cx.shared.authorizer.release_inbox(owner, number);
         }
         let route = self.drop_durable(cx, id, number, &ended);
         self.unroute(cx, route.as_slice());
@@ -454,6 +445,12 @@ impl BrokerHandle {
         }
         true
     }
+}
+
+/// Returns the key of a client's connect rate. It includes the user, so that other users cannot use
+/// up the limit of a client id.
+fn rate_key(user: Option<&str>, client: &[u8]) -> Bytes {
+    [user.unwrap_or_default().as_bytes(), b"\0", client].concat().into()
 }
 
 /// Returns the user that owns the sessions that a connection creates.

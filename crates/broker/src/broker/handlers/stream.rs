@@ -402,6 +402,9 @@ impl BrokerState {
         if let StreamOrView::Stream(stream) = found {
             self.owners.remove(OwnedKind::Stream, &stream.name, ops);
             cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
+            if let Some(affected) = cx.shared.authorizer.remove_stream(&stream.name) {
+                cx.shared.reauthorize(affected);
+            }
             for log in &stream.logs {
                 self.sessions.forget_log(LogId(*log));
             }
@@ -467,6 +470,9 @@ impl BrokerState {
         if !stream.internal
             && let Some(first) = stream.logs.first()
         {
+            if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(stream)) {
+                cx.shared.reauthorize(affected);
+            }
             let target = std::sync::Arc::new(target_stream_of(stream));
             cx.shared.router.update(|router| {
                 router.clear_capture(*first);

@@ -81,6 +81,10 @@ impl BrokerState {
         let session = owned.filter(|_| subscribe.durable).or(durable_owner);
         let filter = subscribe.filter.detached();
         let exchange = subscribe.exchange.clone();
+        if cx.shared.authorizer.is_foreign_inbox(conn, &exchange, &filter) {
+            cx.deny(conn, format!("consume subject {filter}, an inbox of another user"));
+            return cx.reject(reply_to, RequestError::PermissionDenied);
+        }
         let owner = session.map_or(SubscriptionOwner::Connection(conn), SubscriptionOwner::Session);
         if subscribe.exclusive && !self.reserve_exclusive(&exchange, &filter, (owner, number)) {
             return cx.reject(reply_to, RequestError::InUse);
@@ -95,6 +99,7 @@ impl BrokerState {
             // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
             self.groups.add_durable(queue);
         }
+        cx.shared.authorizer.claim_inbox((conn, number), &exchange, &filter);
         let replaced = self.take_subscription(cx, conn, number);
         let wants_retained = match subscribe.send_retained {
             SendRetained::Never => false,
@@ -293,6 +298,7 @@ impl BrokerState {
         let was_tailing = self.tail_readers.end(cx, (conn, number), Reply::Done);
         let removed_ones = self.take_subscription(cx, conn, number);
         self.retained.remove(conn, number);
+        cx.shared.authorizer.release_inbox(conn, number);
         if let Some(removed_ones) = &removed_ones {
             self.unroute(cx, &removed_ones.routes);
             let session = self.session_of(conn).filter(|_| removed_ones.durable.is_some());

@@ -5,6 +5,7 @@ use protocol::{
 };
 use storage::Op;
 
+use crate::auth::creators::RouteKey;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
@@ -84,8 +85,12 @@ impl BrokerState {
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
+        let route = (RouteKey::binding(&binding), binding.durable);
         let is_new = self.add_binding(cx, binding, &mut changes);
-        let ops = missing_rows(cx, is_new, changes);
+        let mut ops = missing_rows(cx, is_new, changes);
+        if is_new || !ops.is_empty() {
+            self.creators.record(&cx.shared.authorizer, reply_to.conn, route, &mut ops);
+        }
         cx.reply_when_stored(reply_to, ops, Reply::Done);
     }
 
@@ -156,6 +161,7 @@ impl BrokerState {
         }
         let mut ops = catalog_ops(changes);
         for binding in &removed {
+            self.creators.remove(RouteKey::binding(binding), &mut ops);
             let Some(name) = binding.source.name().and_then(|n| n.strip_prefix("exchange/")) else {
                 continue;
             };

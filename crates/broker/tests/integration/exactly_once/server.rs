@@ -106,7 +106,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
     let broker_events = Arc::new(EventQueue::default());
     let options = BrokerOptions {
         node: node().into(),
-        seed: 7,
+        seed: protocol::Seed([7; 32]),
         default_stream: DefaultStream {
             partitions: 1,
             max_age_ms: None,
@@ -165,7 +165,7 @@ impl TestServer {
         let peer = Peer {
             remote: address,
             local: address,
-            seed: 5,
+            seed: protocol::Seed([5; 32]),
             conn: id,
             auth_required: false,
             encrypted: false,

@@ -190,7 +190,7 @@ impl TestBroker {
         let events = Arc::new(EventQueue::default());
         let options = move || BrokerOptions {
             node: node().into(),
-            seed: 7,
+            seed: protocol::Seed([0; 32]),
             default_stream: config.default_stream,
             streams: config.streams.clone(),
             protocols: Protocols(Arc::new([Box::new(HeaderProtocol) as Box<dyn Protocol>])),

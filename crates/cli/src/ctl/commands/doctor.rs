@@ -225,7 +225,7 @@ fn users(cx: &CommandContext) -> Option<Finding> {
         is_ok: !is_empty,
         found: if is_empty { "none; clients are anonymous" } else { "configured" }.to_owned(),
         target: "at least 1 user".to_owned(),
-        advice: "create an administrator with `robust-server init`",
+        advice: "create an administrator with `robust-ctl setup`",
     })
 }
 

@@ -1,4 +1,6 @@
-//! `robust-ctl login` and `logout`. A login saves a token, never the password.
+//! `robust-ctl setup`, `login` and `logout`. A login saves a token, never the password.
+
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -21,7 +23,17 @@ pub(crate) struct LoginArgs {
     name: Option<String>,
     /// Lifetime of the token.
     #[arg(long, value_name = "TIME", value_parser = crate::ctl::units::time, default_value = "30d")]
-    expires_in: std::time::Duration,
+    expires_in: Duration,
+    #[command(flatten)]
+    password: PasswordSource,
+}
+
+/// Arguments of `setup`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SetupArgs {
+    /// The name of the administrator.
+    #[arg(default_value = "admin")]
+    user: String,
     #[command(flatten)]
     password: PasswordSource,
 }
@@ -36,9 +48,41 @@ pub(crate) struct LogoutArgs {
 /// The context name to use if none was ever selected.
 const DEFAULT: &str = "default";
 
-impl LoginArgs {
-    /// Requests a token from the server and saves it.
+/// The lifetime of the token that `setup` saves, which is also the default of `login`.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+
+impl SetupArgs {
+    /// Creates the first user and logs in as that user.
     pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+        let Self { user, password: source } = self;
+        let contexts = ContextStore::load()?;
+        let name = options.context.as_ref().or(contexts.current.as_ref());
+        let client = options.client_of(name.and_then(|name| contexts.by_name.get(name)), None)?;
+        let password = source.read_new(&user)?;
+        let body = json!({ "user": user, "password": password.expose() });
+        client.send(Method::POST, &Resource::new(["setup"]), Some(&body)).map_err(|error| {
+            match error.kind == ErrorClass::PermissionDenied {
+                true => error.hint(
+                    "setup works only on the server's machine and while no user exists; \
+                     otherwise log in with `robust-ctl login`",
+                ),
+                false => error,
+            }
+        })?;
+        let login = LoginArgs { user, name: None, expires_in: TOKEN_LIFETIME, password: source };
+        login.log_in(options, password)
+    }
+}
+
+impl LoginArgs {
+    /// Reads the password and logs in.
+    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+        let password = self.password.read_existing(&self.user)?;
+        self.log_in(options, password)
+    }
+
+    /// Requests a token from the server and saves it.
+    fn log_in(self, options: &Options, password: Secret) -> Result<(), CliError> {
         let mut contexts = ContextStore::load()?;
         let name = self
             .name
@@ -46,7 +90,6 @@ impl LoginArgs {
             .or_else(|| contexts.current.clone())
             .unwrap_or_else(|| DEFAULT.to_owned());
         let known = contexts.by_name.get(&name);
-        let password = self.password.read_existing(&self.user)?;
         let credentials = Credentials::Password { user: self.user.clone(), password };
         let client = options.client_of(known, Some(credentials))?;
         let body = json!({ "name": "robust-ctl", "expires_in": self.expires_in.as_secs() });

@@ -83,7 +83,7 @@ fn non_group_command_gets_no_response() {
 
 #[test]
 fn restore_ignores_unreadable_rows() {
-    let mut groups = GroupCoordinator::new(1);
+    let mut groups = GroupCoordinator::new(protocol::Seed([1; 32]));
     for (key, value) in
         [(&b""[..], &b""[..]), (b"\0\x01g\0\x01t\0\0\0\0", b"\x02"), (b"\xff\xff", b"")]
     {

@@ -55,7 +55,7 @@ impl TestCoordinator {
     pub(crate) fn new() -> Self {
         let start = Instant::now();
         Self {
-            groups: GroupCoordinator::new(7),
+            groups: GroupCoordinator::new(protocol::Seed([7; 32])),
             now: Now { instant: start, unix_ms: START_MS },
             start,
             next_token: 0,
@@ -67,7 +67,7 @@ impl TestCoordinator {
 
     /// Simulates a restart that restores the stored rows.
     pub(crate) fn restart(&mut self) {
-        self.groups = GroupCoordinator::new(8);
+        self.groups = GroupCoordinator::new(protocol::Seed([8; 32]));
         self.pending.clear();
         for (key, value) in &self.rows {
             self.groups.restore(key, value);

@@ -49,7 +49,7 @@ impl TestClient {
         let peer = Peer {
             remote: "127.0.0.1:50000".parse().unwrap(),
             local: "127.0.0.1:9092".parse().unwrap(),
-            seed: 7,
+            seed: protocol::Seed([0; 32]),
             conn: ConnId { worker: 0, slot: 0, generation: 0 },
             auth_required,
             encrypted: false,

@@ -158,10 +158,19 @@ impl JwtAuthenticator {
         let user = claims.get(&self.config.user_claim).and_then(Value::as_str);
         let user =
             user.filter(|user| security::check_name(user).is_ok()).ok_or(JwtError::Invalid)?;
-        let grants: Option<Vec<Grant>> = words(claims.get(&self.config.grants_claim))
-            .iter()
-            .map(|text| text.parse().ok())
-            .collect();
+        let parse = |text: &String| {
+            let rejected = |reason: &String| {
+                tracing::warn!(
+                    user,
+                    grant = text,
+                    reason,
+                    "rejected JSON Web Token: invalid grant"
+                );
+            };
+            crate::spelling::grant(text).inspect_err(rejected).ok()
+        };
+        let grants: Option<Vec<Grant>> =
+            words(claims.get(&self.config.grants_claim)).iter().map(parse).collect();
         let tenant = claims.get(&self.config.tenant_claim).and_then(Value::as_str);
         let end = claims.get("exp").and_then(Value::as_f64).ok_or(JwtError::Invalid)?;
         Ok(ExternalUser {
@@ -307,6 +316,7 @@ mod tests {
             ("nbf", json!(4e9)),
             ("sub", json!("")),
             ("grants", json!(["deny everything"])),
+            ("grants", json!(["deny consume subject secret.**"])),
         ] {
             let mut claims = claims();
             claims[claim] = value;

@@ -226,7 +226,7 @@ pub struct TransportConfig {
     pub proxy_protocol_ports: Ports,
     /// The URL path for WebSocket upgrades, for protocols that use one.
     pub websocket_path: String,
-    /// The origins that may open a WebSocket; empty allows all.
+    /// The origins that may open a WebSocket. If it is empty, foreign origins must authenticate.
     pub websocket_origins: Vec<String>,
 }
 
@@ -270,7 +270,8 @@ pub(in crate::config) const KEYS: &[Key<Config>] = &[
         "websocket_origins",
         transport.websocket_origins,
         "Origins from which browsers may open a WebSocket, such as `https://app.example`. \
-             An empty list allows all origins."
+             With an empty list, pages of all origins can connect, but those that are not on \
+             `localhost` must authenticate. `*` allows all origins, also without credentials."
     ),
 ];
 

@@ -1,7 +1,7 @@
 //! The context of an API request: the authenticated caller and its access to the broker.
 //!
-//! A request with credentials runs as the authenticated user. A local request without credentials
-//! is anonymous, and can also read everything as long as no users exist. To prevent cross-site
+//! A request with credentials runs as the authenticated user. Until the first user exists, a local
+//! request without credentials is anonymous and can also read everything. To prevent cross-site
 //! requests and DNS rebinding, a foreign `Origin` is always rejected, and a foreign `Host` is
 //! rejected for anonymous requests.
 //!
@@ -10,7 +10,6 @@
 //! The `Tenant` header selects another tenant. The context then has two broker clients: one for
 //! that tenant's data, and one in the caller's own tenant for checking `admin` grants.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use bytes::Bytes;
 use driver::CallError;
 use protocol::{ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret};
 use security::{Action, Grant, Identity};
+use websocket::is_loopback_host;
 
 use super::audit_hook::{self, AuditedAction};
 use super::{ApiResult, HttpError, ServerStatus, browser};
@@ -272,9 +272,9 @@ impl ApiContext {
             let text = format!("permission denied: cannot {} admin {area}", action.as_str());
             let mut hint =
                 format!("this requires the grant `allow {} admin {area}`", action.as_str());
-            if self.identity.is_anonymous() && !self.services()?.broker.policy().has_users() {
-                hint += ", but no users exist; stop the server, create the first administrator \
-                    with `robust-server init`, and log in with `robust-ctl login` after the restart";
+            if self.identity.is_anonymous() {
+                hint += ", but no users exist; create the first administrator with \
+                    `robust-ctl setup`";
             }
             let error = HttpError::new(Code::PermissionDenied, text);
             return Err(self.explain(error.hint(hint)));
@@ -404,13 +404,14 @@ fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
     }
 }
 
-/// Returns the anonymous identity if the request is local and its `Host` is a loopback name.
+/// Returns the anonymous identity if no user exists, the request is local and its `Host` is a
+/// loopback name.
 pub(super) fn anonymous_identity(
     services: &Services,
     peer: Peer,
     headers: &HeaderMap,
 ) -> Result<Identity, HttpError> {
-    if services.local_auth_required || !is_local(peer, headers) {
+    if services.local_auth_required || services.has_users() || !is_local(peer, headers) {
         return Err(authentication_required());
     }
     let host = header(headers, &header::HOST)?.unwrap_or_default();
@@ -419,11 +420,8 @@ pub(super) fn anonymous_identity(
             format!("a request without credentials must use the host localhost, not {host:?}");
         return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
     }
-    let mut identity = Identity::anonymous();
-    if !services.broker.policy().has_users() {
-        identity.grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
-    }
-    Ok(identity)
+    let grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
+    Ok(Identity { grants, ..Identity::anonymous() })
 }
 
 /// Returns `true` if both the peer and the `Host` header are local. The second check prevents DNS
@@ -439,17 +437,6 @@ pub(super) fn is_local_request(parts: &Parts) -> bool {
 fn is_local(peer: Peer, headers: &HeaderMap) -> bool {
     peer.address.ip().to_canonical().is_loopback()
         && !websocket::PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
-}
-
-/// Returns `true` if a `Host` header is `localhost` or a loopback address.
-fn is_loopback_host(host: &str) -> bool {
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let address = name.trim_start_matches('[').trim_end_matches(']');
-    name.eq_ignore_ascii_case("localhost")
-        || address.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 const AUTH_HINT: &str =

@@ -21,6 +21,7 @@ mod quotas;
 mod records;
 mod roles;
 mod sessions;
+mod setup;
 mod storage;
 mod streams;
 mod subject;
@@ -49,6 +50,7 @@ pub(super) fn resources() -> Routes {
         .merge(login::routes())
         .merge(overview::routes())
         .merge(alarms::routes())
+        .merge(setup::routes())
         .merge(users::routes())
         .merge(bans::routes())
         .merge(quotas::routes())

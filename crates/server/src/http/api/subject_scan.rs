@@ -97,7 +97,7 @@ impl<'a> SubjectScan<'a> {
         after: Option<&Subject>,
         with_retained: bool,
     ) -> ApiResult<Self> {
-        let logs = cx.with_handle(|handle, _| handle.logs_of(filter));
+        let logs = cx.with_handle(|handle, conn| handle.logs_of(conn, filter));
         let (engine, mut logs): PartitionLogs =
             logs.map_err(|error| HttpError::from(error).for_resource("filter", &spelled(filter)))?;
         logs.sort_unstable_by_key(|(.., log)| *log);

@@ -190,13 +190,19 @@ impl BrokerHandle {
             return;
         }
         let authorizer = &cx.shared.authorizer;
+        let principal =
+            message.publisher.map_or_else(|| principal.clone(), |conn| authorizer.principal(conn));
         let target = ReplyTarget {
+            epoch: authorizer.epoch(),
+            identity: principal
+                .as_ref()
+                .map(|known| (known.identity.clone(), known.client.clone())),
             address: detached_address(reply_to),
             correlation: properties.correlation.as_ref().map(|c| Bytes::copy_from_slice(c)),
             requester: message.publisher,
             permissions: match message.publisher {
                 Some(conn) => self.permissions.get(authorizer, conn),
-                None => authorizer.permissions_of(principal),
+                None => authorizer.permissions_of(&principal),
             },
         };
         message.reply_alias.get_or_init(|| cx.shared.aliases.create(cx.now.unix_ms, target));

@@ -30,16 +30,19 @@ impl BrokerHandle {
             return self.postpone_will(cx, will);
         }
         let DueWill { mut publish, principal, session } = will;
-        let admitted = match cx.shared.authorizer.can_publish(&principal, &publish.to) {
-            true => admit(cx, &mut publish),
-            false => {
-                if let Some((kind, name)) = resource_of(&publish.to) {
-                    cx.deny_principal(
-                        &principal,
-                        None,
-                        describe_permission((Action::Publish, kind, name)),
-                    );
-                }
+        let permissions = cx.shared.authorizer.permissions_of(&principal);
+        let allowed = match resource_of(&publish.to) {
+            Some((kind, name)) if !permissions.allows(Action::Publish, kind, name) => {
+                Err(describe_permission((Action::Publish, kind, name)))
+            }
+            Some(_) | None => {
+                self.check_publish_denies(cx, (None, &permissions), &publish.to, &publish)
+            }
+        };
+        let admitted = match allowed {
+            Ok(()) => admit(cx, &mut publish),
+            Err(denied_action) => {
+                cx.deny_principal(&principal, None, denied_action);
                 Err(RequestError::PermissionDenied)
             }
         };

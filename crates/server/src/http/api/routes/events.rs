@@ -177,7 +177,9 @@ impl EventStream {
             driver::LocalEvent::Disconnected(conn) => {
                 Some(Some(Event::Disconnected { connection: id_of(conn) }))
             }
-            driver::LocalEvent::Notice(Notice::Kicked | Notice::Draining) => None,
+            driver::LocalEvent::Notice(
+                Notice::Kicked | Notice::Draining | Notice::ConsumerCancelled(_),
+            ) => None,
             driver::LocalEvent::Notice(_) | driver::LocalEvent::Trace(_) => Some(None),
         }
     }

@@ -8,7 +8,6 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use broker::Authenticator as _;
 use driver::read_clocks;
 use protocol::{Credentials, Secret};
 
@@ -37,7 +36,7 @@ fn view(
             idle_timeout_ms: u64::try_from(session.idle_timeout.as_millis()).unwrap_or(u64::MAX),
             expires_ms: session.expires_ms,
         }),
-        setup_required: !services.auth.has_users(&policy),
+        setup_required: !services.has_users(),
         anonymous: anonymous_identity(services, peer, &parts.headers).is_ok(),
     }
 }

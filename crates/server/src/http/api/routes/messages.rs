@@ -122,9 +122,9 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
                 protocol::Notice::PublishingBlocked(_)
                 | protocol::Notice::Throttled(_)
                 | protocol::Notice::PublishDenied(_)
-                | protocol::Notice::ConsumerCancelled(_)
                 | protocol::Notice::PermissionsReduced(_) => {}
                 protocol::Notice::SessionTakenOver
+                | protocol::Notice::ConsumerCancelled(_)
                 | protocol::Notice::Draining
                 | protocol::Notice::Kicked
                 | protocol::Notice::SlowReceiver => return None,

@@ -24,17 +24,9 @@ pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
 /// intended. The `current` grants are exempt, because earlier versions stored such patterns.
 pub(super) fn grants_of(texts: &[String], current: &[Grant]) -> ApiResult<Vec<Grant>> {
     let parse = |text: &String| {
-        let invalid =
-            |reason: String| HttpError::invalid(format!("invalid grant {text:?}: {reason}"));
-        let grant = text.parse::<Grant>();
-        let is_new = !grant.as_ref().is_ok_and(|grant| current.contains(grant));
-        // This check comes first, because its message contains the complete correct pattern.
-        if is_new
-            && let [_, _, "subject", pattern] = text.split_whitespace().collect::<Vec<_>>()[..]
-        {
-            spelling::check_grant_pattern(pattern).map_err(invalid)?;
-        }
-        grant.map_err(|error| invalid(error.to_string()))
+        let stored = text.parse().ok().filter(|grant| current.contains(grant));
+        let grant = stored.map_or_else(|| spelling::grant(text), Ok);
+        grant.map_err(|reason| HttpError::invalid(format!("invalid grant {text:?}: {reason}")))
     };
     texts.iter().map(parse).collect()
 }

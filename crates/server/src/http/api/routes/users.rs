@@ -25,7 +25,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(set_password))
 }
 
-fn view(user: &security::User) -> User {
+pub(super) fn view(user: &security::User) -> User {
     User {
         name: user.name.clone(),
         tenant: user.tenant.clone(),
@@ -142,10 +142,15 @@ async fn set_password(
     if cx.user() != name || cx.has_token() {
         cx.require_alter(AREA)?;
     }
-    // Password hashing is deliberately slow, so it must not block other requests.
-    let hashed = tokio::task::spawn_blocking(move || auth::credentials_of(&password)).await;
-    let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
-    let credentials = credentials.map_err(|error| HttpError::invalid(error.to_string()))?;
+    let credentials = hash_password(password).await?;
     change(&cx, Change::Edit(name, Edit::Password(credentials))).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Derives the credentials of a password. Hashing is deliberately slow, so it runs on another
+/// thread.
+pub(super) async fn hash_password(password: String) -> ApiResult<Vec<Credential>> {
+    let hashed = tokio::task::spawn_blocking(move || auth::credentials_of(&password)).await;
+    let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
+    credentials.map_err(|error| HttpError::invalid(error.to_string()))
 }

@@ -1,0 +1,192 @@
+//! Applies deny grants to data that is reached under another name (ADR 38).
+//!
+//! An allow grant is needed only for the name that a request uses. A deny grant for any other name
+//! on the way to the data overrides it. Denies for streams need no check here, because they are
+//! compiled into denies for the streams' subjects.
+//!
+//! Every check returns the denied permission, as text for the audit log.
+
+use bytes::Bytes;
+use hashbrown::HashSet;
+use meta::Catalog;
+use model::filter::Filter;
+use model::record::Address;
+use protocol::{BindTarget, Binding, Message};
+use security::{Action, Permissions, ResourceKind};
+
+use super::permissions::{RequiredPermission, describe_permission, resource_of, symbols};
+use crate::routing::bindings::{declared_name, exchange_named};
+use crate::routing::groups::shared_queue_filter;
+
+/// Maximum number of a queue's filters that one request compares with the deny grants. Messages
+/// from further bindings are checked on delivery, like all others.
+const FILTERS_COMPARED_MAX: usize = 256;
+
+/// The kinds of resources through which messages pass on their way to a consumer.
+const ROUTE_KINDS: [ResourceKind; 3] =
+    [ResourceKind::Subject, ResourceKind::Queue, ResourceKind::Exchange];
+
+/// Returns `true` if a grant denies `action` on some subject, queue or exchange.
+pub(crate) fn has_deny(permissions: &Permissions, action: Action) -> bool {
+    ROUTE_KINDS.into_iter().any(|kind| permissions.has_deny(action, kind))
+}
+
+/// Fails if a grant denies the permission.
+pub(crate) fn check_name(
+    permissions: &Permissions,
+    required: RequiredPermission<'_>,
+) -> Result<(), String> {
+    let (action, kind, name) = required;
+    if permissions.denies(action, kind, name) { Err(describe_permission(required)) } else { Ok(()) }
+}
+
+/// Describes a grant that denies `action` on a subject that the filter may match.
+pub(crate) fn overlapping_deny(
+    permissions: &Permissions,
+    action: Action,
+    filter: &Filter,
+) -> Option<String> {
+    if !permissions.has_deny(action, ResourceKind::Subject) {
+        return None;
+    }
+    let is_excluded = |prefix: &[u8]| {
+        filter.skips_private() && (prefix.starts_with(b"$") || prefix.starts_with(b"_INBOX/"))
+    };
+    permissions.overlapping_deny(action, &symbols(filter), is_excluded)
+}
+
+/// Fails if a grant denies `action` on any subject that the filter may match.
+pub(crate) fn check_filter(
+    permissions: &Permissions,
+    action: Action,
+    filter: &Filter,
+) -> Result<(), String> {
+    match overlapping_deny(permissions, action, filter) {
+        Some(_) => Err(describe_filter(action, filter)),
+        None => Ok(()),
+    }
+}
+
+fn describe_filter(action: Action, filter: &Filter) -> String {
+    describe_permission((action, ResourceKind::Subject, filter.to_string().as_bytes()))
+}
+
+/// Checks a subscription, which is denied if it can receive nothing. A member of the group with the
+/// key `group` is denied if it cannot receive everything, because it would take the group's messages.
+pub(crate) fn check_subscription(
+    permissions: &Permissions,
+    filter: &Filter,
+    group: Option<&Bytes>,
+) -> Result<(), String> {
+    if let Some(group) = group {
+        check_filter(permissions, Action::Consume, filter)?;
+        return match shared_queue_filter(group) {
+            Some(_) => check_name(permissions, (Action::Consume, ResourceKind::Queue, group)),
+            None => Ok(()),
+        };
+    }
+    let is_denied = permissions.has_deny(Action::Consume, ResourceKind::Subject)
+        && permissions.denies_all_subjects(Action::Consume, &symbols(filter));
+    if is_denied { Err(describe_filter(Action::Consume, filter)) } else { Ok(()) }
+}
+
+/// Checks an action on a queue. The queue of a shared subscription also stands for its subjects.
+pub(crate) fn check_queue(
+    permissions: &Permissions,
+    action: Action,
+    queue: &Bytes,
+) -> Result<(), String> {
+    check_name(permissions, (action, ResourceKind::Queue, queue))?;
+    if !permissions.has_any_deny(ResourceKind::Subject) {
+        return Ok(());
+    }
+    let on_subjects = match action {
+        Action::Publish => Action::Publish,
+        Action::Describe => return Ok(()),
+        // These actions receive the subscription's messages or keep them from its members.
+        Action::Consume | Action::Create | Action::Delete | Action::Alter | Action::Purge => {
+            Action::Consume
+        }
+    };
+    shared_queue_filter(queue)
+        .map_or(Ok(()), |filter| check_filter(permissions, on_subjects, &filter))
+}
+
+/// Checks an action on the subject, exchange or queue of an address.
+pub(crate) fn check_address(
+    permissions: &Permissions,
+    action: Action,
+    address: &Address,
+) -> Result<(), String> {
+    match (address, resource_of(address)) {
+        (Address::Queue(name), _) => check_queue(permissions, action, name),
+        (Address::Subject(..), Some((kind, name))) => check_name(permissions, (action, kind, name)),
+        (Address::Subject(..), None) => Ok(()),
+    }
+}
+
+/// Checks the consumption of a message from a queue: its address, and for a dead letter also its
+/// earlier addresses and queues.
+pub(crate) fn check_message(permissions: &Permissions, message: &Message) -> Result<(), String> {
+    check_address(permissions, Action::Consume, &message.address)?;
+    check_deaths(permissions, message)
+}
+
+/// Checks the consumption of the addresses and queues that a dead letter has passed.
+pub(crate) fn check_deaths(permissions: &Permissions, message: &Message) -> Result<(), String> {
+    let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
+    for death in deaths {
+        check_queue(permissions, Action::Consume, &death.queue)?;
+        check_address(permissions, Action::Consume, &death.address)?;
+    }
+    Ok(())
+}
+
+/// Checks both ends of a binding.
+pub(crate) fn check_binding(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+    match declared_name(&binding.source) {
+        Some(name) => check_name(permissions, (Action::Consume, ResourceKind::Exchange, name))?,
+        None => check_filter(permissions, Action::Consume, &binding.filter)?,
+    }
+    match &binding.target {
+        BindTarget::Queue(name) => check_queue(permissions, Action::Publish, name),
+        BindTarget::Exchange(name) if exchange_named(name).is_shared() => {
+            check_filter(permissions, Action::Publish, &binding.filter)
+        }
+        BindTarget::Exchange(name) => {
+            check_name(permissions, (Action::Publish, ResourceKind::Exchange, name))
+        }
+    }
+}
+
+/// Checks the consumption of a queue: the queue, the filters that are bound to it, and the
+/// exchanges that lead to it.
+pub(crate) fn check_queue_sources(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    queue: &Bytes,
+) -> Result<(), String> {
+    check_queue(permissions, Action::Consume, queue)?;
+    let target = BindTarget::Queue(queue.clone());
+    if permissions.has_deny(Action::Consume, ResourceKind::Subject) {
+        let bindings = catalog.bindings_to(&target).take(FILTERS_COMPARED_MAX);
+        for binding in bindings.filter(|binding| declared_name(&binding.source).is_none()) {
+            check_filter(permissions, Action::Consume, &binding.filter)?;
+        }
+    }
+    if !permissions.has_deny(Action::Consume, ResourceKind::Exchange) {
+        return Ok(());
+    }
+    let (mut visited, mut next) = (HashSet::new(), vec![target]);
+    while let Some(target) = next.pop() {
+        for binding in catalog.bindings_to(&target) {
+            if let Some(name) = declared_name(&binding.source)
+                && visited.insert(binding.source.clone())
+            {
+                check_name(permissions, (Action::Consume, ResourceKind::Exchange, name))?;
+                next.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));
+            }
+        }
+    }
+    Ok(())
+}
