@@ -21,7 +21,7 @@ RESULT_TIMEOUT = 30
 def app(request, tmp_path_factory):
     """A client application whose worker is ready."""
     directory = tmp_path_factory.mktemp("celery")
-    server = Server(directory, 2, '[limits]\nmax_message_bytes = "4MiB"\n')
+    server = Server(directory, 2)
     host, port = server.address("amqp")
     url = f"amqp://guest:guest@{host}:{port}//"
     log = directory / "worker.log"
