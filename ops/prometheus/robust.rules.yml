@@ -67,6 +67,22 @@ groups:
         annotations:
           summary: "Storage on {{ $labels.instance }} is read-only after an fsync failure"
           runbook_url: docs/operations/runbook.md#robuststoragepoisoned
+      - alert: RobustStorageDamage
+        expr: robust_alarm{alarm="storage_damage"} == 1
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Stored data on {{ $labels.instance }} is corrupt, truncated or missing"
+          runbook_url: docs/operations/runbook.md#robuststoragedamage
+      - alert: RobustClock
+        expr: robust_alarm{alarm="clock"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The system clock of {{ $labels.instance }} is implausible"
+          runbook_url: docs/operations/runbook.md#robustclock
       - alert: RobustCertificate
         expr: robust_alarm{alarm="certificate"} == 1
         for: 1h

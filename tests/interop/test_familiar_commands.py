@@ -208,7 +208,7 @@ def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
         (f"stream alter {token} --max-records none", 2, "requires max_bytes or max_records"),
         (f"stream alter {token}", 2, f"no settings given for stream {token}"),
         ("stream create z --filter g.>.x", 2, "must be the last level"),
-        ("stream purge _default --filter log.1 -y", 6, 'stream "_default" is managed by the server'),
+        ("stream delete _default -y", 6, 'stream "_default" is managed by the server'),
         (f"publish {token} second", 1, f'subject "{token}": the stream is full'),
         ("user create al", 4, "robust-ctl setup"),
     ]:

@@ -72,7 +72,7 @@ pub use queue::{
     Republish, Republished,
 };
 pub use quota::{Quota, QuotaLimits};
-pub use storage::Storage;
+pub use storage::{Damage, Storage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
     Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec,

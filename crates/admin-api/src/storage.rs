@@ -25,3 +25,25 @@ pub struct Storage {
     /// Accounted memory in bytes, by category.
     pub memory_used_bytes: BTreeMap<String, u64>,
 }
+
+/// Damage that the storage engine has found and quarantined.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Damage {
+    /// The position in the list, starting at 1.
+    pub number: u64,
+    /// The name of the file in the data directory.
+    pub file: String,
+    /// The problem.
+    pub reason: String,
+    /// The time of the detection, in milliseconds since the Unix epoch.
+    pub detected_ms: i64,
+    /// The stream partition or queue that has lost records, with its tenant; `null` if the damage
+    /// has no offsets.
+    pub owner: Option<String>,
+    /// The first lost offset.
+    pub first_offset: Option<u64>,
+    /// The last lost offset.
+    pub last_offset: Option<u64>,
+    /// `false` if it is unknown how many of these offsets had records.
+    pub certain: Option<bool>,
+}

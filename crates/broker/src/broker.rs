@@ -32,13 +32,12 @@ use crate::auth::policy_store::restore_policy;
 use crate::connections::PausedConnections;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::sink::NullSink;
-use crate::context::tables::{
-    DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking,
-};
+use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking};
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
+use crate::log_owners::{LogOwner, log_owners};
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
@@ -82,18 +81,12 @@ impl Broker {
         let audit = AuditLog::open(&*engine, options.audit)?;
         let mut random = options.seed.short_value(0);
         let budget = Arc::new(MemoryAccount::new(options.budget));
-        let default = options.default_stream;
-        let default_row = system_stream(
-            &engine,
-            &mut catalog,
-            &mut random,
-            SystemStream {
-                name: DEFAULT_STREAM,
-                partitions: default.partitions.max(1),
-                retention: default.retention(),
-                durability: default.durability,
-            },
-        )?;
+        let is_damaged = !engine.damage().is_empty();
+        if is_damaged {
+            recovery::replace_lost_logs(&*engine, &catalog)?;
+        }
+        let default_row =
+            recovery::default_stream(&engine, &mut catalog, &mut random, options.default_stream)?;
         let spool_row = system_stream(
             &engine,
             &mut catalog,
@@ -105,6 +98,9 @@ impl Broker {
                 durability: Durability::Durable,
             },
         )?;
+        if is_damaged {
+            recovery::skip_orphaned_logs(&*engine, &mut catalog)?;
+        }
         let default_stream =
             Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
         let shared = Arc::new(SharedState {
@@ -217,6 +213,19 @@ impl Broker {
     pub fn largest_backlogs(&self, limit: usize) -> Vec<ConsumerBacklog> {
         let state = self.lock();
         state.pins.largest_backlogs(&state.sessions, &state.queues, limit)
+    }
+
+    /// Returns the stream or queue that owns each log of [`Engine::damage`], by the id that the log
+    /// has in the engine that all tenants share.
+    pub fn damaged_logs(&self) -> Vec<(LogId, LogOwner)> {
+        let engine = &self.shared.engine;
+        let lost: Vec<_> = engine.damage().into_iter().filter_map(|damage| damage.lost).collect();
+        if lost.is_empty() {
+            return Vec::new();
+        }
+        let owners = log_owners(engine.scan(table::CATALOG, b"", usize::MAX));
+        let owner = |log| Some((engine.shared_log(log), owners.get(&log)?.clone()));
+        lost.into_iter().filter_map(|lost| owner(lost.log)).collect()
     }
 
     /// Returns the reason why publishing is blocked, or `None` if it is not.

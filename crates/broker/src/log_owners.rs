@@ -20,6 +20,19 @@ pub enum LogOwner {
     Queue(Bytes),
 }
 
+impl std::fmt::Display for LogOwner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Stream(name, partition) => {
+                write!(f, "stream {} partition {partition}", String::from_utf8_lossy(name))
+            }
+            Self::Queue(name) => {
+                write!(f, "queue {}", String::from_utf8_lossy(name).escape_debug())
+            }
+        }
+    }
+}
+
 /// Returns a log id that is greater than that of every log in the engine.
 pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
     let mut catalog = Catalog::new();

@@ -38,7 +38,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use command_context::CommandContext;
 use commands::{
     access, ban, cert, config, connection, context, debug, docs, doctor, group, login, message,
-    queue, quota, record, server, stream, subject, tenant, top,
+    queue, quota, record, server, storage, stream, subject, tenant, top,
 };
 use error::CliError;
 use http::Resource;
@@ -114,6 +114,12 @@ enum RemoteCommand {
     Config(config::ConfigCommand),
     /// Show storage and memory statistics.
     Storage,
+    /// List and clear the damage that storage has quarantined.
+    #[command(subcommand)]
+    Damage(storage::DamageCommand),
+    /// Resolve the alarm for an implausible system clock.
+    #[command(subcommand)]
+    Clock(storage::ClockCommand),
     /// Manage streams (Kafka topics).
     #[command(subcommand, visible_aliases = ["streams", "topic", "topics"])]
     Stream(stream::StreamCommand),
@@ -240,6 +246,8 @@ impl RemoteCommand {
             Self::Alarms(alarms) => alarms.run(cx),
             Self::Config(command) => command.run(cx),
             Self::Storage => cx.show(&Resource::new(["storage"])),
+            Self::Damage(command) => command.run(cx),
+            Self::Clock(command) => command.run(cx),
             Self::Stream(command) => command.run(cx),
             Self::Records(records) => records.run(cx),
             Self::Subject(command) => command.run(cx),

@@ -53,7 +53,7 @@ use broker::TenantDispatcher;
 
 pub use broker_api::BrokerApi;
 pub use client_trace::{TraceEvent, TraceFilter};
-pub use clock::read_clocks;
+pub use clock::{read_clocks, set_wall_clock};
 pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};

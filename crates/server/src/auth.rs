@@ -353,10 +353,11 @@ impl AuthChain {
     }
 }
 
-/// Returns the milliseconds since the Unix epoch.
-fn unix_ms() -> i64 {
+/// Returns the Unix time in milliseconds for the expiry of credentials. While the system clock is
+/// implausible, this is the later of both clocks, so that no expired credential is accepted.
+pub(crate) fn unix_ms() -> i64 {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(unix.as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(unix.as_millis()).unwrap_or(i64::MAX).max(driver::read_clocks().unix_ms)
 }
 
 #[cfg(test)]

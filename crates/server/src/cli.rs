@@ -48,7 +48,7 @@ enum Command {
     /// Check or show the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Inspect a data directory without changing it; the server must be stopped.
+    /// Inspect or repair a data directory; the server must be stopped.
     #[cfg(feature = "inspect")]
     #[command(subcommand)]
     Storage(storage::StorageCommand),

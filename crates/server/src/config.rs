@@ -234,6 +234,12 @@ pub struct StorageConfig {
     pub ack_write_interval: ConfigDuration,
     /// Maximum fsync delay of acknowledgements and cursors.
     pub ack_sync_interval: ConfigDuration,
+    /// Whether damage at startup is quarantined instead of stopping the server.
+    pub repair_at_startup: bool,
+    /// Longest plausible downtime.
+    pub max_downtime: ConfigDuration,
+    /// Time after which an implausible system clock is accepted.
+    pub clock_grace_period: ConfigDuration,
 }
 
 impl Default for StorageConfig {
@@ -252,6 +258,9 @@ impl Default for StorageConfig {
             sync_interval: ConfigDuration(50),
             ack_write_interval: ConfigDuration(50),
             ack_sync_interval: ConfigDuration(1_000),
+            repair_at_startup: false,
+            max_downtime: ConfigDuration(30 * 86_400_000),
+            clock_grace_period: ConfigDuration(3_600_000),
         }
     }
 }
@@ -435,6 +444,18 @@ pub enum ValueSource {
     AdminApi,
     /// The built-in default.
     Default,
+}
+
+impl ValueSource {
+    /// Returns `true` if the operator has set the value, and `false` for the built-in default and
+    /// for a profile.
+    pub fn is_chosen(&self) -> bool {
+        match self {
+            Self::File(name, _) => name.strip_prefix("profile ").and_then(profile::text).is_none(),
+            Self::Environment(_) | Self::Flag(_) | Self::AdminApi => true,
+            Self::Default => false,
+        }
+    }
 }
 
 impl fmt::Display for ValueSource {

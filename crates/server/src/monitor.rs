@@ -2,6 +2,7 @@
 //! the WAL writer makes progress.
 
 mod alarms;
+mod damage;
 
 use std::io;
 use std::path::PathBuf;
@@ -11,13 +12,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
 use model::budget::MemoryBudget;
-use storage::{Engine, EngineStats, Health};
+use storage::{ClockFault, Engine, EngineStats, Health};
 
 use crate::config::Thresholds;
 use crate::net::tls::{CertificateStore, Expiry};
 use crate::os::process;
 
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
+use damage::DamageSampler;
+pub(crate) use damage::damage_owners;
 
 /// Interval between samples.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -109,15 +112,20 @@ pub fn start(sources: MonitorSources) -> io::Result<Arc<HealthMonitor>> {
     let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
         let mut progress = WriterProgress::new(Instant::now(), &sources.engine.stats());
+        let mut damage = DamageSampler::default();
         loop {
-            poll(&sources, &mut progress, &seen);
+            poll(&sources, (&mut progress, &mut damage), &seen);
             std::thread::sleep(POLL_INTERVAL);
         }
     })?;
     Ok(monitor)
 }
 
-fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &HealthMonitor) {
+fn poll(
+    sources: &MonitorSources,
+    (progress, damage): (&mut WriterProgress, &mut DamageSampler),
+    monitor: &HealthMonitor,
+) {
     let Thresholds { disk_free, backlog, sync, certificate } =
         *monitor.thresholds.lock().expect("no panic under this lock");
     let stats = sources.engine.stats();
@@ -147,13 +155,15 @@ fn poll(sources: &MonitorSources, progress: &mut WriterProgress, monitor: &Healt
         load: if stats.is_poisoned() { 2.0 } else { 0.0 },
         message: "storage is read-only after an fsync failure; restart the server".to_owned(),
     });
+    samples.push(damage.sample(sources.engine.damage(), &sources.tenants));
+    samples.push(clock_sample(sources.engine.clock_fault()));
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
     if let Some(first) = expiries.min_by_key(|expiry| expiry.expires_at) {
         samples.push(certificate_sample(unix, &first, certificate));
     }
-    monitor.alarms.update(i64::try_from(unix.as_millis()).unwrap_or(i64::MAX), samples);
+    monitor.alarms.update(driver::read_clocks().unix_ms, samples);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a load ratio does not need full precision")]
@@ -186,6 +196,25 @@ fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
     let load = used as f64 / (limit as f64 * MEMORY);
     let message = format!("{} MiB of the {} MiB memory budget are in use", used >> 20, limit >> 20);
     AlarmSample { kind: AlarmKind::Memory, load, message }
+}
+
+fn clock_sample(fault: Option<ClockFault>) -> AlarmSample {
+    let kind = AlarmKind::Clock;
+    let Some(ClockFault { skew_ms, remaining_ms }) = fault else {
+        return AlarmSample { kind, load: 0.0, message: "the system clock is in use".to_owned() };
+    };
+    let distance = match skew_ms.unsigned_abs() / 60_000 {
+        minutes @ ..2_880 => format!("{minutes} minutes"),
+        minutes => format!("{} days", minutes / 1_440),
+    };
+    let message = format!(
+        "the system clock is {distance} {} the last stored time, so it is ignored and expires \
+         nothing for another {} s; correct the clock, or run `robust-ctl clock accept` if it is \
+         right",
+        if skew_ms < 0 { "behind" } else { "ahead of" },
+        remaining_ms / 1_000,
+    );
+    AlarmSample { kind, load: 2.0, message }
 }
 
 fn certificate_sample(now: Duration, first: &Expiry, threshold: Duration) -> AlarmSample {

@@ -10,24 +10,24 @@ use std::ffi::c_long;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use broker::{Authenticator, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants};
 use driver::otel::{Endpoint, Tracer};
 use driver::{
     Admission, ConnectionLimits, Driver, InjectConnection, Listener, ListenerInfo, LocalClients,
-    Settings,
+    Settings, read_clocks,
 };
 use model::budget::MemoryBudget;
-use protocol::{CurrentNode, Node, Now, Protocol, Seed, StreamDeclaration};
+use protocol::{CurrentNode, Node, Protocol, Seed, StreamDeclaration};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tokio::runtime::Handle;
 
 use crate::auth::{self, AuthService};
 use crate::config::{
-    self, Config, DefaultStreamConfig, Endpoints, EngineKind, LoadedConfig, SecurityConfig,
-    TlsConfig, Transport, ValidatedConfig, ValueSource,
+    self, Config, Endpoints, EngineKind, LoadedConfig, SecurityConfig, TlsConfig, Transport,
+    ValidatedConfig, ValueSource,
 };
 use crate::http::{self, ServerStatus, Services, Stage};
 use crate::monitor::{self, HealthMonitor, MonitorSources};
@@ -35,7 +35,7 @@ use crate::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "quic")]
 use crate::net::quic;
 use crate::net::tls::{self, CertificateStore};
-use crate::os::{VERSION, allocator, code_pages, systemd};
+use crate::os::{VERSION, allocator, code_pages, process, systemd};
 use crate::registry::{engines, protocols};
 use crate::reload::{self, ConfigManager, ReloadTargets};
 use crate::sys_topics;
@@ -120,7 +120,7 @@ pub fn run(
     let plain_ports = plain_ports(&bound, protocols.len());
     let http_runtime = serve_http(&status, http_sockets)?;
 
-    let engine = engines::open(&loaded.config)?;
+    let engine = open_engine(config)?;
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(config)));
     loaded.fit_to_budget(&mut validated.limits, budget.limit());
     let (polls, mailboxes) =
@@ -147,8 +147,7 @@ pub fn run(
         websocket: protocols::websocket_handshakes(&protocols, &config.transport),
         topics: validated.topics.clone(),
     };
-    let factory =
-        options((seed, auth.clone()), settings.clone(), &loaded.config, validated.streams);
+    let factory = options((seed, auth.clone()), settings.clone(), loaded, validated.streams);
     let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
     let tenants = Tenants::open(engine.clone(), mailboxes.clone(), workers, ports, factory)?;
     let has_users = auth.has_users(&tenants.first().policy());
@@ -202,7 +201,7 @@ pub fn run(
     status.set_stage(Stage::Draining);
     systemd::stopping();
     driver.drain();
-    tenants.flush(now());
+    tenants.flush(read_clocks());
     engine.close();
     tracing::info!("shutdown complete");
     Ok(())
@@ -250,11 +249,25 @@ fn wait_for_shutdown(signals: &mut Signals, manager: &ConfigManager) {
     }
 }
 
-fn default_stream(keys: &DefaultStreamConfig) -> DefaultStream {
+/// Opens the storage engine, and makes the time that it trusts the wall clock of the process.
+fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> {
+    let engine = engines::open(config)?;
+    let clock = engine.clone();
+    driver::set_wall_clock(move || clock.wall_ms());
+    Ok(engine)
+}
+
+/// Returns the settings of the default stream. A size that the operator has not chosen is reduced
+/// to a quarter of the disk, which leaves room for the WAL, merges and other streams.
+fn default_stream(loaded: &LoadedConfig) -> DefaultStream {
+    let keys = &loaded.config.default_stream;
+    let disk = process::disk(&loaded.config.data_dir).filter(|(_, size)| *size > 0);
+    let fitting = disk.filter(|_| !loaded.source("default_stream.max_bytes").is_chosen());
+    let fitting = fitting.map_or(u64::MAX, |(_, size)| size / 4);
     DefaultStream {
         partitions: keys.partitions,
         max_age_ms: keys.max_age.0.map(|span| span.0),
-        max_bytes: keys.max_bytes.0.map(|size| size.0),
+        max_bytes: keys.max_bytes.0.map(|size| size.0.min(fitting)),
         durability: keys.durability,
     }
 }
@@ -314,10 +327,10 @@ fn random_seed() -> Result<Seed, StartError> {
 fn options(
     (seed, auth): (Seed, Arc<AuthService>),
     settings: Settings,
-    config: &Config,
+    loaded: &LoadedConfig,
     streams: Vec<StreamDeclaration>,
 ) -> OptionsFactory {
-    let default_stream = default_stream(&config.default_stream);
+    let (config, default_stream) = (&loaded.config, default_stream(loaded));
     let (audit, quota) = (config.audit.bounds(), config.quota.quota());
     let (shared_subscriptions, retained) =
         (config.shared_subscriptions.to_broker_config(), config.retained.bounds());
@@ -344,7 +357,7 @@ fn options(
             retained,
             tenant: Arc::default(),
             budget: budget.clone(),
-            now: now(),
+            now: read_clocks(),
         }
     })
 }
@@ -530,9 +543,4 @@ fn node(
         .map_err(io::Error::other)
         .map_err(system("failed to get random bytes"))?;
     Ok(reload::node(&loaded.config, validated, broker::cluster_id(engine, fresh)?))
-}
-
-fn now() -> Now {
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Now { instant: Instant::now(), unix_ms: i64::try_from(unix.as_millis()).unwrap_or(i64::MAX) }
 }

@@ -13,8 +13,9 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::state::query::Search;
 use storage::{
-    Bounds, CommitCallback, CursorState, Engine, EngineStats, Health, LogId, Offset, ReadError,
-    ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table, WriteBatch,
+    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health, LogId,
+    Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table,
+    WriteBatch,
 };
 
 use crate::fs::vfs::{Lock, Vfs};
@@ -43,6 +44,7 @@ pub struct JournalEngine {
     status: Arc<WriterStatus>,
     pool: Arc<SegmentPool>,
     writer: WriterMode,
+    vfs: Arc<dyn Vfs>,
     _lock: Box<dyn Lock>,
 }
 
@@ -68,7 +70,8 @@ impl JournalEngine {
     ///
     /// Returns [`OpenError`], whose message is one line for the operator.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
-        let OpenedDir { mut writer, read_state, mut maintenance, lock } = open(vfs, &options)?;
+        let OpenedDir { mut writer, read_state, mut maintenance, lock } =
+            open(vfs.clone(), &options)?;
         let (status, pool) = (writer.status(), writer.pool());
         let queue = Arc::new(WriteQueue::new(options, status.clone(), read_state.clone()));
         let weak_queue = Arc::downgrade(&queue);
@@ -87,7 +90,7 @@ impl JournalEngine {
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
-        Ok(Self { read_state, status, pool, writer, _lock: lock })
+        Ok(Self { read_state, status, pool, writer, vfs, _lock: lock })
     }
 
     /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
@@ -97,10 +100,15 @@ impl JournalEngine {
     /// Returns [`OpenError`].
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
-        let OpenedDir { writer, read_state, maintenance, lock } = open(vfs, &options)?;
+        let OpenedDir { writer, read_state, maintenance, lock } = open(vfs.clone(), &options)?;
         let (status, pool) = (writer.status(), writer.pool());
         let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
-        Ok(Self { read_state, status, pool, writer, _lock: lock })
+        Ok(Self { read_state, status, pool, writer, vfs, _lock: lock })
+    }
+
+    /// Quarantines a damaged data file that no read has found yet. Maintenance then rewrites it.
+    pub(crate) fn report_damage(&self, file: &str, reason: &str) {
+        self.read_state.report_damage(file, reason, None);
     }
 
     /// Commits several writes as one group and returns their results.
@@ -225,7 +233,7 @@ impl Engine for JournalEngine {
         from: Offset,
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_state.query().read(log, from, limits)
+        self.read_state.reader(log).query().read(log, from, limits)
     }
 
     fn bounds(&self, log: LogId) -> Option<Bounds> {
@@ -233,19 +241,19 @@ impl Engine for JournalEngine {
     }
 
     fn seek(&self, log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.read_state.query().seek(log, timestamp_ms)
+        self.read_state.reader(log).query().seek(log, timestamp_ms)
     }
 
     fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.read_state.query().last(log, filter)
+        self.read_state.reader(log).query().last(log, filter)
     }
 
     fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.read_state.query().next(log, filter, from)
+        self.read_state.reader(log).query().next(log, filter, from)
     }
 
     fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.read_state.query().count(log, &Search { filter, range, limit: usize::MAX })
+        self.read_state.reader(log).query().count(log, &Search { filter, range, limit: usize::MAX })
     }
 
     fn offsets(
@@ -255,11 +263,11 @@ impl Engine for JournalEngine {
         range: Range<Offset>,
         limit: usize,
     ) -> Result<Vec<Offset>, ReadError> {
-        self.read_state.query().offsets(log, &Search { filter, range, limit })
+        self.read_state.reader(log).query().offsets(log, &Search { filter, range, limit })
     }
 
     fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.read_state.query().subject(log, subject)
+        self.read_state.reader(log).query().subject(log, subject)
     }
 
     fn subjects(
@@ -269,15 +277,35 @@ impl Engine for JournalEngine {
         after: Option<&Subject>,
         limit: usize,
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.read_state.query().subjects(log, filter, after, limit)
+        self.read_state.reader(log).query().subjects(log, filter, after, limit)
     }
 
     fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.read_state.query().appended_since(log, clock_ms)
+        self.read_state.reader(log).query().appended_since(log, clock_ms)
     }
 
     fn clock_ms(&self) -> i64 {
         self.read_state.clocks().engine_ms
+    }
+
+    fn wall_ms(&self) -> Option<i64> {
+        Some(self.read_state.clocks().wall_ms)
+    }
+
+    fn clock_fault(&self) -> Option<ClockFault> {
+        self.read_state.clock.fault()
+    }
+
+    fn accept_clock(&self) {
+        self.read_state.clock.accept();
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        self.read_state.quarantine.entries()
+    }
+
+    fn clear_damage(&self) -> Result<(), String> {
+        self.read_state.quarantine.clear(self.vfs.as_ref()).map_err(|error| error.to_string())
     }
 
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
@@ -311,6 +339,7 @@ impl Engine for JournalEngine {
         };
         let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
+        all.extend(self.read_state.fault_metrics());
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
@@ -337,6 +366,9 @@ impl Engine for JournalEngine {
                 }
             }
             WriterMode::Inline(writer, _) => lock_mutex(writer).close(),
+        }
+        if let Err(error) = self.read_state.quarantine.save(self.vfs.as_ref()) {
+            tracing::error!(%error, "failed to save the list of damage; the log has its entries");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The encoding of WAL groups, frames and entries, and of checkpoint rows. This module does no I/O.
 
-mod codec;
+pub(crate) mod codec;
 pub(crate) mod entry;
 pub mod frame;
 pub mod group;

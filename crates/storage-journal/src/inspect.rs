@@ -100,6 +100,8 @@ pub enum FileRole {
     State,
     /// A pack file, or a dedicated file with its index.
     DataFile,
+    /// An intact file that a newer version of the server has written. It is not corrupt.
+    NewerVersion,
 }
 
 impl FileRole {
@@ -110,19 +112,18 @@ impl FileRole {
                 "The second copy is intact, so the server can start. Back up the data \
                      directory to another disk and check this disk for faults."
             }
-            Self::Wal => {
+            Self::Wal | Self::Manifest | Self::State => {
                 "The server cannot start. Restore the data directory from a backup onto a \
-                     healthy disk. `robust-server storage dump` prints the records that precede \
-                     the corruption."
-            }
-            Self::Manifest | Self::State => {
-                "The server cannot start. Restore the data directory from a backup onto a \
-                     healthy disk."
+                 healthy disk, or run `robust-server storage repair` to continue without the \
+                 damaged data."
             }
             Self::DataFile => {
-                "The server can start and serves all records except those in the corrupt \
-                     region. To recover them, restore the data directory from a backup onto a \
-                     healthy disk."
+                "Readers skip the records in the corrupt region. Restore the data directory \
+                 from a backup onto a healthy disk, or run `robust-server storage repair` to \
+                 continue without them."
+            }
+            Self::NewerVersion => {
+                "The file is not corrupt. Use the server version that wrote the data directory."
             }
         }
     }
@@ -158,7 +159,9 @@ impl DataDir {
 }
 
 fn is_journal_file(name: &str) -> bool {
-    name == "CURRENT" || [".seg", ".manifest"].iter().any(|end| name.ends_with(end))
+    name == "CURRENT"
+        || crate::wal::durable_mark::parse_name(name).is_some()
+        || [".seg", ".manifest"].iter().any(|end| name.ends_with(end))
 }
 
 /// Converts a manifest error to a [`Corruption`].
@@ -178,7 +181,11 @@ fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
             0,
             "the file is referenced by CURRENT but missing".to_owned(),
         ),
-        manifest::OpenError::TooNew { name, .. } => (name.clone(), 0, error.to_string()),
+        manifest::OpenError::TooNew { name, .. }
+        | manifest::OpenError::UnknownEdit { name, .. } => {
+            let (file, reason) = (name.clone(), error.to_string());
+            return Corruption { file, position: 0, reason, part: FileRole::NewerVersion };
+        }
     };
     Corruption { file, position, reason, part: FileRole::Manifest }
 }

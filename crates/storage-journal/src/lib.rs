@@ -4,13 +4,17 @@
 //! The modules form layers, listed here from top to bottom:
 //!
 //! ```text
+//!  offline_repair  verifies a data directory and repairs all of its damage
 //!  inspect         offline listing, verification and reading of a data directory
 //!  engine          the `Engine` implementation and its threads
 //!  open            loads the checkpoint and replays the WAL
+//!  repair          rebuilds a directory whose WAL, checkpoint or manifest is damaged
 //!  writer          the write queue and the group-commit thread
 //!  maintenance     flushes segments to data files, merges them and writes checkpoints
 //!  read_state      the index, segments and tail cache that readers share with the writer
 //!  manifest        the list of valid data files and state tables
+//!  quarantine      the durable list of damage, and the damaged files
+//!  clock           the engine clock, and the checks of the system clock
 //!  wal             segments, recovery and the pool of free segments
 //!  files           data files and state tables
 //!  format          encoding of groups, frames, entries and rows
@@ -20,6 +24,7 @@
 //! All disk access goes through [`vfs::Vfs`], so the whole engine can run on the simulated disk in
 //! [`sim`]. `docs/internals/storage.md` describes the design and its invariants.
 
+mod clock;
 mod engine;
 pub mod files;
 pub mod format;
@@ -28,10 +33,13 @@ pub mod inspect;
 mod maintenance;
 pub mod manifest;
 mod metrics;
+mod offline_repair;
 mod open;
 mod options;
+mod quarantine;
 pub mod random;
 mod read_state;
+mod repair;
 mod stats;
 mod status;
 pub mod wal;
@@ -41,5 +49,7 @@ mod writer;
 pub use engine::JournalEngine;
 pub use fs::{sim, vfs};
 pub use metrics::{HistogramSummary, MetricsSnapshot, QueueStats};
+pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
-pub use options::Options;
+pub use options::{OnDamage, Options};
+pub use repair::RepairError;

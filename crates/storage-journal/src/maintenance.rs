@@ -36,7 +36,8 @@ use crate::maintenance::merge::FileInfo;
 use crate::maintenance::throttle::CopyThrottle;
 use crate::manifest::checkpoint::Checkpoint;
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
-use crate::options::MaintenanceOptions;
+use crate::options::{MaintenanceOptions, OnDamage};
+use crate::quarantine;
 use crate::read_state::{Counters, ReadState};
 use crate::status::WriterStatus;
 use crate::wal::Segments;
@@ -44,7 +45,7 @@ use crate::wal::pool::SegmentPool;
 use crate::wal::reserve::ReserveDemand;
 
 /// The maximum number of dedicated files that one flush or merge creates.
-const DEDICATED_FILES_MAX: usize = 64;
+pub(crate) const DEDICATED_FILES_MAX: usize = 64;
 /// How long size-tiered merges are suspended after one failed on a full disk.
 const TIERS_RETRY: Duration = Duration::from_secs(60);
 /// A data file is rewritten when the percentage of live records falls below this value.
@@ -91,6 +92,8 @@ pub(crate) struct Maintenance {
     no_tiers_before: Option<Instant>,
     /// `true` if the current step only reduces the file count and must not use the reserve.
     optional: bool,
+    /// `true` once the data files have been compared with their lengths in the manifest.
+    lengths_checked: bool,
     /// `true` if the current series of failures has been logged.
     failure_logged: bool,
 }
@@ -165,6 +168,7 @@ impl Maintenance {
             not_before: None,
             no_tiers_before: None,
             optional: false,
+            lengths_checked: false,
             failure_logged: false,
         };
         maintenance.update_reserve_metric();
@@ -173,6 +177,8 @@ impl Maintenance {
 
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
+        // A failure is reported by the next checkpoint, which requires the saved list.
+        let _ = self.read_state.quarantine.save(self.vfs.as_ref());
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
         }
@@ -246,6 +252,9 @@ impl Maintenance {
 
     fn next_step(&mut self, sync_barrier: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
         self.optional = false;
+        if !std::mem::replace(&mut self.lengths_checked, true) {
+            self.check_lengths();
+        }
         if let Some(last) = self.last_segment_to_flush() {
             self.flush(last, sync_barrier)?;
             return Ok(true);
@@ -256,14 +265,55 @@ impl Maintenance {
             self.touched.extend(state.take_touched_files().into_iter().map(FileId));
         }
         if !self.dead.is_empty()
+            || self.checkpoint.is_damaged()
             || self.read_state.state().changed_rows() > self.options.changed_rows
         {
             self.save(None, sync_barrier)?;
             return Ok(true);
         }
+        if let Some(damaged) = self.damaged_file() {
+            self.optional = true;
+            let merged = self.merge(&[damaged], sync_barrier);
+            self.no_tiers_before = merged.is_err().then(|| Instant::now() + TIERS_RETRY);
+            return merged.map(|()| true);
+        }
         let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
         self.merge(&data_files, sync_barrier)?;
         Ok(true)
+    }
+
+    /// Quarantines the data files that are missing or do not have their recorded length.
+    fn check_lengths(&self) {
+        let Some(manifest) = &self.manifest else { return };
+        for (id, meta) in &manifest.content().data_files {
+            let names = data_file::names(*id, meta.kind);
+            let reason = match names
+                .map(|name| self.vfs.open(&name)?.length())
+                .sum::<io::Result<u64>>()
+            {
+                Ok(bytes) if bytes == meta.bytes => continue,
+                Ok(bytes) => format!("the data file has {bytes} bytes instead of {}", meta.bytes),
+                Err(error) if vfs::is_damage(&error) => {
+                    format!("failed to open the data file: {error}")
+                }
+                Err(_) => continue,
+            };
+            if let Some(name) = data_file::names(*id, meta.kind).next() {
+                self.read_state.report_damage(&name, &reason, None);
+            }
+        }
+    }
+
+    /// Returns a quarantined data file, whose intact records must be copied to a new file.
+    fn damaged_file(&self) -> Option<FileInfo> {
+        let listed = &self.manifest.as_ref()?.content().data_files;
+        let is_suspended = self.no_tiers_before.is_some_and(|time| Instant::now() < time);
+        if is_suspended || self.pool.reserve.is_released() {
+            return None;
+        }
+        self.read_state.quarantine.data_files().into_iter().find_map(|id| {
+            listed.get(&id).map(|meta| FileInfo { id, kind: meta.kind, bytes: meta.bytes })
+        })
     }
 
     fn on_step_failed(&mut self, error: &MaintenanceError) {
@@ -288,8 +338,10 @@ impl Maintenance {
         let (_, current) = self.segments.range()?;
         let sealed = self.read_state.waiting_segments();
         let allowed = self.options.segments as u64;
-        // On a full disk, flush every sealed segment.
-        let full = self.status.health_state.health() == Health::Full;
+        // On a full disk, or if one of them is damaged, flush every sealed segment.
+        let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed);
+        let full = self.status.health_state.health() == Health::Full
+            || (current - sealed..current).contains(&damaged);
         if sealed <= allowed && !(full && sealed > 0) {
             return None;
         }
@@ -311,13 +363,15 @@ impl Maintenance {
             (self.options.dedicated_min_bytes, DEDICATED_FILES_MAX),
             flush::measure,
         );
-        let mut written = Vec::new();
+        let (mut written, mut skipped) = (Vec::new(), Vec::new());
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, ranges) in data_files {
             let id = self.next_id()?;
             let both = (&self.vfs, self.read_state.as_ref());
             let from = (ranges.as_slice(), segment_id);
-            match flush::write(both, (id, kind), from, &mut |bytes| limiter.take(bytes)) {
+            match flush::write(both, (id, kind), from, &mut skipped, &mut |bytes| {
+                limiter.take(bytes)
+            }) {
                 Ok(data_file) => {
                     self.page_cache.add(self.vfs.as_ref(), &data_file);
                     written.push(data_file);
@@ -328,6 +382,7 @@ impl Maintenance {
                 }
             }
         }
+        flush::discard(&self.read_state, &skipped);
         self.install(written)?;
         self.save(Some(last + 1), sync_barrier)?;
         Counters::add(&self.read_state.counters.flushes, 1);
@@ -383,6 +438,9 @@ impl Maintenance {
         let (rows, lsn) = {
             let mut state = self.read_state.state_mut();
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
+            if self.checkpoint.is_damaged() {
+                state.mark_all_dirty();
+            }
             (state.take_rows(), state.applied())
         };
         let done = self.save_rows(&rows, (lsn, wal_oldest), sync_barrier);
@@ -403,6 +461,8 @@ impl Maintenance {
         if !sync_barrier() {
             return Err(MaintenanceError::WalSync);
         }
+        // The checkpoint can remove damaged records, so their report must be durable first.
+        self.read_state.quarantine.save(self.vfs.as_ref())?;
         self.start_boot()?;
         let (boot, sequence) = (self.boot, &mut self.sequence);
         let next_id = || {
@@ -446,6 +506,9 @@ impl Maintenance {
             }
             return Err(error.into());
         }
+        for (name, reason) in checkpoint.damage() {
+            self.read_state.report_damage(name, reason, None);
+        }
         self.checkpoint = checkpoint;
         self.after_save(&kinds, &gone);
         if let Some(oldest) = wal_oldest {
@@ -468,10 +531,16 @@ impl Maintenance {
         Counters::add(&self.read_state.counters.checkpoints, 1);
         self.unlisted.clear();
         self.dead.clear();
+        let damaged = self.read_state.quarantine.data_files();
         for (id, kind) in data_files {
             self.logs.remove(id);
             self.read_state.data_files.remove(*id);
-            flush::remove(self.vfs.as_ref(), *id, *kind);
+            if damaged.contains(id) {
+                data_file::names(*id, *kind)
+                    .for_each(|name| quarantine::set_aside(self.vfs.as_ref(), &name));
+            } else {
+                flush::remove(self.vfs.as_ref(), *id, *kind);
+            }
         }
         self.remove_tables(tables);
     }
@@ -547,7 +616,7 @@ impl Maintenance {
         data_files: &[FileInfo],
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
-        let Ok(sources) = merge::sources(&self.read_state, data_files) else { return Ok(()) };
+        let sources = merge::sources(&self.read_state, data_files);
         let replaced: Vec<_> = sources
             .iter()
             .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
@@ -562,12 +631,14 @@ impl Maintenance {
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
             return Ok(());
         }
-        let mut written = Vec::new();
+        let (mut written, mut skipped) = (Vec::new(), Vec::new());
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, sources) in parts {
             let id = self.next_id()?;
             let both = (&self.vfs, self.read_state.as_ref());
-            match merge::write(both, (id, kind), &sources, &mut |bytes| limiter.take(bytes)) {
+            match merge::write(both, (id, kind), &sources, &mut skipped, &mut |bytes| {
+                limiter.take(bytes)
+            }) {
                 Ok(data_file) => {
                     data_file
                         .iter()
@@ -592,6 +663,7 @@ impl Maintenance {
                 bytes: data_file.bytes,
             })
             .collect();
+        flush::discard(&self.read_state, &skipped);
         self.replace(&replaced, written);
         for data_file in new {
             if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
@@ -601,6 +673,9 @@ impl Maintenance {
         for data_file in data_files {
             self.live_records_after_merge.remove(&data_file.id);
             self.unmergeable.remove(&data_file.id);
+            if !self.read_state.state().uses_file(data_file.id.0) {
+                self.dead.insert(data_file.id);
+            }
         }
         self.save(None, sync_barrier)?;
         Counters::add(&self.read_state.counters.merges, 1);
@@ -679,13 +754,20 @@ pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
     }
 }
 
-/// Returns the first file that the manifest references but that does not exist.
+/// Returns `true` for a data file or a state table, which can exist only if a manifest does.
+pub(crate) fn needs_manifest(name: &str) -> bool {
+    data_file::parse_name(name).is_some() || name.ends_with(".state")
+}
+
+/// Returns the first file that the manifest references but that does not exist. With
+/// [`OnDamage::Quarantine`], missing data files are left to the first maintenance step.
 pub(crate) fn first_missing_file(
     vfs: &dyn Vfs,
     content: &ManifestState,
+    on_damage: OnDamage,
 ) -> io::Result<Option<String>> {
     let names: HashSet<String> = vfs.list("")?.into_iter().collect();
-    let data_files = content.data_files.iter();
+    let data_files = content.data_files.iter().filter(|_| on_damage == OnDamage::Fail);
     let data_files = data_files.flat_map(|(id, data_file)| data_file::names(*id, data_file.kind));
     let tables = content.state.iter().map(|file| state_table::name(file.id));
     Ok(data_files.chain(tables).find(|name| !names.contains(name)))

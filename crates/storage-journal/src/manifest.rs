@@ -59,12 +59,14 @@ pub(crate) mod checkpoint;
 mod content;
 mod layout;
 mod read;
+mod repair;
 mod replace;
 
 pub use content::{DataFileMeta, Edit, EditError, ManifestState, StateFile};
 pub(crate) use layout::name as file_name;
 pub(crate) use read::benign_corruptions;
 pub use read::{ManifestCorruption, OpenError, read};
+pub(crate) use repair::{rewrite, salvage};
 
 use std::io;
 use std::sync::Arc;

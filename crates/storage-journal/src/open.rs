@@ -13,10 +13,13 @@ use crate::maintenance::{self, Maintenance, RecoveredFiles};
 use crate::manifest::checkpoint::Checkpoint;
 pub use crate::manifest::checkpoint::LoadError;
 use crate::manifest::{self, Manifest};
-use crate::options::Options;
+use crate::options::{OnDamage, Options};
+use crate::quarantine::Quarantine;
 use crate::random::Random;
 use crate::read_state::ReadState;
+use crate::repair::{self, RepairError};
 use crate::wal::recovery;
+use crate::wal::segment::HeaderError;
 use crate::writer::WalWriter;
 
 /// The name of the file that a server locks while it uses the data directory.
@@ -43,6 +46,9 @@ pub enum OpenError {
     /// A file that the manifest references is missing.
     #[error("the data directory is corrupt: {0} is missing")]
     Missing(String),
+    /// The directory is damaged and cannot be repaired.
+    #[error("failed to repair the damage: {0}")]
+    Repair(#[source] RepairError),
     /// A background thread cannot be started.
     #[error("failed to start a storage thread: {0}")]
     Thread(#[source] io::Error),
@@ -68,41 +74,35 @@ fn describe_manifest(error: &manifest::OpenError) -> String {
 fn describe_state(error: &LoadError) -> String {
     match error {
         LoadError::Table(state_table::ReadError::Io { source, .. }) => format!("{error}: {source}"),
-        LoadError::Table(
-            state_table::ReadError::Corrupt { .. } | state_table::ReadError::TooNew { .. },
-        )
-        | LoadError::Row(_) => format!("the checkpoint is corrupt: {error}"),
+        LoadError::Table(state_table::ReadError::Corrupt { .. }) => {
+            format!("the checkpoint is corrupt: {error}")
+        }
+        LoadError::Table(state_table::ReadError::TooNew { .. }) => error.to_string(),
+        LoadError::Row(_) => format!("the checkpoint requires a newer server version: {error}"),
     }
 }
 
 impl OpenError {
-    /// Returns `true` if durable data is corrupt, missing or too new, so that a retry will not
-    /// help.
+    /// Returns `true` if durable data is corrupt, missing or on a bad sector, so that a repair can
+    /// help. A file of a newer version is not corrupt.
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Recovery(error) => match error {
-                recovery::OpenError::Corrupt { .. }
-                | recovery::OpenError::Header { .. }
-                | recovery::OpenError::Replay { .. } => true,
-                recovery::OpenError::Io { .. } => false,
+                recovery::OpenError::Corrupt { .. } => true,
+                recovery::OpenError::Header { reason, .. } => {
+                    !matches!(reason, HeaderError::TooNew { .. })
+                }
+                recovery::OpenError::Replay { .. } => false,
+                recovery::OpenError::Io { source, .. } => vfs::is_media_error(source),
             },
-            Self::Manifest(error) => match error {
-                manifest::OpenError::Io { .. } => false,
-                manifest::OpenError::CurrentMissing { .. }
-                | manifest::OpenError::ManifestMissing { .. }
-                | manifest::OpenError::CurrentOld { .. }
-                | manifest::OpenError::Corrupt { .. }
-                | manifest::OpenError::TooNew { .. } => true,
-            },
-            Self::State(error) => match error {
-                LoadError::Table(state_table::ReadError::Io { .. }) => false,
-                LoadError::Table(
-                    state_table::ReadError::Corrupt { .. } | state_table::ReadError::TooNew { .. },
-                )
-                | LoadError::Row(_) => true,
-            },
+            Self::Manifest(error) => error.damaged_file().is_some(),
+            Self::State(LoadError::Table(error)) => error.is_damage(),
             Self::Missing(_) => true,
-            Self::InUse | Self::NotWritable(_) | Self::Thread(_) => false,
+            Self::State(LoadError::Row(_))
+            | Self::InUse
+            | Self::NotWritable(_)
+            | Self::Repair(_)
+            | Self::Thread(_) => false,
         }
     }
 }
@@ -115,21 +115,42 @@ pub(crate) struct OpenedDir {
     pub(crate) lock: Box<dyn Lock>,
 }
 
+/// Opens the directory. With [`OnDamage::Quarantine`], a damaged directory is rebuilt first.
 pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, OpenError> {
-    let lock = vfs.lock(LOCK_FILE).map_err(|error| {
+    let lock = lock(vfs.as_ref())?;
+    let (writer, read_state, maintenance) = match recover(vfs.clone(), options) {
+        Err(error) if error.is_corruption() && options.on_damage == OnDamage::Quarantine => {
+            tracing::error!("{error}; repairing the damage");
+            repair::rebuild(&vfs, options).map_err(OpenError::Repair)?;
+            recover(vfs, options)
+        }
+        recovered => recovered,
+    }?;
+    Ok(OpenedDir { writer, read_state, maintenance, lock })
+}
+
+/// Takes the lock of the directory.
+pub(crate) fn lock(vfs: &dyn Vfs) -> Result<Box<dyn Lock>, OpenError> {
+    vfs.lock(LOCK_FILE).map_err(|error| {
         if error.kind() == io::ErrorKind::WouldBlock {
             OpenError::InUse
         } else {
             OpenError::NotWritable(error)
         }
-    })?;
+    })
+}
+
+fn recover(
+    vfs: Arc<dyn Vfs>,
+    options: &Options,
+) -> Result<(WalWriter, Arc<ReadState>, Maintenance), OpenError> {
     let opening = Manifest::begin(vfs.clone()).map_err(OpenError::Manifest)?;
     let content = opening.as_ref().map(|opening| opening.content().clone());
     let mut state = State::new();
     let mut checkpoint = Checkpoint::default();
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
     if let Some(content) = &content {
-        let missing = maintenance::first_missing_file(vfs.as_ref(), content);
+        let missing = maintenance::first_missing_file(vfs.as_ref(), content, options.on_damage);
         if let Some(name) = missing.map_err(OpenError::NotWritable)? {
             return Err(OpenError::Missing(name));
         }
@@ -139,10 +160,22 @@ pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, Op
         for (id, data_file) in &content.data_files {
             data_files.add(*id, data_file.kind);
         }
+    } else {
+        let names = vfs.list("").map_err(OpenError::NotWritable)?;
+        if names.iter().any(|name| maintenance::needs_manifest(name)) {
+            return Err(OpenError::Missing("the manifest".to_owned()));
+        }
     }
+    let quarantine = Quarantine::load(vfs.as_ref(), (options.wall_clock)()).map_err(|source| {
+        from_recovery_error(recovery::OpenError::Io {
+            what: "reading the list of damage".into(),
+            source,
+        })
+    })?;
     let known = content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
-    let (writer, read_state) = WalWriter::open(vfs.clone(), options, (state, data_files), known)
-        .map_err(from_recovery_error)?;
+    let (writer, read_state) =
+        WalWriter::open(vfs.clone(), options, (state, data_files, quarantine), known)
+            .map_err(from_recovery_error)?;
     // Recovery has synced the directory, so obsolete manifests and unreferenced files can be
     // removed.
     let manifest = opening.map(manifest::PendingOpen::finish).transpose();
@@ -155,7 +188,7 @@ pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, Op
     let policy = options.maintenance();
     let maintenance =
         Maintenance::new(vfs, read_state.clone(), shared, policy, (recovered, dir_id));
-    Ok(OpenedDir { writer, read_state, maintenance, lock })
+    Ok((writer, read_state, maintenance))
 }
 
 fn from_recovery_error(error: recovery::OpenError) -> OpenError {

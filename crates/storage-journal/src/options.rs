@@ -2,6 +2,15 @@
 
 use std::time::Duration;
 
+/// What a startup does if the WAL, the checkpoint or the manifest is damaged, or a file is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnDamage {
+    /// The startup fails and changes nothing.
+    Fail,
+    /// The startup quarantines the damage and continues with the remaining data.
+    Quarantine,
+}
+
 /// The settings of the journal engine. The server derives them from its `[storage]` section.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -35,6 +44,12 @@ pub struct Options {
     pub commit_marker_interval: Duration,
     /// The retry interval after the disk was full or a maintenance step failed.
     pub full_retry_interval: Duration,
+    /// The response to damage at startup. Damage that a read finds is always quarantined.
+    pub on_damage: OnDamage,
+    /// The largest forward step of the system clock that is plausible.
+    pub max_downtime: Duration,
+    /// The time after which an implausible system clock is accepted.
+    pub clock_grace_period: Duration,
     /// The seed for segment UUIDs. It must be random and differ between startups.
     pub seed: u128,
     /// Returns the Unix time in milliseconds. The clock may be stepped while the journal is open.
@@ -59,6 +74,9 @@ impl Default for Options {
             ack_sync_interval: Duration::from_secs(1),
             commit_marker_interval: Duration::from_secs(1),
             full_retry_interval: Duration::from_secs(1),
+            on_damage: OnDamage::Fail,
+            max_downtime: Duration::from_secs(30 * 24 * 3600),
+            clock_grace_period: Duration::from_secs(3600),
             seed: 0,
             wall_clock: || 0,
         }
@@ -66,6 +84,11 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns [`Self::max_downtime`] in milliseconds.
+    pub(crate) fn max_downtime_ms(&self) -> i64 {
+        i64::try_from(self.max_downtime.as_millis()).unwrap_or(i64::MAX)
+    }
+
     /// Returns the settings for maintenance.
     pub(crate) fn maintenance(&self) -> MaintenanceOptions {
         MaintenanceOptions {

@@ -1,22 +1,25 @@
 //! The state that readers share with the WAL writer: the index, the segments and the tail cache.
 
+mod log_reader;
+
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{
     Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
 };
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::filter::Filter;
-use storage::state::memory_metric;
-use storage::state::query::{BatchSource, FetchError, Query, Search};
-use storage::state::{DeletedOffsets, Extent, LocatedBatch, State};
-use storage::{EngineStats, Health, LogId, Metric, Offset, ReadError, StoredBatch};
 
+use storage::state::State;
+use storage::state::memory_metric;
+use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
+
+pub(crate) use self::log_reader::LogReader;
+use crate::clock::Clock;
 use crate::files::cache::{CacheStats, DataFileCache};
-use crate::format::entry;
+use crate::quarantine::Quarantine;
 use crate::wal::{BatchLocation, Clocks, Segments};
 use crate::write_throttle::WriteThrottle;
 
@@ -34,9 +37,10 @@ pub(crate) struct ReadState {
     throttle: WriteThrottle,
     /// Wakes the maintenance thread.
     pub(crate) maintenance_signal: Signal,
-    /// The time and the engine clock at startup.
-    started: (Instant, i64),
-    wall_clock: fn() -> i64,
+    pub(crate) clock: Clock,
+    pub(crate) quarantine: Quarantine,
+    /// The newest segment in which a read has found damage, or 0. It is flushed early.
+    pub(crate) damaged_segment: AtomicU64,
 }
 
 /// Wakes or stops a background thread.
@@ -142,9 +146,9 @@ impl Counters {
 impl ReadState {
     pub(crate) fn new(
         state: State<BatchLocation>,
-        (segments, data_files): (Segments, DataFileCache),
+        (segments, data_files, quarantine): (Segments, DataFileCache, Quarantine),
         (cache_bytes, throttle): (usize, WriteThrottle),
-        (engine_ms, wall_clock): (i64, fn() -> i64),
+        clock: Clock,
     ) -> Self {
         Self {
             state: RwLock::new(state),
@@ -155,8 +159,9 @@ impl ReadState {
             needed_from: AtomicU64::new(0),
             throttle,
             maintenance_signal: Signal::default(),
-            started: (Instant::now(), engine_ms),
-            wall_clock,
+            clock,
+            quarantine,
+            damaged_segment: AtomicU64::new(0),
         }
     }
 
@@ -197,8 +202,20 @@ impl ReadState {
         }
     }
 
-    pub(crate) fn query(&self) -> Query<'_, BatchLocation, Self> {
-        Query { state: &self.state, source: self }
+    /// Returns a reader of a log that quarantines and skips damage.
+    pub(crate) fn reader(&self, log: LogId) -> LogReader<'_> {
+        LogReader::new(self, Some(log))
+    }
+
+    /// Returns a reader that fails on damaged records.
+    pub(crate) fn strict_reader(&self) -> LogReader<'_> {
+        LogReader::new(self, None)
+    }
+
+    /// Quarantines damage, and wakes maintenance to save the report and to rewrite the file.
+    pub(crate) fn report_damage(&self, file: &str, reason: &str, lost: Option<LostOffsets>) {
+        self.quarantine.record(file, reason, lost, self.clocks().wall_ms);
+        self.maintenance_signal.notify();
     }
 
     /// Returns the metrics for disk usage, maintenance and caches.
@@ -299,97 +316,33 @@ impl ReadState {
         ]
     }
 
-    /// Returns the current engine clock and wall clock.
+    /// Returns the metrics for damage and for the system clock.
+    pub(crate) fn fault_metrics(&self) -> [Metric; 3] {
+        let (entries, lost) = self.quarantine.totals();
+        let skew_ms = self.clock.fault().map_or(0, |fault| fault.skew_ms);
+        let metric = |name, help, value| Metric { name, help, value };
+        [
+            metric(
+                "damaged_ranges",
+                "Number of damaged ranges that have not been cleared.",
+                entries as f64,
+            ),
+            metric(
+                "lost_offsets",
+                "Number of offsets that those ranges have certainly lost.",
+                lost as f64,
+            ),
+            metric(
+                "clock_skew_seconds",
+                "The system clock minus the trusted time, or 0 if the clock is plausible.",
+                skew_ms as f64 / 1000.0,
+            ),
+        ]
+    }
+
+    /// Returns the current engine clock and the trusted wall clock.
     pub(crate) fn clocks(&self) -> Clocks {
-        let (instant, engine_ms) = self.started;
-        let passed = i64::try_from(instant.elapsed().as_millis()).unwrap_or(i64::MAX);
-        Clocks { engine_ms: engine_ms.saturating_add(passed), wall_ms: (self.wall_clock)() }
-    }
-}
-
-impl ReadState {
-    /// Reads a batch from the WAL or from memory.
-    pub(crate) fn fetch_at(&self, location: &BatchLocation) -> Result<Bytes, FetchError> {
-        let (segment, position, length) = match location {
-            BatchLocation::Memory(bytes) => return Ok(Bytes::clone(bytes)),
-            BatchLocation::Disk { segment, position, length } => (*segment, *position, *length),
-        };
-        let segment = self.segments.get(segment.into()).ok_or(FetchError::Moved)?;
-        let unreadable = |error: String| FetchError::Failed(ReadError::Unreadable(error));
-        let frame = segment.read_frame(position.into(), length as usize);
-        let frame = frame.map_err(|error| unreadable(error.to_string()))?;
-        entry::payload(&frame).map_err(|error| unreadable(error.to_string()))
-    }
-}
-
-impl BatchSource<BatchLocation> for ReadState {
-    fn fetch(&self, log: LogId, found: &LocatedBatch<BatchLocation>) -> Result<Bytes, FetchError> {
-        let mut cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bytes) = cached.get((log, found.base)) {
-            return Ok(bytes);
-        }
-        drop(cached);
-        self.fetch_at(&found.location)
-    }
-
-    fn read(
-        &self,
-        extent: &Extent,
-        from: Offset,
-        max_bytes: usize,
-    ) -> Result<Vec<StoredBatch>, FetchError> {
-        self.data_files.read(extent, from, max_bytes)
-    }
-
-    fn next(
-        &self,
-        extent: &Extent,
-        filter: &Filter,
-        from: Offset,
-        hidden: &DeletedOffsets,
-    ) -> Result<Option<Offset>, FetchError> {
-        self.data_files.next(extent, filter, from, hidden)
-    }
-
-    fn last(
-        &self,
-        extent: &Extent,
-        filter: &Filter,
-        before: Offset,
-        hidden: &DeletedOffsets,
-    ) -> Result<Option<Offset>, FetchError> {
-        self.data_files.last(extent, filter, before, hidden)
-    }
-
-    fn offsets(
-        &self,
-        extent: &Extent,
-        search: &Search<'_>,
-        hidden: &DeletedOffsets,
-    ) -> Result<Vec<Offset>, FetchError> {
-        self.data_files.offsets(extent, search, hidden)
-    }
-
-    fn count(
-        &self,
-        extent: &Extent,
-        search: &Search<'_>,
-        hidden: &DeletedOffsets,
-    ) -> Result<u64, FetchError> {
-        self.data_files.count(extent, search, hidden)
-    }
-
-    fn at_or_after(
-        &self,
-        extent: &Extent,
-        from: Offset,
-        timestamp_ms: i64,
-    ) -> Result<Option<StoredBatch>, FetchError> {
-        self.data_files.at_or_after(extent, from, timestamp_ms)
-    }
-
-    fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError> {
-        self.data_files.appended_since(extent, clock_ms)
+        self.clock.now()
     }
 }
 

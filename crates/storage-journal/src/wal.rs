@@ -8,6 +8,7 @@
 //! created on demand grows ahead of its groups. Most fsyncs then need no metadata update, and a
 //! full disk is detected before a group is partly written.
 
+pub(crate) mod durable_mark;
 mod location;
 pub(crate) mod pool;
 pub(crate) mod preallocator;
@@ -39,6 +40,15 @@ const CLOCK_STEP_MS: i64 = 60_000;
 const ALLOCATE_AHEAD_BYTES: u64 = 4 << 20;
 /// The maximum space at the end of a growing segment that is kept for control writes.
 const HEADROOM_BYTES: u64 = 256 << 10;
+
+/// The largest backward step of the system clock that is plausible. It exceeds [`CLOCK_STEP_MS`],
+/// which is the precision of the stored wall clock.
+const STEP_BACK_MS_MAX: i64 = 5 * 60_000;
+
+/// Returns `true` if a downtime or an ordinary adjustment explains this step of the system clock.
+pub(crate) fn is_plausible_step(step_ms: i64, max_downtime_ms: i64) -> bool {
+    (-STEP_BACK_MS_MAX..=max_downtime_ms).contains(&step_ms)
+}
 
 /// Engine clock and wall clock, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

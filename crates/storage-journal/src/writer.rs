@@ -38,15 +38,18 @@ use storage::state::State;
 use storage::state::planner::{PlanStep, Planner};
 use storage::{Health, Op, SubmitError, WriteMode};
 
+use crate::clock::Clock;
 use crate::files::cache::DataFileCache;
 use crate::format::entry;
 use crate::format::group::{ALIGN, GroupBuilder};
 use crate::fs::vfs::Vfs;
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::quarantine::Quarantine;
 use crate::random::Random;
 use crate::read_state::{Counters, ReadState};
 use crate::status::WriterStatus;
+use crate::wal::durable_mark::DurableMark;
 use crate::wal::pool::SegmentPool;
 use crate::wal::recovery::{self, OpenError, RecoveryOptions};
 use crate::wal::{
@@ -63,7 +66,7 @@ use crate::writer::syncer::{SyncResult, Syncer};
 
 /// The number of offsets that a non-durable log reserves in advance, so that no offset is reused
 /// after a crash.
-const LEASE: u64 = 1 << 20;
+pub(crate) const LEASE: u64 = 1 << 20;
 /// The capacity in bytes that a group buffer keeps between commits.
 const BUFFER_BYTES: usize = 2 << 20;
 /// A batch of at least this size that fills most of its group shares the group's buffer with the
@@ -71,6 +74,8 @@ const BUFFER_BYTES: usize = 2 << 20;
 const SHARED_BYTES: usize = 64 << 10;
 /// How often an idle writer checks whether the wall clock has been stepped.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often an idle writer stores the time, so that its uptime does not count as downtime.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3600);
 /// The space that must be available before data writes resume after a full disk.
 const RESUME_BYTES: usize = 1 << 20;
 
@@ -91,6 +96,9 @@ pub(crate) struct WalWriter {
     sync_at: Option<Instant>,
     /// When the next commit marker is due.
     commit_marker_at: Option<Instant>,
+    /// When the next commit marker is due although nothing has been written.
+    heartbeat_at: Instant,
+    durable_mark: DurableMark,
     /// When to check again whether a full disk has space.
     retry_at: Option<Instant>,
     /// The length of the current segment file at the last update of the disk usage.
@@ -104,7 +112,7 @@ impl WalWriter {
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         options: &Options,
-        (mut state, data_files): (State<BatchLocation>, DataFileCache),
+        (mut state, data_files, quarantine): (State<BatchLocation>, DataFileCache, Quarantine),
         (oldest, checkpoint_lsn): (u64, u64),
     ) -> Result<(Self, Arc<ReadState>), OpenError> {
         let start = RecoveryOptions {
@@ -114,6 +122,7 @@ impl WalWriter {
             },
             uuids: Random::new(options.seed),
             wall_ms: (options.wall_clock)(),
+            max_downtime_ms: options.max_downtime_ms(),
             oldest,
             checkpoint_lsn,
         };
@@ -125,9 +134,9 @@ impl WalWriter {
             options.flush_bytes_per_second,
         );
         let limits = (options.tail_cache_bytes, throttle);
-        let clocks = (clocks.engine_ms, options.wall_clock);
+        let stores = (wal.segments(), data_files, quarantine);
         let read_state =
-            Arc::new(ReadState::new(state, (wal.segments(), data_files), limits, clocks));
+            Arc::new(ReadState::new(state, stores, limits, Clock::new(clocks, options)));
         read_state.needed_from.store(oldest, Ordering::Relaxed);
         let writer = Self {
             wal,
@@ -140,6 +149,8 @@ impl WalWriter {
             spare: Vec::new(),
             sync_at: None,
             commit_marker_at: None,
+            heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL,
+            durable_mark: DurableMark::default(),
             retry_at: None,
             noted_length: 0,
             finished: FinishedWrites::default(),
@@ -370,7 +381,7 @@ impl WalWriter {
         if self.wal.wants_roll(group.length()) {
             self.roll(priority)?;
         }
-        self.roll_if_clock_stepped()?;
+        self.roll_early()?;
         self.wal.grow(group.length(), priority)?;
         let clocks = self.clocks();
         self.wal.write(group, clocks).map_err(|torn| {
@@ -383,18 +394,20 @@ impl WalWriter {
         })
     }
 
-    /// Starts a new segment if the wall clock has been stepped.
+    /// Starts a new segment if the wall clock has been stepped or the current segment is damaged.
     ///
     /// Recovery estimates the downtime from the wall clock in the newest segment header, and would
-    /// count the step as downtime. This is skipped on a full disk, where the space matters more.
-    fn roll_if_clock_stepped(&mut self) -> Result<(), WriteError> {
+    /// count the step as downtime. A damaged segment must be sealed before it can be flushed. This
+    /// is skipped on a full disk, where the space matters more.
+    fn roll_early(&mut self) -> Result<(), WriteError> {
         let good = self.status.health_state.health() == Health::Good;
-        if !good || !self.wal.has_clock_stepped(self.clocks()) {
+        let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed) == self.wal.segment();
+        if !good || !(damaged || self.wal.has_clock_stepped(self.clocks())) {
             return Ok(());
         }
         match self.roll(AllocPriority::Data) {
             Err(WriteError::NotWritten(error)) => {
-                tracing::debug!(%error, "failed to start a segment after a wall clock step");
+                tracing::debug!(%error, "failed to start a new WAL segment early");
                 Ok(())
             }
             done => done,
@@ -403,7 +416,7 @@ impl WalWriter {
 
     /// Checks for a wall clock step when no group is about to be written.
     fn check_wall_clock(&mut self) {
-        if !self.wal.poisoned() && self.roll_if_clock_stepped().is_err() {
+        if !self.wal.poisoned() && self.roll_early().is_err() {
             self.poison();
         }
     }
@@ -683,6 +696,10 @@ impl WalWriter {
         if due(self.sync_at) {
             self.sync();
         }
+        if now >= self.heartbeat_at {
+            self.heartbeat_at = now + HEARTBEAT_INTERVAL;
+            self.commit_marker_at = Some(now);
+        }
         if due(self.commit_marker_at) {
             self.write_commit_marker();
         }
@@ -693,6 +710,12 @@ impl WalWriter {
             self.status.health_state.clear_full(self.clocks().wall_ms);
         }
         self.check_wall_clock();
+        self.durable_mark.update_if_due(&self.wal, now);
+    }
+
+    /// Records that the current segment holds durable groups, once per segment.
+    pub(crate) fn mark_segment(&mut self) {
+        self.durable_mark.update_for_segment(&self.wal);
     }
 
     /// Runs the idle timers regardless of whether they are due.
@@ -754,6 +777,7 @@ impl WalWriter {
                 }
             }
             self.write_commit_marker();
+            self.durable_mark.update(&self.wal);
         }
         self.closed = true;
     }

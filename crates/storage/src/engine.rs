@@ -378,7 +378,8 @@ pub enum ReadError {
         /// The log end offset.
         end: Offset,
     },
-    /// An I/O error occurred, or the data failed its checksum.
+    /// The records cannot be read at present, for example at the open file limit. Damaged records
+    /// do not cause this error: they are skipped and reported by [`Engine::damage`].
     #[error("failed to read records: {0}")]
     Unreadable(String),
 }
@@ -547,6 +548,53 @@ pub enum Health {
     Poisoned,
 }
 
+/// Damage that the engine has found in one of its files and has quarantined (ADR 40).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// The name of the file in the data directory.
+    pub file: String,
+    /// The problem and, if no offsets are given, its consequence.
+    pub reason: String,
+    /// The records that readers skip because of the damage, if there are any.
+    pub lost: Option<LostOffsets>,
+    /// The Unix time of the detection in milliseconds.
+    pub detected_ms: i64,
+}
+
+/// The offsets of lost records. They are never assigned again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostOffsets {
+    /// The log.
+    pub log: LogId,
+    /// The offsets. The range is not empty.
+    pub offsets: Range<Offset>,
+    /// `false` if the lost data could have contained any number of these offsets, or none.
+    pub is_certain: bool,
+}
+
+impl Damage {
+    /// Describes the damage on one line. `owner` names the stream or queue of the lost records.
+    pub fn describe(&self, owner: Option<&str>) -> String {
+        let Self { file, reason, .. } = self;
+        let Some(LostOffsets { log, offsets, is_certain }) = &self.lost else {
+            return format!("{file}: {reason}");
+        };
+        let owner = owner.map_or_else(|| format!("log {}", log.0), str::to_owned);
+        let (first, last) = (offsets.start, offsets.end.saturating_sub(1));
+        let verb = if *is_certain { "are" } else { "may be" };
+        format!("offsets {first} to {last} of {owner} {verb} lost ({file}: {reason})")
+    }
+}
+
+/// A system clock that the engine does not trust yet (ADR 41).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockFault {
+    /// The system clock minus the time that the engine uses instead, in milliseconds.
+    pub skew_ms: i64,
+    /// The milliseconds until the engine accepts the system clock.
+    pub remaining_ms: u64,
+}
+
 /// A storage engine. All methods may be called from any thread.
 pub trait Engine: Send + Sync + fmt::Debug {
     /// Submits a write. The callback receives the result.
@@ -643,9 +691,43 @@ pub trait Engine: Send + Sync + fmt::Debug {
     fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
 
     /// Returns the engine clock in milliseconds, which is used for ages and deadlines. It starts at
-    /// the wall-clock time of the first start, advances with monotonic time, and counts at most 30
-    /// days of each downtime.
+    /// the wall-clock time of the first start, advances with monotonic time, and counts each
+    /// downtime that is plausible.
     fn clock_ms(&self) -> i64;
+
+    /// Returns the Unix time in milliseconds, or `None` if the engine does not check the system
+    /// clock. During a [`ClockFault`], this time continues from the last trusted one.
+    fn wall_ms(&self) -> Option<i64> {
+        None
+    }
+
+    /// Returns the fault of the system clock, if it has one.
+    fn clock_fault(&self) -> Option<ClockFault> {
+        None
+    }
+
+    /// Ends a [`ClockFault`] by accepting the system clock.
+    fn accept_clock(&self) {}
+
+    /// Returns the damage that has been found and not cleared, oldest first. The list survives a
+    /// restart.
+    fn damage(&self) -> Vec<Damage> {
+        Vec::new()
+    }
+
+    /// Returns the id that `log` has in the underlying engine, which differs for a tenant.
+    fn shared_log(&self, log: LogId) -> LogId {
+        log
+    }
+
+    /// Empties the list of [`Engine::damage`] and deletes the quarantined files.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the failure if a file cannot be deleted.
+    fn clear_damage(&self) -> Result<(), String> {
+        Ok(())
+    }
 
     /// Returns the retention policy of `log`, or `None` if it does not exist.
     fn retention(&self, log: LogId) -> Option<RetentionPolicy>;

@@ -11,6 +11,7 @@
 //! offset_set       bitmaps of deleted and unpinned offsets
 //! checkpoint_rows  the state as rows, for checkpoints
 //! flush            the operations for flushing and merging data files
+//! repair           the operations for removing lost records and rebuilding a damaged state
 //! memory_usage     an estimate of the state's memory
 //! query            reads and searches
 //! ```
@@ -57,6 +58,7 @@ mod offset_set;
 pub mod planner;
 pub mod producers;
 pub mod query;
+mod repair;
 mod retention;
 mod subjects;
 mod wal_batches;

@@ -17,7 +17,7 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::engine::{
-    Bounds, CommitCallback, Committed, CursorState, Engine, EngineStats, LogId, Offset, Op,
+    Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, LogId, Offset, Op,
     ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
     Table, WriteBatch,
 };
@@ -215,6 +215,22 @@ impl Engine for TenantEngine {
 
     fn clock_ms(&self) -> i64 {
         self.engine.clock_ms()
+    }
+
+    /// Returns the damage to the tenant's logs, and the damage that belongs to no log.
+    fn damage(&self) -> Vec<Damage> {
+        let mut all = self.engine.damage();
+        all.retain_mut(|damage| {
+            let Some(lost) = &mut damage.lost else { return true };
+            let is_own = lost.log.0 >> LOG_BITS == u64::from(self.number);
+            lost.log = Self::own_log(lost.log);
+            is_own
+        });
+        all
+    }
+
+    fn shared_log(&self, log: LogId) -> LogId {
+        self.log(log)
     }
 
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {

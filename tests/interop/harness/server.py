@@ -97,15 +97,15 @@ class Server:
         self._held_ports = []
         self.start()
 
-    def start(self):
-        """Starts the server. A restart reuses the ports and the data directory."""
+    def start(self, env=None):
+        """Starts the server with additional variables. A restart reuses the ports and the data directory."""
         self.config.write_text(render(self.data, self.ports, self.workers, self.more, self.tls, self.sections))
         begin = self.log_path.stat().st_size if self.log_path.exists() else 0
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [binary(), "start", "--config", self.config],
                 cwd=self.directory,
-                env=plain_environment(),
+                env=plain_environment() | (env or {}),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -5,16 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meta::{Catalog, Stream};
 use protocol::{Declare, Durability, ExchangeDeclaration, Now, Retention, StreamDeclaration};
-use storage::{Engine, LogId, Op};
+use storage::{Engine, LogId, Op, WriteMode};
 
 use super::handlers::maintenance::SWEEP_INTERVAL;
+use super::options::DefaultStream;
 use super::state::BrokerState;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
 use crate::context::random::next_random;
 use crate::context::sink::NullSink;
 use crate::context::tables::{
-    OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
+    DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
 };
 use crate::event::TimerEvent;
 use crate::queues::shutdown::CleanShutdown;
@@ -27,6 +28,14 @@ use crate::shared::SharedState;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
+
+/// The row of the node table with the limits that the configuration last gave the default stream.
+const DEFAULT_LIMITS_KEY: &[u8] = b"default_stream";
+/// The first offset of a log that replaces a lost one. No log reaches it in practice, so offsets
+/// are not reused.
+const REPLACEMENT_OFFSET: u64 = 1 << 44;
+/// After this many unused log ids in a row, no log with a higher id is assumed to exist.
+const UNUSED_LOG_IDS: u64 = 1 << 16;
 
 pub(super) struct SystemStream {
     pub(super) name: &'static [u8],
@@ -216,6 +225,69 @@ fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError
             wanted.as_str()
         ),
     })
+}
+
+/// Returns the default stream, creating it if necessary.
+///
+/// A configured limit is applied only if it has changed since the last start, so that a change
+/// made at run time survives a restart.
+pub(super) fn default_stream(
+    engine: &Arc<dyn Engine>,
+    catalog: &mut Catalog,
+    random: &mut u64,
+    configured: DefaultStream,
+) -> Result<Stream, OpenError> {
+    let wanted = configured.retention();
+    let limits =
+        [wanted.max_age_ms, wanted.max_bytes].map(|limit| limit.unwrap_or(u64::MAX).to_be_bytes());
+    let before = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
+    let stored = catalog.stream(DEFAULT_STREAM).map(|stream| stream.retention.clone());
+    let mut retention = stored.unwrap_or_else(|| wanted.clone());
+    let [max_age, max_bytes] = &limits;
+    if !before.starts_with(max_age) {
+        retention.max_age_ms = wanted.max_age_ms;
+    }
+    if !before.ends_with(max_bytes) {
+        retention.max_bytes = wanted.max_bytes;
+    }
+    let (partitions, durability) = (configured.partitions.max(1), configured.durability);
+    let wanted = SystemStream { name: DEFAULT_STREAM, partitions, retention, durability };
+    let stream = system_stream(engine, catalog, random, wanted)?;
+    let value = Bytes::from(limits.concat());
+    if before != value {
+        let key = Bytes::from_static(DEFAULT_LIMITS_KEY);
+        write_blocking(&**engine, vec![Op::Put { table: table::NODE, key, value }])?;
+    }
+    Ok(stream)
+}
+
+/// Creates the logs that the catalog refers to but that storage has lost to damage.
+pub(super) fn replace_lost_logs(engine: &dyn Engine, catalog: &Catalog) -> Result<(), OpenError> {
+    let streams = catalog.streams().flat_map(|stream| {
+        stream.logs.iter().map(move |log| (LogId(*log), durability_of(stream.durability)))
+    });
+    let queues = catalog.queues().map(|queue| (LogId(queue.log), WriteMode::Durable));
+    let lost = streams.chain(queues).filter(|(log, _)| engine.bounds(*log).is_none());
+    let ops: Vec<_> =
+        lost.map(|(log, mode)| Op::CreateLog { log, mode, first: REPLACEMENT_OFFSET }).collect();
+    ops.chunks(SCAN_PAGE_ROWS).try_for_each(|ops| write_blocking(engine, ops.to_vec()))
+}
+
+/// Skips the ids of logs whose catalog rows were lost to damage. A new stream with such an id would
+/// expose the records of another stream.
+pub(super) fn skip_orphaned_logs(
+    engine: &dyn Engine,
+    catalog: &mut Catalog,
+) -> Result<(), OpenError> {
+    let (mut allocated, mut change) = catalog.allocate_log_id();
+    let mut probed = allocated;
+    while probed < allocated + UNUSED_LOG_IDS {
+        probed += 1;
+        while allocated < probed && engine.bounds(LogId(probed)).is_some() {
+            (allocated, change) = catalog.allocate_log_id();
+        }
+    }
+    write_blocking(engine, catalog_ops([change]).into_iter().collect())
 }
 
 /// Returns an internal stream, creating it or updating its retention as needed.

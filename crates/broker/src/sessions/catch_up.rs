@@ -247,6 +247,8 @@ fn deliver_batch(
     }
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     cursor.next = cursor.next.max(batch.next);
+    // A record that awaits redelivery but was not read has been lost to damage.
+    cursor.returned = cursor.returned.split_off(&cursor.next);
     // This is checked under the lock, so every later commit is handled afterwards and delivers its
     // records directly.
     let end = cx.engine().bounds(log).map_or(cursor.next, |bounds| bounds.end);

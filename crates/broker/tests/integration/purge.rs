@@ -102,7 +102,7 @@ fn purge_by_offset_lets_reader_skip_deleted_tail() {
 }
 
 #[test]
-fn purge_affects_only_the_view_and_rejects_internal_streams() {
+fn purge_affects_only_the_view() {
     let mut broker = setup();
     for subject in ["x", "y"] {
         broker.publish(conn(1), subject, subject, DeliveryGuarantee::AtLeastOnce);
@@ -112,9 +112,23 @@ fn purge_affects_only_the_view_and_rejects_internal_streams() {
     }
     assert_eq!(purge(&mut broker, "x", PurgeSelector::Below(None)).unwrap().records, 1);
     assert_eq!(visible(&mut broker, "y"), ["y"]);
-    assert_eq!(
-        purge(&mut broker, "_default", PurgeSelector::Below(None)),
-        Err(RequestError::Reserved)
-    );
+
     assert_eq!(purge(&mut broker, "gone", PurgeSelector::Below(None)), Err(RequestError::NotFound));
+}
+
+#[test]
+fn purge_empties_the_default_stream() {
+    let mut broker = setup();
+    broker.publish(conn(1), "x", "x", DeliveryGuarantee::AtLeastOnce);
+    let mut removed = 0;
+    for partition in 0.. {
+        let selector = PurgeSelector::Below(None);
+        let purge = PurgeStream { stream: name("_default"), partition, selector };
+        match broker.request(conn(9), Request::PurgeStream(purge)) {
+            Some(Reply::StreamPurged(purged)) => removed += purged.records,
+            Some(Reply::Error(RequestError::NotFound)) => break,
+            other => panic!("{other:?}"),
+        }
+    }
+    assert_eq!(removed, 1);
 }

@@ -160,7 +160,7 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
     assert_eq!(visible(&mut broker, "t"), ["5"]);
     let impossible = Retention { max_per_subject: Some(0), ..Retention::default() };
     for (stream, error) in
-        [("t", RequestError::InvalidNumber), ("_default", RequestError::Reserved)]
+        [("t", RequestError::InvalidNumber), ("_default", RequestError::InvalidNumber)]
     {
         let alter = Alter {
             stream: StreamRef::Name(Bytes::copy_from_slice(stream.as_bytes())),

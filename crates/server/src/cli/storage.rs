@@ -1,9 +1,11 @@
-//! `robust-server storage`: offline inspection of a data directory.
+//! `robust-server storage`: offline inspection and repair of a data directory.
 //!
-//! The exit status is 0 if the data is intact, 1 if it is corrupt, and 2 if it cannot be inspected.
+//! The exit status is 0 if the data is intact or has been repaired, 1 if it is corrupt, and 2 if it
+//! cannot be inspected or repaired.
 
 mod dump;
 mod inspect;
+mod repair;
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 use storage::LogId;
-use storage_journal::inspect::{Contents, Corruption, DataDir, VerifyReport};
+use storage_journal::inspect::{Contents, Corruption, DataDir, FileRole, VerifyReport};
 use storage_journal::vfs::RealFs;
 
 use super::{ConfigArgs, one_line, print_error};
@@ -33,6 +35,8 @@ pub(super) enum StorageCommand {
     Inspect(DataDirArgs),
     /// Read all stored data and report corruption.
     Verify(DataDirArgs),
+    /// Quarantine corrupt, truncated and missing data, so that the server can start without it.
+    Repair(DataDirArgs),
     /// Print records, or rows of a table.
     Dump(dump::DumpArgs),
 }
@@ -89,6 +93,9 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
             .and_then(|(_, data_dir)| inspect::run(&data_dir, format, &mut out)),
         StorageCommand::Verify(DataDirArgs { config, format }) => open(config, sections)
             .and_then(|(name, data_dir)| verify(&name, &data_dir, format, &mut out)),
+        StorageCommand::Repair(DataDirArgs { config, format }) => {
+            repair::run(config, sections, format, &mut out)
+        }
         StorageCommand::Dump(args) => {
             let (config, args) = args.split();
             open(config, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))
@@ -140,6 +147,11 @@ fn verify(
     out: &mut impl Write,
 ) -> Result<bool, CommandError> {
     let report = data_dir.verify()?;
+    if let Some(newer) =
+        report.corruptions.iter().find(|found| found.part == FileRole::NewerVersion)
+    {
+        return Err(CommandError::Failed(format!("{}. {}", newer.reason, newer.part.advice())));
+    }
     let intact = report.corruptions.is_empty();
     match format.output {
         OutputFormat::Json => writeln!(out, "{:#}", report_json(&report))?,

@@ -320,6 +320,34 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
+        bool,
+        "storage",
+        "repair_at_startup",
+        storage.repair_at_startup,
+        "Whether a startup that finds a corrupt, truncated or missing file quarantines the \
+             damage and continues, as `robust-server storage repair` does. Otherwise the server \
+             does not start. Damage that is found while reading is always quarantined."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "storage",
+        "max_downtime",
+        storage.max_downtime,
+        "Longest plausible downtime. A system clock that is further ahead of the last stored \
+             time, or more than 5 minutes behind it, raises the `clock` alarm and expires nothing."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "storage",
+        "clock_grace_period",
+        storage.clock_grace_period,
+        "Time for which the server ignores an implausible system clock and continues from \
+             the last stored time. It then accepts the system clock."
+    ),
+    key!(
+        Config,
         Addresses,
         "http",
         "listen",
@@ -378,7 +406,7 @@ pub const KEYS: &[Key<Config>] = &[
         "max_bytes",
         default_stream.max_bytes,
         "Maximum size of all partitions of the default stream together. The oldest records \
-             are deleted first."
+             are deleted first. Unless the key is set, the size is at most a quarter of the disk."
     ),
     key!(
         Config,

@@ -247,6 +247,7 @@ impl LoadedConfig {
         let rate = storage.flush_bytes_per_second.0.map_or(mib, |size| size.0);
         self.within(&[
             ("storage.segment_bytes", storage.segment_bytes.0, mib..=1024 * mib),
+            ("storage.max_downtime", storage.max_downtime.0, 60_000..=u64::MAX >> 1),
             ("storage.preallocated_segments", storage.preallocated_segments.into(), 0..=64),
             ("storage.max_pending_bytes", storage.max_pending_bytes.0, 16 * mib..=16_384 * mib),
             ("storage.tail_cache_bytes", storage.tail_cache_bytes.0, 0..=65_536 * mib),

@@ -32,11 +32,15 @@ pub enum AlarmKind {
     OpenFiles,
     /// Sessions and queues keep much unconsumed data on the disk.
     Backlog,
+    /// Stored data is corrupt, truncated or missing. Only an operator clears this alarm.
+    StorageDamage,
+    /// The system clock is implausible.
+    Clock,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 7] = [
+    pub const ALL: [(Self, &'static str); 9] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -44,7 +48,15 @@ impl AlarmKind {
         (Self::Certificate, "certificate"),
         (Self::OpenFiles, "open_files"),
         (Self::Backlog, "backlog"),
+        (Self::StorageDamage, "storage_damage"),
+        (Self::Clock, "clock"),
     ];
+
+    /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
+    /// hysteresis, and its message is kept up to date.
+    const fn is_state(self) -> bool {
+        matches!(self, Self::StorageDamage | Self::Clock)
+    }
 
     /// Returns the name that the metrics, the log and the API use.
     pub const fn name(self) -> &'static str {
@@ -140,7 +152,11 @@ impl State {
             return;
         };
         raised.samples_below = if load < CLEAR_RATIO { raised.samples_below + 1 } else { 0 };
-        if raised.samples_below < CLEAR_SAMPLES {
+        if kind.is_state() && load >= 1.0 {
+            raised.alarm.message = message;
+            return;
+        }
+        if !kind.is_state() && raised.samples_below < CLEAR_SAMPLES {
             return;
         }
         if let Some(ActiveAlarm { mut alarm, .. }) = slot.take() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use storage::memory::MemoryEngine;
 use storage_journal::vfs::RealFs;
-use storage_journal::{JournalEngine, Options};
+use storage_journal::{JournalEngine, OnDamage, Options};
 
 use crate::config::{Config, ConfigDuration, EngineKind, StorageConfig};
 
@@ -51,12 +51,23 @@ fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, Eng
             "failed to create or open it: {error}; set data_dir to a writable directory"
         ))
     })?;
+    let options = journal_options(config).map_err(open_error)?;
+    JournalEngine::open(Arc::new(files), options).map_err(|error| {
+        open_error(match error.is_corruption() {
+            true => format!(
+                "{error}; restore a backup, or run `robust-server storage repair` to continue \
+                 without the damaged data"
+            ),
+            false => error.to_string(),
+        })
+    })
+}
+
+/// Returns the options of the journal engine, with a new seed and the system clock.
+pub(crate) fn journal_options(config: &StorageConfig) -> Result<Options, String> {
     let mut seed = [0; 16];
-    getrandom::fill(&mut seed)
-        .map_err(|error| open_error(format!("failed to get random bytes: {error}")))?;
-    let options =
-        Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(config) };
-    JournalEngine::open(Arc::new(files), options).map_err(|error| open_error(error.to_string()))
+    getrandom::fill(&mut seed).map_err(|error| format!("failed to get random bytes: {error}"))?;
+    Ok(Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(config) })
 }
 
 /// Converts `[storage]` to the options of the journal engine.
@@ -76,6 +87,9 @@ fn options(config: &StorageConfig) -> Options {
         sync_interval: time(config.sync_interval),
         ack_write_interval: time(config.ack_write_interval),
         ack_sync_interval: time(config.ack_sync_interval),
+        on_damage: if config.repair_at_startup { OnDamage::Quarantine } else { OnDamage::Fail },
+        max_downtime: time(config.max_downtime),
+        clock_grace_period: time(config.clock_grace_period),
         ..Options::default()
     }
 }

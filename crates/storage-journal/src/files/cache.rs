@@ -10,13 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use hashbrown::HashMap;
 use model::filter::Filter;
+use model::subject::Subject;
 use storage::state::query::{FetchError, Search};
 use storage::state::{DeletedOffsets, Extent};
 use storage::{Offset, ReadError, StoredBatch};
 
 use crate::files::FileId;
 use crate::files::data_file::{
-    self, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch, RecordFilter,
+    self, DamageSink, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch,
+    RecordFilter,
 };
 use crate::fs::vfs::Vfs;
 
@@ -64,45 +66,123 @@ impl DataFileCache {
 
     /// Returns the file, opening it if necessary.
     pub(crate) fn get(&self, id: FileId) -> Result<Arc<DataFile>, FetchError> {
+        self.open(id, None).map_err(|error| unreadable(&error))?.ok_or(FetchError::Moved)
+    }
+
+    /// Returns the file, or `None` if it has been removed. With a `damage` sink, a damaged header
+    /// or footer is reported to it and is otherwise ignored.
+    fn open(
+        &self,
+        id: FileId,
+        damage: Option<&dyn DamageSink>,
+    ) -> Result<Option<Arc<DataFile>>, DataFileError> {
         if let Some(data_file) = lock(&self.open).get(&id) {
-            return Ok(data_file);
+            return Ok(Some(data_file));
         }
         let kind = self.kinds.read().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
-        let kind = kind.ok_or(FetchError::Moved)?;
-        let data_file = match DataFile::open(&self.vfs, id, kind) {
-            Ok(data_file) => Arc::new(data_file),
+        let Some(kind) = kind else { return Ok(None) };
+        let opened = DataFile::open(&self.vfs, id, kind).map(Arc::new);
+        if let Ok(data_file) = &opened {
+            lock(&self.open).insert(id, data_file.clone(), data_file::names(id, kind).count());
+        }
+        let opened = opened.or_else(|error| {
+            let Some(damage) = damage.filter(|_| error.is_damage()) else { return Err(error) };
+            let unchecked = DataFile::open_unchecked(&self.vfs, id, kind)?;
+            damage.skip(0..0, &error);
+            Ok(Arc::new(unchecked))
+        });
+        match opened {
             // A merge may have removed the file since the lookup.
-            Err(_) if !self.knows(id) => return Err(FetchError::Moved),
-            Err(error) => return Err(unreadable(&error)),
-        };
-        lock(&self.open).insert(id, data_file.clone(), data_file::names(id, kind).count());
-        Ok(data_file)
+            Err(_) if !self.knows(id) => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Reads the directory of a file, and reports damage to the sink.
+    pub(crate) fn directory(
+        &self,
+        id: FileId,
+        damage: &dyn DamageSink,
+    ) -> Result<Vec<data_file::ExtentMeta>, FetchError> {
+        let read = || self.open(id, None)?.map(|data_file| data_file.directory()).transpose();
+        let directory = read().or_else(|_| read()).map_err(|error| {
+            if error.is_damage() {
+                damage.skip(0..0, &error);
+            }
+            unreadable(&error)
+        });
+        directory?.ok_or(FetchError::Moved)
     }
 
     fn knows(&self, id: FileId) -> bool {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).contains_key(&id)
     }
 
-    fn index(&self, data_file: &DataFile, extent: &Extent) -> Result<Arc<ExtentIndex>, FetchError> {
+    fn index(
+        &self,
+        data_file: &DataFile,
+        extent: &Extent,
+    ) -> Result<Arc<ExtentIndex>, DataFileError> {
         let key = (data_file.id(), extent.section.0);
         if let Some(index) = lock(&self.indexes).get(&key) {
             return Ok(index);
         }
-        let index = data_file.index(extent.section).map_err(|error| unreadable(&error))?;
-        let index = Arc::new(index);
+        let index = Arc::new(data_file.index(extent.section)?);
         lock(&self.indexes).insert(key, index.clone(), index.memory_bytes());
         Ok(index)
     }
 
-    /// Runs `query` with a reader for the extent.
-    fn with<T>(
+    /// Returns the queries on extents. With a `damage` sink they skip damage, and otherwise they
+    /// fail on it.
+    pub(crate) fn queries<'a>(&'a self, damage: Option<&'a dyn DamageSink>) -> ExtentQueries<'a> {
+        ExtentQueries { cache: self, damage }
+    }
+
+    /// Returns the statistics of the index cache.
+    pub(crate) fn stats(&self) -> CacheStats {
+        lock(&self.indexes).stats
+    }
+}
+
+/// Runs queries on the extents of the cached files.
+#[derive(Debug)]
+pub(crate) struct ExtentQueries<'a> {
+    cache: &'a DataFileCache,
+    damage: Option<&'a dyn DamageSink>,
+}
+
+impl ExtentQueries<'_> {
+    /// Runs `query` with a reader for the extent. The result is empty if the extent is skipped.
+    fn with<T: Default>(
         &self,
         extent: &Extent,
         query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
     ) -> Result<T, FetchError> {
-        let data_file = self.get(FileId(extent.file))?;
-        let index = self.index(&data_file, extent)?;
-        query(&data_file.reader(&index)).map_err(|error| unreadable(&error))
+        let open = || -> Result<_, DataFileError> {
+            let data_file = self.cache.open(FileId(extent.file), self.damage)?;
+            let Some(data_file) = data_file else { return Ok(None) };
+            Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
+        };
+        let (index, data_file) = match (open(), self.damage) {
+            (Err(error), Some(damage)) if error.is_damage() => match open() {
+                Err(error) if error.is_damage() => {
+                    damage.skip(extent.base..extent.last + 1, &error);
+                    return Ok(T::default());
+                }
+                again => again,
+            },
+            (opened, _) => opened,
+        }
+        .map_err(|error| unreadable(&error))?
+        .ok_or(FetchError::Moved)?;
+        let mut reader = data_file.reader(&index);
+        reader.damage = self.damage;
+        query(&reader).map_err(|error| unreadable(&error))
+    }
+
+    /// Returns the last offset of each subject in an extent.
+    pub(crate) fn subjects(&self, extent: &Extent) -> Result<Vec<(Subject, Offset)>, FetchError> {
+        self.with(extent, |open| open.last_per_subject(None))
     }
 
     pub(crate) fn read(
@@ -189,12 +269,10 @@ impl DataFileCache {
         extent: &Extent,
         clock_ms: i64,
     ) -> Result<Offset, FetchError> {
-        self.with(extent, |open| Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1)))
-    }
-
-    /// Returns the statistics of the index cache.
-    pub(crate) fn stats(&self) -> CacheStats {
-        lock(&self.indexes).stats
+        let first = self.with(extent, |open| {
+            Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1))
+        })?;
+        Ok(first.max(extent.base))
     }
 }
 

@@ -57,6 +57,7 @@
 
 use std::borrow::Cow;
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 use model::filter::Filter;
@@ -64,6 +65,7 @@ use model::subject::Subject;
 use storage::{LogId, Offset, Subjects};
 
 use crate::files::FileId;
+use crate::fs::vfs;
 
 mod column;
 mod directory;
@@ -268,6 +270,37 @@ pub enum DataFileError {
         /// The features that a reader must know.
         features: u32,
     },
+}
+
+impl DataFileError {
+    /// Returns `true` if the file is corrupt, truncated, missing or has a bad sector.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => vfs::is_damage(source),
+            Self::Corrupt(_) => true,
+            Self::TooNew { .. } => false,
+        }
+    }
+
+    /// Returns the name of the file and a description of the problem.
+    pub(crate) fn describe(&self) -> (&str, String) {
+        match self {
+            Self::Io { file, source } if source.kind() == io::ErrorKind::NotFound => {
+                (file, "the file is missing".to_owned())
+            }
+            Self::Io { file, source } => (file, format!("read failed: {source}")),
+            Self::Corrupt(Corruption { file, position, reason }) => {
+                (file, format!("{reason} at byte {position}"))
+            }
+            Self::TooNew { file, .. } => (file, self.to_string()),
+        }
+    }
+}
+
+/// Receives the damage that a read skips, with the offsets that it makes unreadable.
+pub(crate) trait DamageSink: std::fmt::Debug {
+    /// Records damage. `offsets` is empty if no records are affected.
+    fn skip(&self, offsets: Range<Offset>, error: &DataFileError);
 }
 
 #[cfg(test)]

@@ -36,11 +36,13 @@
 mod layout;
 mod merge;
 mod read;
+mod salvage;
 mod write;
 
 pub use layout::{KEY_BYTES_MAX, ReadError, TableCorruption, VALUE_BYTES_MAX, name};
 pub use merge::{Merged, merge, merged};
 pub use read::{Entries, Table, verify};
+pub(crate) use salvage::salvage;
 pub use write::{TableStats, write};
 
 use bytes::Bytes;

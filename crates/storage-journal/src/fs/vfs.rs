@@ -204,6 +204,36 @@ pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied)
 }
 
+/// Returns `true` if the device or the file system reports that the stored bytes are unreadable.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+}
+
+/// Returns `true` if a read failed because the file is missing, truncated or has a bad sector.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    is_media_error(error)
+        || matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+}
+
+/// Reads up to `length` bytes at `position`, with zeros in place of unreadable sectors.
+pub(crate) fn read_damaged(file: &dyn VfsFile, position: u64, length: u64) -> io::Result<Vec<u8>> {
+    const SECTOR_BYTES: usize = 4096;
+    let length = length.min(file.length()?.saturating_sub(position));
+    let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+    if read_full(file, &mut bytes, position).is_ok() {
+        return Ok(bytes);
+    }
+    for (sector, at) in bytes.chunks_mut(SECTOR_BYTES).zip((position..).step_by(SECTOR_BYTES)) {
+        match read_full(file, sector, at) {
+            Ok(_) => {}
+            Err(error) if is_media_error(&error) => sector.fill(0),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(bytes)
+}
+
 /// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
 ///
 /// # Errors

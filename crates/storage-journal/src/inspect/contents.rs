@@ -12,11 +12,15 @@ use storage::{
 
 use super::wal_scan::{self, ManifestBounds, WalScan};
 use super::{Corruption, DataDir, FileRole, InspectError, manifest_corruption};
+use crate::clock::Clock;
 use crate::files::cache::DataFileCache;
 use crate::files::state_table;
 use crate::manifest::checkpoint::{Checkpoint, LoadError};
 use crate::manifest::{self, ManifestState};
+use crate::options::Options;
+use crate::quarantine::Quarantine;
 use crate::read_state::ReadState;
+use crate::wal::Clocks;
 use crate::write_throttle::WriteThrottle;
 use crate::writer::replay::replay;
 
@@ -74,13 +78,10 @@ impl DataDir {
         let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |group| {
             replay(&mut state, group)
         });
-        let clocks: (i64, fn() -> i64) = (scan.clock_ms, || 0);
-        let read_state = ReadState::new(
-            state,
-            (scan.open.clone(), data_files),
-            (0, WriteThrottle::UNLIMITED),
-            clocks,
-        );
+        let clock =
+            Clock::new(Clocks { engine_ms: scan.clock_ms, wall_ms: 0 }, &Options::default());
+        let stores = (scan.open.clone(), data_files, Quarantine::default());
+        let read_state = ReadState::new(state, stores, (0, WriteThrottle::UNLIMITED), clock);
         Ok(Contents { read_state, content, scan })
     }
 }
@@ -113,7 +114,10 @@ pub(super) fn table_corruption(error: &state_table::ReadError) -> Corruption {
         state_table::ReadError::Corrupt { id, position, reason } => {
             (id, *position, reason.to_string())
         }
-        state_table::ReadError::TooNew { id, .. } => (id, 0, error.to_string()),
+        state_table::ReadError::TooNew { id, .. } => {
+            let (file, reason) = (state_table::name(*id), error.to_string());
+            return Corruption { file, position: 0, reason, part: FileRole::NewerVersion };
+        }
     };
     Corruption { file: state_table::name(*id), position, reason, part: FileRole::State }
 }
@@ -155,7 +159,7 @@ impl Contents {
         let mut from = from.max(bounds.first);
         let limits = ReadLimits { max_bytes: PAGE_BYTES, include_pinned: false };
         while from < bounds.end {
-            let batches = self.read_state.query().read(log, from, limits)?;
+            let batches = self.read_state.strict_reader().query().read(log, from, limits)?;
             let Some(newest) = batches.last() else { return Ok(()) };
             from = newest.last + 1;
             if batches.iter().try_for_each(&mut *take).is_break() {

@@ -197,7 +197,8 @@ impl Contents {
 
 /// Returns the unreferenced files, excluding segments.
 pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Vec<String> {
-    let mut needed: Vec<String> = [LOCK_FILE, "CURRENT", reserve::NAME].map(str::to_owned).into();
+    let mut needed: Vec<String> =
+        [LOCK_FILE, "CURRENT", reserve::NAME, crate::quarantine::REPORT].map(str::to_owned).into();
     if let Some(content) = content {
         let data_files = content.data_files.iter();
         needed.extend(data_files.flat_map(|(id, file)| data_file::names(*id, file.kind)));
@@ -205,6 +206,7 @@ pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Ve
     }
     let kept = |name: &&String| {
         needed.contains(name)
+            || crate::wal::durable_mark::parse_name(name).is_some()
             || [".seg", ".free", ".manifest"].iter().any(|end| name.ends_with(end))
     };
     names.iter().filter(|name| !kept(name)).cloned().collect()

@@ -6,9 +6,9 @@ use super::contents::table_corruption;
 use super::wal_scan::{self, ManifestBounds};
 use super::{Contents, Corruption, DataDir, FileRole, InspectError, manifest_corruption};
 use crate::files::FileId;
-use crate::files::data_file::{self, DataFileKind};
+use crate::files::data_file::{self, DataFile, DataFileError, DataFileKind};
 use crate::files::state_table;
-use crate::maintenance::flush;
+use crate::maintenance::{self, flush};
 use crate::manifest::{self, ManifestState};
 
 /// The result of verifying a data directory.
@@ -44,7 +44,17 @@ impl DataDir {
         let mut report = VerifyReport::default();
         let names = self.names()?;
         let read = manifest::read(self.vfs.as_ref());
-        let known = ManifestBounds::of(&read);
+        let mut known = ManifestBounds::of(&read);
+        if matches!(read, Ok(None)) && names.iter().any(|name| maintenance::needs_manifest(name)) {
+            known.unreadable = true;
+            let (file, reason) = ("CURRENT".to_owned(), "the manifest is missing".to_owned());
+            report.corruptions.push(Corruption {
+                file,
+                position: 0,
+                reason,
+                part: FileRole::Manifest,
+            });
+        }
         let content = self.verify_manifest(read, &mut report);
         let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |_| Ok(()));
         report.segments = scan.segments.len() as u64;
@@ -130,6 +140,15 @@ impl DataDir {
             let reason = "the file is referenced by the manifest but missing".to_owned();
             return vec![Corruption { file, position: 0, reason, part: FileRole::DataFile }];
         }
+        if let Err(error @ DataFileError::TooNew { .. }) = DataFile::open(&self.vfs, id, kind) {
+            let (file, reason) = error.describe();
+            return vec![Corruption {
+                file: file.to_owned(),
+                position: 0,
+                reason,
+                part: FileRole::NewerVersion,
+            }];
+        }
         let found = data_file::verify(&self.vfs, id, kind).into_iter();
         found
             .map(|data_file::Corruption { file, position, reason }| Corruption {
@@ -159,11 +178,9 @@ impl DataDir {
 
     /// Checks that the intact files can be loaded and are consistent with each other.
     fn verify_consistency(&self, report: &mut VerifyReport) {
-        if report
-            .corruptions
-            .iter()
-            .any(|corruption| matches!(corruption.part, FileRole::Manifest | FileRole::State))
-        {
+        if report.corruptions.iter().any(|corruption| {
+            matches!(corruption.part, FileRole::Manifest | FileRole::State | FileRole::NewerVersion)
+        }) {
             return;
         }
         match self.contents() {

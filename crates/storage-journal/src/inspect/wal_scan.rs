@@ -10,9 +10,9 @@ use crate::format::frame::Frame;
 use crate::format::group::{ALIGN, GroupHeader};
 use crate::fs::vfs::{self, Vfs};
 use crate::manifest::ManifestState;
-use crate::wal::Segments;
 use crate::wal::recovery::{self, GroupRead, OpenError, RecoveredGroup};
-use crate::wal::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
+use crate::wal::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
+use crate::wal::{Segments, durable_mark};
 
 /// A summary of one WAL segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,8 @@ pub(super) fn scan(
     bounds: ManifestBounds,
     visit: Visit<'_>,
 ) -> WalScan {
-    let mut scan = WalScan { durable_lsn: bounds.lsn, ..WalScan::default() };
+    let durable_lsn = bounds.lsn.max(durable_mark::lsn(names));
+    let mut scan = WalScan { durable_lsn, ..WalScan::default() };
     let chain = find(vfs, names, bounds, &mut scan);
     for segment in &chain {
         scan.open.insert(segment.clone());
@@ -112,6 +113,8 @@ pub(super) fn scan(
     if chain.is_empty() && bounds.oldest > 0 {
         let reason = "the segment is referenced by the manifest but missing";
         scan.corruptions.push(missing(bounds.oldest, reason));
+    } else if chain.is_empty() && durable_lsn > 0 && scan.corruptions.is_empty() {
+        scan.corruptions.push(missing(1, "all segments are missing"));
     }
     scan
 }
@@ -199,7 +202,11 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
             Some(Arc::new(Segment::new(header, file, (length, length))))
         }
         Err(bad) => {
-            corruptions.push(corruption(0, bad.to_string(), FileRole::Wal));
+            let part = match bad {
+                HeaderError::TooNew { .. } => FileRole::NewerVersion,
+                HeaderError::Invalid | HeaderError::Ambiguous => FileRole::Wal,
+            };
+            corruptions.push(corruption(0, bad.to_string(), part));
             None
         }
     }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use storage::{LogId, Offset};
 use crate::files::FileId;
 use crate::files::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMeta, WrittenFile};
 use crate::fs::vfs::Vfs;
-use crate::read_state::ReadState;
+use crate::read_state::{LogReader, ReadState};
 use crate::wal::BatchLocation;
 
 /// The number of batches that are looked up per lock acquisition while planning.
@@ -33,6 +34,16 @@ pub(crate) struct FlushRange {
     base: Offset,
     last: Offset,
     bytes: u64,
+}
+
+/// The damaged records that a flush or merge has left out.
+pub(crate) type Skipped = Vec<(LogId, Range<Offset>)>;
+
+/// Removes the records that a flush or merge has left out from the index.
+pub(crate) fn discard(read_state: &ReadState, skipped: &Skipped) {
+    for (log, offsets) in skipped {
+        read_state.state_mut().discard(*log, offsets);
+    }
 }
 
 /// Converts the directory entry of a data file to an extent for the index.
@@ -111,17 +122,19 @@ pub(crate) fn measure(range: &FlushRange) -> (LogId, Offset, u64) {
 }
 
 /// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives
-/// the size of each batch.
+/// the size of each batch, and `skipped` receives the damaged ones.
 pub(crate) fn write(
     (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
     (id, kind): (FileId, DataFileKind),
     (ranges, segment_id): (&[FlushRange], u32),
+    skipped: &mut Skipped,
     on_progress: &mut dyn FnMut(usize),
 ) -> io::Result<WrittenFile> {
     let mut writer = create(vfs, (id, kind))?;
     let result = ranges.iter().try_for_each(|range| {
-        batches(read_state, range, segment_id).try_for_each(|batch| {
-            let Some(bytes) = fetch(read_state, &batch)? else { return Ok(()) };
+        let reader = read_state.reader(range.log);
+        let copied = batches(read_state, range, segment_id).try_for_each(|batch| {
+            let Some(bytes) = fetch(&reader, &batch)? else { return Ok(()) };
             on_progress(bytes.len());
             writer.push(Entry {
                 log: range.log,
@@ -132,7 +145,9 @@ pub(crate) fn write(
                 subjects: &batch.subjects,
                 bytes: &bytes,
             })
-        })
+        });
+        skipped.extend(reader.into_skipped());
+        copied
     });
     finish(vfs.as_ref(), (id, kind), result.map(|()| writer))
 }
@@ -191,14 +206,14 @@ pub(crate) fn remove(vfs: &dyn Vfs, id: FileId, kind: DataFileKind) {
     }
 }
 
-/// Reads a batch from its segment. Returns `None` if the segment has been released meanwhile.
+/// Reads a batch from its segment. Returns `None` if it is damaged or has been released.
 fn fetch(
-    read_state: &ReadState,
+    reader: &LogReader<'_>,
     batch: &FlushCandidate<BatchLocation>,
 ) -> io::Result<Option<Bytes>> {
-    match read_state.fetch_at(&batch.location) {
+    match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(FetchError::Moved) => Ok(None),
+        Err(FetchError::Moved | FetchError::Lost) => Ok(None),
         Err(FetchError::Failed(error)) => Err(io::Error::other(error)),
     }
 }

@@ -15,10 +15,10 @@ use storage::state::query::FetchError;
 use storage::{LogId, Offset, batch};
 
 use crate::files::FileId;
-use crate::files::data_file::{DataFileKind, Entry, FlushedBatch, WrittenFile};
+use crate::files::data_file::{DataFileKind, Entry, ExtentMeta, FlushedBatch, WrittenFile};
 use crate::fs::vfs::Vfs;
 use crate::maintenance::flush;
-use crate::read_state::ReadState;
+use crate::read_state::{LogReader, ReadState};
 
 /// The number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
@@ -81,8 +81,12 @@ pub(crate) fn dedicated_tier(mut files: Vec<(LogId, Offset, FileInfo)>) -> Optio
 
 /// Returns the log of a dedicated file, or `None` if the file is unreadable.
 pub(crate) fn log_of(read_state: &ReadState, data_file: &FileInfo) -> Option<LogId> {
-    let open = read_state.data_files.get(data_file.id).ok()?;
-    open.directory().ok()?.first().map(|meta| meta.log)
+    directory(read_state, data_file.id).ok()?.first().map(|meta| meta.log)
+}
+
+/// Reads the directory of a data file, and quarantines the file if the directory is damaged.
+fn directory(read_state: &ReadState, id: FileId) -> Result<Vec<ExtentMeta>, FetchError> {
+    read_state.data_files.directory(id, &read_state.strict_reader())
 }
 
 /// Returns the number of live records in a data file and an upper bound on all its records.
@@ -90,8 +94,7 @@ pub(crate) fn needed_records(
     read_state: &ReadState,
     data_file: &FileInfo,
 ) -> Result<(u64, u64), FetchError> {
-    let open = read_state.data_files.get(data_file.id)?;
-    let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
+    let directory = directory(read_state, data_file.id)?;
     let (mut needed, mut all) = (0, 0);
     for meta in directory {
         all += meta.records;
@@ -102,10 +105,6 @@ pub(crate) fn needed_records(
         }
     }
     Ok((needed, all))
-}
-
-fn unreadable(error: impl std::fmt::Display) -> storage::ReadError {
-    storage::ReadError::Unreadable(error.to_string())
 }
 
 /// Adjacent extents of one log that become one extent.
@@ -123,14 +122,13 @@ pub(crate) fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
 }
 
 /// Returns the extents of these files that are still in the index, joining adjacent ones.
-pub(crate) fn sources(
-    read_state: &ReadState,
-    data_files: &[FileInfo],
-) -> Result<Vec<MergeSource>, FetchError> {
+pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<MergeSource> {
     let mut all: Vec<(LogId, Extent)> = Vec::new();
     for data_file in data_files {
-        let open = read_state.data_files.get(data_file.id)?;
-        let directory = open.directory().map_err(|error| FetchError::Failed(unreadable(error)))?;
+        let Ok(directory) = directory(read_state, data_file.id) else {
+            all.extend(read_state.state().extents_in(data_file.id.0));
+            continue;
+        };
         let state = read_state.state();
         let extents = directory.iter().filter_map(|meta| {
             let extent = state.extent_in(meta.log, data_file.id.0, meta.base)?;
@@ -162,21 +160,24 @@ pub(crate) fn sources(
             }
         }
     }
-    Ok(sources)
+    sources
 }
 
 /// Writes the live records of `sources` to a new data file. Returns `None` if there are none.
+/// `skipped` receives the damaged records.
 pub(crate) fn write(
     (vfs, read_state): (&Arc<dyn Vfs>, &ReadState),
     (id, kind): (FileId, DataFileKind),
     sources: &[MergeSource],
+    skipped: &mut flush::Skipped,
     on_progress: &mut dyn FnMut(usize),
 ) -> io::Result<Option<WrittenFile>> {
     let mut writer = flush::create(vfs, (id, kind))?;
     let mut pushed = false;
     let result = sources.iter().try_for_each(|source| {
-        source.extents.iter().try_for_each(|extent| {
-            copy(read_state, (source.log, extent), &mut |batch, bytes| {
+        let reader = read_state.reader(source.log);
+        let copied = source.extents.iter().try_for_each(|extent| {
+            copy((read_state, &reader), (source.log, extent), &mut |batch, bytes| {
                 on_progress(bytes.len());
                 pushed = true;
                 writer.push(Entry {
@@ -189,7 +190,9 @@ pub(crate) fn write(
                     bytes,
                 })
             })
-        })
+        });
+        skipped.extend(reader.into_skipped());
+        copied
     });
     if result.is_ok() && !pushed {
         drop(writer);
@@ -201,16 +204,16 @@ pub(crate) fn write(
 
 /// Passes the live batches of an extent to `take`, with the bytes that should be stored.
 fn copy(
-    read_state: &ReadState,
+    (read_state, reader): (&ReadState, &LogReader<'_>),
     (log, extent): (LogId, &Extent),
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut from = extent.base;
     loop {
-        let batches = match read_state.data_files.read_batches(extent, from, READ_BYTES) {
+        let batches = match reader.extents().read_batches(extent, from, READ_BYTES) {
             Ok(batches) => batches,
             Err(FetchError::Failed(error)) => return Err(io::Error::other(error)),
-            Err(FetchError::Moved) => {
+            Err(FetchError::Moved | FetchError::Lost) => {
                 return Err(io::Error::other("the data file was removed during the merge"));
             }
         };

@@ -13,7 +13,7 @@ use storage::state::{RowKey, RowValue, State};
 use crate::files::FileId;
 use crate::files::state_table::{self, Table};
 use crate::format::rows;
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{self, Vfs};
 use crate::manifest::StateFile;
 use crate::wal::BatchLocation;
 
@@ -24,6 +24,8 @@ const DELTAS_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoint {
     tables: Vec<Arc<Table>>,
+    /// The name and the problem of each table that has turned out to be damaged.
+    damage: Vec<(String, String)>,
 }
 
 /// An error while loading the state from a checkpoint.
@@ -58,7 +60,17 @@ impl Checkpoint {
                 state.load(key, value);
             }
         }
-        Ok(Self { tables })
+        Ok(Self { tables, damage: Vec::new() })
+    }
+
+    /// Returns the name and the problem of each damaged table.
+    pub(crate) fn damage(&self) -> &[(String, String)] {
+        &self.damage
+    }
+
+    /// Returns `true` if the next checkpoint must contain all rows, because a table is damaged.
+    pub(crate) fn is_damaged(&self) -> bool {
+        !self.damage.is_empty()
     }
 
     /// Returns the manifest entries of the tables, base first.
@@ -78,7 +90,8 @@ impl Checkpoint {
         mut next_id: impl FnMut() -> FileId,
     ) -> io::Result<(Self, Vec<FileId>)> {
         // The first table needs no tombstones, because there are no older rows to hide.
-        let first = self.tables.is_empty();
+        let mut tables = if self.is_damaged() { Vec::new() } else { self.tables.clone() };
+        let first = tables.is_empty();
         let mut rows: Vec<_> = rows.iter().filter(|(_, value)| !first || value.is_some()).collect();
         rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
         // Encode lazily, because there may be millions of rows.
@@ -88,21 +101,21 @@ impl Checkpoint {
         });
         let delta = next_id();
         state_table::write(vfs, delta, entries)?;
-        let mut tables = self.tables.clone();
         let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
         tables.push(Arc::new(opened));
         if !should_merge(&tables) {
-            return Ok((Self { tables }, Vec::new()));
+            return Ok((Self { tables, damage: Vec::new() }, Vec::new()));
         }
         let base = next_id();
         let newest_first: Vec<_> = tables.iter().rev().map(Arc::as_ref).collect();
         if let Err(error) = state_table::merge(vfs, &newest_first, true, base) {
             // The unmerged tables are still a valid checkpoint. The next checkpoint retries.
             tracing::warn!(%error, "failed to merge state tables; retrying at the next checkpoint");
-            return Ok((Self { tables }, Vec::new()));
+            let damage = if vfs::is_full(&error) { Vec::new() } else { find_damage(&tables) };
+            return Ok((Self { tables, damage }, Vec::new()));
         }
         let opened = Table::open(vfs, base).map_err(io::Error::other)?;
-        let merged = Self { tables: vec![Arc::new(opened)] };
+        let merged = Self { tables: vec![Arc::new(opened)], damage: Vec::new() };
         Ok((merged, tables.iter().map(|table| table.id()).collect()))
     }
 }
@@ -112,4 +125,14 @@ fn should_merge(tables: &[Arc<Table>]) -> bool {
     let Some((base, deltas)) = tables.split_first() else { return false };
     let bytes: u64 = deltas.iter().map(|table| table.bytes()).sum();
     deltas.len() > DELTAS_MAX || (bytes > base.bytes() && deltas.len() > 1)
+}
+
+/// Verifies the tables, and returns the name and the problem of each damaged one.
+fn find_damage(tables: &[Arc<Table>]) -> Vec<(String, String)> {
+    let describe = |table: &Arc<Table>| {
+        let error = table.verify().into_iter().find(state_table::ReadError::is_damage)?;
+        let reason = format!("{error}; the checkpoint is written again, so nothing is lost");
+        Some((state_table::name(table.id()), reason))
+    };
+    tables.iter().filter_map(describe).collect()
 }

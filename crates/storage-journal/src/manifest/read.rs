@@ -51,6 +51,16 @@ pub enum OpenError {
         /// The kind of corruption.
         reason: ManifestCorruption,
     },
+    /// An edit has a valid checksum, but contains a field that this version does not know.
+    #[error(
+        "{name} requires a newer server version (unknown field in the edit at byte {position})"
+    )]
+    UnknownEdit {
+        /// The file name.
+        name: String,
+        /// The byte position of the edit.
+        position: u64,
+    },
     /// Written by a newer version, with features that this one does not know.
     #[error("{name} requires a newer server version (format {format}, features {features:#x})")]
     TooNew {
@@ -61,6 +71,20 @@ pub enum OpenError {
         /// Unknown feature bits.
         features: u32,
     },
+}
+
+impl OpenError {
+    /// Returns the name of the file that is corrupt, missing or has a bad sector. Returns `None`
+    /// for other I/O errors and for a file of a newer version.
+    pub(crate) fn damaged_file(&self) -> Option<String> {
+        match self {
+            Self::Io { name, source } => vfs::is_media_error(source).then(|| name.clone()),
+            Self::CurrentMissing { .. } | Self::CurrentOld { .. } => Some(CURRENT.to_owned()),
+            Self::ManifestMissing { number } => Some(layout::name(*number)),
+            Self::Corrupt { name, .. } => Some(name.clone()),
+            Self::UnknownEdit { .. } | Self::TooNew { .. } => None,
+        }
+    }
 }
 
 /// The kind of corruption in a manifest or in `CURRENT`.
@@ -84,7 +108,7 @@ pub enum ManifestCorruption {
     /// An edit does not follow the one before it.
     #[error("an edit does not link to the previous edit")]
     Chain,
-    /// An edit body cannot be decoded or contradicts the earlier edits.
+    /// An edit contradicts the earlier edits.
     #[error("an edit is invalid")]
     Body,
 }
@@ -248,7 +272,7 @@ fn bad_header(name: &str, bad: HeaderError) -> OpenError {
 }
 
 impl ManifestLog {
-    fn read(vfs: &dyn Vfs, number: u64) -> Result<Self, OpenError> {
+    pub(super) fn read(vfs: &dyn Vfs, number: u64) -> Result<Self, OpenError> {
         let name = layout::name(number);
         let (file, bytes) = read_file(vfs, &name, FILE_BYTES_MAX)?;
         let header = Header::decode(&bytes).map_err(|bad| bad_header(&name, bad))?;
@@ -275,14 +299,14 @@ impl ManifestLog {
             proven_end: EDITS_AT,
             bytes,
         };
-        log.read_edits(seed).map_err(|(at, reason)| corrupt_at(at, reason))?;
+        log.read_edits(&name, seed)?;
         Ok(log)
     }
 
     /// Reads the edits up to the first that is not valid.
-    fn read_edits(&mut self, seed: u32) -> Result<(), (usize, ManifestCorruption)> {
+    fn read_edits(&mut self, name: &str, seed: u32) -> Result<(), OpenError> {
         while let Some(record) = layout::read_record(&self.bytes, self.end, seed) {
-            let at = self.end;
+            let at = self.end as u64;
             let kind =
                 if self.next == self.header.first { EditKind::Snapshot } else { EditKind::Edit };
             let follows = record.number == self.next
@@ -290,11 +314,12 @@ impl ManifestLog {
                 && record.kind == kind
                 && record.number < u64::MAX;
             if !follows {
-                return Err((at, ManifestCorruption::Chain));
+                return Err(corrupt(name, at, ManifestCorruption::Chain));
             }
             let edit = self.bytes.get(record.body).and_then(Edit::decode);
-            let applied = edit.and_then(|edit| self.content.apply(&edit).ok());
-            applied.ok_or((at, ManifestCorruption::Body))?;
+            let edit =
+                edit.ok_or_else(|| OpenError::UnknownEdit { name: name.to_owned(), position: at })?;
+            self.content.apply(&edit).map_err(|_| corrupt(name, at, ManifestCorruption::Body))?;
             self.next += 1;
             self.previous = record.crc;
             self.end = record.end;
@@ -311,7 +336,11 @@ impl ManifestLog {
             let later = (self.end..self.bytes.len()).step_by(BLOCK_BYTES).skip(1);
             later.into_iter().any(|at| layout::read_record(&self.bytes, at, seed).is_some())
         };
-        if lost || followed() { Err((self.end, ManifestCorruption::Edit)) } else { Ok(()) }
+        if lost || followed() {
+            Err(corrupt(name, self.end as u64, ManifestCorruption::Edit))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns `true` if no edit was ever acknowledged in this file.

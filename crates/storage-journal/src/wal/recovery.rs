@@ -23,13 +23,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::format::frame::Frame;
+use crate::format::frame::{Frame, FrameError};
 use crate::format::group::{self, ALIGN, GROUP_BYTES_MAX, GroupError, GroupHeader};
 use crate::fs::vfs::{self, Vfs};
 use crate::random::Random;
 use crate::wal::pool::{AllocPriority, PoolOptions, SegmentPool};
 use crate::wal::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
-use crate::wal::{self, Clocks, Segments, Wal, WalOptions};
+use crate::wal::{self, Clocks, Segments, Wal, WalOptions, durable_mark};
 
 /// A group that recovery has read from the WAL.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A segment header is invalid.
-    #[error("the WAL is corrupt: {file}: {reason}")]
+    #[error("failed to open the WAL: {file}: {reason}")]
     Header {
         /// Name of the file.
         file: String,
@@ -97,6 +97,8 @@ pub struct RecoveryOptions {
     pub uuids: Random,
     /// Wall clock now.
     pub wall_ms: i64,
+    /// The longest plausible downtime. A wall clock beyond it, or in the past, is not trusted.
+    pub max_downtime_ms: i64,
     /// The oldest needed segment according to the manifest, or 0 to rely on the segment headers.
     pub oldest: u64,
     /// The LSN of the checkpoint, which is known to be durable, or 0 if there is none.
@@ -105,13 +107,9 @@ pub struct RecoveryOptions {
 
 /// The number of bytes per read when scanning a segment.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The maximum downtime that is added to the engine clock. It limits the effect of a wrong wall
-/// clock on expiry.
-const DOWNTIME_MS_MAX: i64 = 30 * 24 * 3600 * 1000;
-
 /// Recovers the WAL, passes every group to `visit` and starts a new segment.
 ///
-/// Returns the WAL and the current clocks.
+/// Returns the WAL, the engine clock and the trusted wall clock.
 ///
 /// # Errors
 ///
@@ -121,7 +119,8 @@ pub fn open(
     start: RecoveryOptions,
     visit: Visit<'_>,
 ) -> Result<(Wal, Clocks), OpenError> {
-    let RecoveryOptions { options, mut uuids, wall_ms, oldest, checkpoint_lsn } = start;
+    let RecoveryOptions { options, mut uuids, wall_ms, max_downtime_ms, oldest, checkpoint_lsn } =
+        start;
     let space = vfs.space();
     let options = space.map_or(options, |space| options.on_disk_of(space.total));
     let mut chain = Chain::find(vfs.as_ref(), (oldest, checkpoint_lsn))?;
@@ -150,11 +149,7 @@ pub fn open(
 
     let last_lsn = tail.proven_lsn + tail.unproven.len() as u64;
     clock_ms = tail.unproven.iter().fold(clock_ms, |clock, group| clock.max(group.0.clock_ms));
-    let downtime = wall_ms.saturating_sub(newest.header.wall_ms);
-    let since_header = clock_ms.saturating_sub(newest.header.clock_ms);
-    let downtime = downtime.saturating_sub(since_header).clamp(0, DOWNTIME_MS_MAX);
-    let clocks = Clocks { engine_ms: clock_ms.saturating_add(downtime), wall_ms };
-
+    let clocks = after_downtime(newest.header.clocks_at(clock_ms), wall_ms, max_downtime_ms);
     let header = SegmentHeader {
         uuid: uuids.uuid(),
         sequence: newest.header.sequence + 1,
@@ -163,7 +158,7 @@ pub fn open(
         first_lsn: tail.proven_lsn + 1,
         durable_lsn: last_lsn,
         clock_ms: clocks.engine_ms,
-        wall_ms,
+        wall_ms: clocks.wall_ms,
         oldest: newest.header.oldest.max(oldest),
     };
     let copied = CopiedGroups::build(&tail, &header)?;
@@ -187,6 +182,15 @@ pub fn open(
     let end = FIRST_GROUP + copied.bytes.len() as u64;
     let parts = (vfs, pool, options, uuids);
     Ok((wal(parts, &chain.segments, current, (end, last_lsn)), clocks))
+}
+
+/// Adds the downtime to the last stored clocks, unless the system clock is implausible.
+fn after_downtime(stored: Clocks, wall_ms: i64, max_downtime_ms: i64) -> Clocks {
+    let downtime = wall_ms.saturating_sub(stored.wall_ms);
+    if !wal::is_plausible_step(downtime, max_downtime_ms) {
+        return stored;
+    }
+    Clocks { engine_ms: stored.engine_ms.saturating_add(downtime.max(0)), wall_ms }
 }
 
 /// Frees the unused space after the end of each closed segment.
@@ -267,6 +271,7 @@ impl Chain {
             what: "listing the data directory".into(),
             source,
         })?;
+        let proven = proven.max(durable_mark::lsn(&names));
         let mut leftovers: Vec<_> =
             names.iter().filter(|name| name.ends_with(".new")).cloned().collect();
         let mut found = Vec::new();
@@ -360,6 +365,11 @@ pub(crate) fn read_group(
     let bytes = Bytes::from(bytes);
     match group::decode_frames(&bytes, &header, &segment.header.uuid) {
         Ok(frames) => Ok(GroupRead::Group(header, frames, bytes)),
+        // The checksum of this frame is valid, so a newer version has written it.
+        Err(GroupError::Frame(FrameError::Kind(kind))) => {
+            let reason = format!("frames of kind {kind} require a newer server version");
+            Err(OpenError::Replay { lsn, reason })
+        }
         Err(reason) => Ok(GroupRead::Invalid(reason.to_string())),
     }
 }

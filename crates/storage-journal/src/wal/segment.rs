@@ -28,6 +28,7 @@ use bytes::Bytes;
 use crate::format::frame::{self, Frame, FrameError, put, u32_at, u64_at};
 use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::random::Uuid;
+use crate::wal::Clocks;
 
 /// The position of the first group.
 pub const FIRST_GROUP: u64 = 8192;
@@ -85,6 +86,12 @@ pub enum HeaderError {
 }
 
 impl SegmentHeader {
+    /// Returns the clocks at a later time of the engine clock within this segment.
+    pub(crate) fn clocks_at(&self, engine_ms: i64) -> Clocks {
+        let passed = engine_ms.saturating_sub(self.clock_ms);
+        Clocks { engine_ms, wall_ms: self.wall_ms.saturating_add(passed) }
+    }
+
     /// Encodes both copies of the header.
     pub fn encode(&self) -> Vec<u8> {
         let mut copy = vec![0; COPY_BYTES];
@@ -193,6 +200,16 @@ pub enum ReadError {
         /// The kind of corruption.
         reason: FrameError,
     },
+}
+
+impl ReadError {
+    /// Returns `true` if the stored bytes are corrupt or unreadable.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => vfs::is_damage(source),
+            Self::Corrupt { .. } => true,
+        }
+    }
 }
 
 impl Segment {

@@ -283,6 +283,7 @@ impl WriteQueue {
                 NextAction::Idle => writer.tick(Instant::now()),
                 NextAction::Close => return writer.close(),
             }
+            writer.mark_segment();
         }
     }
 

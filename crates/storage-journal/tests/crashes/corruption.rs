@@ -1,10 +1,10 @@
-//! Corruption of durable data fails startup or the affected read, and corrupt data is never
-//! returned.
+//! Corruption of durable data fails startup or is reported by the affected read, and corrupt data
+//! is never returned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use storage::{Engine, LogId, ReadError, ReadLimits, WriteMode};
+use storage::{Engine, LogId, ReadLimits, WriteMode};
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, Fault, SimFs};
 use storage_journal::vfs::Vfs;
@@ -118,10 +118,12 @@ fn read_never_returns_corrupt_records() {
         let name = sim.list("").expect("alive").remove(0);
         let good = journal.read(LOG, 0, ALL).expect("good").remove(0);
         assert!(sim.flip_bit(&name, FIRST_GROUP as usize + byte, byte as u8));
-        match journal.read(LOG, 0, ALL) {
-            Ok(read) => assert_eq!(read.first().map(|read| &read.bytes), Some(&good.bytes)),
-            Err(ReadError::Unreadable(_)) => unreadable += 1,
-            Err(error) => panic!("{error}"),
+        match journal.read(LOG, 0, ALL).expect("damage is skipped").first() {
+            Some(read) => assert_eq!(read.bytes, good.bytes),
+            None => {
+                assert_eq!(journal.damage().len(), 1);
+                unreadable += 1;
+            }
         }
         storage::suite::commit(&journal, durable([put("k", 20)])).expect("writes still succeed");
     }
@@ -168,7 +170,7 @@ fn read_error_fails_startup_without_changes() {
 }
 
 #[test]
-fn bad_sector_fails_only_reads_of_that_sector() {
+fn bad_sector_loses_only_the_records_in_that_sector() {
     let sim = SimFs::new(1);
     let journal = open(&sim, 1).expect("empty");
     storage::suite::commit(&journal, durable([create(LOG, WriteMode::Durable)])).expect("space");
@@ -180,8 +182,9 @@ fn bad_sector_fails_only_reads_of_that_sector() {
     assert!(sim.mark_unreadable(&second.name, second.range.start, second.range.end));
     let read =
         |offset| journal.read(LOG, offset, ReadLimits { max_bytes: 1, include_pinned: false });
-    assert!(read(0).is_ok() && read(2).is_ok());
-    assert!(matches!(read(1), Err(ReadError::Unreadable(_))), "{:?}", read(1));
+    let bases = [0, 1, 2].map(|offset| read(offset).expect("damage is skipped")[0].base);
+    assert_eq!(bases, [0, 2, 2]);
+    assert_eq!(journal.damage()[0].lost.as_ref().expect("a loss").offsets, 1..2);
     storage::suite::commit(&journal, durable([record(LOG, (9, 100), &[])])).expect("space");
 }
 
@@ -205,10 +208,10 @@ pub(crate) fn flushed_history(seed: u64) -> (History, VisibleBatches) {
 /// The batches of all logs.
 pub(crate) type VisibleBatches = BTreeMap<(LogId, u64), Vec<u8>>;
 
-/// Reads all logs, skipping unreadable offsets. Returns the batches and the number of failed reads.
+/// Reads all logs. Returns the batches and the number of losses that the engine has reported.
 pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
     let journal = history.journal().expect("runs");
-    let (mut shown, mut failed) = (VisibleBatches::new(), 0);
+    let mut shown = VisibleBatches::new();
     for log in history.oracle.model().logs() {
         let Some(bounds) = journal.bounds(log) else { continue };
         let mut from = bounds.first;
@@ -220,19 +223,16 @@ pub(crate) fn read_all(history: &History) -> (VisibleBatches, u64) {
                     shown.extend(each.map(|batch| ((log, batch.base), batch.bytes.to_vec())));
                     from = next;
                 }
-                Err(ReadError::Unreadable(_)) => {
-                    failed += 1;
-                    from += 1;
-                }
+
                 Err(error) => panic!("{error}"),
             }
         }
     }
-    (shown, failed)
+    (shown, journal.damage().iter().filter(|damage| damage.lost.is_some()).count() as u64)
 }
 
 #[test]
-fn flipped_bit_in_data_file_fails_startup_or_read() {
+fn flipped_bit_in_data_file_fails_startup_or_is_reported() {
     let (mut rejected, mut reported, mut harmless) = (0, 0, 0);
     for seed in 0..4 {
         let (before, clean) = flushed_history(seed);

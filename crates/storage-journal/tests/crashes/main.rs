@@ -11,8 +11,10 @@
 //! The other modules contain targeted tests.
 
 mod chain;
+mod clock;
 mod corruption;
 mod costs;
+mod damage;
 mod disk_full;
 mod history;
 mod inspect;

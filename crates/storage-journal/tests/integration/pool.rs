@@ -19,6 +19,7 @@ fn open(sim: &SimFs, seed: u128) -> Result<(Wal, Vec<Vec<u8>>), OpenError> {
         uuids: Random::new(seed),
         wall_ms: 1_000,
         oldest: 0,
+        max_downtime_ms: 0,
         checkpoint_lsn: 0,
     };
     let mut bodies = Vec::new();
@@ -173,6 +174,7 @@ fn recovery_ignores_segments_below_oldest() {
             uuids: Random::new(oldest.into()),
             wall_ms: 1_000,
             oldest,
+            max_downtime_ms: 0,
             checkpoint_lsn: 0,
         };
         recovery::open(Arc::new(sim.clone()), start, &mut |_| Ok(())).map(|(wal, _)| wal)

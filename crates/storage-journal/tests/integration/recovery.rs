@@ -19,6 +19,7 @@ fn open(sim: &SimFs, random: &mut Random) -> Result<(Wal, Groups), OpenError> {
         uuids: Random::new(u128::from(random.next_u64())),
         wall_ms: 1_000,
         oldest: 0,
+        max_downtime_ms: 30 * 24 * 3600 * 1000,
         checkpoint_lsn: 0,
     };
     let mut groups = Groups::new();
@@ -260,13 +261,14 @@ fn released_segments_never_reappear_after_crash() {
 }
 
 #[test]
-fn engine_clock_adds_at_most_30_days_of_downtime_and_never_decreases() {
+fn engine_clock_adds_only_plausible_downtime_and_never_decreases() {
     let sim = SimFs::new(1);
     let at = |wall_ms| RecoveryOptions {
         options: WalOptions::default(),
         uuids: Random::new(7),
         wall_ms,
         oldest: 0,
+        max_downtime_ms: 30 * 24 * 3600 * 1000,
         checkpoint_lsn: 0,
     };
     let day = 24 * 3600 * 1000;
@@ -278,5 +280,6 @@ fn engine_clock_adds_at_most_30_days_of_downtime_and_never_decreases() {
     let first = run(1_000, 1);
     assert_eq!(run(1_000 + day, 2), first + day);
     assert_eq!(run(1_000 - 3650 * day, 3), first + day, "the wall clock went back");
-    assert_eq!(run(1_000 + 3650 * day, 4), first + 31 * day);
+    assert_eq!(run(1_000 + 3650 * day, 4), first + day, "the wall clock is far ahead");
+    assert_eq!(run(1_000 + 3 * day, 5), first + 3 * day, "the wall clock was corrected");
 }

@@ -365,6 +365,12 @@ impl<P: Location> Log<P> {
             + removed.filter(|batch| !batch.hidden).map(|batch| batch.location.bytes()).sum::<u64>()
     }
 
+    /// Sums the sizes of all extents and batches.
+    pub(super) fn indexed_bytes(&self) -> u64 {
+        let flushed: u64 = self.extents().map(|extent| u64::from(extent.bytes)).sum();
+        flushed + self.index.from(0).map(|batch| batch.location.bytes()).sum::<u64>()
+    }
+
     /// Returns the start of the newest batch, which the byte limit never removes.
     pub(super) fn newest_base(&self) -> Offset {
         let newest = self.index.below(Offset::MAX).next_back().map(|batch| batch.base);

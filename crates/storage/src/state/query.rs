@@ -27,6 +27,8 @@ const ATTEMPTS: usize = 20;
 pub enum FetchError {
     /// The data has moved, so the lookup must be repeated.
     Moved,
+    /// The WAL batch is damaged and has been quarantined, so the query must skip it.
+    Lost,
     /// The data is unreadable.
     Failed(ReadError),
 }
@@ -211,7 +213,10 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 Err(error) => return Err(failed(error)),
                 Ok(()) if page.is_full() => return Ok(page.batches),
                 Ok(()) => {
-                    if let LogPart::Wal(_) = log_part {
+                    // An empty result means the end of the log, so continue after lost batches.
+                    if let LogPart::Wal(found) = log_part
+                        && (found.is_empty() || !page.batches.is_empty())
+                    {
                         return Ok(page.batches);
                     }
                 }
@@ -481,7 +486,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 }
             };
             match found {
-                Ok(None) => from = part_last + 1,
+                Ok(None) | Err(FetchError::Lost) => from = part_last + 1,
                 Ok(Some(((base, last, max_timestamp_ms), bytes))) => {
                     let Ok(records) = batch::records(&bytes) else {
                         return Ok(Some((base.max(hidden.first), max_timestamp_ms)));
@@ -530,6 +535,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
 fn failed(error: FetchError) -> ReadError {
     match error {
         FetchError::Failed(error) => error,
+        FetchError::Lost => ReadError::Unreadable("the records are damaged".into()),
         FetchError::Moved => {
             ReadError::Unreadable("the records are being moved to another file; retry".into())
         }
@@ -587,7 +593,13 @@ impl Page {
     ) -> Result<(), FetchError> {
         let from = *at;
         for found in found.iter().filter(|found| found.last >= from) {
-            let bytes = source.fetch(log, found)?;
+            let bytes = match source.fetch(log, found) {
+                Err(FetchError::Lost) => {
+                    *at = found.last + 1;
+                    continue;
+                }
+                fetched => fetched?,
+            };
             self.bytes += bytes.len();
             *at = found.last + 1;
             let batch = StoredBatch {

@@ -74,19 +74,12 @@ impl BrokerHandle {
 }
 
 impl BrokerState {
-    /// Resolves the partition to purge. Internal streams cannot be purged.
+    /// Resolves the partition to purge.
     fn source_to_purge(
         &self,
         shared: &SharedState,
         purge: &PurgeStream,
     ) -> Result<PartitionSource, RequestError> {
-        let internal = |found| match found {
-            StreamOrView::Stream(stream) => stream.internal,
-            StreamOrView::View(_) => false,
-        };
-        if find_stream(&self.catalog, &purge.stream).is_some_and(internal) {
-            return Err(RequestError::Reserved);
-        }
         self.partition_source(shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
     }
 
@@ -434,7 +427,7 @@ impl BrokerState {
             Some(StreamOrView::View(_)) => {
                 return cx.reject(reply_to, RequestError::Reserved);
             }
-            Some(StreamOrView::Stream(s)) if s.internal => {
+            Some(StreamOrView::Stream(s)) if s.internal && !has_only_limits(&alter.retention) => {
                 return cx.reject(reply_to, RequestError::Reserved);
             }
             Some(StreamOrView::Stream(stream)) => stream,
@@ -480,6 +473,14 @@ impl BrokerState {
             });
         }
     }
+}
+
+/// Returns `true` if the settings suit the default stream. It holds unrelated subjects, so it
+/// cannot be compacted, follow the interest of consumers, or limit the size of messages.
+fn has_only_limits(retention: &Retention) -> bool {
+    !retention.cleanup.compacts()
+        && !retention.interest_based
+        && retention.max_message_bytes.is_none()
 }
 
 /// Starts or renews the capture lease of a subject. While it lasts, non-persistent messages are

@@ -61,6 +61,7 @@ pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
     findings.push(memory(&metrics));
     findings.extend(alarms(&metrics));
     findings.push(storage(&metrics));
+    findings.push(damage(cx, &metrics));
     findings.extend(disk(&metrics));
     findings.extend(fsync(&metrics));
     findings.extend(certificates(&metrics));
@@ -175,6 +176,31 @@ fn storage(metrics: &MetricsSnapshot) -> Finding {
         found: found.to_owned(),
         target: "writable".to_owned(),
         advice,
+    }
+}
+
+/// Checks for damaged storage, and names the first loss if the list of damage is accessible.
+fn damage(cx: &CommandContext, metrics: &MetricsSnapshot) -> Finding {
+    let ranges = metrics.count("storage_damaged_ranges");
+    let first_loss = || {
+        let list = cx.api.get(&Resource::new(["storage", "damage"])).ok()?;
+        list.get("items")?.as_array()?.iter().find_map(|item| {
+            let (first, last) = (item.get("first_offset")?.as_u64()?, item.get("last_offset")?);
+            Some(format!(
+                ", including offsets {first} to {last} of {}",
+                item.get("owner")?.as_str()?
+            ))
+        })
+    };
+    Finding {
+        check: "damage",
+        is_ok: ranges == 0,
+        found: match ranges {
+            0 => "none".to_owned(),
+            ranges => format!("damaged ranges: {ranges}{}", first_loss().unwrap_or_default()),
+        },
+        target: "none".to_owned(),
+        advice: "run `robust-ctl damage list`, check the disk, then run `robust-ctl damage clear`",
     }
 }
 

@@ -138,8 +138,8 @@ impl From<RequestError> for HttpError {
         } else if error == RequestError::Reserved {
             Self::new(code, error.to_string()).hint(
                 "queue names cannot start with $share/, $queue/ or _INBOX.; \
-                 built-in exchanges and internal streams cannot be changed, purged or deleted, and \
-                 views have no settings; [default_stream] in the configuration limits the default stream",
+                 built-in exchanges cannot be changed or deleted, and views have no settings; the \
+                 default stream cannot be deleted, and only its limits can be changed",
             )
         } else {
             Self::new(code, error.to_string())

@@ -121,7 +121,7 @@ pub(super) fn check_header(
 }
 
 /// The footer of a pack, or of a dedicated file's index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Footer {
     /// The end position of the data part, in the file that holds it.
     pub(super) data_end: u64,

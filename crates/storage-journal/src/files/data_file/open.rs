@@ -19,6 +19,8 @@ pub struct DataFile {
     /// The index file of a dedicated file.
     separate_index: Option<NamedFile>,
     pub(super) footer: Footer,
+    /// `false` if the footer is unknown, so that positions cannot be checked against it.
+    has_footer: bool,
 }
 
 impl DataFile {
@@ -28,13 +30,23 @@ impl DataFile {
     ///
     /// Returns [`DataFileError`] if the file is unreadable, corrupt or too new.
     pub fn open(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Result<Self, DataFileError> {
+        let unchecked = Self::open_unchecked(vfs, id, kind)?;
+        layout::check_header(unchecked.index_file(), id, kind)?;
+        let footer = Footer::read(unchecked.index_file(), id, kind)?;
+        Ok(Self { footer, has_footer: true, ..unchecked })
+    }
+
+    /// Opens a data file without reading its header and footer. Its extents are readable, because
+    /// their checksums depend only on the file id, but its directory is not.
+    pub(crate) fn open_unchecked(
+        vfs: &Arc<dyn Vfs>,
+        id: FileId,
+        kind: DataFileKind,
+    ) -> Result<Self, DataFileError> {
         let data = NamedFile::open(vfs.as_ref(), data_name(id, kind))?;
         let index_file = index_name(id, kind).map(|name| NamedFile::open(vfs.as_ref(), name));
-        let index_file = index_file.transpose()?;
-        let index = index_file.as_ref().unwrap_or(&data);
-        layout::check_header(index, id, kind)?;
-        let footer = Footer::read(index, id, kind)?;
-        Ok(Self { id, kind, data, separate_index: index_file, footer })
+        let separate_index = index_file.transpose()?;
+        Ok(Self { id, kind, data, separate_index, footer: Footer::default(), has_footer: false })
     }
 
     /// Returns the file id.
@@ -87,6 +99,7 @@ impl DataFile {
         let start = self.footer.index_start(self.kind);
         let end = at.checked_add(length.into());
         let within = at >= start && end.is_some_and(|end| end <= self.footer.directory);
+        let within = within || !self.has_footer;
         let length = usize::try_from(length).ok().filter(|n| within && *n >= SECTION_HEADER_BYTES);
         let length = length.ok_or_else(|| corrupt("index section out of bounds"))?;
         let index = ExtentIndex::decode(&part.read(at, length)?, self.id, section);
@@ -98,7 +111,7 @@ impl DataFile {
         };
         let data_within =
             data.start >= layout::data_start(self.kind) && data.end <= self.footer.data_end;
-        if columns_within && data_within {
+        if (columns_within && data_within) || !self.has_footer {
             Ok(index)
         } else {
             Err(corrupt("an index section points outside the file"))
@@ -108,7 +121,7 @@ impl DataFile {
     /// Returns a reader for one extent.
     pub fn reader<'a>(&'a self, index: &'a ExtentIndex) -> ExtentReader<'a> {
         debug_assert_eq!(self.id, index.id, "the index belongs to another data file");
-        ExtentReader { data_file: self, index }
+        ExtentReader { data_file: self, index, damage: None }
     }
 
     /// Returns the file that contains the index.

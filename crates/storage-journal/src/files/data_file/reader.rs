@@ -11,7 +11,7 @@ use storage::{Offset, Subjects};
 use super::column::{self, BatchEntry, Columns, Span};
 use super::extent_index::{Block, ColumnsLocation};
 use super::layout::seed;
-use super::{DataFile, DataFileError, ExtentIndex, FlushedBatch};
+use super::{DamageSink, DataFile, DataFileError, ExtentIndex, FlushedBatch};
 
 /// The maximum size of one read, regardless of the requested size.
 const READ_BYTES_MAX: usize = 8 << 20;
@@ -21,6 +21,8 @@ const READ_BYTES_MAX: usize = 8 << 20;
 pub struct ExtentReader<'a> {
     pub(super) data_file: &'a DataFile,
     pub(super) index: &'a ExtentIndex,
+    /// If this is set, damaged blocks are reported to it and skipped instead of causing an error.
+    pub(crate) damage: Option<&'a dyn DamageSink>,
 }
 
 /// The result of one disk read: a range of blocks and its start position.
@@ -41,6 +43,55 @@ impl ExtentReader<'_> {
     ///
     /// Returns [`DataFileError`] if the read fails or the first block is corrupt.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
+        match self.read_blocks(from, max_bytes) {
+            Err(error) if self.damage.is_some() && error.is_damage() => {}
+            read => return read,
+        }
+        // Reading again, block by block, confirms the damage and confines it.
+        for at in self.index.block_at(from)..self.index.blocks.len() {
+            if let Some(mut batches) = self.skip_damage(at, || self.block(at))? {
+                batches.retain(|batch| batch.last >= from);
+                return Ok(batches);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the result of a read of one block, or `None` if the block is damaged and skipped.
+    /// A failure counts as damage only if it repeats.
+    pub(super) fn skip_damage<T>(
+        &self,
+        at: usize,
+        read: impl Fn() -> Result<T, DataFileError>,
+    ) -> Result<Option<T>, DataFileError> {
+        let (Some(damage), Some(block)) = (self.damage, self.index.blocks.get(at)) else {
+            return read().map(Some);
+        };
+        match read().or_else(|_| read()) {
+            Err(error) if error.is_damage() => {
+                damage.skip(block.base..block.last + 1, &error);
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// Reads the batches of one block.
+    pub(super) fn block(&self, at: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
+        let (columns, data) = (self.columns(at..at + 1)?, self.data(at..at + 1)?);
+        self.batches(at, (&columns, &data), &mut Names::new())
+    }
+
+    /// Reads and decodes the column part of one block.
+    pub(super) fn column(&self, at: usize) -> Result<Columns, DataFileError> {
+        self.decoded(at, &self.columns(at..at + 1)?)
+    }
+
+    fn read_blocks(
+        &self,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<FlushedBatch>, DataFileError> {
         let blocks = self.blocks_from(from, max_bytes.min(READ_BYTES_MAX));
         let mut batches: Vec<FlushedBatch> = Vec::new();
         if blocks.is_empty() {
@@ -87,16 +138,16 @@ impl ExtentReader<'_> {
                 continue;
             }
             let fits = |last: Offset, time: i64| last >= from && time >= timestamp_ms;
-            let columns = self.columns(at..at + 1)?;
-            let entries = self.decoded(at, &columns)?.entries;
+            let Some(Columns { entries, .. }) = self.skip_damage(at, || self.column(at))? else {
+                continue;
+            };
             if !entries
                 .iter()
                 .any(|batch_entry| fits(batch_entry.last, batch_entry.max_timestamp_ms))
             {
                 continue;
             }
-            let data = self.data(at..at + 1)?;
-            let batches = self.batches(at, (&columns, &data), &mut Names::new())?;
+            let batches = self.skip_damage(at, || self.block(at))?.unwrap_or_default();
             let found = batches.into_iter().find(|one| fits(one.last, one.max_timestamp_ms));
             if found.is_some() {
                 return Ok(found);

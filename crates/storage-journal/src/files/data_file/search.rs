@@ -280,6 +280,16 @@ impl Scan<'_> {
         if self.ignores_subjects && block.is_dense() {
             return Ok(vec![Span { first: block.base, last: block.last, subject: 0 }]);
         }
+        match self.read_spans(at, ahead) {
+            Err(error) if self.reader.damage.is_some() && error.is_damage() => {
+                let column = self.reader.skip_damage(at, || self.reader.column(at))?;
+                Ok(column.map(|column| column.spans).unwrap_or_default())
+            }
+            spans => spans,
+        }
+    }
+
+    fn read_spans(&mut self, at: usize, ahead: bool) -> Result<Vec<Span>, DataFileError> {
         let chunk = match self.chunk.take().filter(|chunk| chunk.blocks.contains(&at)) {
             Some(chunk) => chunk,
             None => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::extent_index::ColumnsLocation;
 use super::layout::{self, FOOTER_BYTES, Footer};
-use super::reader::Names;
+
 use super::{Corruption, DataFile, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId};
 use crate::fs::vfs::Vfs;
 
@@ -106,11 +106,7 @@ impl ExtentReader<'_> {
         let mut oldest = i64::MAX;
         let mut valid = true;
         for at in 0..self.index.blocks.len() {
-            let read = self.columns(at..at + 1).and_then(|columns| {
-                let data = self.data(at..at + 1)?;
-                self.batches(at, (&columns, &data), &mut Names::new())
-            });
-            match read {
+            match self.block(at) {
                 Ok(batches) => {
                     oldest = batches.iter().map(|one| one.appended_ms).fold(oldest, i64::min);
                 }

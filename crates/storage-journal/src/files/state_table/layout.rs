@@ -97,6 +97,17 @@ pub enum ReadError {
     },
 }
 
+impl ReadError {
+    /// Returns `true` if the table is corrupt, truncated, missing or has a bad sector.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => crate::fs::vfs::is_damage(source),
+            Self::Corrupt { .. } => true,
+            Self::TooNew { .. } => false,
+        }
+    }
+}
+
 impl From<ReadError> for io::Error {
     /// Returns the underlying I/O error, or wraps any other error as `InvalidData`.
     fn from(error: ReadError) -> Self {

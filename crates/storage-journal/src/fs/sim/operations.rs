@@ -217,7 +217,7 @@ impl VfsFile for SimFile {
         let end = position.saturating_add(buffer.len());
         if file.bad.iter().any(|(from, to)| position < *to && *from < end) {
             disk.counts.failures += 1;
-            return Err(io::Error::other("simulated bad sector"));
+            return Err(rustix::io::Errno::IO.into());
         }
         let count = file.volatile().read(position, buffer);
         disk.counts.reads += 1;

@@ -31,7 +31,8 @@ pub fn build_into<T: AsRef<[u8]>>(
 /// Builds a control batch with a single record at offset `last`.
 pub(super) fn build_control(base: u64, last: u64, tail: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
-    let delta = last.saturating_sub(base);
+    // A longer gap takes several batches, because the offset delta is an `i32`.
+    let delta = last.saturating_sub(base).min(u64::from(u32::MAX >> 1));
     out.put_bytes(0, HEADER_BYTES);
     put_record(&mut out, 0, i32::try_from(delta).unwrap_or(i32::MAX), tail);
     let header = BatchHeader {

@@ -1,14 +1,21 @@
-//! `/storage`: statistics of the storage engine and the memory budget.
+//! `/storage`: statistics of the storage engine and the memory budget, damage, and the clock.
 
-use admin_api::Storage;
+use admin_api::{Code, Damage, Page, PageQuery, Storage};
 use axum::Json;
+use axum::http::StatusCode;
 use model::budget::MemoryClass;
 use storage::Health;
 
-use super::{ApiContext, ApiResult, Routes, routes};
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::http::api::extract::{ListQuery, NoFilter};
+use crate::http::api::pagination::Paginator;
+use crate::monitor::damage_owners;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(show))
+    Routes::new()
+        .routes(routes!(show))
+        .routes(routes!(list_damage, clear_damage))
+        .routes(routes!(accept_clock))
 }
 
 /// Returns the health and statistics of the storage engine.
@@ -38,4 +45,75 @@ pub(super) fn health_name(health: &Health) -> &'static str {
         Health::Full => "full",
         Health::Poisoned => "poisoned",
     }
+}
+
+/// Lists the damage that has been found and not cleared, oldest first. `match` applies to the file.
+#[utoipa::path(
+    get,
+    path = "/storage/damage",
+    tag = "node",
+    params(PageQuery),
+    responses((status = 200, body = Page<Damage>))
+)]
+async fn list_damage(
+    cx: ApiContext,
+    request: ListQuery<NoFilter>,
+) -> ApiResult<Json<Page<Damage>>> {
+    let services = cx.require_describe("storage")?;
+    let paginator = Paginator::of(request.page)?;
+    let after = paginator.number_after()?;
+    let (all, owners) = (services.engine.damage(), damage_owners(&services.tenants));
+    let matching = (1_u64..)
+        .zip(all)
+        .filter(|(number, damage)| *number > after && paginator.matches(&damage.file));
+    let items = matching.map(|(number, damage)| {
+        let lost = damage.lost.as_ref();
+        let owner = |log: storage::LogId| {
+            owners.get(&log).cloned().unwrap_or_else(|| format!("log {}", log.0))
+        };
+        Damage {
+            number,
+            owner: lost.map(|lost| owner(lost.log)),
+            first_offset: lost.map(|lost| lost.offsets.start),
+            last_offset: lost.map(|lost| lost.offsets.end - 1),
+            certain: lost.map(|lost| lost.is_certain),
+            file: damage.file,
+            reason: damage.reason,
+            detected_ms: damage.detected_ms,
+        }
+    });
+    Ok(Json(paginator.first(items, |damage| damage.number.to_string())))
+}
+
+/// Empties the list of damage, which clears the `storage_damage` alarm, and deletes the quarantined
+/// files.
+#[utoipa::path(
+    delete,
+    path = "/storage/damage",
+    tag = "node",
+    responses((status = 204, description = "The list is empty."))
+)]
+async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
+    let engine = cx.require_alter("storage")?.engine.clone();
+    let cleared = tokio::task::spawn_blocking(move || engine.clear_damage()).await;
+    cleared.map_err(|_| HttpError::unexpected_reply())?.map_err(|reason| {
+        HttpError::new(Code::Unavailable, format!("failed to clear the damage: {reason}"))
+            .hint("check the disk and the permissions of the data directory")
+    })?;
+    cx.audit("clear storage damage".to_owned()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Accepts an implausible system clock before its grace period ends, which clears the `clock`
+/// alarm. Messages and committed offsets that have expired by that clock are then deleted.
+#[utoipa::path(
+    post,
+    path = "/storage/clock/accept",
+    tag = "node",
+    responses((status = 204, description = "The server uses the system clock."))
+)]
+async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
+    cx.require_alter("storage")?.engine.accept_clock();
+    cx.audit("accept the system clock".to_owned()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -115,7 +115,7 @@ async fn create(
             user.name
         )));
     }
-    let now = read_clocks().unix_ms;
+    let now = crate::auth::unix_ms();
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let expires_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
     let mut random = [0; TOKEN_BYTES];
@@ -126,7 +126,8 @@ async fn create(
         *roles = request.roles;
     }
     let id = view(&user.name, &credential).ok_or_else(HttpError::unexpected_reply)?.id;
-    change(&cx, Change::Edit(user.name.clone(), Edit::AddToken(credential, now))).await?;
+    change(&cx, Change::Edit(user.name.clone(), Edit::AddToken(credential, read_clocks().unix_ms)))
+        .await?;
     Ok((StatusCode::CREATED, Json(CreatedToken { id, token })))
 }
 

@@ -1,0 +1,60 @@
+//! `robust-ctl damage` and `robust-ctl clock`.
+
+use clap::Subcommand;
+use ureq::http::Method;
+
+use crate::ctl::command_context::{CommandContext, ListArgs};
+use crate::ctl::error::CliError;
+use crate::ctl::http::Resource;
+use crate::ctl::output::table::{Column, text, time};
+
+const DAMAGE: &[Column] = &[
+    time("detected_ms"),
+    text("owner"),
+    text("first_offset"),
+    text("last_offset"),
+    text("certain"),
+    text("file"),
+    text("reason"),
+];
+
+/// Subcommands of `damage`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum DamageCommand {
+    /// List the damaged files and the offsets that were lost.
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
+    /// Clear the list and its alarm, and delete the quarantined files.
+    Clear,
+}
+
+/// Subcommands of `clock`.
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub(crate) enum ClockCommand {
+    /// Accept the system clock of the server before the grace period ends.
+    Accept,
+}
+
+impl DamageCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let damage = Resource::new(["storage", "damage"]);
+        match self {
+            Self::List(part) => cx.list(&damage, part, DAMAGE),
+            Self::Clear => cx.delete(&damage, "the list of damage and the quarantined files"),
+        }
+    }
+}
+
+impl ClockCommand {
+    /// Runs the subcommand.
+    pub(crate) fn run(self, cx: &CommandContext) -> Result<(), CliError> {
+        match self {
+            Self::Accept => {
+                cx.confirm("accept the system clock and expire data by it")?;
+                let accept = Resource::new(["storage", "clock", "accept"]);
+                cx.change(Method::POST, &accept, None::<&()>, "accepted the system clock")
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The alarm for damaged storage, which names the streams and queues that have lost records.
+
+use std::collections::BTreeMap;
+
+use broker::Tenants;
+use storage::{Damage, LogId};
+
+use super::{AlarmKind, AlarmSample};
+
+/// The number of entries that the message of the alarm names.
+const NAMED_MAX: usize = 5;
+
+/// Returns a description of the stream partition or queue of each damaged log.
+pub(crate) fn damage_owners(tenants: &Tenants) -> BTreeMap<LogId, String> {
+    let mut owners = BTreeMap::new();
+    for tenant in std::iter::once("".into()).chain(tenants.names("", usize::MAX)) {
+        let logs = tenants.broker(&tenant).map(|broker| broker.damaged_logs());
+        owners.extend(logs.into_iter().flatten().map(|(log, owner)| match &*tenant {
+            "" => (log, owner.to_string()),
+            tenant => (log, format!("{owner} of tenant {tenant}")),
+        }));
+    }
+    owners
+}
+
+/// Builds the samples of the alarm. It reads the catalogs only when the damage has changed.
+#[derive(Debug, Default)]
+pub(super) struct DamageSampler {
+    described: Vec<Damage>,
+    message: String,
+}
+
+impl DamageSampler {
+    pub(super) fn sample(&mut self, damage: Vec<Damage>, tenants: &Tenants) -> AlarmSample {
+        let kind = AlarmKind::StorageDamage;
+        if damage != self.described {
+            self.message = describe(&damage, &damage_owners(tenants));
+            self.described = damage;
+        }
+        match self.described.is_empty() {
+            true => AlarmSample { kind, load: 0.0, message: "no damage is listed".to_owned() },
+            false => AlarmSample { kind, load: 2.0, message: self.message.clone() },
+        }
+    }
+}
+
+/// Describes the damage on one line, with the certain losses first.
+fn describe(damage: &[Damage], owners: &BTreeMap<LogId, String>) -> String {
+    let mut sorted: Vec<_> = damage.iter().collect();
+    sorted.sort_by_key(|damage| damage.lost.as_ref().map_or(2, |lost| u8::from(!lost.is_certain)));
+    let named = sorted.iter().take(NAMED_MAX).map(|damage| {
+        let owner = damage.lost.as_ref().and_then(|lost| owners.get(&lost.log));
+        damage.describe(owner.map(String::as_str))
+    });
+    let mut parts: Vec<_> = named.collect();
+    if damage.len() > NAMED_MAX {
+        parts.push(format!("`robust-ctl damage list` shows {} more", damage.len() - NAMED_MAX));
+    }
+    format!("storage is damaged: {}", parts.join("; "))
+}

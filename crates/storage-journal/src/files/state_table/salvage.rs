@@ -1,0 +1,123 @@
+//! Recovers the entries of a damaged state table.
+//!
+//! One block can hold the whole catalog and all users, and no other file has a copy. A single
+//! flipped bit in a block is therefore corrected, which CRC-32C permits. Blocks are also read
+//! without the header, the index and the footer.
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::Entry;
+use super::layout::{
+    self, BLOCK_BYTES, Block, BlockRef, FOOTER_BYTES, Footer, HEADER_BYTES, ReadError,
+};
+use crate::files::FileId;
+use crate::format::frame::{put, u32_at, u64_at};
+use crate::fs::vfs::{self, Vfs};
+
+/// The CRC-32C polynomial in reflected form (RFC 3720, appendix B.4).
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// The readable part of a table.
+#[derive(Debug, Default)]
+pub(crate) struct Salvaged {
+    pub(crate) entries: Vec<Entry>,
+    /// `true` if no entry was lost.
+    pub(crate) is_complete: bool,
+}
+
+/// Returns the entries that can be recovered from a table, which may be missing.
+///
+/// # Errors
+///
+/// Returns [`ReadError`] if the table is too new, or for an I/O error that is not damage.
+pub(crate) fn salvage(vfs: &dyn Vfs, id: FileId) -> Result<Salvaged, ReadError> {
+    let file = vfs.open(&layout::name(id));
+    let bytes = match file.and_then(|file| vfs::read_damaged(file.as_ref(), 0, u64::MAX)) {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Salvaged::default()),
+        Err(source) => return Err(ReadError::Io { id, source }),
+    };
+    let seed = match layout::read_header(&bytes, id) {
+        Err(error) if error.is_damage() => layout::header(id).1,
+        seed => seed?,
+    };
+    let tail = bytes.get(bytes.len().saturating_sub(FOOTER_BYTES)..).unwrap_or_default();
+    let footer = Footer::decode(tail, (id, seed), bytes.len() as u64);
+    let Some(index) = footer.and_then(|footer| read_index(&bytes, &footer, seed)) else {
+        return Ok(walk(&bytes, footer, seed));
+    };
+    let mut salvaged = Salvaged { entries: Vec::new(), is_complete: true };
+    for block in &index {
+        match corrected(&bytes, block, seed).and_then(|bytes| entries(bytes, block, seed)) {
+            Some(entries) => salvaged.entries.extend(entries),
+            None => salvaged.is_complete = false,
+        }
+    }
+    Ok(salvaged)
+}
+
+fn slice(bytes: &Bytes, position: u64, length: u64) -> Option<Bytes> {
+    let start = usize::try_from(position).ok()?;
+    let end = start.checked_add(usize::try_from(length).ok()?)?;
+    (end <= bytes.len()).then(|| bytes.slice(start..end))
+}
+
+fn read_index(bytes: &Bytes, footer: &Footer, seed: u32) -> Option<Vec<BlockRef>> {
+    let index = slice(bytes, footer.index_position, footer.index_length)?;
+    (crc32c::crc32c_append(seed, &index) == footer.index_crc).then_some(())?;
+    layout::read_index(&index, footer)
+}
+
+fn entries(bytes: Bytes, block: &BlockRef, seed: u32) -> Option<Vec<Entry>> {
+    let mut block = Block::new(bytes, block, seed).ok()?;
+    std::iter::from_fn(|| block.next().transpose()).collect::<Result<_, _>>().ok()
+}
+
+/// Reads the blocks by their own headers, up to the first invalid one.
+fn walk(bytes: &Bytes, footer: Option<Footer>, seed: u32) -> Salvaged {
+    let (mut at, mut all) = (HEADER_BYTES, Vec::new());
+    let read = |at: usize| {
+        let (length, crc) = (u32_at(bytes, at)?, u32_at(bytes, at + 4)?);
+        let block = BlockRef { position: at as u64, length, crc, fence: Bytes::new() };
+        Some((entries(slice(bytes, block.position, length.into())?, &block, seed)?, length))
+    };
+    while let Some((entries, length)) = read(at) {
+        all.extend(entries);
+        at += length as usize;
+    }
+    let is_complete = match footer {
+        Some(footer) => footer.index_position == at as u64,
+        None if at == HEADER_BYTES => bytes.len() == HEADER_BYTES + FOOTER_BYTES,
+        // The index follows the last block, and begins with a reference to the first.
+        None => {
+            u64_at(bytes, at) == Some(HEADER_BYTES as u64)
+                && u64_at(bytes, at + 8) == u64_at(bytes, HEADER_BYTES)
+        }
+    };
+    Salvaged { entries: all, is_complete }
+}
+
+/// Returns the bytes of a block with at most one bit corrected, or `None` if that is not enough.
+///
+/// Other damage passes for a flipped bit with a probability of at most 2^-13. The probability
+/// grows with the length, so oversized blocks are not corrected.
+fn corrected(bytes: &Bytes, block: &BlockRef, seed: u32) -> Option<Bytes> {
+    let mut bytes = slice(bytes, block.position, block.length.into())?.to_vec();
+    put(&mut bytes, 0, &block.length.to_le_bytes());
+    put(&mut bytes, 4, &block.crc.to_le_bytes());
+    let syndrome = layout::block_crc(seed, &bytes) ^ block.crc;
+    if syndrome != 0 {
+        (bytes.len() <= BLOCK_BYTES).then_some(())?;
+        // The checksum is linear: each bit changes it by a value that depends only on the distance
+        // of that bit from the end.
+        let mut change = 1_u32;
+        let bit = (8 * 8..bytes.len() * 8).rev().find(|_| {
+            change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
+            change == syndrome
+        })?;
+        *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);
+    }
+    Some(bytes.into())
+}

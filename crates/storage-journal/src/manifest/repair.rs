@@ -1,0 +1,54 @@
+//! Reads a manifest whose `CURRENT` is damaged, and replaces a damaged manifest.
+
+use std::io;
+
+use super::layout::{self, CURRENT, Header};
+use super::read::{self, ManifestLog, OpenError};
+use super::{LOG_BYTES, ManifestState, replace};
+use crate::fs::vfs::Vfs;
+
+/// The result of reading a manifest that may be damaged.
+#[derive(Debug)]
+pub(crate) struct Salvaged {
+    /// The state, or `None` if there is no readable manifest.
+    pub(crate) content: Option<ManifestState>,
+    /// The name and the problem of each damaged file.
+    pub(crate) damage: Vec<(String, String)>,
+}
+
+/// Reads the manifest, or the newest one if `CURRENT` is damaged.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if any manifest is too new, or for an I/O error that is not damage.
+pub(crate) fn salvage(vfs: &dyn Vfs, names: &[String]) -> Result<Salvaged, OpenError> {
+    let mut damage = Vec::new();
+    let mut note = |error: OpenError| {
+        let Some(file) = error.damaged_file() else { return Err(error) };
+        let is_current = file == CURRENT;
+        damage.push((file, error.to_string()));
+        Ok(is_current)
+    };
+    let is_current_damaged = match read::read(vfs) {
+        Ok(content) => return Ok(Salvaged { content, damage: Vec::new() }),
+        Err(error) => note(error)?,
+    };
+    let mut newest = None;
+    // The names are sorted. Every manifest is read, so that none of a newer version is replaced.
+    for number in names.iter().filter_map(|name| layout::number(name)) {
+        newest = match ManifestLog::read(vfs, number) {
+            Ok(log) => Some(log.content),
+            Err(error) => note(error).map(|_| None)?,
+        };
+    }
+    Ok(Salvaged { content: newest.filter(|_| is_current_damaged), damage })
+}
+
+/// Durably replaces all manifests with a new one, and returns the names of the files that it wrote.
+pub(crate) fn rewrite(vfs: &dyn Vfs, content: &ManifestState) -> io::Result<[String; 2]> {
+    let highest = vfs.list("")?.iter().filter_map(|name| layout::number(name)).max();
+    let number = highest.unwrap_or_default() + 1;
+    let header = Header { dir_id: content.dir_id, number, first: 1, log_bytes: LOG_BYTES };
+    replace::replace(vfs, header, content)?;
+    Ok([layout::name(number), CURRENT.to_owned()])
+}

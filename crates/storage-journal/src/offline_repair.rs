@@ -1,0 +1,74 @@
+//! Verifies the data directory of a stopped server and repairs all damage in it.
+
+use std::io;
+use std::sync::Arc;
+
+use storage::Engine;
+
+use crate::engine::JournalEngine;
+use crate::fs::vfs::Vfs;
+use crate::inspect::{Corruption, DataDir, FileRole, InspectError};
+use crate::open::{self, OpenError};
+use crate::options::{OnDamage, Options};
+use crate::repair::{self, RepairError};
+
+/// Reads all data, quarantines what is damaged and rewrites the affected files.
+///
+/// Returns the closed engine, whose [`Engine::damage`] lists the losses, or `None` if the
+/// directory is intact and was left unchanged.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the directory is in use, cannot be written, or has a file of a newer
+/// version.
+pub fn repair(vfs: Arc<dyn Vfs>, options: Options) -> Result<Option<JournalEngine>, OpenError> {
+    let found = verify(&vfs)?;
+    if found.is_empty() {
+        return Ok(None);
+    }
+    if let Some(newer) = found.iter().find(|found| found.part == FileRole::NewerVersion) {
+        return Err(OpenError::Repair(RepairError::TooNew(newer.to_string())));
+    }
+    if found.iter().any(|found| found.part != FileRole::DataFile) {
+        let lock = open::lock(vfs.as_ref())?;
+        repair::rebuild(&vfs, &options).map_err(OpenError::Repair)?;
+        drop(lock);
+        // Data files can be verified only with an intact manifest.
+        return rewrite_data_files(&vfs, options, &verify(&vfs)?).map(Some);
+    }
+    rewrite_data_files(&vfs, options, &found).map(Some)
+}
+
+fn verify(vfs: &Arc<dyn Vfs>) -> Result<Vec<Corruption>, OpenError> {
+    match DataDir::open(vfs.clone()).and_then(|dir| dir.verify()) {
+        Ok(report) => Ok(report.corruptions),
+        Err(InspectError::InUse) => Err(OpenError::InUse),
+        Err(error) => Err(OpenError::Repair(io::Error::other(error).into())),
+    }
+}
+
+/// Opens the engine and runs maintenance until it has replaced the damaged data files.
+fn rewrite_data_files(
+    vfs: &Arc<dyn Vfs>,
+    options: Options,
+    found: &[Corruption],
+) -> Result<JournalEngine, OpenError> {
+    let options = Options { on_damage: OnDamage::Quarantine, flush_bytes_per_second: 0, ..options };
+    let engine = JournalEngine::open_inline(vfs.clone(), options)?;
+    let mut damaged: Vec<_> =
+        found.iter().filter(|found| found.part == FileRole::DataFile).collect();
+    damaged.dedup_by(|one, other| one.file == other.file);
+    for Corruption { file, position, reason, .. } in &damaged {
+        engine.report_damage(file, &format!("{reason} at byte {position}"));
+    }
+    while engine.maintain() {}
+    engine.close();
+    let names = vfs.list("").map_err(OpenError::NotWritable)?;
+    match damaged.iter().find(|found| names.contains(&found.file)) {
+        Some(left) => {
+            let error = io::Error::other(format!("failed to rewrite {}", left.file));
+            Err(OpenError::Repair(error.into()))
+        }
+        None => Ok(engine),
+    }
+}

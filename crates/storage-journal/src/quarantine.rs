@@ -1,0 +1,204 @@
+//! The durable list of the damage that has been found, and the damaged files (ADR 40).
+//!
+//! The list is a file of its own, because the WAL or the checkpoint may be what is damaged. It is
+//! replaced by a rename, and is saved before any damaged data is removed.
+//!
+//! ```text
+//! damage.report   [crc: u32][entries: u32](entry)*              crc32c over the rest of the file
+//! entry           [file: bytes][reason: bytes][detected: i64]
+//!                 [lost: u8][log: u64][start: u64][end: u64]    0 none, 1 certain, 2 possible
+//! ```
+//!
+//! A damaged file that is no longer needed is renamed to `<name>.damaged` instead of being deleted.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::{BufMut, Bytes};
+use storage::{Damage, LogId, LostOffsets};
+
+use crate::files::{FileId, data_file};
+use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length};
+use crate::format::frame::{put, u32_at};
+use crate::fs::vfs::{self, Vfs};
+
+/// The name of the list.
+pub(crate) const REPORT: &str = "damage.report";
+/// The temporary name under which the list is written.
+const REPORT_NEW: &str = "damage.report.new";
+/// The suffix of quarantined files.
+pub(crate) const SUFFIX: &str = ".damaged";
+/// The number of entries beyond which each file gets only one more.
+const ENTRIES_MAX: usize = 10_000;
+/// The reason of the entry that stands for the omitted ones.
+const OMITTED: &str = "the list of damage is full, so further losses in this file are not listed";
+
+/// The damage that an operator has not cleared yet.
+#[derive(Debug, Default)]
+pub(crate) struct Quarantine {
+    entries: Mutex<Vec<Damage>>,
+    is_unsaved: AtomicBool,
+    /// Serializes the changes of the file, without blocking readers during an fsync.
+    writing: Mutex<()>,
+}
+
+impl Quarantine {
+    /// Reads the list. If the list itself is damaged, that is its only entry.
+    pub(crate) fn load(vfs: &dyn Vfs, wall_ms: i64) -> io::Result<Self> {
+        let quarantine = Self::default();
+        if !vfs.list("")?.iter().any(|name| name == REPORT) {
+            return Ok(quarantine);
+        }
+        match decode(vfs::read_damaged(vfs.open(REPORT)?.as_ref(), 0, u64::MAX)?.into()) {
+            Ok(entries) => *lock(&quarantine.entries) = entries,
+            Err(_) => {
+                let reason = "the list of earlier damage is corrupt; see the log for its entries";
+                quarantine.record(REPORT, reason, None, wall_ms);
+            }
+        }
+        Ok(quarantine)
+    }
+
+    /// Returns all entries, oldest first.
+    pub(crate) fn entries(&self) -> Vec<Damage> {
+        lock(&self.entries).clone()
+    }
+
+    /// Returns the number of entries, and the number of offsets that are certainly lost.
+    pub(crate) fn totals(&self) -> (usize, u64) {
+        let entries = lock(&self.entries);
+        let lost = entries.iter().flat_map(|damage| &damage.lost).filter(|lost| lost.is_certain);
+        (entries.len(), lost.map(|lost| lost.offsets.end - lost.offsets.start).sum())
+    }
+
+    /// Returns the data files that have an entry.
+    pub(crate) fn data_files(&self) -> BTreeSet<FileId> {
+        let entries = lock(&self.entries);
+        entries.iter().filter_map(|damage| Some(data_file::parse_name(&damage.file)?.0)).collect()
+    }
+
+    /// Adds and logs damage unless it is known. Adjacent losses in one file share an entry.
+    pub(crate) fn record(&self, file: &str, reason: &str, lost: Option<LostOffsets>, wall_ms: i64) {
+        let mut entries = lock(&self.entries);
+        let (file, reason) = (file.to_owned(), reason.to_owned());
+        let mut damage = Damage { file, reason, lost, detected_ms: wall_ms };
+        if entries.len() >= ENTRIES_MAX {
+            damage = Damage { reason: OMITTED.to_owned(), lost: None, ..damage };
+        }
+        let known = entries.iter_mut().rev().find(|known| is_same_damage(known, &damage));
+        match (known, &damage.lost) {
+            (None, _) => entries.push(damage.clone()),
+            (Some(Damage { lost: Some(known), .. }), Some(lost)) => {
+                let (old, new) = (&known.offsets, &lost.offsets);
+                let both = old.start.min(new.start)..old.end.max(new.end);
+                if both == known.offsets {
+                    return;
+                }
+                known.offsets = both;
+            }
+            (Some(_), _) => return,
+        }
+        self.is_unsaved.store(true, Ordering::Release);
+        drop(entries);
+        tracing::error!("storage damage quarantined: {}", damage.describe(None));
+    }
+
+    /// Makes the list durable if it has changed.
+    pub(crate) fn save(&self, vfs: &dyn Vfs) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        if !self.is_unsaved.swap(false, Ordering::AcqRel) {
+            return Ok(());
+        }
+        let bytes = encode(&lock(&self.entries));
+        write(vfs, &bytes).inspect_err(|_| self.is_unsaved.store(true, Ordering::Release))
+    }
+
+    /// Deletes the quarantined files and empties the list.
+    pub(crate) fn clear(&self, vfs: &dyn Vfs) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        let cleared = lock(&self.entries).len();
+        for name in vfs.list("")?.iter().filter(|name| name.ends_with(SUFFIX)) {
+            vfs::remove_if_there(vfs, name)?;
+        }
+        vfs::remove_if_there(vfs, REPORT)?;
+        vfs.fsync_dir("")?;
+        // Damage that was found in the meantime stays in the list.
+        let mut entries = lock(&self.entries);
+        entries.drain(..cleared);
+        self.is_unsaved.store(!entries.is_empty(), Ordering::Release);
+        Ok(())
+    }
+}
+
+/// Renames a damaged file that the manifest no longer references. A missing file is ignored.
+pub(crate) fn set_aside(vfs: &dyn Vfs, name: &str) {
+    match vfs.rename(name, &format!("{name}{SUFFIX}")) {
+        Ok(()) => tracing::warn!("moved the damaged file {name} to {name}{SUFFIX}"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!(%error, name, "failed to rename a damaged file"),
+    }
+}
+
+fn is_same_damage(known: &Damage, new: &Damage) -> bool {
+    let is_same_loss = match (&known.lost, &new.lost) {
+        (Some(known), Some(new)) => {
+            (known.log, known.is_certain) == (new.log, new.is_certain)
+                && known.offsets.start <= new.offsets.end
+                && new.offsets.start <= known.offsets.end
+        }
+        (None, None) => known.reason == new.reason,
+        (Some(_), None) | (None, Some(_)) => false,
+    };
+    is_same_loss && known.file == new.file
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write(vfs: &dyn Vfs, bytes: &[u8]) -> io::Result<()> {
+    vfs::remove_if_there(vfs, REPORT_NEW)?;
+    let file = vfs.create(REPORT_NEW)?;
+    vfs::write_all(file.as_ref(), bytes, 0)?;
+    file.fdatasync()?;
+    vfs.rename(REPORT_NEW, REPORT)?;
+    vfs.fsync_dir("")
+}
+
+fn encode(entries: &[Damage]) -> Vec<u8> {
+    let mut out = vec![0; 4];
+    put_length(&mut out, entries.len());
+    for damage in entries {
+        put_bytes(&mut out, damage.file.as_bytes());
+        put_bytes(&mut out, damage.reason.as_bytes());
+        out.put_i64_le(damage.detected_ms);
+        let (kind, numbers) = match &damage.lost {
+            None => (0, [0; 3]),
+            Some(LostOffsets { log, offsets, is_certain }) => {
+                (if *is_certain { 1 } else { 2 }, [log.0, offsets.start, offsets.end])
+            }
+        };
+        out.put_u8(kind);
+        numbers.into_iter().for_each(|number| out.put_u64_le(number));
+    }
+    let crc = crc32c::crc32c(out.get(4..).unwrap_or_default());
+    put(&mut out, 0, &crc.to_le_bytes());
+    out
+}
+
+fn decode(bytes: Bytes) -> Result<Vec<Damage>, EntryError> {
+    if u32_at(&bytes, 0) != Some(crc32c::crc32c(bytes.get(4..).unwrap_or_default())) {
+        return Err(EntryError("checksum"));
+    }
+    let mut fields = FieldReader { rest: bytes.slice(4..), field: "damage" };
+    fields.list(41, |fields| {
+        let file = String::from_utf8_lossy(&fields.bytes()?).into_owned();
+        let reason = String::from_utf8_lossy(&fields.bytes()?).into_owned();
+        let (detected_ms, kind) = (fields.i64()?, fields.u8()?);
+        let (log, offsets) = (LogId(fields.u64()?), fields.u64()?..fields.u64()?);
+        let lost = (kind > 0).then_some(LostOffsets { log, offsets, is_certain: kind == 1 });
+        Ok(Damage { file, reason, lost, detected_ms })
+    })
+}

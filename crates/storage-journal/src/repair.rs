@@ -1,0 +1,245 @@
+//! Rebuilds a data directory whose WAL, checkpoint or manifest is damaged (ADR 40).
+//!
+//! ```text
+//!  read the manifest, the checkpoint and the WAL, skipping what is damaged
+//!  -> copy the live batches of the WAL to data files -> write a full checkpoint
+//!  -> save the list of damage -> start a new WAL -> write a new manifest
+//!  -> rename the damaged files
+//! ```
+//!
+//! The new manifest is the commit point. No existing file is changed before it, so a repair that
+//! was interrupted can be repeated. The result is an ordinary directory, which ordinary recovery
+//! opens. Damage in data files needs no rebuild, because maintenance rewrites those files.
+
+mod checkpoint;
+mod losses;
+mod wal;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use storage::state::State;
+use storage::{LogId, LostOffsets, Offset};
+
+use crate::clock::Clock;
+use crate::files::cache::DataFileCache;
+use crate::files::data_file::{self, DataFileKind};
+use crate::files::{FileId, state_table};
+use crate::fs::vfs::{self, Vfs};
+use crate::maintenance::{self, flush};
+use crate::manifest::checkpoint::Checkpoint;
+use crate::manifest::{self, DataFileMeta, ManifestState};
+use crate::options::Options;
+use crate::quarantine::{self, Quarantine};
+use crate::random::Random;
+use crate::read_state::ReadState;
+use crate::wal::segment::{self, SegmentHeader};
+use crate::wal::{BatchLocation, reserve};
+use crate::write_throttle::WriteThrottle;
+
+/// The reason why a data directory cannot be repaired. No existing data has been changed.
+#[derive(Debug, thiserror::Error)]
+pub enum RepairError {
+    /// An I/O operation failed for a reason other than damage, such as a full disk.
+    #[error("{0}; check the disk and its free space, and try again")]
+    Io(#[from] io::Error),
+    /// A file is intact, but this version cannot read it.
+    #[error("{0}; this is not damage, so use the server version that wrote the data directory")]
+    TooNew(String),
+}
+
+impl From<manifest::OpenError> for RepairError {
+    fn from(error: manifest::OpenError) -> Self {
+        match error {
+            manifest::OpenError::Io { source, .. } => Self::Io(source),
+            other @ (manifest::OpenError::CurrentMissing { .. }
+            | manifest::OpenError::ManifestMissing { .. }
+            | manifest::OpenError::CurrentOld { .. }
+            | manifest::OpenError::Corrupt { .. }
+            | manifest::OpenError::UnknownEdit { .. }
+            | manifest::OpenError::TooNew { .. }) => Self::TooNew(other.to_string()),
+        }
+    }
+}
+
+impl From<state_table::ReadError> for RepairError {
+    fn from(error: state_table::ReadError) -> Self {
+        match error {
+            state_table::ReadError::Io { source, .. } => Self::Io(source),
+            other @ (state_table::ReadError::Corrupt { .. }
+            | state_table::ReadError::TooNew { .. }) => Self::TooNew(other.to_string()),
+        }
+    }
+}
+
+/// The damage that one repair has found. It is reported only if the repair can proceed.
+#[derive(Debug, Default)]
+struct Findings(Vec<(String, String, Option<LostOffsets>)>);
+
+impl Findings {
+    fn note(&mut self, file: &str, reason: impl Into<String>) {
+        self.0.push((file.to_owned(), reason.into(), None));
+    }
+
+    fn lose(&mut self, file: &str, log: LogId, offsets: std::ops::Range<Offset>, is_certain: bool) {
+        if !offsets.is_empty() {
+            let reason = "durable data is corrupt, truncated or missing".to_owned();
+            self.0.push((file.to_owned(), reason, Some(LostOffsets { log, offsets, is_certain })));
+        }
+    }
+}
+
+/// The files that make up the directory, according to the manifest or to their names.
+#[derive(Debug)]
+struct Layout {
+    names: Vec<String>,
+    content: ManifestState,
+    /// `false` if the manifest is lost, so that the positions in the WAL are unknown.
+    has_manifest: bool,
+}
+
+impl Layout {
+    fn read(
+        vfs: &dyn Vfs,
+        options: &Options,
+        findings: &mut Findings,
+    ) -> Result<Self, RepairError> {
+        let names = vfs.list("")?;
+        let salvaged = manifest::salvage(vfs, &names)?;
+        let is_needed = names.iter().any(|name| maintenance::needs_manifest(name));
+        let has_manifest = salvaged.content.is_some() || (salvaged.damage.is_empty() && !is_needed);
+        if !has_manifest && salvaged.damage.is_empty() {
+            findings.note("CURRENT", "the manifest is missing; it is rebuilt from the other files");
+        }
+        for (file, reason) in salvaged.damage {
+            findings.note(&file, format!("{reason}; it is rebuilt from the other files"));
+        }
+        let mut found = ManifestState::new(Random::new(options.seed ^ 1 << 78).uuid());
+        for name in &names {
+            let original = name.strip_suffix(quarantine::SUFFIX).unwrap_or(name);
+            let data_file = data_file::parse_name(original);
+            let table = original.strip_suffix(".state").and_then(FileId::parse);
+            let Some(id) = data_file.map(|(id, _)| id).or(table) else { continue };
+            found.boot = found.boot.max(id.boot());
+            if original != name {
+                continue;
+            }
+            let bytes = vfs.open(name)?.length()?;
+            match data_file {
+                Some((_, kind)) => {
+                    found.data_files.entry(id).or_insert(DataFileMeta { kind, bytes: 0 }).bytes +=
+                        bytes;
+                }
+                None => found.state.push(manifest::StateFile { id, bytes }),
+            }
+        }
+        let boot = salvaged.content.as_ref().map_or(0, |content| content.boot).max(found.boot) + 1;
+        let content = ManifestState { boot, ..salvaged.content.unwrap_or(found) };
+        Ok(Self { names, content, has_manifest })
+    }
+}
+
+/// Rebuilds the directory. The caller must hold the directory lock.
+pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), RepairError> {
+    let mut findings = Findings::default();
+    let layout = Layout::read(vfs.as_ref(), options, &mut findings)?;
+    let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
+    for (id, meta) in &layout.content.data_files {
+        data_files.add(*id, meta.kind);
+    }
+    let loaded = checkpoint::load(vfs, &layout, &data_files, &mut findings)?;
+    let (state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
+
+    let wall_ms = (options.wall_clock)();
+    let quarantine = Quarantine::load(vfs.as_ref(), wall_ms)?;
+    for (file, reason, lost) in &findings.0 {
+        quarantine.record(file, reason, lost.clone(), wall_ms);
+    }
+    let stores = (wal.segments, data_files, quarantine);
+    let clock = Clock::new(wal.clocks, options);
+    let read_state = ReadState::new(state, stores, (0, WriteThrottle::UNLIMITED), clock);
+    // The reserve exists for a checkpoint on a full disk, and maintenance creates it again.
+    vfs::remove_if_there(vfs.as_ref(), reserve::NAME)?;
+    let mut content = write_files(vfs, options, &read_state, layout.content)?;
+    read_state.quarantine.save(vfs.as_ref())?;
+
+    // The new segment does not link to the old ones, so it is invalid without the new manifest.
+    let header = SegmentHeader {
+        uuid: Random::new(options.seed ^ 1 << 79).uuid(),
+        sequence: wal.sequences.end,
+        previous_uuid: [0; 16],
+        previous_end: 0,
+        first_lsn: wal.last_lsn + 1,
+        durable_lsn: wal.last_lsn,
+        clock_ms: wal.clocks.engine_ms,
+        wall_ms: wal.clocks.wall_ms,
+        oldest: wal.sequences.start,
+    };
+    segment::create(vfs.as_ref(), header, &[])?;
+    (content.lsn, content.wal_oldest) = (wal.last_lsn, header.sequence);
+    let written = manifest::rewrite(vfs.as_ref(), &content)?;
+    set_aside(vfs.as_ref(), &findings, &content, &written);
+    Ok(vfs.fsync_dir("")?)
+}
+
+/// Writes the batches of the WAL to data files and the state to one table. Returns the manifest
+/// state that lists them.
+fn write_files(
+    vfs: &Arc<dyn Vfs>,
+    options: &Options,
+    read_state: &ReadState,
+    mut content: ManifestState,
+) -> io::Result<ManifestState> {
+    let (boot, mut sequence) = (content.boot, 0);
+    let mut next_id = || {
+        sequence += 1;
+        FileId::new(boot, sequence)
+    };
+    let ranges = flush::flush_ranges(read_state, u32::MAX);
+    let limits = (options.dedicated_file_min_bytes, maintenance::DEDICATED_FILES_MAX);
+    let (mut written, mut skipped) = (Vec::new(), Vec::new());
+    for (kind, ranges) in flush::assign_files(ranges, limits, flush::measure) {
+        let (file, from) = ((next_id(), kind), (ranges.as_slice(), u32::MAX));
+        written.push(flush::write((vfs, read_state), file, from, &mut skipped, &mut |_| {})?);
+    }
+    flush::discard(read_state, &skipped);
+    let mut state = read_state.state_mut();
+    for file in &written {
+        content.data_files.insert(file.id, DataFileMeta::from(file));
+        for meta in &file.extents {
+            state.add_extent(meta.log, flush::extent_of(file.id, meta));
+        }
+    }
+    content.data_files = used_files(&state, &content.data_files);
+    state.mark_all_dirty();
+    let (checkpoint, _) = Checkpoint::default().with(vfs.as_ref(), &state.take_rows(), next_id)?;
+    content.state = checkpoint.files();
+    vfs.fsync_dir("")?;
+    Ok(content)
+}
+
+/// Returns the data files that have live extents. Missing files are included, so that maintenance
+/// reports their offsets.
+fn used_files(
+    state: &State<BatchLocation>,
+    known: &BTreeMap<FileId, DataFileMeta>,
+) -> BTreeMap<FileId, DataFileMeta> {
+    let missing = DataFileMeta { kind: DataFileKind::Pack, bytes: 0 };
+    let ids = state.files().into_iter().map(FileId);
+    ids.map(|id| (id, known.get(&id).copied().unwrap_or(missing))).collect()
+}
+
+/// Renames the damaged files that the new manifest does not need.
+fn set_aside(vfs: &dyn Vfs, findings: &Findings, content: &ManifestState, written: &[String]) {
+    let mut names = std::collections::BTreeSet::new();
+    for (name, ..) in &findings.0 {
+        match data_file::parse_name(name) {
+            Some((id, _)) if content.data_files.contains_key(&id) => {}
+            Some((id, kind)) => names.extend(data_file::names(id, kind)),
+            None if written.contains(name) => {}
+            None => names.extend([name.clone()]),
+        }
+    }
+    names.iter().for_each(|name| quarantine::set_aside(vfs, name));
+}

@@ -1,0 +1,178 @@
+//! Loads the readable rows of a checkpoint, and restores lost ones from the data files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use storage::state::mutation::LogRow;
+use storage::state::{Extent, LogValue, RowKey, RowValue, State};
+use storage::{LogId, WriteMode};
+
+use super::{Findings, Layout, RepairError};
+use crate::files::cache::DataFileCache;
+use crate::files::data_file::{DataFile, DataFileError};
+use crate::files::{FileId, state_table};
+use crate::format::rows;
+use crate::fs::vfs::Vfs;
+use crate::maintenance::flush;
+use crate::wal::BatchLocation;
+
+/// The consequence of lost rows.
+const ROWS_LOST: &str = "the checkpoint is corrupt, truncated or missing, so streams, queues, \
+                         sessions, users or permissions may be lost or outdated";
+
+type Rows = BTreeMap<RowKey, RowValue>;
+
+/// A state without the effects of the WAL.
+#[derive(Debug)]
+pub(super) struct Loaded {
+    pub(super) state: State<BatchLocation>,
+    /// The name of a table that has lost rows, if there is one.
+    pub(super) incomplete: Option<String>,
+}
+
+/// Loads the checkpoint. If it has lost rows or its LSN is unknown, the state claims no group, so
+/// that the whole WAL is applied again. Mutations are idempotent.
+pub(super) fn load(
+    vfs: &Arc<dyn Vfs>,
+    layout: &Layout,
+    data_files: &DataFileCache,
+    findings: &mut Findings,
+) -> Result<Loaded, RepairError> {
+    let content = &layout.content;
+    let mut incomplete = None;
+    if content.state.is_empty() && !layout.has_manifest && !content.data_files.is_empty() {
+        findings.note("CURRENT", ROWS_LOST);
+        incomplete = Some("CURRENT".to_owned());
+    }
+    let mut entries = BTreeMap::new();
+    for file in &content.state {
+        let (name, salvaged) =
+            (state_table::name(file.id), state_table::salvage(vfs.as_ref(), file.id)?);
+        entries.extend(salvaged.entries);
+        if !salvaged.is_complete {
+            findings.note(&name, ROWS_LOST);
+            incomplete = Some(name);
+        } else if let Some(error) = state_table::verify(vfs.as_ref(), file.id).first() {
+            findings.note(&name, format!("{error}; all of its rows were recovered"));
+        }
+    }
+    let mut rows = Rows::new();
+    for (key, value) in entries {
+        let Some(value) = value else { continue };
+        let row = rows::row(&key, value).map_err(|error| RepairError::TooNew(error.to_string()))?;
+        rows.extend([row]);
+    }
+    if incomplete.is_some() {
+        restore_logs(vfs, layout, &mut rows, findings)?;
+        restore_subjects(data_files, &mut rows);
+    }
+    let mut state = State::new();
+    rows.into_iter().for_each(|(key, value)| state.load(key, value));
+    state.loaded(if incomplete.is_some() { 0 } else { content.lsn });
+    Ok(Loaded { state, incomplete })
+}
+
+/// Changes the row of a log, which is created if it was lost.
+fn with_log(rows: &mut Rows, log: LogId, change: impl FnOnce(&mut LogValue)) {
+    let empty = || {
+        RowValue::Log(LogValue {
+            row: LogRow {
+                log,
+                mode: WriteMode::Durable,
+                first: 0,
+                next: 0,
+                lease: 0,
+                dropped: false,
+            },
+            policy: None,
+            counted_from: 0,
+            visible: 0,
+            visible_bytes: 0,
+            bytes: 0,
+            extents: Vec::new(),
+        })
+    };
+    if let RowValue::Log(value) = rows.entry(RowKey::Log(log)).or_insert_with(empty) {
+        change(value);
+    }
+}
+
+/// Returns the log that a row belongs to.
+fn log_of(key: &RowKey) -> Option<LogId> {
+    match key {
+        RowKey::Log(log)
+        | RowKey::Cursor(_, log)
+        | RowKey::Producer(log, _)
+        | RowKey::Subject(log, _)
+        | RowKey::Refs(log, _)
+        | RowKey::Deleted(log, _)
+        | RowKey::DedupId(log, _)
+        | RowKey::Unpinned(log, _) => Some(*log),
+        RowKey::Row(..) => None,
+    }
+}
+
+/// Makes the extents of all logs match the directories of the data files.
+fn restore_logs(
+    vfs: &Arc<dyn Vfs>,
+    layout: &Layout,
+    rows: &mut Rows,
+    findings: &mut Findings,
+) -> Result<(), RepairError> {
+    let files = &layout.content.data_files;
+    for log in rows.keys().filter_map(log_of).collect::<Vec<_>>() {
+        // An outdated row can refer to files that have since been merged.
+        with_log(rows, log, |value| {
+            value.extents.retain(|extent| files.contains_key(&FileId(extent.file)))
+        });
+    }
+    for (id, meta) in files.iter().rev() {
+        let directory = match DataFile::open(vfs, *id, meta.kind).and_then(|file| file.directory())
+        {
+            Ok(directory) => directory,
+            Err(error) if error.is_damage() => {
+                let (file, reason) = error.describe();
+                findings.note(file, reason);
+                continue;
+            }
+            Err(error @ DataFileError::TooNew { .. }) => {
+                return Err(RepairError::TooNew(error.to_string()));
+            }
+            Err(error) => return Err(io::Error::other(error).into()),
+        };
+        for meta in directory {
+            with_log(rows, meta.log, |value| add_extent(value, flush::extent_of(*id, &meta)));
+        }
+    }
+    Ok(())
+}
+
+/// Adds an extent to the row of its log, unless the row has its offsets already.
+fn add_extent(value: &mut LogValue, extent: Extent) {
+    let at = value.extents.partition_point(|known| known.last < extent.base);
+    if value.extents.get(at).is_none_or(|known| known.base > extent.last) {
+        value.extents.insert(at, extent);
+        value.row.next = value.row.next.max(extent.last + 1);
+    }
+}
+
+/// Widens the offset range of each subject to cover its records in the data files.
+fn restore_subjects(data_files: &DataFileCache, rows: &mut Rows) {
+    let mut extents = Vec::new();
+    for value in rows.values() {
+        if let RowValue::Log(value) = value {
+            extents.extend(value.extents.iter().map(|extent| (value.row.log, *extent)));
+        }
+    }
+    for (log, extent) in extents {
+        // An unreadable extent is quarantined when its log is read.
+        for (subject, newest) in data_files.queries(None).subjects(&extent).unwrap_or_default() {
+            let known = RowValue::Subject { first: extent.base, last: newest, newest: Vec::new() };
+            let row = rows.entry(RowKey::Subject(log, subject)).or_insert(known);
+            if let RowValue::Subject { first, last, .. } = row {
+                (*first, *last) = (extent.base.min(*first), newest.max(*last));
+            }
+        }
+    }
+}

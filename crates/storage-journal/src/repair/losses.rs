@@ -1,0 +1,131 @@
+//! Determines which offsets the unreadable parts of the WAL contained.
+//!
+//! If a log has a batch after the loss, its lost offsets are the gap before that batch. If the
+//! checkpoint covers the loss, it gives the end of the log. Otherwise the end is unknown, and the
+//! log skips more offsets than the lost bytes could have held, so that none is reused.
+
+use hashbrown::HashMap;
+use storage::state::State;
+use storage::state::mutation::{LogRow, Mutation};
+use storage::{LogId, Offset, WriteMode};
+
+use super::Findings;
+use crate::format::entry;
+use crate::format::frame::FrameKind;
+use crate::format::group::ALIGN;
+use crate::wal::BatchLocation;
+use crate::wal::recovery::RecoveredGroup;
+use crate::writer::LEASE;
+
+/// An upper bound on the records per stored byte. Even a compressed record takes about one byte,
+/// because its offset delta differs from that of all others.
+const RECORDS_PER_BYTE: u64 = 2;
+
+/// What replay has seen of one log.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    /// The offset after the last batch that was found.
+    end: Offset,
+    /// The end of the log in the checkpoint.
+    checkpoint_end: Offset,
+    /// The number of losses before that batch.
+    losses: usize,
+}
+
+/// An unreadable part of the WAL.
+#[derive(Debug)]
+struct Loss {
+    file: String,
+    /// An upper bound on the lost bytes that the checkpoint does not cover.
+    bytes: u64,
+}
+
+/// Tracks the losses of one replay.
+#[derive(Debug)]
+pub(super) struct Losses {
+    logs: HashMap<LogId, Progress>,
+    losses: Vec<Loss>,
+}
+
+impl Losses {
+    /// Starts from the state of the checkpoint.
+    pub(super) fn new(state: &State<BatchLocation>) -> Self {
+        let progress = |log| {
+            let offsets = state.unflushed_offsets(log);
+            (log, Progress { end: offsets.start, checkpoint_end: offsets.end, losses: 0 })
+        };
+        Self { logs: state.logs().into_iter().map(progress).collect(), losses: Vec::new() }
+    }
+
+    /// Records a loss at the current position. `bytes` is 0 if the checkpoint covers it.
+    pub(super) fn add(&mut self, file: &str, bytes: u64) {
+        self.losses.push(Loss { file: file.to_owned(), bytes });
+    }
+
+    /// Reports the gaps before the batches of a group that has been replayed.
+    pub(super) fn observe(&mut self, group: &RecoveredGroup, findings: &mut Findings) {
+        let losses = self.losses.len();
+        let new = |end| Progress { end, checkpoint_end: 0, losses };
+        for frame in &group.frames {
+            if frame.kind == FrameKind::Meta {
+                for mutation in entry::mutations(frame).unwrap_or_default() {
+                    if let Mutation::Log(row) = mutation {
+                        self.logs.entry(row.log).or_insert(new(row.first));
+                    }
+                }
+                continue;
+            }
+            let Ok(batch) = entry::batch(frame, group.clock_ms) else { continue };
+            let log = self.logs.entry(batch.log).or_insert(Progress { losses: 0, ..new(0) });
+            if let Some(loss) = self.losses.get(log.losses) {
+                findings.lose(&loss.file, batch.log, log.end..batch.base, true);
+            }
+            (log.end, log.losses) = (log.end.max(batch.last + 1), losses);
+            for target in &batch.targets {
+                let queue = self.logs.entry(target.queue).or_insert(new(0));
+                (queue.end, queue.losses) = (queue.end.max(target.queue_offset + 1), losses);
+            }
+        }
+    }
+
+    /// Reports the losses at the ends of the logs, and completes the state.
+    pub(super) fn finish(self, state: &mut State<BatchLocation>, findings: &mut Findings) {
+        let mut logs: Vec<_> = self.logs.into_iter().collect();
+        logs.sort_unstable_by_key(|(log, _)| *log);
+        for (log, progress) in &logs {
+            if let Some(loss) = self.losses.get(progress.losses)
+                && state.has_missing_batches(*log)
+            {
+                findings.lose(&loss.file, *log, progress.end..progress.checkpoint_end, true);
+            }
+        }
+        state.reconcile();
+        for (log, progress) in logs {
+            let later = self.losses.get(progress.losses..).unwrap_or_default();
+            let first = later.iter().find(|loss| loss.bytes > 0);
+            let (Some(row), Some(loss)) = (state.row(log), first) else { continue };
+            let bytes: u64 = later.iter().map(|loss| loss.bytes).sum();
+            let skipped = match row.mode {
+                // The records of this log are not written, but each group can renew its lease.
+                WriteMode::Memory => bytes.div_ceil(ALIGN) * LEASE,
+                WriteMode::Async | WriteMode::Durable => bytes * RECORDS_PER_BYTE + LEASE,
+            };
+            let next = row.next.max(row.lease) + skipped;
+            state.apply(&Mutation::Log(LogRow { next, ..row }));
+            if row.mode != WriteMode::Memory {
+                findings.lose(
+                    &loss.file,
+                    log,
+                    progress.end.max(progress.checkpoint_end)..next,
+                    false,
+                );
+            }
+        }
+        state.finish_replay();
+        if let Some(loss) = self.losses.first() {
+            for (log, offset) in state.missing_references() {
+                findings.lose(&loss.file, log, offset..offset + 1, true);
+            }
+        }
+    }
+}

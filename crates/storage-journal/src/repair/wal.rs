@@ -1,0 +1,335 @@
+//! Replays every readable frame of a damaged WAL.
+//!
+//! A torn tail is dropped as in ordinary recovery. After an invalid group that was durable, the
+//! replay continues with the next valid group header.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::batch::BatchHeader;
+use storage::state::State;
+
+use super::checkpoint::Loaded;
+use super::losses::Losses;
+use super::{Findings, Layout, RepairError};
+use crate::format::entry;
+use crate::format::frame::{self, Frame, FrameError, FrameKind, u32_at};
+use crate::format::group::{self, ALIGN, GROUP_BYTES_MAX, GroupHeader};
+use crate::fs::vfs::{self, Vfs};
+use crate::options::Options;
+use crate::wal::recovery::RecoveredGroup;
+use crate::wal::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
+use crate::wal::{BatchLocation, Clocks, Segments, durable_mark};
+use crate::writer;
+
+/// The number of bytes per read when searching for group headers.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// The bytes that a checkpoint with lost rows counts as. It makes logs skip 2^32 offsets, because
+/// records that were appended and expired since an outdated row have left no trace.
+const LOST_CHECKPOINT_BYTES: u64 = 1 << 31;
+/// The size that is assumed for a lost segment even if a smaller one is configured, because a
+/// segment can exceed that size by one group.
+const SEGMENT_BYTES_MIN: u64 = 64 << 20;
+/// The position in a record batch from which its checksum applies.
+const BATCH_CRC_FROM: usize = 21;
+
+/// What a replay has determined about the WAL.
+#[derive(Debug)]
+pub(super) struct Replayed {
+    /// The readable segments.
+    pub(super) segments: Segments,
+    /// From the oldest needed segment to the first unused sequence number.
+    pub(super) sequences: Range<u64>,
+    /// The highest LSN that was durable or has been replayed.
+    pub(super) last_lsn: u64,
+    /// The last stored clocks.
+    pub(super) clocks: Clocks,
+}
+
+/// Applies the readable parts of the WAL to the loaded checkpoint.
+pub(super) fn replay(
+    vfs: &dyn Vfs,
+    options: &Options,
+    layout: &Layout,
+    loaded: Loaded,
+    findings: &mut Findings,
+) -> Result<(State<BatchLocation>, Replayed), RepairError> {
+    let chain = Chain::read(vfs, layout, findings)?;
+    let mut replay = Replay {
+        losses: Losses::new(&loaded.state),
+        state: loaded.state,
+        findings,
+        segment_bytes: options.segment_bytes.max(SEGMENT_BYTES_MIN),
+        lsn: 0,
+        clock_ms: None,
+    };
+    if let Some(table) = &loaded.incomplete {
+        replay.losses.add(table, LOST_CHECKPOINT_BYTES);
+    }
+    let mut durable_lsn = layout.content.lsn.max(durable_mark::lsn(&layout.names));
+    let (segments, mut expected) = (Segments::default(), chain.oldest);
+    for (index, segment) in chain.segments.iter().enumerate() {
+        let header = segment.header;
+        if header.sequence > expected && header.first_lsn > replay.lsn + 1 {
+            let bytes = (header.sequence - expected) * replay.segment_bytes;
+            replay.lose(&segment::name(expected), header.first_lsn - 1, bytes);
+        }
+        let next = chain.segments.get(index + 1);
+        let groups = group_headers(segment)?;
+        let proven = groups.iter().map(|(_, group)| group.durable_lsn);
+        durable_lsn = proven.fold(durable_lsn.max(header.durable_lsn), u64::max);
+        let last_lsn = next.map_or(durable_lsn, |next| next.header.first_lsn.saturating_sub(1));
+        replay.segment(segment, &groups, last_lsn, next.is_none())?;
+        segments.insert(segment.clone());
+        expected = header.sequence + 1;
+    }
+    // The newest segments have no valid header or group, or no segment is left at all.
+    if expected <= chain.newest || chain.segments.is_empty() {
+        let bytes = (chain.newest.saturating_sub(expected) + 1) * replay.segment_bytes;
+        replay.lose(&segment::name(expected), durable_lsn.max(replay.lsn) + 1, bytes);
+    }
+    let Replay { mut state, losses, findings, lsn, clock_ms, .. } = replay;
+    losses.finish(&mut state, findings);
+    let wall_ms = (options.wall_clock)();
+    let extents = state.logs().into_iter().flat_map(|log| state.extents(log));
+    let appended_ms = extents.map(|extent| extent.appended_ms).max();
+    let engine_ms = clock_ms.max(appended_ms).unwrap_or(wall_ms);
+    let clocks =
+        chain.intact.map_or(Clocks { engine_ms, wall_ms }, |header| header.clocks_at(engine_ms));
+    // One number is left out, so that no finding names the segment that the repair creates.
+    let sequences = chain.oldest..chain.newest.max(expected) + 1;
+    Ok((state, Replayed { segments, sequences, last_lsn: lsn.max(durable_lsn), clocks }))
+}
+
+/// The segments that recovery would need.
+struct Chain {
+    /// The segments whose UUID is known, in order.
+    segments: Vec<Arc<Segment>>,
+    /// The sequence number of the oldest needed segment.
+    oldest: u64,
+    /// The highest sequence number of any file.
+    newest: u64,
+    /// The newest valid header.
+    intact: Option<SegmentHeader>,
+}
+
+impl Chain {
+    fn read(vfs: &dyn Vfs, layout: &Layout, findings: &mut Findings) -> Result<Self, RepairError> {
+        let oldest = layout.content.wal_oldest.max(1);
+        let mut chain = Self { segments: Vec::new(), oldest, newest: 0, intact: None };
+        let mut first = None;
+        for name in &layout.names {
+            let Some(sequence) = segment::parse_name(name).filter(|found| *found >= oldest) else {
+                continue;
+            };
+            first.get_or_insert(sequence);
+            chain.newest = sequence;
+            let file = vfs.open(name)?;
+            let bytes = vfs::read_damaged(file.as_ref(), 0, FIRST_GROUP + ALIGN)?;
+            let header = match SegmentHeader::decode(&bytes) {
+                Ok(header) if header.sequence == sequence => {
+                    if SegmentHeader::bad_copies(&bytes).next().is_some() {
+                        findings.note(name, "one copy of the segment header is corrupt");
+                    }
+                    chain.oldest = chain.oldest.max(header.oldest);
+                    Some(*chain.intact.insert(header))
+                }
+                Err(error @ HeaderError::TooNew { .. }) => {
+                    return Err(RepairError::TooNew(format!("{name}: {error}")));
+                }
+                Ok(_) | Err(HeaderError::Invalid | HeaderError::Ambiguous) => {
+                    findings.note(name, "the segment header is corrupt");
+                    header_from_first_group(&bytes, sequence)
+                }
+            };
+            let length = file.length()?;
+            chain.segments.extend(
+                header.map(|header| Arc::new(Segment::new(header, file, (length, length)))),
+            );
+        }
+        if !layout.has_manifest {
+            // The lost manifest may have released more segments than the headers record.
+            chain.oldest = chain.oldest.max(first.unwrap_or_default());
+        }
+        chain.segments.retain(|segment| segment.header.sequence >= chain.oldest);
+        Ok(chain)
+    }
+}
+
+/// Reconstructs the header of a segment from its first group, which repeats the UUID.
+fn header_from_first_group(bytes: &[u8], sequence: u64) -> Option<SegmentHeader> {
+    let first = bytes.get(FIRST_GROUP as usize..)?;
+    let uuid = first.get(8..24)?.try_into().ok()?;
+    let group = GroupHeader::decode(first, &uuid)?;
+    Some(SegmentHeader {
+        uuid,
+        sequence,
+        previous_uuid: [0; 16],
+        previous_end: 0,
+        first_lsn: group.lsn,
+        durable_lsn: group.durable_lsn,
+        clock_ms: group.clock_ms,
+        wall_ms: 0,
+        oldest: 0,
+    })
+}
+
+/// Returns all valid group headers of a segment with their positions.
+fn group_headers(segment: &Segment) -> Result<Vec<(u64, GroupHeader)>, RepairError> {
+    let mut found = Vec::new();
+    for start in (FIRST_GROUP..segment.length()).step_by(CHUNK_BYTES as usize) {
+        let chunk = vfs::read_damaged(segment.file(), start, CHUNK_BYTES)?;
+        let blocks = (start..).step_by(ALIGN as usize).zip(chunk.chunks(ALIGN as usize));
+        let uuid = &segment.header.uuid;
+        found
+            .extend(blocks.filter_map(|(at, block)| Some((at, GroupHeader::decode(block, uuid)?))));
+    }
+    Ok(found)
+}
+
+/// The state of a replay.
+struct Replay<'a> {
+    state: State<BatchLocation>,
+    losses: Losses,
+    findings: &'a mut Findings,
+    /// An upper bound on the size of a segment.
+    segment_bytes: u64,
+    /// The last group that has been replayed or lost.
+    lsn: u64,
+    /// The highest engine clock so far.
+    clock_ms: Option<i64>,
+}
+
+impl Replay<'_> {
+    /// Replays a segment in which the groups up to `last_lsn` were durable. Later valid groups are
+    /// replayed only in the newest segment, because a successor has a copy of them.
+    fn segment(
+        &mut self,
+        segment: &Segment,
+        groups: &[(u64, GroupHeader)],
+        last_lsn: u64,
+        is_newest: bool,
+    ) -> Result<(), RepairError> {
+        let SegmentHeader { uuid, sequence, first_lsn, clock_ms, .. } = segment.header;
+        let name = segment::name(sequence);
+        self.lsn = self.lsn.max(first_lsn.saturating_sub(1));
+        self.clock_ms = self.clock_ms.max(Some(clock_ms));
+        let mut position = FIRST_GROUP;
+        while is_newest || self.lsn < last_lsn {
+            let lsn = self.lsn + 1;
+            let from = groups.partition_point(|(at, _)| *at < position);
+            let rest = groups.get(from..).unwrap_or_default();
+            let header = rest.first().filter(|(at, group)| *at == position && group.lsn == lsn);
+            let header = header.map(|(_, group)| *group);
+            if header.is_none() && lsn > last_lsn {
+                break;
+            }
+            let next = rest.iter().find(|(_, group)| group.lsn > lsn && group.lsn <= last_lsn + 1);
+            let distance = next.map_or(self.segment_bytes, |(at, _)| at - position);
+            let length =
+                header.map_or(distance.min(GROUP_BYTES_MAX as u64), |group| group.padded());
+            let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, length)?);
+            let clock_ms = header.map(|group| group.clock_ms).or(self.clock_ms).unwrap_or_default();
+            let group =
+                |frames| RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames };
+            if let Some(Ok(frames)) =
+                header.map(|group| group::decode_frames(&bytes, &group, &uuid))
+            {
+                self.apply(&group(frames))?;
+                position += length;
+                continue;
+            }
+            if lsn > last_lsn {
+                break;
+            }
+            let (frames, is_complete) = salvage_frames(&bytes, header, frame::seed(&uuid))?;
+            if is_complete {
+                self.findings.note(&name, format!("group {lsn} at byte {position} is corrupt"));
+            } else {
+                self.losses.add(&name, 0);
+            }
+            self.apply(&group(frames))?;
+            let reached = match header {
+                Some(_) => lsn,
+                None => next.map_or(last_lsn, |(_, group)| group.lsn - 1),
+            };
+            if !is_complete || reached > lsn {
+                self.lsn = lsn - 1;
+                self.lose(&name, reached, if header.is_some() { length } else { distance });
+            }
+            position += if header.is_some() { length } else { distance };
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, group: &RecoveredGroup) -> Result<(), RepairError> {
+        writer::replay::replay(&mut self.state, group).map_err(RepairError::TooNew)?;
+        self.losses.observe(group, self.findings);
+        self.lsn = group.lsn;
+        self.clock_ms = self.clock_ms.max(Some(group.clock_ms));
+        Ok(())
+    }
+
+    /// Records that the groups up to `last_lsn`, of at most `bytes`, are lost in whole or in part.
+    fn lose(&mut self, file: &str, last_lsn: u64, bytes: u64) {
+        let mut reason = format!("groups up to {last_lsn} are corrupt, truncated or missing");
+        if self.state.is_checkpointed(last_lsn) {
+            self.losses.add(file, 0);
+        } else {
+            self.losses.add(file, bytes);
+            reason += ", so changes to streams, queues, sessions, users or permissions may be lost";
+        }
+        self.findings.note(file, reason);
+        self.lsn = self.lsn.max(last_lsn);
+    }
+}
+
+/// Returns the usable frames of an invalid group, and `true` if those are all of its frames.
+fn salvage_frames(
+    bytes: &Bytes,
+    header: Option<GroupHeader>,
+    seed: u32,
+) -> Result<(Vec<Frame>, bool), RepairError> {
+    let end = header.map_or(bytes.len(), |header| header.length);
+    let (mut frames, mut at, mut is_complete) = (Vec::new(), group::HEADER_BYTES, true);
+    while let Some(length) = u32_at(bytes, at).map(|length| length as usize)
+        && (frame::HEADER_BYTES..=frame::FRAME_BYTES_MAX).contains(&length)
+        && at < end
+    {
+        let frame = match frame::decode(bytes, at, seed) {
+            Err(error @ FrameError::Kind(_)) => return Err(RepairError::TooNew(error.to_string())),
+            decoded => decoded.ok().or_else(|| with_damaged_records(bytes, at..at + length, seed)),
+        };
+        is_complete &= frame.is_some();
+        frames.extend(frame);
+        at += frame::padded(length);
+    }
+    is_complete &= match header {
+        Some(header) => frames.len() == header.frames as usize,
+        None => {
+            let padding = bytes.get(at..).unwrap_or_default();
+            !frames.is_empty()
+                && padding.len() < ALIGN as usize
+                && padding.iter().all(|byte| *byte == 0)
+        }
+    };
+    Ok((frames, is_complete))
+}
+
+/// Decodes a frame whose checksum is wrong, if the damage is within the records of its batch.
+///
+/// The offsets, queue references and producer sequence of the batch then remain known. Its records
+/// are never returned: the flush reads the frame again, and quarantines it.
+fn with_damaged_records(bytes: &Bytes, range: Range<usize>, seed: u32) -> Option<Frame> {
+    let mut copy = bytes.get(range.clone())?.to_vec();
+    frame::seal(&mut copy, 0, seed)?;
+    let frame = frame::decode(&copy.into(), 0, seed).ok()?;
+    (frame.kind == FrameKind::Data).then_some(())?;
+    let (meta, payload) = (entry::batch(&frame, 0).ok()?, entry::payload(&frame).ok()?);
+    let header = BatchHeader::decode(&payload).ok()?;
+    let is_same_batch =
+        header.base == meta.base && u64::from(header.last_delta) == meta.last - meta.base;
+    let is_damaged = crc32c::crc32c(payload.get(BATCH_CRC_FROM..)?) != header.crc;
+    (is_same_batch && is_damaged).then_some(Frame { at: range.start, ..frame })
+}

@@ -1,0 +1,111 @@
+//! The state operations that a disk engine needs to remove lost records and to rebuild a state
+//! from damaged files.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::checkpoint_rows::refs_block;
+use super::log::RowStatus;
+use super::memory_usage::adjust;
+use super::{Extent, Location, RowKey, State};
+use crate::engine::{LogId, Offset};
+
+impl<P: Location> State<P> {
+    /// Deletes lost records, and removes their WAL batches even if they are pinned.
+    ///
+    /// No mutation records this change, so only the next checkpoint makes it durable.
+    pub fn discard(&mut self, id: LogId, offsets: &Range<Offset>) {
+        self.apply_delete(id, std::slice::from_ref(offsets));
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let batches = log.index.from(offsets.start).take_while(|batch| batch.last < offsets.end);
+        let batches: Vec<_> = batches.map(|batch| (batch.base, batch.last)).collect();
+        let before = log.subjects.heap_subjects();
+        for (base, last) in batches {
+            if let Some((location, column)) = log.index.remove(base) {
+                log.bytes = log.bytes.saturating_sub(location.bytes());
+                log.subjects.release(&column, last - base + 1);
+            }
+        }
+        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        self.remove_if_dropped(id);
+    }
+
+    /// Returns the extents in a data file. This visits all logs, so the directory of the file is
+    /// the better source if it is readable.
+    pub fn extents_in(&self, file: u64) -> Vec<(LogId, Extent)> {
+        let all = self.logs.iter().flat_map(|log| log.extents().map(|found| (log.row.log, found)));
+        all.filter(|(_, extent)| extent.file == file).collect()
+    }
+
+    /// Returns the ids of the data files with live extents.
+    pub fn files(&self) -> Vec<u64> {
+        self.files.keys().copied().collect()
+    }
+
+    /// Marks every row as changed, so that the next checkpoint needs no earlier one.
+    pub fn mark_all_dirty(&mut self) {
+        for log in self.logs.iter() {
+            let (id, extra, dirty) = (log.row.log, log.extra(), &mut self.dirty);
+            dirty.add(RowKey::Log(id));
+            let subjects = log.subjects.all();
+            dirty.extend(subjects.map(|slot| RowKey::Subject(id, slot.subject.into_owned())));
+            dirty.extend(extra.producers.keys().map(|producer| RowKey::Producer(id, *producer)));
+            dirty.extend(extra.refs.keys().map(|offset| RowKey::Refs(id, refs_block(*offset))));
+            dirty.extend(extra.dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
+            let deleted = extra.deleted.blocks(Offset::MAX).into_iter();
+            dirty.extend(deleted.map(|block| RowKey::Deleted(id, block)));
+            let unpinned = extra.unpinned.blocks(Offset::MAX).into_iter();
+            dirty.extend(unpinned.map(|block| RowKey::Unpinned(id, block)));
+        }
+        let cursors = self.cursors.keys();
+        self.dirty.extend(cursors.map(|(name, log)| RowKey::Cursor(name.clone(), *log)));
+        for (table, rows) in &self.tables {
+            let table: Arc<str> = Arc::from(&**table);
+            self.dirty.extend(rows.keys().map(|key| RowKey::Row(table.clone(), key.clone())));
+        }
+    }
+
+    /// Returns the offsets of a log that can be live but are not in a data file.
+    pub fn unflushed_offsets(&self, id: LogId) -> Range<Offset> {
+        let Some(log) = self.logs.get(id) else { return 0..0 };
+        let live = log.floor().map_or(log.row.first, |floor| floor.min(log.row.first));
+        let flushed = log.index.last_extent().map_or(0, |extent| extent.last + 1);
+        live.max(flushed)..log.row.next
+    }
+
+    /// Returns `true` if the checkpoint counts batches of the log that replay has not found.
+    pub fn has_missing_batches(&self, id: LogId) -> bool {
+        self.logs.get(id).is_some_and(|log| log.bytes > log.indexed_bytes())
+    }
+
+    /// Returns the records that queues reference but that are not in the index, in order.
+    pub fn missing_references(&self) -> Vec<(LogId, Offset)> {
+        let mut missing = Vec::new();
+        for log in self.logs.iter() {
+            let is_missing = |offset: &Offset| {
+                log.index.at(*offset).is_none()
+                    && log.extent_from(*offset).is_none_or(|extent| extent.base > *offset)
+            };
+            let offsets = log.referenced_offsets(0, Offset::MAX).filter(is_missing);
+            missing.extend(offsets.map(|offset| (log.row.log, offset)));
+        }
+        missing.sort_unstable();
+        missing
+    }
+
+    /// Makes the state consistent after a replay with losses. Logs whose creation was lost become
+    /// ordinary logs, and the record and byte counters are recomputed from the index.
+    pub fn reconcile(&mut self) {
+        for id in self.logs.ids().collect::<Vec<_>>() {
+            self.free(id, (0, Offset::MAX));
+            let Some(log) = self.logs.get_mut(id) else { continue };
+            if log.row.status == RowStatus::Partial {
+                log.row.status = RowStatus::Complete;
+            }
+            log.bytes = log.indexed_bytes();
+            log.visible = log.live_in(&(log.row.first..Offset::MAX));
+            log.visible_bytes = log.bytes_between(log.row.first, Offset::MAX);
+            self.remove_if_dropped(id);
+        }
+    }
+}
