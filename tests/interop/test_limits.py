@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pika
 import pytest
@@ -160,9 +161,10 @@ def test_large_mqtt_auth_packet_is_rejected_before_login(start):
 
 
 def incomplete_kafka_frames(server, peers):
-    for _ in range(16):
-        peer = peers.enter_context(socket.create_connection(server.address("kafka"), TIMEOUT))
-        send_until_closed(peer, struct.pack(">i", 16 * MIB) + bytes(12 * MIB))
+    frame = struct.pack(">i", 16 * MIB) + bytes(15 * MIB)
+    sockets = [peers.enter_context(socket.create_connection(server.address("kafka"), TIMEOUT)) for _ in range(24)]
+    with ThreadPoolExecutor(len(sockets)) as pool:
+        list(pool.map(send_until_closed, sockets, [frame] * len(sockets)))
 
 
 def incomplete_amqp_messages(server, peers):
