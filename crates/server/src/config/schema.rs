@@ -426,7 +426,7 @@ pub const KEYS: &[Key<Config>] = &[
         "Total memory for connections, caches, queues and tables. `none` selects half of \
              the machine's memory or of the cgroup limit. As usage approaches the budget, the \
              server shrinks caches, then blocks publishing, then rejects new connections and \
-             closes the slowest consumers."
+             closes the largest connections."
     ),
 ];
 

@@ -269,7 +269,7 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
         family.sample(&[("class", name)], budget.used_by(class))?;
     }
     let help = "Memory pressure level: 0 normal (below 70 %), 1 shrinking caches, 2 dropping \
-                non-persistent messages, 3 blocking publishes, 4 closing the slowest consumers.";
+                non-persistent messages, 3 blocking publishes, 4 closing the largest connections.";
     out.gauge("memory_level", help, budget.level() as u64)
 }
 
