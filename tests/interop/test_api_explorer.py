@@ -150,6 +150,10 @@ def test_payloads_need_the_permission_to_subscribe(tmp_path):
         ):
             assert reader.request("GET", path)[0] == 403, path
         assert reader.request("POST", "queues/q/republish", {"to_queue": "q"})[0] == 403
+        publish(admin, "site/open/2", "stored")
+        assert admin.request("PUT", "users/reader", {"grants": [*grants, "deny consume stream _default"]})[0] == 200
+        assert listed(reader, "subject-tree", parent="site/open", match="2") == []
+        assert reader.get("subject/records?subject=site/open/2")["items"] == []
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ use crate::streams::registry::{StreamOrView, can_access_stream, find_stream};
 use crate::streams::source::PartitionSource;
 
 /// Maximum number of logs that a subject listing reads.
-const LOGS_MAX: usize = 4_096;
+const LOGS_MAX: usize = 32_768;
 
 /// An engine and some of its logs, each with its stream name and partition index.
 pub type PartitionLogs = (Arc<dyn Engine>, Vec<(Bytes, u32, LogId)>);
