@@ -39,6 +39,7 @@ use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
 use crate::log_owners::{LogOwner, log_owners};
 use crate::pins::{ConsumerBacklog, DroppedRecords};
+use crate::publish_order::PublishOrder;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
@@ -141,6 +142,7 @@ impl Broker {
         let mut ops = Vec::new();
         for stream in state.catalog.streams() {
             reconcile_log_policies(&*shared.engine, stream, &mut ops);
+            stream.logs.iter().for_each(|log| state.commits.open(&*shared.engine, LogId(*log)));
         }
         for ops in ops.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&*shared.engine, ops.to_vec())?;
@@ -172,6 +174,7 @@ impl Broker {
             worker,
             routes,
             permissions,
+            order: PublishOrder::default(),
             authenticating: HashSet::new(),
         }
     }

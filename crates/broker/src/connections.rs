@@ -97,6 +97,20 @@ impl ConnectionState {
         &self.subscriptions
     }
 
+    /// Makes the non-durable subscriptions follow the backlog of the connection's session.
+    pub(crate) fn follow_session(&mut self, router: &mut Router) {
+        for active in &mut self.subscriptions {
+            let mut target = active.target.clone();
+            if let RouteTarget::Live { mode, .. } = &mut target
+                && !std::mem::replace(&mut mode.follows_session, true)
+            {
+                active.remove_from(router);
+                router.insert(&active.exchange, &active.filter, target.clone());
+                active.target = target;
+            }
+        }
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.paused
     }

@@ -17,11 +17,13 @@ use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::limits::LimitEvent;
 use crate::pending::{PendingAppend, PendingCreate, PendingFlush, PendingPublish};
 use crate::pins::{PinEvent, PinTimer};
+use crate::publish_order::WriteTicket;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::retained::RetainedEvent;
 use crate::retained::delivery::RetainedDelivery;
 use crate::sessions::SessionEvent;
 use crate::streams::{StreamEvent, StreamTimer};
+use crate::will::DueWill;
 
 /// Sends events from any thread to a worker, which passes them to its broker handle in the order in
 /// which they were posted.
@@ -75,6 +77,7 @@ pub(crate) enum EventKind {
     Retained(RetainedEvent),
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
+    Order(OrderEvent),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
     /// The append of a record batch has completed.
@@ -122,6 +125,22 @@ impl EventKind {
     }
 }
 
+/// The events that keep a publisher's messages in order.
+#[derive(Debug)]
+pub(crate) enum OrderEvent {
+    /// A held message is due, because the publisher's next write has completed.
+    Deliver(Box<PendingPublish>),
+    /// The worker reports the writes that it has delivered to the workers of their publishers.
+    Report,
+    /// Another worker has delivered these writes and flushed its output.
+    Delivered(Vec<WriteTicket>),
+    /// More held messages of this publisher are ready.
+    Release(ConnId),
+    /// The wills of the named session are due. Its next connection waits for their delivery, which
+    /// is tracked as that of messages from `conn`.
+    PublishWills { conn: ConnId, session: Box<[u8]>, wills: Vec<DueWill> },
+}
+
 /// A timer of a component, or of periodic maintenance.
 #[derive(Debug)]
 pub(crate) enum TimerEvent {
@@ -160,6 +179,7 @@ wrap! {
     Retained(RetainedEvent),
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
+    Order(OrderEvent),
 }
 
 wrap! {

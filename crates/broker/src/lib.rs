@@ -15,7 +15,8 @@
 //! | `pins` | Limits on records that sessions and queues keep past retention |
 //! | `queues`, `sessions`, `consumers` | Queues, durable sessions and shared consumers |
 //! | `retained`, `delayed`, `will` | Retained messages, delayed messages and wills |
-//! | `coordinators`, `reorder` | State machines of protocols, and per-publisher ordering |
+//! | `coordinators` | State machines of protocols |
+//! | `publish_order`, `reorder` | Each publisher's order towards subscribers and into queues |
 //! | `streams` | Reads, retention, compaction and purging of streams and views |
 //! | `limits`, `auth`, `connections` | Admission control, permissions and per-connection state |
 //! | `routing` | The subscription index and route caches |
@@ -37,6 +38,7 @@ mod log_owners;
 mod node;
 mod pending;
 mod pins;
+mod publish_order;
 mod queues;
 mod reorder;
 mod request_context;

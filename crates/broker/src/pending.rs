@@ -16,6 +16,7 @@ use crate::consumers::dead_letters::DeadLetterWrite;
 use crate::context::ids::{ConsumerId, QueueId, SessionId};
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
+use crate::publish_order::WriteTicket;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::{Route, count_receivers};
@@ -59,6 +60,8 @@ pub(crate) struct PendingPublish {
     /// The slot in the publisher's reorder buffer, if the message must keep its order on the way
     /// into queues.
     pub(crate) reorder_slot: Option<u64>,
+    /// The write's entry in the publisher's order, if subscribers get the message on commit.
+    pub(crate) ticket: Option<WriteTicket>,
     /// The message was delivered before the commit, so only the log's readers remain to be woken.
     pub(crate) delivered: bool,
     /// The publish options, kept if the publish can be retried after a failed write.
@@ -67,6 +70,34 @@ pub(crate) struct PendingPublish {
 }
 
 impl PendingPublish {
+    /// Creates a publish that only goes to the subscribers of its routes.
+    pub(crate) fn unstored(
+        message: Arc<Message>,
+        route: Arc<Route>,
+        chained_routes: Vec<Arc<Route>>,
+    ) -> Self {
+        Self {
+            reply_to: None,
+            session: None,
+            message,
+            route,
+            chained_routes,
+            durable: Vec::new(),
+            transient: Vec::new(),
+            dead_lettered: Vec::new(),
+            rejected: false,
+            dead_letter: None,
+            log: LogId(0),
+            retained_order: 0,
+            principal: None,
+            reorder_slot: None,
+            ticket: None,
+            delivered: true,
+            options: None,
+            result: Ok(Committed::default()),
+        }
+    }
+
     /// Returns the connection of the publisher.
     pub(crate) fn conn(&self) -> Option<ConnId> {
         self.reply_to.map(|to| to.conn)

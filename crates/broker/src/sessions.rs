@@ -12,16 +12,19 @@
 pub(crate) mod catch_up;
 pub(crate) mod cursor;
 pub(crate) mod deliver;
+pub(crate) mod drain;
 pub(crate) mod lifecycle;
 pub(crate) mod listing;
 pub(crate) mod offline;
 pub(crate) mod restore;
 pub(crate) mod subscription;
+pub(crate) mod waiting;
 pub(crate) mod wills;
 
 use std::hash::BuildHasher;
 use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
@@ -29,6 +32,7 @@ use protocol::{AttachSession, ConnId, Expiry, Handover, Matched, SessionAttached
 use storage::{LogId, Op};
 
 use self::cursor::SessionCursor;
+use self::drain::Drain;
 use self::lifecycle::session_row;
 use self::offline::OfflineSessions;
 use self::restore::StoredSession;
@@ -167,7 +171,8 @@ impl Session {
         let of = |cursor: &SessionCursor| {
             let offsets = cursor.inflight.len() + cursor.done.len() + cursor.returned.len();
             let ranges = cursor.persisted.as_ref().map_or(0, |stored| stored.acked.len() * 16);
-            size_of::<SessionCursor>() + offsets * OFFSET + ranges + cursor.pending_bytes
+            let buffered = cursor.pending_bytes + cursor.waiting_bytes();
+            size_of::<SessionCursor>() + offsets * OFFSET + ranges + buffered
         };
         let cursors: usize = self.cursors.values().map(of).sum();
         SESSION + 2 * self.name.len() + self.subscriptions.len() * SUBSCRIPTION + cursors
@@ -195,6 +200,10 @@ pub(crate) struct Sessions {
     blocked_wills: Vec<DueWill>,
     /// The number of sessions of each user.
     users: HashMap<Arc<str>, u64>,
+    /// The session names whose previous connection has messages that are not yet delivered.
+    draining: HashMap<Box<[u8]>, Drain>,
+    /// The size of the transient messages that wait behind the backlogs of all sessions.
+    waiting_bytes: Arc<AtomicUsize>,
 }
 
 impl Sessions {
@@ -465,12 +474,18 @@ impl Sessions {
 /// Events that continue work on the session with this id.
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// The attachment is durable: the reply can be sent, followed by the waiting messages.
+    /// The attachment is durable.
+    Stored { reply_to: ReplyTo, attached: Box<SessionAttached>, session: SessionId },
+    /// The reply to an attach can be sent, followed by the waiting messages.
     Attached { reply_to: ReplyTo, attached: Box<SessionAttached>, session: SessionId },
     /// A session generation has ended and has no more writes in flight.
     GenerationEnded(SessionId),
     /// The session continues to deliver from its logs.
     Resume(SessionId),
+    /// The receiving worker flushes its output, and then sends `Flushed` to `worker`.
+    Flush { session: SessionId, log: LogId, worker: u16 },
+    /// The transient messages that another worker has sent to the session have arrived.
+    Flushed { session: SessionId, log: LogId },
 }
 
 #[cfg(test)]

@@ -56,8 +56,17 @@ pub(crate) struct SharedState {
 impl SharedState {
     /// Returns the worker that handles the commits of a log, so that they are handled in order.
     pub(crate) fn worker_of(&self, log: LogId) -> u16 {
+        // The partitions of the default stream have consecutive ids and share one worker.
+        let default = &self.default_stream.logs;
+        let is_default = (default[0]..=default[default.len() - 1]).contains(&log);
+        let log = if is_default { default[0] } else { log };
         let workers = u64::from(self.workers.load(Ordering::Relaxed).max(1));
         u16::try_from(log.0 % workers).expect("the remainder is below a u16 divisor")
+    }
+
+    /// Returns the worker that handles the commits of the default stream.
+    pub(crate) fn default_worker(&self) -> u16 {
+        self.worker_of(self.default_stream.logs[0])
     }
 
     /// Submits a write. The closure converts its result to an event, which is posted to `worker`.

@@ -365,6 +365,10 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         }
     }
 
+    fn flush(&mut self) {
+        self.flush_to_mailboxes();
+    }
+
     fn peer_info(&mut self, conn: ConnId) -> PeerInfo {
         let Some(connection) = self.slab.find(conn) else { return PeerInfo::default() };
         PeerInfo {

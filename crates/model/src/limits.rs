@@ -28,8 +28,8 @@ pub struct Limits {
     pub max_pending_bytes: usize,
     /// Maximum number of unsent bytes in a protocol that disconnects a slow consumer instead.
     pub slow_consumer_bytes: usize,
-    /// Maximum number of messages that a non-durable session queues while the client's receive
-    /// window is full.
+    /// Maximum number of messages that a non-durable session keeps in memory while the client's
+    /// receive window is full. Further stored messages are read from their log later.
     pub max_queued_messages: usize,
     /// Maximum number of subscriptions per connection.
     pub max_subscriptions: usize,

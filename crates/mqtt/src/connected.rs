@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use model::limits::Limits;
-use mqtt_codec::{Disconnect, Packet, PacketId, Publish, ReasonCode, Subscription};
+use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
 use protocol::{
     Close, Delivery, DetachSession, DurableSubscription, Expiry, Handover, Matched, Outbox,
     PutSessionState, Reply, Request, RequestError, RequestId, SendRetained, SessionAttached,
@@ -16,7 +16,7 @@ use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
 use crate::inbound::Inbound;
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{self, Outbound};
+use crate::outbound::{self, Outbound, Outgoing};
 use crate::resume::{self, StateRow, TakeoverState};
 use crate::stream_subscription::{
     self, MAX_QUEUED, MAX_STREAMS, StreamSubscription, StreamSubscriptions,
@@ -221,9 +221,18 @@ impl Connected {
         let writer = self.writer;
         match packet {
             Packet::Publish(publish) => return self.publish(publish, limits, cx),
-            Packet::PubAck(ack) => self.outbound().on_puback(ack.packet_id, writer, cx),
-            Packet::PubRec(ack) => self.outbound().on_pubrec(&ack, writer, cx),
-            Packet::PubComp(ack) => self.outbound().on_pubcomp(ack.packet_id, writer, cx),
+            Packet::PubAck(ack) => {
+                self.outbound().check_ack(ack.packet_id, Qos::AtLeastOnce)?;
+                self.outbound().on_puback(ack.packet_id, writer, cx);
+            }
+            Packet::PubRec(ack) => {
+                self.outbound().check_ack(ack.packet_id, Qos::ExactlyOnce)?;
+                self.outbound().on_pubrec(&ack, writer, cx);
+            }
+            Packet::PubComp(ack) => {
+                self.outbound().check_ack(ack.packet_id, Qos::ExactlyOnce)?;
+                self.outbound().on_pubcomp(ack.packet_id, writer, cx);
+            }
             Packet::PubRel(ack) => {
                 let durable = self.durable();
                 self.inbound().release(ack.packet_id, writer, durable, cx);
@@ -237,6 +246,7 @@ impl Connected {
                 return pending.subscribe(&subscribe, &mut self.subscriptions, scope, cx);
             }
             Packet::Unsubscribe(unsubscribe) => {
+                subscribe::check_syntax(&unsubscribe.filters, writer)?;
                 let scope = SubscribeContext { writer, durable: self.durable(), limits };
                 let pending = self.pending_subacks.get_or_insert_default();
                 pending.unsubscribe(&unsubscribe, &mut self.subscriptions, scope, cx);
@@ -295,10 +305,13 @@ impl Connected {
         if kind == RequestKind::Auth {
             return self.on_auth_reply(reply, cx);
         }
+        if kind == RequestKind::Reread {
+            return self.on_reread(reply, cx);
+        }
         if let Reply::TailBatch(batch) = reply {
             match kind == RequestKind::Item {
                 true => self.on_tail_started(number, batch, cx),
-                false => self.on_tail_batch(batch, limits, cx),
+                false => self.on_tail_batch(batch, limits, cx)?,
             }
             return Ok(());
         }
@@ -331,7 +344,7 @@ impl Connected {
             (RequestKind::Sending, Some(id)) => self.outbound().stored(id, writer, cx),
             (RequestKind::Received, Some(id)) => self.outbound().release(id, writer, cx),
             (RequestKind::Released | RequestKind::Sending | RequestKind::Received, None)
-            | (RequestKind::Attach | RequestKind::Auth, _) => {
+            | (RequestKind::Attach | RequestKind::Auth | RequestKind::Reread, _) => {
                 debug_assert!(false, "reply to an unknown request");
             }
         }
@@ -385,10 +398,15 @@ impl Connected {
     }
 
     /// Delivers a batch of messages for a stream subscription.
-    fn on_tail_batch(&mut self, batch: TailBatch, limits: &Limits, cx: &mut Context<'_>) {
+    fn on_tail_batch(
+        &mut self,
+        batch: TailBatch,
+        limits: &Limits,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
         let TailBatch { number, messages, next_offsets: offsets } = batch;
         let mut streams = self.streams.as_mut_slice().iter_mut();
-        let Some(stream) = streams.find(|stream| stream.number == number) else { return };
+        let Some(stream) = streams.find(|stream| stream.number == number) else { return Ok(()) };
         let is_row_due = stream.on_batch(messages.len(), offsets);
         for (offset, message) in messages {
             let delivery = Delivery {
@@ -407,11 +425,28 @@ impl Connected {
                 .delivery_options(&delivery)
                 .map(|options| DeliveryOptions { stream_offset, ..options });
             let writer = self.writer;
-            self.outbound().deliver(&delivery, options, limits, writer, cx);
+            self.outbound().deliver(&delivery, options, limits, writer, cx)?;
         }
         if is_row_due && self.durable() {
             self.save_offsets(cx);
         }
+        Ok(())
+    }
+
+    /// Handles the messages that were read again. If they are gone, the client is disconnected, so
+    /// that it does not miss them silently.
+    fn on_reread(&mut self, reply: Reply, cx: &mut Context<'_>) -> Result<(), DisconnectCause> {
+        let Reply::Reread(batch) = reply else {
+            let reason = "slow consumer: a queued message is no longer in its stream";
+            return Err(DisconnectCause::Rejected(ReasonCode::QuotaExceeded, reason));
+        };
+        let outgoing = |delivery: &Delivery| {
+            Some(Outgoing::new(delivery, self.subscriptions.delivery_options(delivery)?))
+        };
+        let messages = batch.deliveries.iter().filter_map(outgoing).collect();
+        let writer = self.writer;
+        self.outbound().on_reread((batch.covered, messages), writer, cx);
+        Ok(())
     }
 
     /// Persists the client's offsets in its stream subscriptions.
@@ -471,7 +506,7 @@ impl Connected {
         deliveries: &[Delivery],
         limits: &Limits,
         cx: &mut Context<'_>,
-    ) {
+    ) -> Result<(), DisconnectCause> {
         let writer = self.writer;
         for delivery in deliveries {
             let options = self.subscriptions.delivery_options(delivery);
@@ -479,9 +514,10 @@ impl Connected {
                 Some(options) if self.outbound.is_none() && options.is_unacknowledged() => {
                     outbound::send_once(delivery, &options, None, writer, cx);
                 }
-                Some(_) | None => self.outbound().deliver(delivery, options, limits, writer, cx),
+                Some(_) | None => self.outbound().deliver(delivery, options, limits, writer, cx)?,
             }
         }
+        Ok(())
     }
 
     /// Reports the size of the send queue to the driver, and whether it is nearly full.

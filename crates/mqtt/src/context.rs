@@ -32,6 +32,8 @@ pub(crate) enum RequestKind {
     Auth = 8,
     /// The next batch of a stream subscription: the subscription number.
     Tail = 9,
+    /// The messages at the front of the send queue that are known only by their offsets.
+    Reread = 10,
 }
 
 impl RequestKind {
@@ -50,6 +52,7 @@ impl RequestKind {
             7 => Self::Received,
             8 => Self::Auth,
             9 => Self::Tail,
+            10 => Self::Reread,
             _ => return None,
         };
         Some((kind, token.0 & 0x00FF_FFFF_FFFF_FFFF))

@@ -24,10 +24,12 @@ use model::fields::SourceProtocol;
 use model::limits::Limits;
 use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{Ack, Packet, PacketId, PublishParts, Qos, ReasonCode};
-use protocol::{Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, Request, Scope};
+use protocol::{
+    Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, Request, Scope, detached,
+};
 
 use crate::aliases::OutboundAliases;
-use crate::context::{Context, PacketWriter, RequestKind};
+use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::fields;
 use crate::resume::{self, TakeoverState};
 use crate::stream_subscription;
@@ -36,6 +38,9 @@ pub(crate) use send_queue::SendQueue;
 
 /// Maximum number of QoS 1 and 2 messages in flight to a client, even if it allows more.
 pub(crate) const WINDOW_MAX: u16 = 256;
+
+/// Size of the unacknowledged messages above which no more are sent, unless the broker paces them.
+const WINDOW_BYTES: usize = 4 << 20;
 
 /// Maximum number of packet identifiers in use, including inherited ones. They are searched
 /// linearly.
@@ -58,6 +63,8 @@ pub(crate) struct Outgoing {
     tag: Option<DeliveryTag>,
     options: DeliveryOptions,
     dup: bool,
+    /// The message is neither paced by the broker nor can it be read again.
+    is_transient: bool,
     /// The memory charged for the message while it is queued.
     memory: u32,
 }
@@ -75,6 +82,8 @@ pub(crate) struct InFlight {
     delivery_seen: bool,
     /// See [`DeliveryOptions::shared`].
     shared: bool,
+    /// The size that the message counts towards [`WINDOW_BYTES`].
+    bytes: usize,
     /// The message, kept while it may have to be sent and the broker will not redeliver it.
     outgoing: Option<Outgoing>,
 }
@@ -113,6 +122,10 @@ pub(crate) struct Outbound {
     last_id: u16,
     /// Number of in-flight messages that count against the window.
     window_used: u16,
+    /// Total size of the in-flight messages that the broker does not pace.
+    window_bytes: usize,
+    /// Number of messages whose PUBLISH waits for their state row.
+    storing: u16,
     /// Number of in-flight messages inherited from a previous connection.
     inherited: usize,
     /// Whether the session is persistent, so that state rows are written.
@@ -246,7 +259,13 @@ fn is_shared(
 }
 
 impl Outgoing {
-    /// Returns `true` for a transient message, which is not stored and not subject to flow control.
+    pub(crate) fn new(delivery: &Delivery, options: DeliveryOptions) -> Self {
+        let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
+        let message = Arc::clone(&delivery.message);
+        Self { message, tag: delivery.tag, options, dup, is_transient: false, memory: 0 }
+    }
+
+    /// Returns `true` for a message that the broker delivers without flow control.
     fn is_live(&self) -> bool {
         self.tag.is_none() && self.options.stream_offset.is_none()
     }
@@ -258,6 +277,8 @@ impl Outbound {
             window,
             last_id: 0,
             window_used: 0,
+            window_bytes: 0,
+            storing: 0,
             inherited: 0,
             durable,
             in_flight: VecDeque::new(),
@@ -268,7 +289,7 @@ impl Outbound {
     }
 
     /// Sends a delivery, or queues it until the window has capacity. `options` is `None` if all
-    /// matching subscriptions are gone.
+    /// matching subscriptions are gone. Fails if a QoS 1 or 2 message would be lost.
     pub(crate) fn deliver(
         &mut self,
         delivery: &Delivery,
@@ -276,32 +297,96 @@ impl Outbound {
         limits: &Limits,
         writer: PacketWriter,
         cx: &mut Context<'_>,
-    ) {
-        let (message, tag) = (&delivery.message, delivery.tag);
+    ) -> Result<(), DisconnectCause> {
+        let tag = delivery.tag;
         if self.take_completed_early(tag) {
             // Settle again: after a restart, the queue did not know the delivery when it was first
             // settled.
             tag.into_iter().for_each(|tag| cx.settle(tag));
-            return self.pump(writer, cx);
+        } else if !self.match_inherited(delivery, options.as_ref()) {
+            match options {
+                None => tag.into_iter().for_each(|tag| cx.return_delivery(tag)),
+                Some(options) if options.is_unacknowledged() && !self.has_unsent() => {
+                    send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
+                    return Ok(());
+                }
+                Some(options) => self.enqueue(delivery, options, limits, cx)?,
+            }
         }
-        if self.match_inherited(delivery, options.as_ref()) {
-            return self.pump(writer, cx);
+        self.pump(writer, cx);
+        Ok(())
+    }
+
+    /// Returns `true` if a message that is sent now would overtake an earlier one.
+    fn has_unsent(&self) -> bool {
+        !self.pending.is_empty() || self.storing > 0 || self.next_resend().is_some()
+    }
+
+    /// Returns the index of the first message that waits to be resent.
+    fn next_resend(&self) -> Option<usize> {
+        if self.in_flight.len() == usize::from(self.window_used) {
+            return None;
         }
-        let Some(options) = options else {
-            return tag.into_iter().for_each(|tag| cx.return_delivery(tag));
+        self.in_flight.iter().position(|sent| sent.state == SendState::Resend)
+    }
+
+    /// Adds a delivery to the send queue. Beyond the limits, a stored message is queued as its
+    /// offset, a QoS 0 message is dropped, and any other message closes the connection.
+    fn enqueue(
+        &mut self,
+        delivery: &Delivery,
+        options: DeliveryOptions,
+        limits: &Limits,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let mut outgoing = Outgoing::new(delivery, options);
+        let is_qos0 = outgoing.options.is_unacknowledged();
+        // Retained messages are exempt from the limits because the broker paces them.
+        if !outgoing.is_live() || delivery.retained {
+            self.pending.push(outgoing);
+            return Ok(());
+        }
+        let can_reread = delivery.settled && !is_qos0 && !self.durable;
+        let is_queued = match delivery.message.position.get().filter(|_| can_reread) {
+            Some(position) if !self.pending.has_capacity(&outgoing, limits) => {
+                self.pending.push_offset(*position, limits)
+            }
+            Some(_) => {
+                self.pending.push(outgoing);
+                true
+            }
+            None => {
+                outgoing.is_transient = true;
+                let fits = self.pending.has_transient_capacity(&outgoing, limits);
+                if fits {
+                    if is_qos0 {
+                        outgoing.message = detached(&delivery.message);
+                    }
+                    self.pending.push(outgoing);
+                }
+                fits
+            }
         };
-        if options.is_unacknowledged() {
-            return send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
+        if is_queued {
+            return Ok(());
         }
-        let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
-        let outgoing = Outgoing { message: Arc::clone(message), tag, options, dup, memory: 0 };
-        // Retained messages are exempt from the limit because the broker paces them.
-        if outgoing.is_live() && !delivery.retained && !self.pending.has_capacity(&outgoing, limits)
-        {
-            cx.out.dropped.push(outgoing.message);
-            return;
+        cx.out.dropped.push(Arc::clone(&delivery.message));
+        let reason = "slow consumer: the send queue exceeds limits.max_pending_bytes";
+        if is_qos0 {
+            Ok(())
+        } else {
+            Err(DisconnectCause::Rejected(ReasonCode::QuotaExceeded, reason))
         }
-        self.pending.push(outgoing);
+    }
+
+    /// Sends the messages that were read again for the first `covered` offsets of the send queue.
+    pub(crate) fn on_reread(
+        &mut self,
+        (covered, messages): (usize, Vec<Outgoing>),
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) {
+        self.pending.on_reread(covered, messages);
         self.pump(writer, cx);
     }
 
@@ -326,13 +411,8 @@ impl Outbound {
                 stream_offset: None,
                 shared,
             };
-            known.outgoing = Some(Outgoing {
-                message: Arc::clone(&delivery.message),
-                tag: delivery.tag,
-                options: options.cloned().unwrap_or_else(none),
-                dup: true,
-                memory: 0,
-            });
+            let options = options.cloned().unwrap_or_else(none);
+            known.outgoing = Some(Outgoing { dup: true, ..Outgoing::new(delivery, options) });
         }
         true
     }
@@ -399,25 +479,43 @@ impl Outbound {
         self.pump(writer, cx);
     }
 
-    /// Sends messages while the window has capacity.
+    /// Sends messages in order until one of them has to wait.
     fn pump(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
-        while self.window_used < self.window {
-            if self.in_flight.len() > usize::from(self.window_used)
-                && let Some(index) =
-                    self.in_flight.iter().position(|sent| sent.state == SendState::Resend)
-            {
-                self.window_used += 1;
-                self.publish(index, true, writer, cx); // [MQTT-3.3.1-1]
-                continue;
+        while let Some(index) = self.next_resend() {
+            if self.window_used >= self.window {
+                return;
             }
-            let Some(outgoing) = self.pending.pop() else { break };
+            self.window_used += 1;
+            self.publish(index, true, writer, cx); // [MQTT-3.3.1-1]
+        }
+        while let Some(outgoing) = self.take_sendable() {
+            let tag = outgoing.tag;
             if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
                 // The message may have expired while it was queued [MQTT-3.3.2-5].
-                outgoing.tag.into_iter().for_each(|tag| cx.settle(tag));
-                continue;
+                tag.into_iter().for_each(|tag| cx.settle(tag));
+            } else if outgoing.options.is_unacknowledged() {
+                let aliases = self.aliases.as_deref_mut();
+                write(&outgoing, PublishQos::AtMostOnce, false, aliases, writer, cx);
+                tag.into_iter().for_each(|tag| cx.settle(tag));
+            } else {
+                self.start(outgoing, writer, cx);
             }
-            self.start(outgoing, writer, cx);
         }
+        if let Some(reread) = self.pending.next_reread() {
+            cx.out.send_request(RequestKind::Reread.request_id(0), Request::Reread(reread));
+        }
+    }
+
+    /// Takes the first queued message if it can be sent. While a QoS 2 message waits for its state
+    /// row, only messages that also wait for one can follow it.
+    fn take_sendable(&mut self) -> Option<Outgoing> {
+        let has_window = self.window_used < self.window && self.window_bytes < WINDOW_BYTES;
+        let is_storing = self.storing > 0;
+        self.pending.pop_if(|next| match next.options.qos {
+            Qos::AtMostOnce => !is_storing,
+            Qos::AtLeastOnce => has_window && !is_storing,
+            Qos::ExactlyOnce => has_window,
+        })
     }
 
     /// Allocates an unused packet identifier [MQTT-2.2.1-4].
@@ -484,6 +582,9 @@ impl Outbound {
             tag.into_iter().for_each(|tag| cx.settle(tag));
             return;
         };
+        let bytes = if tag.is_none() { outgoing.message.record.size() } else { 0 };
+        self.window_bytes += bytes;
+        self.storing += u16::from(state == SendState::Storing);
         let kept = state == SendState::Storing || (self.durable && tag.is_none());
         let outgoing = kept.then_some(outgoing);
         self.in_flight.push_back(InFlight {
@@ -494,6 +595,7 @@ impl Outbound {
             inherited: false,
             delivery_seen: true,
             shared,
+            bytes,
             outgoing,
         });
         self.window_used += 1;
@@ -502,6 +604,7 @@ impl Outbound {
     /// Sends a message that already has a packet identifier and a slot in the window.
     fn publish(&mut self, index: usize, dup: bool, writer: PacketWriter, cx: &mut Context<'_>) {
         let Some(sent) = self.in_flight.get_mut(index) else { return };
+        self.storing -= u16::from(sent.state == SendState::Storing);
         sent.state = SendState::Published;
         let publish_qos = Self::publish_qos(sent.id, sent.qos);
         let done = match &sent.outgoing {
@@ -527,10 +630,18 @@ impl Outbound {
         }
     }
 
+    /// Checks that an acknowledgement for `qos` does not answer a message with the other QoS.
+    pub(crate) fn check_ack(&self, id: PacketId, qos: Qos) -> Result<(), DisconnectCause> {
+        if self.in_flight.iter().find(|sent| sent.id == id).is_none_or(|sent| sent.qos == qos) {
+            return Ok(());
+        }
+        let reason = "the acknowledgement does not match the QoS of the message"; // [MQTT311-4.8.0-1]
+        Err(DisconnectCause::violation(ReasonCode::ProtocolError, reason))
+    }
+
     /// Handles a PUBACK.
     pub(crate) fn on_puback(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
-        let Some(index) = self.find(id) else { return };
-        if self.in_flight.get(index).is_some_and(|sent| sent.qos == Qos::AtLeastOnce) {
+        if let Some(index) = self.find(id) {
             self.finish(index, cx);
             self.pump(writer, cx);
         }
@@ -541,7 +652,7 @@ impl Outbound {
         let id = ack.packet_id;
         let index = self.find(id);
         let sent = index.and_then(|index| self.in_flight.get_mut(index));
-        let Some((index, sent)) = index.zip(sent).filter(|(_, sent)| sent.expects_pubrec()) else {
+        let Some((index, sent)) = index.zip(sent) else {
             let unknown = Ack::new(id, ReasonCode::PacketIdentifierNotFound);
             return writer.send(&Packet::PubRel(unknown), cx);
         };
@@ -617,6 +728,8 @@ impl Outbound {
     fn finish(&mut self, index: usize, cx: &mut Context<'_>) {
         let Some(sent) = self.in_flight.remove(index) else { return };
         self.window_used -= u16::from(sent.state.occupies_window());
+        self.window_bytes -= sent.bytes;
+        self.storing -= u16::from(sent.state == SendState::Storing);
         self.inherited -= usize::from(sent.inherited);
         self.completed_early.extend(sent.tag.filter(|_| !sent.delivery_seen));
         if let Some(tag) = sent.tag {
@@ -656,8 +769,10 @@ impl Outbound {
     pub(crate) fn take_state(&mut self) -> TakeoverState {
         let in_flight = self.in_flight.drain(..).filter_map(InFlight::into_inherited).collect();
         let mut pending = std::mem::take(&mut self.pending);
-        pending.retain(|pending| pending.tag.is_none());
-        (self.window_used, self.inherited) = (0, 0);
+        // A QoS 0 message would overtake the messages that the broker redelivers.
+        let is_kept = |next: &Outgoing| !(next.is_live() && next.options.is_unacknowledged());
+        pending.retain(|pending| pending.tag.is_none() && is_kept(pending));
+        (self.window_used, self.window_bytes, self.storing, self.inherited) = (0, 0, 0, 0);
         TakeoverState { in_flight, pending, last_id: self.last_id, streams: Vec::new() }
     }
 
@@ -694,6 +809,7 @@ impl Outbound {
                     inherited,
                     delivery_seen,
                     shared,
+                    bytes: 0,
                     outgoing: None,
                 };
                 self.in_flight.push_back(sent);
@@ -710,11 +826,6 @@ impl Outbound {
 }
 
 impl InFlight {
-    /// Returns `true` if a PUBREC is valid for this message.
-    fn expects_pubrec(&self) -> bool {
-        self.qos == Qos::ExactlyOnce
-    }
-
     /// Converts the entry to the state in which the next connection inherits it, or drops it.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {
@@ -734,7 +845,7 @@ impl InFlight {
                 SendState::Resend
             }
         };
-        (self.inherited, self.delivery_seen) = (true, false);
+        (self.inherited, self.delivery_seen, self.bytes) = (true, false, 0);
         Some(self)
     }
 }

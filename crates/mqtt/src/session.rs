@@ -156,7 +156,7 @@ impl Session {
             },
             Input::Deliveries(deliveries) => {
                 if let State::Connected(connected) = &mut self.state {
-                    connected.deliver(deliveries, &self.node.limits, cx);
+                    connected.deliver(deliveries, &self.node.limits, cx)?;
                 }
                 Ok(())
             }

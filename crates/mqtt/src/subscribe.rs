@@ -88,6 +88,7 @@ impl PendingSubAcks {
         scope: SubscribeContext<'_>,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
+        check_syntax(packet.subscriptions.iter().map(|one| &one.filter), scope.writer)?;
         let shared_and_no_local = |subscription: &Subscription| {
             subscription.options.no_local
                 && subscriptions::is_shared(subscription.filter.as_bytes())
@@ -270,6 +271,28 @@ impl PendingSubAck {
             None => writer.send(&packet(None), cx),
         }
     }
+}
+
+/// Checks the wildcards of topic filters. Before MQTT 5, which has a reason code for it, a misplaced
+/// wildcard is a protocol violation [MQTT311-4.7.1-2] [MQTT311-4.7.1-3] [MQTT311-4.8.0-1].
+pub(crate) fn check_syntax<'a>(
+    filters: impl IntoIterator<Item = &'a MqttString>,
+    writer: PacketWriter,
+) -> Result<(), DisconnectCause> {
+    let is_valid = |filter: &MqttString| {
+        let mut levels = filter.as_bytes().rsplit(|byte| *byte == b'/').enumerate();
+        !filter.as_bytes().is_empty()
+            && levels.all(|(from_end, level)| match level {
+                b"+" => true,
+                b"#" => from_end == 0,
+                _ => !level.iter().any(|byte| matches!(byte, b'+' | b'#')),
+            })
+    };
+    if writer.version.is_v5() || filters.into_iter().all(is_valid) {
+        return Ok(());
+    }
+    let reason = "a topic filter is empty or has a misplaced wildcard";
+    Err(DisconnectCause::violation(ReasonCode::TopicFilterInvalid, reason))
 }
 
 /// Sets No Local and Retain As Published for a bridge, which cannot request them before MQTT 5.

@@ -27,7 +27,7 @@ pub(crate) struct Will {
 
 impl Will {
     /// Extracts the will from a CONNECT. Returns `None` for a reserved topic: such a will is
-    /// dropped instead of being rejected, because Mosquitto bridges set one by default.
+    /// dropped instead of being rejected, like a publish to that topic.
     ///
     /// # Errors
     ///
@@ -82,12 +82,20 @@ impl Will {
     }
 }
 
-/// Returns `true` for `$SYS` topics, to which only the server publishes.
+/// Returns `true` for `$SYS` topics, to which only the server publishes. The exception is
+/// `$SYS/broker/connection/NAME/state`, where a Mosquitto bridge reports whether it is connected.
 pub(crate) fn is_reserved(address: &Address) -> bool {
     match address {
         Address::Subject(_, subject) => {
-            subject.is_private() && subject.tokens().next() == Some(b"$SYS")
+            subject.is_private()
+                && subject.tokens().next() == Some(b"$SYS")
+                && !is_bridge_state(subject.as_bytes())
         }
         Address::Queue(_) => false,
     }
+}
+
+fn is_bridge_state(topic: &[u8]) -> bool {
+    let name = topic.strip_prefix(b"$SYS/broker/connection/");
+    name.and_then(|rest| rest.strip_suffix(b"/state")).is_some_and(|name| !name.contains(&b'/'))
 }

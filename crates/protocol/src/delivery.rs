@@ -20,6 +20,8 @@ pub struct Message {
     /// An alias for the reply address and correlation id, for receivers whose protocol cannot carry
     /// both. Publishing to the alias replies to the requester.
     pub reply_alias: OnceLock<Subject>,
+    /// The log and offset of the message, once it is committed. See [`Reread`].
+    pub position: OnceLock<DeliveryTag>,
     /// Encoded frames, shared by receivers with the same encoding.
     pub frames: FrameCache,
 }
@@ -32,6 +34,7 @@ impl Message {
             record,
             publisher,
             reply_alias: OnceLock::new(),
+            position: OnceLock::new(),
             frames: FrameCache::default(),
         }
     }
@@ -120,8 +123,9 @@ pub struct Delivery {
     pub deliveries: Option<u32>,
     /// `true` for a retained message that is sent because of a new subscription.
     pub retained: bool,
-    /// `true` if the message was removed from its queue on dispatch, so this delivery is the only
-    /// copy.
+    /// `true` if the broker keeps no record of this delivery although it must not be lost: the
+    /// message was removed from its queue on dispatch, or it is a persistent message for a
+    /// non-durable subscription with acknowledgements.
     pub settled: bool,
     /// `true` if the message comes from a queue.
     pub queued: bool,
@@ -133,4 +137,25 @@ impl Delivery {
     pub fn is_live(&self) -> bool {
         self.tag.is_none() && !self.settled
     }
+}
+
+/// A request to deliver stored messages again, to the connection's non-durable subscriptions.
+///
+/// A session that cannot buffer a delivery remembers only its [`Message::position`], and requests
+/// the message when the client has caught up (ADR 42).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reread {
+    /// The log.
+    pub source: u64,
+    /// The offsets, in ascending order.
+    pub offsets: Vec<u64>,
+}
+
+/// The reply to a [`Reread`] request. It can cover only the first of the requested offsets.
+#[derive(Clone, Debug)]
+pub struct RereadBatch {
+    /// The number of requested offsets that this reply covers.
+    pub covered: usize,
+    /// The messages at these offsets that the connection is still subscribed to, in order.
+    pub deliveries: Vec<Delivery>,
 }

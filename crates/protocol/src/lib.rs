@@ -14,6 +14,7 @@
 mod authentication;
 mod coordinator;
 mod delivery;
+mod detach;
 mod group_admin;
 mod outbox;
 mod random;
@@ -25,7 +26,8 @@ mod tail;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
-pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message};
+pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
+pub use detach::{detach, detached, detached_address};
 pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
 pub use outbox::Outbox;
 pub use random::{SecureRandom, Seed};

@@ -8,8 +8,8 @@ use model::filter::Filter;
 use security::{ChangeError, Policy};
 
 use crate::{
-    Authenticated, Delivery, ExchangeDeclaration, Handover, QueueDeclaration, Retention, StreamRef,
-    SubscriptionGroup, TailBatch,
+    Authenticated, Delivery, ExchangeDeclaration, Handover, QueueDeclaration, RereadBatch,
+    Retention, StreamRef, SubscriptionGroup, TailBatch,
 };
 
 /// The reply to a [`crate::Request`].
@@ -35,6 +35,8 @@ pub enum Reply {
     Subscribed,
     /// Reply to `Tail`.
     TailBatch(TailBatch),
+    /// Reply to `Reread`.
+    Reread(RereadBatch),
     /// Reply to `AttachSession`.
     SessionAttached(Box<SessionAttached>),
     /// Reply to `Declare` and `Alter`.

@@ -6,7 +6,7 @@ use model::record::{Address, Exchange, Record};
 
 use security::Change;
 
-use crate::{Authenticate, DeliveryTag, Durability, Handover, Retention, Tail};
+use crate::{Authenticate, DeliveryTag, Durability, Handover, Reread, Retention, Tail};
 
 /// A request from a session to the broker. If it has a request id, it receives exactly one
 /// [`crate::Reply`].
@@ -44,6 +44,9 @@ pub enum Request {
     /// Reads a stream continuously from a position. Reply: `TailBatch`, `Error`, or `Done` if the
     /// request is cancelled.
     Tail(Tail),
+    /// Reads messages again that the session could not buffer. Reply: `Reread`, or
+    /// `Error(NotFound)` if the first one is no longer stored.
+    Reread(Reread),
     /// Attaches the connection to a named session. Reply: `SessionAttached`, after the previous
     /// connection has detached.
     AttachSession(AttachSession),

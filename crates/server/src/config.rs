@@ -376,7 +376,7 @@ impl Config {
                 auto_create_topics: true,
             },
             default_stream: DefaultStreamConfig {
-                partitions: 8,
+                partitions: 1,
                 max_age: OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
                 max_bytes: OptionalLimit(Some(ByteSize(10 << 30))),
                 durability: Durability::Durable,

@@ -28,6 +28,9 @@ use crate::streams::{StreamEvent, StreamTimer};
 /// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
 /// much, so that requests that were already read are not rejected.
 const CONGESTED_BYTES: u64 = 16 << 20;
+/// Bytes of messages held behind their publishers' writes above which a worker stops reading
+/// sockets.
+pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
 
 impl BrokerHandle {
     /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
@@ -80,11 +83,13 @@ impl BrokerHandle {
             Request::ListOffset(stream, partition, position) => {
                 return self.list_offset(cx, reply_to, &stream, partition, position);
             }
+            Request::Reread(reread) => return self.reread(cx, reply_to, &reread),
+            request @ (Request::AttachSession(_) | Request::DetachSession(_)) => {
+                self.attach_or_detach(cx, reply_to, request);
+            }
             other @ (Request::Subscribe(_)
             | Request::Unsubscribe(_)
             | Request::LimitSubscription { .. }
-            | Request::AttachSession(_)
-            | Request::DetachSession(_)
             | Request::PutSessionState(_)
             | Request::Settle(_)
             | Request::Declare(_)
@@ -120,6 +125,7 @@ impl BrokerHandle {
         match event.0 {
             EventKind::Published(pending) => self.on_publish_committed(cx, pending),
             EventKind::Appended(pending) => self.on_append_committed(cx, *pending),
+            EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
@@ -224,9 +230,11 @@ impl BrokerHandle {
         self.publish_dead_letters(&mut cx);
     }
 
-    /// Returns `true` if the write backlog is so large that the engine would soon reject writes.
+    /// Returns `true` if the write backlog is so large that the engine would soon reject writes, or
+    /// if too many messages are held behind writes.
     pub fn is_congested(&self) -> bool {
         self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES
+            || self.order.bytes() > HELD_BYTES_MAX
     }
 
     /// Reports whether this worker is overloaded.
@@ -379,6 +387,7 @@ impl BrokerState {
             | Request::Append(_)
             | Request::Read(_)
             | Request::Tail(_)
+            | Request::Reread(_)
             | Request::ListOffset(..)
             | Request::PurgeStream(_)
             | Request::DescribePolicy
@@ -414,11 +423,22 @@ impl BrokerState {
 
     fn on_session_event(&mut self, cx: &mut RequestContext<'_>, event: SessionEvent) {
         match event {
+            SessionEvent::Stored { reply_to, attached, session } => {
+                self.on_attach_stored(cx, session, reply_to, attached)
+            }
             SessionEvent::Attached { reply_to, attached, session } => {
                 self.on_session_attached(cx, session, reply_to, attached)
             }
             SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
             SessionEvent::Resume(id) => self.sessions.resume(cx, &self.connections, id),
+            SessionEvent::Flush { session, log, worker } => {
+                cx.sink.flush();
+                cx.shared.post(worker, SessionEvent::Flushed { session, log });
+            }
+            SessionEvent::Flushed { session, log } => {
+                self.sessions.on_worker_flushed(session, log);
+                self.sessions.resume(cx, &self.connections, session);
+            }
         }
     }
 }

@@ -7,6 +7,8 @@ use protocol::ConnId;
 
 use super::Broker;
 use crate::auth::authorizer::PermissionCache;
+use crate::pending::PendingPublish;
+use crate::publish_order::PublishOrder;
 use crate::routing::cache::RouteCache;
 
 /// One worker's handle to the broker, with its route and permission caches.
@@ -16,6 +18,7 @@ pub struct BrokerHandle {
     pub(crate) worker: u16,
     pub(crate) routes: RouteCache,
     pub(crate) permissions: PermissionCache,
+    pub(crate) order: PublishOrder<Box<PendingPublish>>,
     /// Connections whose authentication is in progress.
     pub(crate) authenticating: HashSet<ConnId>,
 }

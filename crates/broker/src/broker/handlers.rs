@@ -18,6 +18,7 @@ pub(crate) mod produce;
 pub(crate) mod publish;
 pub(crate) mod queue;
 pub(crate) mod reauthorize;
+pub(crate) mod reread;
 pub(crate) mod retained;
 pub(crate) mod rollback;
 pub(crate) mod session;

@@ -3,12 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 
+use meta::Catalog;
 use model::budget::MemoryBudget;
 use protocol::{Coordinator, CurrentNode, Declare, Durability, Now, Retention, StreamDeclaration};
 use security::Quota;
 
 use crate::auth::audit::AuditRetention;
 use crate::auth::authenticator::Authenticator;
+use crate::context::tables::DEFAULT_STREAM;
 use crate::retained::store::RetainedLimits;
 use crate::routing::groups::SharedSubscriptionConfig;
 use crate::shared::Protocols;
@@ -27,9 +29,23 @@ pub struct DefaultStream {
 }
 
 impl DefaultStream {
-    pub(super) fn retention(self) -> Retention {
-        let partitions = u64::from(self.partitions.max(1));
-        let max_bytes = self.max_bytes.map(|bytes| bytes / partitions);
+    /// Returns the number of partitions that the stream has, or gets if it does not exist yet.
+    pub(super) fn partitions_in(self, catalog: &Catalog) -> u32 {
+        let configured = self.partitions.max(1);
+        let Some(stream) = catalog.stream(DEFAULT_STREAM) else { return configured };
+        let stored = u32::try_from(stream.logs.len()).unwrap_or(u32::MAX);
+        if stored != configured {
+            tracing::warn!(
+                "default_stream.partitions = {configured} has no effect: the stream was created \
+                 with {stored} partitions, and the backlog of a session is in publish order only \
+                 within each; set default_stream.partitions = {stored} or use a new data directory"
+            );
+        }
+        stored
+    }
+
+    pub(super) fn retention(self, partitions: u32) -> Retention {
+        let max_bytes = self.max_bytes.map(|bytes| bytes / u64::from(partitions));
         Retention { max_age_ms: self.max_age_ms, max_bytes, ..Retention::default() }
     }
 }

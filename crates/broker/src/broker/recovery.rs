@@ -237,7 +237,8 @@ pub(super) fn default_stream(
     random: &mut u64,
     configured: DefaultStream,
 ) -> Result<Stream, OpenError> {
-    let wanted = configured.retention();
+    let partitions = configured.partitions_in(catalog);
+    let wanted = configured.retention(partitions);
     let limits =
         [wanted.max_age_ms, wanted.max_bytes].map(|limit| limit.unwrap_or(u64::MAX).to_be_bytes());
     let before = engine.get(table::NODE, DEFAULT_LIMITS_KEY).unwrap_or_default();
@@ -250,7 +251,7 @@ pub(super) fn default_stream(
     if !before.ends_with(max_bytes) {
         retention.max_bytes = wanted.max_bytes;
     }
-    let (partitions, durability) = (configured.partitions.max(1), configured.durability);
+    let durability = configured.durability;
     let wanted = SystemStream { name: DEFAULT_STREAM, partitions, retention, durability };
     let stream = system_stream(engine, catalog, random, wanted)?;
     let value = Bytes::from(limits.concat());

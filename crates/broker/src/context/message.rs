@@ -1,11 +1,12 @@
-//! Decodes stored messages, and copies messages that must outlive the socket read buffer.
+//! Decodes stored messages.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Exchange, Properties, Record};
+use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 use protocol::Message;
+pub(crate) use protocol::{detach, detached, detached_address};
 use storage::{StoredBatch, batch};
 
 /// Returns the exchange and subject under which a stored message is matched to subscriptions. This
@@ -15,61 +16,11 @@ pub(crate) fn matched_in(message: &Message) -> Option<(Exchange, &Subject)> {
     Some((if subject.is_private() { exchange.clone() } else { Exchange::SHARED }, subject))
 }
 
-/// Returns a copy of a message that does not reference a read buffer.
-pub(crate) fn detached(message: &Message) -> Arc<Message> {
-    let (address, record) = (message.address.clone(), message.record.clone());
-    let mut copy = Message::new(address, record, message.publisher);
-    copy.reply_alias.clone_from(&message.reply_alias);
-    detach(&mut copy);
-    Arc::new(copy)
-}
-
-/// Copies the fields of a message so that it does not reference a read buffer.
-pub(crate) fn detach(message: &mut Message) {
-    detach_address(&mut message.address);
-    detach_record(&mut message.record);
-}
-
-fn detach_bytes(bytes: &mut Bytes) {
-    *bytes = Bytes::copy_from_slice(bytes);
-}
-
 /// Decodes a record that is stored outside a batch, such as in a table row. The record consists of
 /// slices of `tail`.
 pub(crate) fn record_of(subject: &Subject, timestamp_ms: i64, tail: Bytes) -> Option<Record> {
     let view = batch::record(0, timestamp_ms, tail).ok()?;
     Some(storage::record::decode(subject, &view, true).1)
-}
-
-pub(crate) fn detached_address(address: &Address) -> Address {
-    let mut copy = address.clone();
-    detach_address(&mut copy);
-    copy
-}
-
-fn detach_address(address: &mut Address) {
-    match address {
-        Address::Subject(_, subject) => *subject = subject.detached(),
-        Address::Queue(name) => detach_bytes(name),
-    }
-}
-
-fn detach_record(record: &mut Record) {
-    record.key.iter_mut().chain(&mut record.value).for_each(detach_bytes);
-    for header in &mut record.headers {
-        detach_bytes(&mut header.name);
-        header.value.iter_mut().for_each(detach_bytes);
-    }
-    let Some(properties) = &mut record.properties else { return };
-    let Properties { content_type, reply_to, correlation, message_id, raw, deaths, .. } =
-        &mut **properties;
-    [content_type, correlation, message_id].into_iter().flatten().for_each(detach_bytes);
-    reply_to.iter_mut().for_each(detach_address);
-    raw.iter_mut().for_each(|native| detach_bytes(&mut native.block));
-    for death in deaths {
-        detach_bytes(&mut death.queue);
-        detach_address(&mut death.address);
-    }
 }
 
 /// Decodes the messages of a batch with offsets from `from` on. An undecodable batch yields none.

@@ -73,7 +73,7 @@ counters! {
     publishes_rejected,
     /// Messages not retained because a limit on retained messages was reached.
     retained_messages_rejected,
-    /// Messages dropped because a queue had no memory left.
+    /// Messages dropped because a queue or a session had no memory left.
     dropped,
     /// Records deleted by purge requests.
     purged,

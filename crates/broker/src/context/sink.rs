@@ -14,6 +14,9 @@ pub trait ConnectionSink {
     fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply);
     /// Sends a server-initiated notice to a connection.
     fn notice(&mut self, conn: ConnId, notice: Notice);
+    /// Forwards the output that is batched for other workers, so that it arrives before anything
+    /// that is sent or posted to them afterwards, by any thread.
+    fn flush(&mut self) {}
     /// Returns the peer address and TLS details of a connection of this worker.
     fn peer_info(&mut self, conn: ConnId) -> PeerInfo;
     /// Sets the rate limits of a connection of this worker.

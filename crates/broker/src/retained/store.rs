@@ -119,6 +119,12 @@ impl RetainedStore {
         (self.next_order.fetch_add(1, Ordering::Relaxed) + 1, delivering_worker)
     }
 
+    /// Keeps a registered write in flight until its held message is visible. `end_write` must
+    /// follow once more.
+    pub(crate) fn extend_write(&self, exchange: &Exchange, subject: &Subject) {
+        self.pending().entry(subject_hash(exchange, subject)).or_default().count += 1;
+    }
+
     /// Unregisters a write that has completed or failed.
     pub(crate) fn end_write(&self, exchange: &Exchange, subject: &Subject, was_hidden: bool) {
         let mut pending = self.pending();

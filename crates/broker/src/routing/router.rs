@@ -24,7 +24,7 @@ const LEASES_MAX: usize = 100_000;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RouteTarget {
     /// A non-durable subscription.
-    Live { conn: ConnId, number: u32, no_local: bool },
+    Live { conn: ConnId, number: u32, no_local: bool, mode: LiveMode },
     /// A member of the non-durable group with this key. One member receives each message.
     Member { group: Box<Bytes>, member: GroupMember },
     /// A subscription of a durable session.
@@ -35,6 +35,15 @@ pub(crate) enum RouteTarget {
     Exchange { exchange: Exchange, binding: u64 },
     /// A stream that captures the subject.
     Capture(u64),
+}
+
+/// How messages are delivered to a non-durable subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct LiveMode {
+    /// The subscriber acknowledges persistent messages, so they must not be dropped.
+    pub(crate) manual_ack: bool,
+    /// The connection's session has durable subscriptions, whose backlog must not be overtaken.
+    pub(crate) follows_session: bool,
 }
 
 /// A member of a non-durable group. Members sort in the order in which they joined.
@@ -89,6 +98,8 @@ pub(crate) struct LiveTarget {
     pub(crate) matched: Matched,
     /// The subscriptions that remain if the connection is the publisher (No Local).
     pub(crate) own: Option<Matched>,
+    /// Each flag is set if one of the subscriptions has it.
+    pub(crate) mode: LiveMode,
 }
 
 /// A group: each message goes to one member.
@@ -297,8 +308,8 @@ impl Router {
         let mut next_hop = Vec::new();
         let Some(index) = self.exchanges.get(exchange) else { return next_hop };
         index.matches(subject, |target| match target {
-            RouteTarget::Live { conn, number, no_local } => {
-                builder.live.push((*conn, *number, *no_local))
+            RouteTarget::Live { conn, number, no_local, mode } => {
+                builder.live.push((*conn, *number, *no_local, *mode))
             }
             RouteTarget::Member { group, member } => {
                 builder.members.entry_ref(&**group).or_default().push(*member);
@@ -349,7 +360,7 @@ impl Router {
 
 #[derive(Default)]
 struct RouteBuilder {
-    live: Vec<(ConnId, u32, bool)>,
+    live: Vec<(ConnId, u32, bool, LiveMode)>,
     members: HashMap<Bytes, Vec<GroupMember>>,
     sessions: Vec<(SessionId, u32)>,
     queues: Vec<QueueId>,
@@ -371,6 +382,10 @@ impl RouteBuilder {
                 LiveTarget {
                     conn: subscriptions[0].0,
                     own: matched(own),
+                    mode: LiveMode {
+                        manual_ack: subscriptions.iter().any(|s| s.3.manual_ack),
+                        follows_session: subscriptions.iter().any(|s| s.3.follows_session),
+                    },
                     matched: matched(numbers).expect("a chunk is not empty"),
                 }
             })

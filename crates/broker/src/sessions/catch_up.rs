@@ -22,6 +22,7 @@ use storage::{Engine, LogId, ReadLimits, ranges};
 
 use super::deliver::deliver_record;
 use super::subscription::StoredSubscription;
+use super::waiting::release_waiting;
 use super::{Session, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::connections::ConnectionStates;
@@ -169,9 +170,8 @@ impl Sessions {
         connections: &ConnectionStates,
         authorizer: &Authorizer,
         router: &SharedRouter,
-
-        plan: CatchUpRead,
-        batch: CatchUpBatch,
+        commits: &CommitOffsets,
+        (plan, mut batch): (CatchUpRead, CatchUpBatch),
     ) -> bool {
         let Some(session) = self.map.get_mut(&plan.session) else { return false };
         let owns = session.owner == Some(plan.owner) && session.attached;
@@ -183,7 +183,21 @@ impl Sessions {
             return false;
         }
         // If a requeue has moved the cursor back, discard this read and start there.
-        cursor.next < plan.from || deliver_batch(cx, authorizer, router, session, plan, batch)
+        if cursor.next < plan.from {
+            return true;
+        }
+        // A record whose commit is not handled yet can follow a message that is still held.
+        let end = commits.handled(cx.engine(), plan.log);
+        batch.messages.retain(|(offset, _)| *offset < end);
+        batch.next = batch.next.min(end);
+        let (owner, log) = (plan.owner, plan.log);
+        let is_read = deliver_batch(cx, authorizer, router, session, plan, batch);
+        let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
+        // This is checked under the lock, so every later commit is handled afterwards and delivers
+        // its records directly.
+        cursor.caught_up = is_read && end <= cursor.next;
+        release_waiting(cx, cursor, owner, cursor.first_undelivered());
+        is_read && !cursor.caught_up
     }
 }
 
@@ -193,7 +207,7 @@ fn is_narrow(filter: &Filter) -> bool {
     filter.tokens().map(is_wild).is_sorted() && !filter.tokens().next().is_some_and(is_wild)
 }
 
-/// Delivers the messages from the cursor's position on. Returns `true` if there is more to read.
+/// Delivers the messages from the cursor's position on. Returns `false` if the window filled first.
 fn deliver_batch(
     cx: &mut impl Context,
     authorizer: &Authorizer,
@@ -249,11 +263,7 @@ fn deliver_batch(
     cursor.next = cursor.next.max(batch.next);
     // A record that awaits redelivery but was not read has been lost to damage.
     cursor.returned = cursor.returned.split_off(&cursor.next);
-    // This is checked under the lock, so every later commit is handled afterwards and delivers its
-    // records directly.
-    let end = cx.engine().bounds(log).map_or(cursor.next, |bounds| bounds.end);
-    cursor.caught_up = end <= cursor.next;
-    !cursor.caught_up
+    true
 }
 
 /// Returns the session's subscriptions that match a record.

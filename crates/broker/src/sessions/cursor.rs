@@ -3,8 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use protocol::{Matched, Message};
+use protocol::{Delivery, Matched, Message};
 use storage::{CursorState, ranges};
 
 /// Maximum number of acknowledged ranges above the ack floor that the engine stores. Records in
@@ -35,9 +36,75 @@ pub(crate) struct SessionCursor {
     pub(super) done: Vec<Range<u64>>,
     /// Records that were delivered earlier, are not acknowledged, and await redelivery.
     pub(super) returned: BTreeSet<u64>,
+    /// Transient messages that wait behind the backlog.
+    pub(super) waiting: Option<Box<WaitingMessages>>,
+    /// The other workers that have sent transient messages, which may still be in transit.
+    pub(super) senders: Vec<u16>,
+    /// The number of those workers that were asked to flush their output and have not responded.
+    pub(super) flushing: u16,
+}
+
+/// Transient messages in delivery order, each with the offset that it precedes and its size.
+#[derive(Debug)]
+pub(super) struct WaitingMessages {
+    pub(super) messages: VecDeque<(u64, Delivery, usize)>,
+    pub(super) bytes: usize,
+    /// The bytes of all cursors.
+    pub(super) total: Arc<AtomicUsize>,
+    /// A message was dropped and logged.
+    pub(super) has_dropped: bool,
+}
+
+impl WaitingMessages {
+    pub(super) fn push(&mut self, offset: u64, delivery: Delivery, bytes: usize) {
+        self.bytes += bytes;
+        self.total.fetch_add(bytes, Ordering::Relaxed);
+        self.messages.push_back((offset, delivery, bytes));
+    }
+
+    /// Drops the messages that are not `allowed`.
+    pub(super) fn retain(&mut self, allowed: impl Fn(&Message) -> bool) {
+        self.messages.retain(|(_, delivery, _)| allowed(&delivery.message));
+        let left = self.messages.iter().map(|(.., bytes)| bytes).sum();
+        self.total.fetch_sub(std::mem::replace(&mut self.bytes, left) - left, Ordering::Relaxed);
+    }
+
+    /// Takes the first message if it precedes the record at `offset`.
+    pub(super) fn pop_before(&mut self, offset: u64) -> Option<Delivery> {
+        let (_, delivery, bytes) = self.messages.pop_front_if(|(at, ..)| *at <= offset)?;
+        self.bytes -= bytes;
+        self.total.fetch_sub(bytes, Ordering::Relaxed);
+        Some(delivery)
+    }
+}
+
+impl Drop for WaitingMessages {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl SessionCursor {
+    /// Returns `true` if a new message would overtake one that is not yet delivered.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.caught_up || !self.pending.is_empty() || self.waiting.is_some()
+    }
+
+    /// Returns `true` if the backlog could overtake a transient message from another worker.
+    pub(super) fn has_messages_in_transit(&self) -> bool {
+        self.flushing > 0 || !self.senders.is_empty()
+    }
+
+    /// Returns the first offset that may have to be delivered, or `u64::MAX` if there is none.
+    pub(super) fn first_undelivered(&self) -> u64 {
+        let unread = if self.caught_up { u64::MAX } else { self.next };
+        self.pending.front().map_or(unread, |(offset, ..)| *offset)
+    }
+
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |waiting| waiting.bytes)
+    }
+
     pub(crate) fn at(next: u64) -> Self {
         Self { next, caught_up: true, ..Self::default() }
     }
@@ -144,7 +211,7 @@ impl SessionCursor {
 
     /// Returns `true` if the session must read the log to continue.
     pub(super) fn is_behind(&self) -> bool {
-        !self.caught_up && self.pending.is_empty()
+        !self.caught_up && self.pending.is_empty() && !self.has_messages_in_transit()
     }
 
     pub(super) fn clear_pending(&mut self) {
@@ -160,6 +227,7 @@ impl SessionCursor {
 
     /// Rewinds to the oldest unacknowledged record after the connection detaches.
     pub(super) fn rewind(&mut self, processed: u64) {
+        self.waiting = None;
         self.returned.append(&mut self.inflight);
         self.rewind_to_unsettled(processed);
         self.is_sparse = true;

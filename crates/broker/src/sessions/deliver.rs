@@ -7,6 +7,7 @@ use protocol::{ConnId, Delivery, DeliveryTag, Matched, Message, Settlement};
 use storage::LogId;
 
 use super::cursor::SessionCursor;
+use super::waiting::{LogPosition, flush_senders, release_waiting};
 use super::{Session, SessionEvent, Sessions};
 use crate::connections::ConnectionStates;
 use crate::context::ids::SessionId;
@@ -34,27 +35,26 @@ impl Sessions {
         connections: &ConnectionStates,
         message: &Arc<Message>,
         route: &Route,
-        (stored, from): (Option<(LogId, u64)>, Option<SessionId>),
+        (position, from): (LogPosition, Option<SessionId>),
     ) -> u32 {
-        if route.sessions.is_empty() {
-            return 0;
-        }
         let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
-        let stored = stored.filter(|_| persistent);
-        let Self { map, dirty, offline, .. } = self;
+        let stored = (persistent && position.is_stored).then_some((position.log, position.offset));
+        let Self { map, dirty, offline, waiting_bytes, .. } = self;
         let offline = offline.skip_set(stored.map(|(log, _)| log));
         for (id, numbers) in &route.sessions {
             if offline.contains(id.0) && from != Some(*id) {
                 continue;
             }
             let Some(session) = map.get_mut(id) else { continue };
-            let mut mark_offline = || session.owner.is_none() && offline.insert(id.0);
+            let is_offline = session.owner.is_none();
+            let mut mark_offline = || is_offline && offline.insert(id.0);
             let is_own = from == Some(*id) || session.is_owned_by(message.publisher);
             let numbers = session.without_no_local(numbers, is_own);
             let owner = session.owner.filter(|_| session.attached);
             let Some((log, offset)) = stored else {
                 if let (Some(owner), Some(numbers)) = (owner, numbers) {
-                    cx.sink().deliver(owner, delivery(message, numbers, None, false));
+                    let delivery = delivery(message, numbers, None, false);
+                    session.deliver_behind(cx, waiting_bytes, owner, position, delivery);
                 }
                 mark_offline();
                 continue;
@@ -88,7 +88,7 @@ impl Sessions {
             // deliveries.
             let elsewhere = owner.worker != cx.worker();
             if !elsewhere
-                && cursor.pending.is_empty()
+                && !cursor.has_backlog()
                 && session.outstanding < session.window
                 && connections.is_ready(owner)
             {
@@ -170,16 +170,20 @@ impl Sessions {
     }
 
     /// Drops a session's buffered messages, so that they are read from the log and authorized
-    /// again.
+    /// again. Waiting transient messages are dropped unless they are still `allowed`.
     pub(crate) fn reread_pending(
         &mut self,
         cx: &mut impl EventContext<SessionEvent>,
         connections: &ConnectionStates,
         commits: &CommitOffsets,
         id: SessionId,
+        allowed: impl Fn(&Message) -> bool,
     ) {
         let Some(session) = self.map.get_mut(&id) else { return };
         for (log, cursor) in session.cursors.iter_mut() {
+            if let Some(waiting) = &mut cursor.waiting {
+                waiting.retain(&allowed);
+            }
             if !cursor.pending.is_empty() {
                 cursor.rewind_to_unsettled(commits.get(*log));
             }
@@ -203,12 +207,14 @@ impl Sessions {
         if !connections.is_ready(owner) {
             return;
         }
-        let logs: Vec<LogId> = session
-            .cursors
-            .iter()
-            .filter(|(_, cursor)| !cursor.pending.is_empty())
-            .map(|(log, _)| *log)
-            .collect();
+        let mut logs = Vec::new();
+        for (log, cursor) in session.cursors.iter_mut() {
+            flush_senders(cx, (id, *log), cursor);
+            let has_buffered = !cursor.pending.is_empty() || cursor.waiting.is_some();
+            if has_buffered && !cursor.has_messages_in_transit() {
+                logs.push(*log);
+            }
+        }
         for log in logs {
             while session.has_credit() {
                 let cursor = session
@@ -218,6 +224,8 @@ impl Sessions {
                 let Some((offset, message, numbers)) = cursor.take_pending() else { break };
                 deliver_record(cx, session, owner, log, (offset, message, numbers));
             }
+            let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
+            release_waiting(cx, cursor, owner, cursor.first_undelivered());
         }
         if session.has_credit() && session.cursors.values().any(SessionCursor::is_behind) {
             cx.deferred().lagging_sessions.push(id);
@@ -233,6 +241,7 @@ pub(super) fn deliver_record(
     (offset, message, numbers): (u64, Arc<Message>, Matched),
 ) {
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
+    release_waiting(cx, cursor, owner, offset);
     let redelivered = cursor.returned.remove(&offset);
     cursor.inflight.insert(offset);
     session.outstanding += 1;

@@ -8,12 +8,17 @@ use storage::{Engine, LogId};
 pub(crate) struct CommitOffsets(HashMap<LogId, u64>);
 
 impl CommitOffsets {
-    /// Returns the processed offset, or 0 if the log has had no commit since startup.
+    /// Marks the records that a log has at startup as processed.
+    pub(crate) fn open(&mut self, engine: &dyn Engine, log: LogId) {
+        self.0.insert(log, self.handled(engine, log));
+    }
+
+    /// Returns the processed offset, or 0 for a new log without a commit.
     pub(crate) fn get(&self, log: LogId) -> u64 {
         self.0.get(&log).copied().unwrap_or_default()
     }
 
-    /// Returns the processed offset, or the end of the log if it has had no commit since startup.
+    /// Returns the processed offset, or the end of a new log without a commit.
     pub(crate) fn handled(&self, engine: &dyn Engine, log: LogId) -> u64 {
         let end = || engine.bounds(log).map_or(0, |bounds| bounds.end);
         self.0.get(&log).copied().unwrap_or_else(end)

@@ -13,6 +13,7 @@ use security::{Action, Identity, Quota};
 
 use super::{TenantId, Tenants};
 use crate::broker::Broker;
+use crate::broker::dispatch::HELD_BYTES_MAX;
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ConnectionSink;
 use crate::event::{BrokerEvent, EventKind};
@@ -31,6 +32,8 @@ pub struct TenantDispatcher {
     tenant_by_conn: HashMap<ConnId, TenantId>,
     /// The next timer of each non-default tenant.
     due: BTreeSet<(Instant, TenantId)>,
+    /// The bytes that the non-default tenants hold behind their publishers' writes.
+    waiting_bytes: usize,
 }
 
 impl TenantDispatcher {
@@ -73,7 +76,9 @@ impl TenantDispatcher {
             self.others.insert(tenant, TenantHandle { handle, connections: 0, due: None });
         }
         let other = self.others.get_mut(&tenant)?;
+        self.waiting_bytes -= other.handle.order.bytes();
         let result = act(&mut other.handle);
+        self.waiting_bytes += other.handle.order.bytes();
         let due = other.handle.deadline();
         if due != other.due {
             self.due.extend(due.map(|due| (due, tenant)));
@@ -285,9 +290,12 @@ impl TenantDispatcher {
         let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
         if unused
             && !registered.brokers.contains_key(&tenant)
-            && let Some(TenantHandle { due: Some(due), .. }) = self.others.remove(&tenant)
+            && let Some(TenantHandle { handle, due, .. }) = self.others.remove(&tenant)
         {
-            self.due.remove(&(due, tenant));
+            self.waiting_bytes -= handle.order.bytes();
+            if let Some(due) = due {
+                self.due.remove(&(due, tenant));
+            }
         }
     }
 
@@ -405,7 +413,7 @@ impl TenantDispatcher {
     /// Returns `true` if the shared engine's write backlog is so large that sockets should not be
     /// read.
     pub fn is_congested(&self) -> bool {
-        self.first.is_congested()
+        self.first.is_congested() || self.waiting_bytes > HELD_BYTES_MAX
     }
 
     /// Reports to all tenants whether this worker is overloaded.
@@ -472,6 +480,7 @@ impl Tenants {
             others: HashMap::new(),
             tenant_by_conn: HashMap::new(),
             due: BTreeSet::new(),
+            waiting_bytes: 0,
         }
     }
 }

@@ -6,14 +6,16 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use model::filter::Filter;
 use model::record::DeliveryGuarantee::AtLeastOnce;
 use protocol::{
-    AttachSession, DetachSession, Expiry, Notice, Reply, Request, Retention, Settle, Settlement,
+    AttachSession, DetachSession, Durability, Expiry, Notice, Reply, Request, Retention, Settle,
+    Settlement, StreamDeclaration,
 };
 use storage::{Engine, LogId};
 
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::{DetachedWorker, TestBroker, conn, message, payload};
+use crate::harness::{DetachedWorker, TestBroker, TestConfig, conn, message, payload};
 use crate::retention::declare;
 
 /// Turns a deadlock into a test failure.
@@ -22,8 +24,30 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns a broker whose session `s` acknowledged one message and then missed `messages` more
 /// while it was offline.
 fn with_lagging_session(subject: &str, messages: usize) -> (Arc<FaultyEngine>, TestBroker) {
+    with_lagging_session_in(TestConfig::default(), subject, messages)
+}
+
+/// Returns options with a stream whose partitions are divided among both workers.
+fn partitioned() -> TestConfig {
+    let filter = |text| Filter::mqtt(&Bytes::from_static(text)).unwrap();
+    let stream = StreamDeclaration {
+        name: Bytes::from_static(b"spread"),
+        filters: vec![filter(b"a/#"), filter(b"b")],
+        partitions: 8,
+        retention: Retention::default(),
+        durability: Durability::Durable,
+        dry_run: false,
+    };
+    TestConfig { streams: vec![stream], ..TestConfig::default() }
+}
+
+fn with_lagging_session_in(
+    config: TestConfig,
+    subject: &str,
+    messages: usize,
+) -> (Arc<FaultyEngine>, TestBroker) {
     let engine = Arc::new(FaultyEngine::default());
-    let mut broker = TestBroker::on(engine.clone());
+    let mut broker = TestBroker::with(engine.clone(), config);
     broker.attach(conn(1), "s", true, 100);
     broker.subscribe(conn(1), 1, "a/#", true);
     broker.publish(conn(2), subject, "done with", AtLeastOnce);
@@ -71,7 +95,7 @@ fn ack_all(broker: &mut TestBroker, number: u32) -> Vec<String> {
 
 #[test]
 fn catch_up_read_does_not_block_other_clients() {
-    let (engine, mut broker) = with_lagging_session("a/1", 3);
+    let (engine, mut broker) = with_lagging_session_in(partitioned(), "a/1", 3);
     broker.attach(conn(4), "t", true, 100);
     broker.subscribe(conn(4), 1, "b", true);
     let done = while_reading((&engine, &broker), |worker| {
@@ -92,7 +116,7 @@ fn catch_up_delivers_concurrent_commits_once_and_in_order() {
     // Use several subjects, so that commits are handled both by the busy worker and by the other.
     for (before, number) in (0..16).map(|n| (n / 8 * 3, n % 8)) {
         let subject = format!("a/{number}");
-        let (engine, mut broker) = with_lagging_session(&subject, before);
+        let (engine, mut broker) = with_lagging_session_in(partitioned(), &subject, before);
         let meanwhile = subject.clone();
         let done = while_reading((&engine, &broker), move |worker| {
             for n in 0..5_u64 {

@@ -28,6 +28,7 @@ mod exactly_once;
 mod exclusive;
 mod impersonation;
 mod listing;
+mod order;
 mod pin_limit;
 mod publish;
 mod purge;

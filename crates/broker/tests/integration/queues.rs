@@ -127,7 +127,7 @@ fn queue_settlement_survives_restart_when_storage_was_busy() {
 }
 
 #[test]
-fn reordered_message_reaches_live_subscribers_immediately() {
+fn message_behind_a_write_reaches_queues_and_subscribers_once_and_in_order() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::on(engine.clone());
     declare(&mut broker, 1, queue("q", true));
@@ -141,12 +141,12 @@ fn reordered_message_reaches_live_subscribers_immediately() {
         publish.record.retain = retain;
         broker.start(conn(2), Request::Publish(publish));
     }
-    assert_eq!(broker.take(conn(3)), ["2", "3"]);
+    assert_eq!(broker.take(conn(3)), Vec::<String>::new());
     engine.hold_writes(false);
     engine.release_all();
     broker.run_until_idle();
     assert_eq!(drain(&mut broker, "q"), ["1", "2", "3"]);
-    assert_eq!(broker.take(conn(3)), Vec::<String>::new(), "once");
+    assert_eq!(broker.take(conn(3)), ["2", "3"]);
 }
 
 #[test]

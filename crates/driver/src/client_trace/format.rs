@@ -101,6 +101,7 @@ pub(crate) fn request(request: &Request) -> String {
             let (of, from) = (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
             format!("tail {} of {of} from {from}", follow.filter)
         }
+        Request::Reread(reread) => format!("read {} messages again", reread.offsets.len()),
         Request::AttachSession(claim) => format!("attach session {}", text(&claim.name)),
         Request::DetachSession(_) => "detach session".to_owned(),
         Request::PutSessionState(_) => "write session state".to_owned(),

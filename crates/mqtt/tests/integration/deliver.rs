@@ -10,11 +10,11 @@ use mqtt_codec::{
     Ack, Packet, Properties, Qos, ReasonCode, Subscribe, Subscription, SubscriptionId,
     SubscriptionOptions, Version,
 };
-use protocol::{Delivery, Matched, Node, Reply};
+use protocol::{Delivery, Matched, Node, Reply, RequestError, RereadBatch};
 
 use crate::script::{
     Script, ack, attached, id, live, message, node, options, plain_connect, present, publish,
-    published, quiet, record, stored, subscribe, text, unsubscribe,
+    published, quiet, record, stored, subscribe, tag, text, unsubscribe,
 };
 use Qos::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 use Version::{V5, V311};
@@ -105,11 +105,15 @@ fn receive_maximum_limits_messages_in_flight() {
         live("d", AtMostOnce),
         live("e", AtLeastOnce),
     ]);
-    assert_eq!(output, "PUBLISH a q1 #1; PUBLISH b q2 #2; PUBLISH d q0", "QoS 0 has no window");
+    assert_eq!(output, "PUBLISH a q1 #1; PUBLISH b q2 #2");
     assert_eq!(script.send_packet(Packet::PingReq), "PINGRESP", "only PUBLISH waits");
     script.send_packet(publish("x", AtLeastOnce, 1));
     assert_eq!(script.reply(published(1)), "PUBACK #1");
-    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH c q1 #3");
+    assert_eq!(
+        script.send_packet(Packet::PubAck(ack(1))),
+        "PUBLISH c q1 #3; PUBLISH d q0",
+        "QoS 0 keeps its place but needs no window"
+    );
     assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "", "an unknown identifier is ignored");
     assert_eq!(
         script.send_packet(Packet::PubRec(ack(2))),
@@ -180,29 +184,8 @@ fn inflight_message_completes_after_unsubscribe() {
     assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; state -o1");
 }
 
-#[test]
-fn send_queue_limit_drops_only_transient_messages() {
-    let mut packet = plain_connect(V5);
-    packet.properties =
-        Some(Box::new(Properties { receive_maximum: NonZeroU16::new(1), ..Properties::default() }));
-    let mut script = Script::new(V5);
-    script.send_packet(Packet::Connect(Box::new(packet)));
-    script.reply(attached());
-    script.subscribed("#", AtLeastOnce);
-    let topics = ["a", "b", "c", "d", "dropped", "dropped"];
-    let deliveries: Vec<_> = topics.iter().map(|topic| live(topic, AtLeastOnce)).collect();
-    assert_eq!(script.deliver(&deliveries), "PUBLISH a q1 #1; drop dropped; drop dropped");
-    assert_eq!(script.deliver(&[stored("s", AtLeastOnce, 1)]), "");
-    for (id, next) in [(1, "b"), (2, "c"), (3, "d"), (4, "s")] {
-        let output = script.send_packet(Packet::PubAck(ack(id)));
-        assert_eq!(output, format!("PUBLISH {next} q1 #{}", id + 1));
-    }
-    assert_eq!(script.send_packet(Packet::PubAck(ack(5))), "settle 1");
-}
-
-#[test]
-fn send_queue_enforces_byte_limit_and_reports_memory() {
-    let limits = Limits { max_pending_bytes: 2500, ..Limits::default() };
+/// Opens a clean session with a Receive Maximum of 1, and subscribes to everything.
+fn slow_subscriber(limits: Limits) -> Script {
     let mut script = Script::at(Node { limits, ..node() }, V5);
     let own = Properties { receive_maximum: NonZeroU16::new(1), ..Properties::default() };
     let mut packet = plain_connect(V5);
@@ -210,21 +193,99 @@ fn send_queue_enforces_byte_limit_and_reports_memory() {
     script.send_packet(Packet::Connect(Box::new(packet)));
     script.reply(attached());
     script.subscribed("#", AtLeastOnce);
-    let large = |topic, bytes| {
-        let record = Record { value: Some(vec![0; bytes].into()), ..record(AtLeastOnce) };
-        Delivery { message: message(topic, record), ..live(topic, AtLeastOnce) }
-    };
-    assert_eq!(script.deliver(&[large("a", 1000)]), "PUBLISH a q1 #1");
+    script
+}
+
+/// Returns a QoS 1 delivery to a clean session of the message that is stored at `offset`.
+fn committed(topic: &'static str, offset: u64) -> Delivery {
+    let delivery = Delivery { settled: true, ..live(topic, AtLeastOnce) };
+    delivery.message.position.get_or_init(|| tag(offset));
+    delivery
+}
+
+fn sized(topic: &'static str, qos: Qos, bytes: usize) -> Delivery {
+    let record = Record { value: Some(vec![0; bytes].into()), ..record(qos) };
+    Delivery { message: message(topic, record), ..live(topic, qos) }
+}
+
+#[test]
+fn stored_messages_beyond_the_send_queue_limit_are_read_again_in_order() {
+    let mut script = slow_subscriber(Limits { max_queued_messages: 1, ..Limits::default() });
+    let first = [committed("a", 1), committed("b", 2), committed("c", 3), committed("d", 5)];
+    assert_eq!(script.deliver(&first), "PUBLISH a q1 #1");
+    assert_eq!(script.deliver(&[live("e", AtMostOnce), stored("s", AtLeastOnce, 9)]), "");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH b q1 #2; reread [3, 5]");
+    let batch = |one| Reply::Reread(RereadBatch { covered: 1, deliveries: vec![one] });
+    assert_eq!(script.reply(batch(committed("c", 3))), "");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "PUBLISH c q1 #3; reread [5]");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "");
+    assert_eq!(script.reply(batch(committed("d", 5))), "PUBLISH d q1 #4; PUBLISH e q0");
+    assert_eq!(script.send_packet(Packet::PubAck(ack(4))), "PUBLISH s q1 #5");
+    assert_eq!(
+        (script.send_packet(Packet::PubAck(ack(5))), script.waiting),
+        ("settle 9".into(), 0)
+    );
+}
+
+#[test]
+fn clean_session_is_disconnected_when_a_queued_message_is_gone() {
+    let mut script = slow_subscriber(Limits { max_queued_messages: 1, ..Limits::default() });
+    script.deliver(&[committed("a", 1), committed("b", 2), committed("c", 3)]);
+    script.send_packet(Packet::PubAck(ack(1)));
+    assert_eq!(script.reply(Reply::Error(RequestError::NotFound)), "DISCONNECT 97; close rejected");
+}
+
+#[test]
+fn clean_session_is_disconnected_when_its_offsets_exceed_the_limit() {
+    let limits = Limits { max_queued_messages: 1, max_pending_bytes: 1000, ..Limits::default() };
+    let mut script = slow_subscriber(limits);
+    let backlog: Vec<_> = (0..300).map(|offset| committed("a", offset)).collect();
+    assert_eq!(script.deliver(&backlog[..200]), "PUBLISH a q1 #1");
+    assert_eq!(script.deliver(&backlog[200..]), "DISCONNECT 97; drop a; close rejected");
+}
+
+#[test]
+fn send_queue_enforces_byte_limit_and_reports_memory() {
+    let mut script = slow_subscriber(Limits { max_pending_bytes: 3500, ..Limits::default() });
+    assert_eq!(script.deliver(&[sized("a", AtLeastOnce, 1000)]), "PUBLISH a q1 #1");
     assert_eq!((script.waiting, script.near_capacity), (0, false));
-    let output = script.deliver(&["b", "c", "d"].map(|topic| large(topic, 1000)));
-    assert_eq!(output, "drop d");
+    let queued = ["b", "c"].map(|topic| sized(topic, AtLeastOnce, 1000));
+    assert_eq!(script.deliver(&queued), "");
+    assert_eq!(script.deliver(&[sized("d", AtMostOnce, 1000)]), "drop d");
     assert!(script.near_capacity, "retained deliveries should pause");
-    assert!((2000..3000).contains(&script.waiting), "{}", script.waiting);
+    assert!((2000..3500).contains(&script.waiting), "{}", script.waiting);
     assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH b q1 #2");
     assert_eq!(script.send_packet(Packet::PubAck(ack(2))), "PUBLISH c q1 #3");
     assert_eq!((script.waiting, script.near_capacity), (0, false));
-    assert_eq!(script.deliver(&[large("e", 9000)]), "", "the first queued message always fits");
-    assert_eq!(script.send_packet(Packet::PubAck(ack(3))), "PUBLISH e q1 #4");
+    let output = script.deliver(&[sized("e", AtLeastOnce, 9000)]);
+    assert_eq!(output, "", "the first queued message always fits");
+    let output = script.deliver(&[sized("f", AtLeastOnce, 1)]);
+    assert_eq!(output, "DISCONNECT 97; drop f; close rejected", "it cannot be read again");
+}
+
+#[test]
+fn unacknowledged_bytes_to_a_clean_session_are_limited() {
+    let mut script = Script::open(V311);
+    script.subscribed("#", AtLeastOnce);
+    let large: Vec<_> = (0..10).map(|_| sized("a", AtLeastOnce, 512 << 10)).collect();
+    assert_eq!(script.deliver(&large).matches("PUBLISH").count(), 8);
+    assert_eq!(script.send_packet(Packet::PubAck(ack(1))), "PUBLISH a q1 #9");
+}
+
+// covers: [MQTT311-4.8.0-1]
+#[test]
+fn acknowledgement_of_the_wrong_kind_closes_the_connection() {
+    let wrong = [
+        (AtLeastOnce, Packet::PubRec(ack(1))),
+        (AtLeastOnce, Packet::PubComp(ack(1))),
+        (ExactlyOnce, Packet::PubAck(ack(1))),
+    ];
+    for (qos, packet) in wrong {
+        let mut script = Script::open(V311);
+        script.subscribed("a", ExactlyOnce);
+        script.deliver(&[live("a", qos)]);
+        assert_eq!(script.send_packet(packet), "close violation");
+    }
 }
 
 #[test]

@@ -159,7 +159,7 @@ fn inflight_message_does_not_expire() {
     let (once, twice) = (until(1_001_000, ExactlyOnce, 1), until(1_001_000, AtLeastOnce, 2));
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[once.clone(), twice.clone()]);
-    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1 expires=1");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1 expires=1; PUBLISH a q1 #2 expires=1");
     script.end();
 
     let (mut script, _) = Script::durable(V5, with(script.handover));
@@ -174,7 +174,7 @@ fn inflight_message_does_not_expire() {
 fn inflight_message_is_resent_after_unsubscribe() {
     let (mut script, _) = Script::durable(V5, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("a", AtLeastOnce, 2)]);
-    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
+    assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1; PUBLISH a q1 #2");
     script.send_packet(unsubscribe(1, &["#"]));
     assert_eq!(script.reply(Reply::Done), "UNSUBACK #1 00");
     script.end();

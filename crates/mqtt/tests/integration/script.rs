@@ -542,6 +542,7 @@ fn show_request(request: &Request) -> String {
             output
         }
         Request::Unsubscribe(number) => format!("unsubscribe {number}"),
+        Request::Reread(reread) => format!("reread {:?}", reread.offsets),
         Request::Tail(follow) => {
             let StreamRef::Name(stream) = &follow.stream else { panic!("expected a stream name") };
             let stream = String::from_utf8_lossy(stream);

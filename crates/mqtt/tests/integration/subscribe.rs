@@ -92,7 +92,7 @@ fn bridge_gets_no_local_and_retain_as_published() {
     }
 }
 
-// covers: [MQTT-4.7.1-1] [MQTT-4.7.1-2] [MQTT-4.8.2-2] [MQTT311-3.9.3-2] [MQTT311-4.7.1-2]
+// covers: [MQTT-4.7.1-1] [MQTT-4.7.1-2] [MQTT-4.8.2-2] [MQTT311-3.9.3-2]
 #[test]
 fn invalid_filter_is_rejected_individually() {
     let mut script = Script::open(V5);
@@ -104,7 +104,17 @@ fn invalid_filter_is_rejected_individually() {
     assert_eq!(output, "subscribe 0 mqtt:$SYS/# Never");
     assert_eq!(script.reply(Reply::Subscribed), "SUBACK #5 8f,00,8f");
     let mut script = Script::open(V311);
-    assert_eq!(script.send_packet(subscribe(1, "#/a", options(AtMostOnce))), "SUBACK #1 80");
+    assert_eq!(script.send_packet(subscribe(1, "$share/g", options(AtMostOnce))), "SUBACK #1 80");
+}
+
+// covers: [MQTT311-4.7.1-2] [MQTT311-4.7.1-3] [MQTT311-4.8.0-1]
+#[test]
+fn misplaced_wildcard_closes_the_connection_before_mqtt5() {
+    for filter in ["#/a", "a#", "room/+x"] {
+        for packet in [subscribe(1, filter, options(AtMostOnce)), unsubscribe(1, &[filter])] {
+            assert_eq!(Script::open(V311).send_packet(packet), "close violation", "{filter}");
+        }
+    }
 }
 
 // covers: [MQTT-2.2.1-6] [MQTT-3.10.4-1] [MQTT-3.10.4-4] [MQTT-3.10.4-5] [MQTT-3.10.4-6]

@@ -122,10 +122,16 @@ fn will_with_invalid_topic_is_rejected_at_connect() {
 #[test]
 fn will_on_sys_topic_is_dropped_and_connect_succeeds() {
     for version in Version::ALL {
-        for topic in ["$SYS/broker/connection/b/state", "$delayed/5/$SYS/x"] {
+        for topic in ["$SYS/broker/connection/b/c/state", "$delayed/5/$SYS/x"] {
             assert_eq!(open(version, will(topic), None).end(), "detach 0s", "{topic}");
         }
     }
+}
+
+#[test]
+fn will_on_bridge_state_topic_is_published() {
+    let output = open(V311, will("$SYS/broker/connection/b/state"), None).end();
+    assert!(output.starts_with("publish mqtt:$SYS/broker/connection/b/state"), "{output}");
 }
 
 #[test]

@@ -190,9 +190,9 @@ pub const KEYS: &[Key<Config>] = &[
         "limits",
         "max_queued_messages",
         limits.max_queued_messages,
-        "Maximum number of messages that are queued for a non-durable session whose \
+        "Maximum number of messages that are kept in memory for a non-durable session whose \
              in-flight window is full. Their total size is limited by `max_pending_bytes`. \
-             Further messages are dropped and counted."
+             Further QoS 1 and 2 messages are read from their stream when the client catches up."
     ),
     key!(
         Config,
@@ -388,7 +388,8 @@ pub const KEYS: &[Key<Config>] = &[
         "partitions",
         default_stream.partitions,
         "Number of partitions of the default stream, which stores persistent messages that \
-             match no other stream. The subject selects the partition. The number cannot be \
+             match no other stream. With more than one, the subject selects the partition, and \
+             the backlog of a session is in publish order only within each. The number cannot be \
              changed once the stream exists."
     ),
     key!(

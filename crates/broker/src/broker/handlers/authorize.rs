@@ -103,6 +103,7 @@ impl BrokerHandle {
             | Request::SelectTenant(_)
             | Request::Read(_)
             | Request::DescribeStreams { .. }
+            | Request::Reread(_)
             | Request::Unsubscribe(_)
             | Request::LimitSubscription { .. }
             | Request::DetachSession(_)

@@ -10,11 +10,13 @@
 //! queues only           route -> persist (spool) -> deliver   non-durable queues keep it in memory
 //! ```
 //!
-//! [`reject`] handles messages that cannot be stored, and [`reorder`] keeps each publisher's order
-//! on the way into queues. Wills, delayed messages and dead letters join the same path.
+//! [`reject`] handles messages that cannot be stored. [`order`] keeps each publisher's order on the
+//! way to subscribers, and [`reorder`] on the way into queues. Wills, delayed messages and dead
+//! letters join the same path.
 
 pub(crate) mod delayed;
 pub(crate) mod deliver;
+pub(crate) mod order;
 pub(crate) mod persist;
 pub(crate) mod reject;
 pub(crate) mod reorder;
@@ -88,6 +90,7 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         pending: Box<PendingPublish>,
     ) {
+        let ticket = pending.ticket;
         let sets =
             (pending.retained_order > 0).then(|| (pending.message.clone(), !pending.delivered));
         if pending.result.is_err() {
@@ -114,6 +117,9 @@ impl BrokerHandle {
             && let Address::Subject(exchange, subject) = &message.address
         {
             cx.shared.retained.end_write(exchange, subject, was_hidden);
+        }
+        if let Some(ticket) = ticket {
+            self.end_write(cx, ticket);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{Binding, CloseCursor, ConnId, Notice, Scope, SessionAttached};
+use protocol::{Binding, CloseCursor, ConnId, Message, Notice, Scope, SessionAttached};
 use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
@@ -84,7 +84,11 @@ impl BrokerHandle {
             cx.sink.set_rate_limit(conn, &shared.authorizer.quota(conn));
             if let Some(session) = session {
                 let state = &mut *broker.lock();
-                state.sessions.reread_pending(cx, &state.connections, &state.commits, session);
+                let allowed = |message: &Message| {
+                    message.subject().is_none_or(|of| shared.authorizer.can_receive(conn, of))
+                };
+                let (connections, commits) = (&state.connections, &state.commits);
+                state.sessions.reread_pending(cx, connections, commits, session, allowed);
             }
             let permissions = self.permissions.get(&shared.authorizer, conn);
             if !permissions.allows_all(Action::Consume, ResourceKind::Subject) {

@@ -1,6 +1,7 @@
 //! Attaches, detaches and ends sessions, which involves connections, queues, routing and wills.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -164,20 +165,35 @@ impl BrokerState {
         if persisted || !ops.is_empty() {
             // Submit even an empty write, so that the previous connection's writes complete first.
             cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
-                Ok(_) => SessionEvent::Attached { reply_to, attached, session: id }.into(),
+                Ok(_) => SessionEvent::Stored { reply_to, attached, session: id }.into(),
                 Err(error) => {
                     EventKind::Reply { reply_to, reply: Reply::Error(write_error(&error)) }
                 }
             });
-        } else if conn.worker == cx.worker {
-            self.on_session_attached(cx, id, reply_to, attached);
         } else {
-            let event = SessionEvent::Attached { reply_to, attached, session: id };
-            cx.post(conn.worker, event);
+            self.on_attach_stored(cx, id, reply_to, attached);
         }
         if let Some(ended) = ended {
             schedule_state_removal(cx, ended);
         }
+    }
+
+    /// Continues an attach whose write has completed. The reply waits until the messages of the
+    /// client's earlier connections have reached their subscribers.
+    pub(crate) fn on_attach_stored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: SessionId,
+        reply_to: ReplyTo,
+        attached: Box<SessionAttached>,
+    ) {
+        let is_only_worker =
+            reply_to.conn.worker == cx.worker && cx.shared.workers.load(Ordering::Relaxed) == 1;
+        if is_only_worker && !self.sessions.is_draining(id) {
+            return self.on_session_attached(cx, id, reply_to, attached);
+        }
+        let event = SessionEvent::Attached { reply_to, attached, session: id };
+        self.sessions.post_after_drain(cx, (id, reply_to.conn), event);
     }
 
     /// Completes an attach after its write. All writes of earlier connections have completed too,
@@ -439,8 +455,8 @@ impl BrokerHandle {
                 &state.connections,
                 &cx.shared.authorizer,
                 &cx.shared.router,
-                plan,
-                batch,
+                &state.commits,
+                (plan, batch),
             );
         }
         true

@@ -18,7 +18,7 @@ use crate::request_context::RequestContext;
 use crate::retained::delivery::RetainedDelivery;
 use crate::routing::exclusive::{SubscriptionKey, SubscriptionOwner};
 use crate::routing::groups::group_key;
-use crate::routing::router::{GroupMember, RouteTarget};
+use crate::routing::router::{GroupMember, LiveMode, RouteTarget};
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, subscription_row};
 
 /// The subscription that a new one with the same number replaces.
@@ -160,7 +160,12 @@ impl BrokerState {
         let Subscribe { number, no_local, .. } = *subscribe;
         self.leave_groups(cx, replaced);
         let target = match &subscribe.group {
-            None => RouteTarget::Live { conn, number, no_local },
+            None => {
+                let follows_session =
+                    self.session_of(conn).is_some_and(|id| self.sessions.subscriptions(id) > 0);
+                let mode = LiveMode { manual_ack: subscribe.manual_ack, follows_session };
+                RouteTarget::Live { conn, number, no_local, mode }
+            }
             Some(group) => {
                 let group = group_key(group, filter);
                 let sequence = self.groups.add_live(&group, conn, number);
@@ -227,6 +232,13 @@ impl BrokerState {
         }
         let is_shared = subscription.group.is_some();
         self.sessions.add_subscription(&self.commits, (id, number), subscription, is_new, ops);
+        if self.sessions.subscriptions(id) == 1
+            && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
+            && let Some(connection) = self.connections.get_mut(owner)
+            && !connection.subscriptions().is_empty()
+        {
+            cx.shared.router.update(|router| connection.follow_session(router));
+        }
         if is_shared {
             self.unroute(cx, &replaced.routes);
             return 0; // Messages are routed to the shared subscription's queue instead.

@@ -8,5 +8,5 @@
 mod clients;
 mod histories;
 mod server;
-mod stepped_engine;
-mod wire;
+pub mod stepped_engine;
+pub mod wire;

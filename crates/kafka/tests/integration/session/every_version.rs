@@ -138,6 +138,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::CloseCursor(_)
         | Request::PublishSystem(_)
         | Request::Tail(_)
+        | Request::Reread(_)
         | Request::SelectTenant(_) => {
             panic!("unexpected request from a Kafka session: {request:?}")
         }

@@ -92,6 +92,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Unsubscribe(_)
         | Request::LimitSubscription { .. }
         | Request::Tail(_)
+        | Request::Reread(_)
         | Request::AttachSession(_)
         | Request::DetachSession(_)
         | Request::PutSessionState(_)

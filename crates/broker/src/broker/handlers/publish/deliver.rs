@@ -3,18 +3,20 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
-use model::record::Address;
-use protocol::{Delivery, Matched, Message};
+use model::record::{Address, DeliveryGuarantee};
+use protocol::{ConnId, Delivery, DeliveryTag, Matched, Message};
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::random::next_random;
 use crate::pending::PendingPublish;
 use crate::request_context::RequestContext;
 use crate::routing::balance::BalanceStrategy;
-use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route};
+use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route, count_receivers};
+use crate::sessions::waiting::LogPosition;
 
 impl BrokerHandle {
     /// Delivers a message to all receivers at the moment it becomes visible. Returns `None` if it
@@ -48,23 +50,16 @@ impl BrokerHandle {
     ) -> MutexGuard<'_, BrokerState> {
         let message = &pending.message;
         let route = self.visible_route(cx, pending);
-        self.deliver_live(cx, message, &route);
-        for route in &pending.chained_routes {
-            self.deliver_live(cx, message, route);
-        }
         let stored = pending.appended().map(|appended| (pending.log, appended.base));
-        let mut guard = self.broker.lock();
-        let state = &mut *guard;
-        for route in std::iter::once(&route).chain(&pending.chained_routes) {
-            state.sessions.deliver(
-                cx,
-                &state.connections,
-                message,
-                route,
-                (stored, pending.session),
-            );
+        self.deliver_live(cx, message, &route, stored);
+        for route in &pending.chained_routes {
+            self.deliver_live(cx, message, route, stored);
         }
-        guard
+        let mut state = self.broker.lock();
+        for route in std::iter::once(&route).chain(&pending.chained_routes) {
+            state.deliver_to_sessions(cx, message, route, (stored, pending.session));
+        }
+        state
     }
 
     /// Returns the route at the moment the message becomes visible. A retained message is set under
@@ -91,14 +86,20 @@ impl BrokerHandle {
         Arc::new(route)
     }
 
-    /// Delivers an unstored message on its route and its chained routes. Returns the number of
-    /// receivers.
+    /// Delivers an unstored message on its route and its chained routes, or holds it behind its
+    /// publisher's writes. Returns the number of receivers.
     pub(super) fn deliver_unstored(
         &mut self,
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
         (route, chained_routes): (&Arc<Route>, &[Arc<Route>]),
     ) -> u32 {
+        if let Some(conn) = self.must_hold(cx, message) {
+            let held =
+                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
+            self.hold(cx, conn, &held);
+            return count_receivers(route, chained_routes, 0);
+        }
         let routes = std::iter::once(route).chain(chained_routes);
         routes.map(|route| self.deliver(cx, message, route, None)).sum()
     }
@@ -112,11 +113,14 @@ impl BrokerHandle {
         route: &Route,
         stored: Option<(LogId, u64)>,
     ) -> u32 {
-        let mut matched = self.deliver_live(cx, message, route);
+        let mut matched = self.deliver_live(cx, message, route, stored);
         if !route.sessions.is_empty() {
             let state = &mut *self.broker.lock();
-            matched +=
-                state.sessions.deliver(cx, &state.connections, message, route, (stored, None));
+            matched += state.deliver_to_sessions(cx, message, route, (stored, None));
+            if let Some((log, offset)) = stored {
+                // A session that is catching up has skipped the record, and must now read it.
+                state.commits.advance(log, offset);
+            }
         }
         matched
     }
@@ -127,9 +131,14 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
         route: &Route,
+        stored: Option<(LogId, u64)>,
     ) -> u32 {
+        if let Some((log, offset)) = stored {
+            message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+        }
+        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let mut matched = 0;
-        for LiveTarget { conn, matched: all, own } in &route.live {
+        for LiveTarget { conn, matched: all, own, mode } in &route.live {
             let numbers = if message.publisher == Some(*conn) {
                 match own {
                     Some(own) => own.clone(),
@@ -138,7 +147,13 @@ impl BrokerHandle {
             } else {
                 all.clone()
             };
-            cx.sink.deliver(*conn, live_delivery(message, numbers));
+            let settled = persistent && mode.manual_ack;
+            let delivery = Delivery { settled, ..live_delivery(message, numbers) };
+            if mode.follows_session {
+                self.broker.lock().deliver_behind_session(cx, *conn, delivery, stored);
+            } else {
+                cx.sink.deliver(*conn, delivery);
+            }
             matched += 1;
         }
         for group in &route.groups {
@@ -181,6 +196,50 @@ impl BrokerHandle {
 }
 
 impl BrokerState {
+    /// Delivers a message to the durable sessions of a route, and returns their number. `from` is
+    /// the session that published it.
+    fn deliver_to_sessions(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Route,
+        (stored, from): (Option<(LogId, u64)>, Option<SessionId>),
+    ) -> u32 {
+        if route.sessions.is_empty() {
+            return 0;
+        }
+        let position = self.position_of(cx, message, stored);
+        self.sessions.deliver(cx, &self.connections, message, route, (position, from))
+    }
+
+    /// Delivers to a non-durable subscription, after the backlog of the connection's session.
+    fn deliver_behind_session(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        delivery: Delivery,
+        stored: Option<(LogId, u64)>,
+    ) {
+        let Some(id) = self.session_of(conn) else { return cx.sink.deliver(conn, delivery) };
+        let position = self.position_of(cx, &delivery.message, stored);
+        self.sessions.deliver_behind(cx, (id, conn), position, delivery);
+    }
+
+    /// Returns the position of a message. An unstored one follows the default stream's records.
+    fn position_of(
+        &self,
+        cx: &RequestContext<'_>,
+        message: &Message,
+        stored: Option<(LogId, u64)>,
+    ) -> LogPosition {
+        if let Some((log, offset)) = stored {
+            return LogPosition { log, offset, is_stored: true };
+        }
+        let default = &cx.shared.default_stream;
+        let log = message.subject().map_or(default.logs[0], |of| default.log(of, None, None));
+        LogPosition { log, offset: self.commits.get(log), is_stored: false }
+    }
+
     /// Records that the commits of a log were handled up to offset `last`.
     pub(crate) fn on_committed(&mut self, cx: &RequestContext<'_>, log: LogId, last: u64) {
         self.commits.advance(log, last);
@@ -190,7 +249,7 @@ impl BrokerState {
     }
 }
 
-fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
+pub(crate) fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
     Delivery {
         message: message.clone(),
         matched,

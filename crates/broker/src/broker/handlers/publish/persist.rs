@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use model::subject::Subject;
 use protocol::{AckLevel, ConnId, Message, RequestError, RequestId};
@@ -15,11 +16,9 @@ use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::resource_of;
 use crate::broker::handle::BrokerHandle;
-use crate::context::EventContext;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
-use crate::event::EventKind;
 use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTarget;
 use crate::request_context::RequestContext;
@@ -100,7 +99,7 @@ impl BrokerHandle {
         // A non-persistent message is delivered without waiting for the disk, with two exceptions.
         // If a stream captures it, its offset must not be visible before the commit. A retained
         // message must not overtake an earlier one with the same subject.
-        let worker = cx.shared.worker_of(log.unwrap_or(LogId(0)));
+        let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
         let delivering_worker = (persistent || captured).then_some(worker);
         let (retained_order, delivering_worker) = match &retained {
             Some((exchange, subject)) => {
@@ -110,6 +109,9 @@ impl BrokerHandle {
         };
         let delivered = delivering_worker.is_none();
         let worker = delivering_worker.filter(|_| log.is_none()).unwrap_or(worker);
+        if !delivered {
+            prevent_overtaking(&mut ops);
+        }
         let needs_ordering = targets.must_wait || (is_queued && !delivered && !ops.is_empty());
         let slot =
             conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));
@@ -135,6 +137,7 @@ impl BrokerHandle {
             retained_order,
             principal,
             reorder_slot: slot,
+            ticket: None,
             delivered,
             options: retry_options,
             result: Ok(Committed::default()),
@@ -154,9 +157,10 @@ impl BrokerHandle {
     ) {
         if pending.delivered && needs_ordering && !ops.is_empty() {
             // The message enters its queues after it is stored and all earlier ones have entered.
-            drop(self.deliver_to_subscribers(cx, &pending));
+            drop(self.deliver_or_hold(cx, &pending));
         } else if pending.delivered || ops.is_empty() {
-            let Some(delivered) = self.deliver_committed(cx, pending) else { return };
+            let mut state = self.deliver_or_hold(cx, &pending);
+            let Some(delivered) = state.enqueue(cx, pending) else { return };
             pending = delivered;
         }
         reply_to_publisher(cx, &pending, early);
@@ -166,10 +170,7 @@ impl BrokerHandle {
         }
         add(&cx.shared.counters.stored, usize::from(pending.log != LogId(0)));
         self.on_dead_letter_submitted(&pending);
-        cx.submit(ops, mode, worker, move |result| {
-            pending.result = result;
-            EventKind::Published(pending)
-        });
+        self.submit_in_order(cx, pending, (ops, mode, worker));
     }
 
     /// Returns the exchange and subject under which a message is retained, if it is. At the
@@ -204,6 +205,15 @@ impl BrokerHandle {
     /// reconnects.
     fn publisher_hash(&self, conn: ConnId) -> u64 {
         self.broker.lock().client_hash(conn).unwrap_or_else(|| connection_hash(conn))
+    }
+}
+
+/// Keeps a write that only clears a retained message behind the queued writes. The engine lets a
+/// write overtake them if it only frees space, so the row is written before it is removed.
+fn prevent_overtaking(ops: &mut Vec<Op>) {
+    if let Some(Op::Remove { table, key }) = ops.first() {
+        let put = Op::Put { table, key: key.clone(), value: Bytes::new() };
+        ops.insert(0, put);
     }
 }
 
