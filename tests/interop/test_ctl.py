@@ -240,7 +240,8 @@ def test_session_list_slowest_orders_by_lag(ctl, token):
             client.publish(f"{name}/a", str(number), 1)
         return client
 
-    with slow(f"{token}-1", 3), slow(f"{token}-2", 300), slow(f"{token}-0", 0):
+    # The lag includes later records of other sessions in the same log, so the slowest session comes first.
+    with slow(f"{token}-2", 300), slow(f"{token}-1", 3), slow(f"{token}-0", 0):
 
         def slowest():
             return ctl.json("session", "list", "--slowest", "--match", f"{token}-*")
