@@ -3,9 +3,11 @@
 import glob
 import os
 
+import pika
 import pytest
 
 from harness import kafka
+from harness.amqp import connect
 from harness.api import Api
 from harness.ctl import Ctl
 from harness.mqtt import Client
@@ -97,6 +99,26 @@ def test_readers_skip_damaged_block_and_alarm_lasts_until_cleared(start):
     ctl.run("damage", "clear", "-y")
     wait_until(lambda: not alarm(api, "storage_damage"), "the alarm is cleared")
     assert not list(server.data.glob("*damage*"))
+
+
+def test_queue_skips_damaged_message(start):
+    server = start(SMALL_WAL)
+    with connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare("jobs", durable=True)
+        for number in range(60):
+            body = b"JOB-%02d" % number + os.urandom(70_000)
+            channel.basic_publish("", "jobs", body, pika.BasicProperties(delivery_mode=2))
+    wait_until(lambda: "robust_storage_flushes_total 1" in server.http("/metrics")[1], "the WAL is flushed")
+    server.stop()
+    flip(server, "*.pack", b"JOB-05")
+    server.start()
+    with connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        bodies = iter(lambda: channel.basic_get("jobs", auto_ack=True)[2], None)
+        assert [int(body[4:6]) for body in bodies] == [number for number in range(60) if number != 5]
+    assert "offsets 5 to 5 of " in wait_until(lambda: alarm(Api(server), "storage_damage"), "the alarm is raised")
 
 
 @pytest.mark.parametrize("remedy", ["command", "profile"])

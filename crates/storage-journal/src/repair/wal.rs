@@ -273,7 +273,7 @@ impl Replay<'_> {
 
     /// Records that the groups up to `last_lsn`, of at most `bytes`, are lost in whole or in part.
     fn lose(&mut self, file: &str, last_lsn: u64, bytes: u64) {
-        let mut reason = format!("groups up to {last_lsn} are corrupt, truncated or missing");
+        let mut reason = format!("this or a later segment lacks valid groups up to {last_lsn}");
         if self.state.is_checkpointed(last_lsn) {
             self.losses.add(file, 0);
         } else {
