@@ -35,6 +35,7 @@ use crate::context::sink::NullSink;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking};
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
+use crate::fan_out::FanOuts;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
 use crate::log_owners::{LogOwner, log_owners};
@@ -175,6 +176,7 @@ impl Broker {
             routes,
             permissions,
             order: PublishOrder::default(),
+            fan_outs: FanOuts::default(),
             authenticating: HashSet::new(),
         }
     }

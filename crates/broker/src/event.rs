@@ -82,6 +82,8 @@ pub(crate) enum EventKind {
     Published(Box<PendingPublish>),
     /// The append of a record batch has completed.
     Appended(Box<PendingAppend>),
+    /// The next slice of a batch of this log can be delivered.
+    ResumeFanOut(storage::LogId),
     /// More messages of this publisher are ready to enter their queues.
     ResumeOrdered(ConnId),
     /// A delayed message that is due at `at_ms` is durable.

@@ -33,6 +33,7 @@ mod context;
 mod coordinators;
 mod delayed;
 mod event;
+mod fan_out;
 mod limits;
 mod log_owners;
 mod node;

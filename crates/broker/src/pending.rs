@@ -178,6 +178,13 @@ pub(crate) struct PendingAppend {
     pub(crate) result: Result<Committed, SubmitError>,
 }
 
+impl PendingAppend {
+    /// Returns the position of the batch, if the write has succeeded.
+    pub(crate) fn appended(&self) -> Option<&storage::Appended> {
+        self.result.as_ref().ok()?.appended.first()
+    }
+}
+
 /// The origin of a dead letter: a queue message or a record of a shared consumer.
 #[derive(Debug)]
 pub(crate) enum DeadLetterSource {

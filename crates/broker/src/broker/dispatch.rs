@@ -17,6 +17,7 @@ use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::coordinators::CoordinatorTimer;
 use crate::event::{BrokerEvent, EventKind, TimerEvent};
+use crate::fan_out::LogCommit;
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
 use crate::queues::{QueueEvent, QueueTimer};
@@ -123,8 +124,9 @@ impl BrokerHandle {
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let cx = &mut cx;
         match event.0 {
-            EventKind::Published(pending) => self.on_publish_committed(cx, pending),
-            EventKind::Appended(pending) => self.on_append_committed(cx, *pending),
+            EventKind::Published(pending) => self.on_log_commit(cx, LogCommit::Publish(pending)),
+            EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
+            EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
             EventKind::DelayedStored { reply_to, at_ms } => {
@@ -235,6 +237,7 @@ impl BrokerHandle {
     pub fn is_congested(&self) -> bool {
         self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES
             || self.order.bytes() > HELD_BYTES_MAX
+            || self.fan_outs.waiting_bytes() as u64 > 4 * CONGESTED_BYTES
     }
 
     /// Reports whether this worker is overloaded.

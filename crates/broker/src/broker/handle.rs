@@ -7,6 +7,7 @@ use protocol::ConnId;
 
 use super::Broker;
 use crate::auth::authorizer::PermissionCache;
+use crate::fan_out::FanOuts;
 use crate::pending::PendingPublish;
 use crate::publish_order::PublishOrder;
 use crate::routing::cache::RouteCache;
@@ -19,6 +20,7 @@ pub struct BrokerHandle {
     pub(crate) routes: RouteCache,
     pub(crate) permissions: PermissionCache,
     pub(crate) order: PublishOrder<Box<PendingPublish>>,
+    pub(crate) fan_outs: FanOuts,
     /// Connections whose authentication is in progress.
     pub(crate) authenticating: HashSet<ConnId>,
 }

@@ -8,6 +8,7 @@ pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;
 pub(crate) mod authorize_session;
+pub(crate) mod commit;
 pub(crate) mod connection;
 pub(crate) mod dead_letter;
 pub(crate) mod deadline;

@@ -217,6 +217,27 @@ fn stored_batch_has_the_highest_timestamp_in_its_header() {
 }
 
 #[test]
+fn large_batch_is_delivered_in_slices_and_before_later_commits() {
+    let mut broker = TestBroker::new();
+    describe(&mut broker, name("k.b"), true);
+    (1..=10).for_each(|number| drop(broker.subscribe(conn(number), 1, "k/b", false)));
+    broker.run_until_idle();
+    let values: Vec<String> = (0..3_001).map(|n| n.to_string()).collect();
+    let values: Vec<&str> = values.iter().map(String::as_str).collect();
+    broker.start(conn(20), append(name("k.b"), &values[..3_000]));
+    broker.start(conn(21), append(name("k.b"), &values[3_000..]));
+    let mut delivered = 0;
+    while broker.run_one_event() {
+        let added = broker.sink.deliveries.len() - delivered;
+        assert!(added <= 8_192, "{added} deliveries for one event");
+        delivered += added;
+    }
+    for number in 1..=10 {
+        assert_eq!(broker.take(conn(number)), values);
+    }
+}
+
+#[test]
 fn batch_for_an_unknown_stream_id_is_not_decoded() {
     let mut broker = TestBroker::new();
     let (stream, batch) = (StreamRef::Id([7; 16]), Bytes::from_static(&[0; 70]));

@@ -1,33 +1,25 @@
-//! The produce path: validates a client's record batch, appends it unchanged, and delivers its
-//! records to the subscribers and queues of its subject.
+//! The produce path: validates a client's record batch and appends it. [`super::commit`] delivers
+//! its records to the subscribers and queues of its subject.
 
 use bytes::Bytes;
 use meta::Stream;
 use model::limits::SizeLimit;
 use model::record::Exchange;
 use model::subject::Subject;
-use protocol::{
-    Append, Appended, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration,
-};
+use protocol::{Append, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration};
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
-use storage::{
-    Append as AppendOp, Body, Committed, LogId, Op, RefTarget, StoredBatch, Subjects, WriteMode,
-    batch,
-};
+use storage::{Append as AppendOp, Body, Committed, LogId, Op, RefTarget, WriteMode, batch};
 
 use super::publish::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
-use crate::context::message::{detached, messages_of_batch};
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingAppend;
-use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, hash, subject_of_stream};
 use crate::streams::registry::{StreamOrView, find_stream};
@@ -195,85 +187,6 @@ impl BrokerHandle {
             pending.result = result;
             EventKind::Appended(pending)
         });
-    }
-
-    /// Handles the result of an append: replies to the producer and delivers the records.
-    pub(crate) fn on_append_committed(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        pending: PendingAppend,
-    ) {
-        let committed = match &pending.result {
-            Ok(committed) => committed,
-            Err(error) => {
-                add(&cx.shared.counters.publishes_rejected, 1);
-                return cx.reject(pending.reply_to, write_error(error));
-            }
-        };
-        let Some(appended) = committed.appended.first() else { return };
-        let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
-        cx.reply(
-            pending.reply_to,
-            Reply::Appended(Appended {
-                base_offset: appended.base,
-                log_start,
-                duplicate: appended.duplicate,
-            }),
-        );
-        if appended.duplicate {
-            return;
-        }
-        self.fan_out_batch(cx, &pending, appended);
-        self.broker.lock().on_committed(cx, pending.log, appended.last);
-        self.wake_readers(cx, pending.log, pending.batch.len());
-    }
-
-    fn fan_out_batch(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        pending: &PendingAppend,
-        appended: &storage::Appended,
-    ) {
-        let route = self.subject_route(cx, &Exchange::SHARED, &pending.subject);
-        let no_receivers = route.live.is_empty()
-            && route.groups.is_empty()
-            && route.sessions.is_empty()
-            && route.queues.is_empty()
-            && pending.durable.is_empty();
-        if no_receivers {
-            return;
-        }
-        let stored = StoredBatch {
-            base: appended.base,
-            last: appended.last,
-            max_timestamp_ms: 0,
-            bytes: batch::patched(&pending.batch, appended.base),
-            subjects: Subjects::One(pending.subject.clone()),
-        };
-        let transient: Vec<QueueId> =
-            pending.route.queues.iter().copied().filter(|queue| !queue.is_durable()).collect();
-        for (index, (offset, message)) in messages_of_batch(&stored, 0).into_iter().enumerate() {
-            self.deliver(cx, &message, &route, Some((pending.log, offset)));
-            if pending.durable.is_empty() && transient.is_empty() {
-                continue;
-            }
-            let mut state = self.broker.lock();
-            for (n, queue) in pending.durable.iter().enumerate() {
-                let partition = appended
-                    .queue_offsets
-                    .get(index * pending.durable.len() + n)
-                    .copied()
-                    .flatten();
-                let item = QueueEntry::stored(&message, Some((pending.log, offset)), partition, 0);
-                state.push(cx, *queue, item);
-            }
-            if !transient.is_empty() {
-                let copy = detached(&message);
-                for queue in &transient {
-                    state.push(cx, *queue, QueueEntry::transient(copy.clone(), 0));
-                }
-            }
-        }
     }
 }
 

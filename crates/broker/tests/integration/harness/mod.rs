@@ -266,12 +266,16 @@ impl TestBroker {
     }
 
     pub fn run_until_idle(&mut self) {
-        loop {
-            let next = self.events.0.lock().unwrap().pop_front();
-            let Some((worker, event)) = next else { break };
-            self.sink.worker = worker;
-            self.dispatchers[usize::from(worker)].on_event(self.now, event, &mut self.sink);
-        }
+        while self.run_one_event() {}
+    }
+
+    /// Handles the oldest event. Returns `false` if there is none.
+    pub fn run_one_event(&mut self) -> bool {
+        let next = self.events.0.lock().unwrap().pop_front();
+        let Some((worker, event)) = next else { return false };
+        self.sink.worker = worker;
+        self.dispatchers[usize::from(worker)].on_event(self.now, event, &mut self.sink);
+        true
     }
 
     /// Registers a connection on a port; 1884 belongs to tenant acme. Returns `false` if the port's
