@@ -91,8 +91,10 @@ impl Shared {
 
     /// Returns `true` if the current overload level is at or above `threshold`.
     pub(crate) fn should_shed(&self, threshold: OverloadLevel) -> bool {
-        self.loads.highest().max(OverloadLevel::for_new_connection(&self.settings.budget))
-            >= threshold
+        let budget = &self.settings.budget;
+        self.loads.highest() >= threshold
+            || (OverloadLevel::for_new_connection(budget) >= threshold
+                && !self.large.can_end_pressure(budget))
     }
 
     /// Counts a new connection against the limits and records its admission. Returns `None` if the

@@ -105,6 +105,11 @@ impl<C> ConnectionTable<C> {
     /// Returns the next connection, of any worker, that must be closed to free memory.
     pub(crate) fn next_eviction(&mut self) -> Option<(ConnId, MemoryLimit)> {
         let (large, budget) = (&self.shared.large, &self.shared.settings.budget);
+        if self.has_grown()
+            && let Some(selected) = large.take_selected(self.worker)
+        {
+            return Some(selected);
+        }
         while let Some(account) = self.memory.grown.last() {
             if account.quota() < budget.limit()
                 && let Some(conn) = large.select_in_tenant(account)

@@ -98,6 +98,8 @@ struct Rankings {
     entries: HashMap<ConnId, Entry>,
     all: Ranking,
     by_tenant: HashMap<usize, Ranking>,
+    /// The selected connections that their workers have not taken or released yet.
+    selected: Vec<(ConnId, MemoryLimit)>,
 }
 
 impl Rankings {
@@ -118,8 +120,9 @@ impl Rankings {
         Some(entry)
     }
 
-    fn mark_closing(&mut self, conn: ConnId) {
+    fn mark_closing(&mut self, conn: ConnId, limit: MemoryLimit) {
         if let Some(entry) = self.remove(conn) {
+            self.selected.push((conn, limit));
             self.insert(conn, Entry { is_closing: true, ..entry });
         }
     }
@@ -141,7 +144,26 @@ impl LargeConnections {
         if bytes > 0 {
             let tenant = Arc::as_ptr(account).addr();
             rankings.insert(conn, Entry { bytes: bytes as u64, tenant, is_closing });
+        } else if is_closing {
+            rankings.selected.retain(|(selected, _)| *selected != conn);
         }
+    }
+
+    /// Takes a connection of this worker that has been selected for closing. A busy worker learns
+    /// of it here before it reads its mailbox.
+    pub(crate) fn take_selected(&self, worker: u16) -> Option<(ConnId, MemoryLimit)> {
+        let selected = &mut self.lock().selected;
+        let index = selected.iter().position(|(conn, _)| conn.worker == worker)?;
+        Some(selected.swap_remove(index))
+    }
+
+    /// Returns `true` if closing large connections will end the current pressure, so that new
+    /// connections need not be rejected.
+    pub(crate) fn can_end_pressure(&self, budget: &MemoryBudget) -> bool {
+        let rankings = self.lock();
+        let bytes = rankings.all.bytes + rankings.all.closing_bytes;
+        reaches(bytes, LARGE_PERCENT, budget.limit())
+            && !is_tight(budget.used().saturating_sub(bytes), budget.limit())
     }
 
     /// Selects the next connection to close for the server's budget. The caller must close it.
@@ -149,7 +171,7 @@ impl LargeConnections {
         let used = Some(budget.used()).filter(|used| is_tight(*used, budget.limit()))?;
         let mut rankings = self.lock();
         let conn = rankings.all.select(used, budget.limit())?;
-        rankings.mark_closing(conn);
+        rankings.mark_closing(conn, MemoryLimit::Budget);
         Some(conn)
     }
 
@@ -159,7 +181,7 @@ impl LargeConnections {
         let mut rankings = self.lock();
         let ranking = rankings.by_tenant.get(&Arc::as_ptr(account).addr())?;
         let conn = ranking.select(used, account.quota())?;
-        rankings.mark_closing(conn);
+        rankings.mark_closing(conn, MemoryLimit::TenantQuota);
         Some(conn)
     }
 }
@@ -238,6 +260,9 @@ mod tests {
         assert_eq!(large.select(&budget), None);
         hold(&large, 3, &account, 5);
         assert_eq!([large.select(&budget), large.select(&budget)], [Some(conn(1)), None]);
+        assert!(large.can_end_pressure(&budget));
+        let taken = [0, 1, 1].map(|worker| large.take_selected(worker));
+        assert_eq!(taken, [None, Some((conn(1), MemoryLimit::Budget)), None]);
     }
 
     #[test]
