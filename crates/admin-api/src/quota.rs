@@ -22,6 +22,9 @@ pub struct QuotaLimits {
     /// Maximum bytes in owned streams. For a tenant, all stored data counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
+    /// Maximum bytes of memory, for a tenant only. The default is a quarter of `memory.budget`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
     /// Maximum number of connects per client and minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connects_per_minute: Option<u64>,

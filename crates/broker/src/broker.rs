@@ -148,6 +148,9 @@ impl Broker {
         for ops in ops.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&*shared.engine, ops.to_vec())?;
         }
+        state.measure_memory();
+        state.account_memory(&cx);
+        shared.resources.measure_index(&*shared.engine);
         Ok(Arc::new(Self {
             shared,
             state: Mutex::new(state),
@@ -169,7 +172,8 @@ impl Broker {
     }
 
     pub(crate) fn new_handle(self: &Arc<Self>, worker: u16) -> BrokerHandle {
-        let (routes, permissions) = (RouteCache::default(), PermissionCache::default());
+        let (routes, permissions) =
+            (RouteCache::new(self.shared.resources.budget().clone()), PermissionCache::default());
         BrokerHandle {
             broker: self.clone(),
             worker,
@@ -178,6 +182,7 @@ impl Broker {
             order: PublishOrder::default(),
             fan_outs: FanOuts::default(),
             authenticating: HashSet::new(),
+            unmeasured_bytes: 0,
         }
     }
 

@@ -6,12 +6,13 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hashbrown::hash_table::Entry;
-use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
+use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
 use model::filter::Filter;
 use model::record::Exchange;
 use protocol::ConnId;
 
 use crate::context::ids::SessionId;
+use crate::routing::cost::MatchCost;
 use crate::routing::router::{RouteTarget, Router};
 
 /// The state of one connection.
@@ -27,12 +28,14 @@ pub(crate) struct ConnectionState {
     /// The connection is paused by flow control. Queues, cursors and retained deliveries send
     /// nothing to it.
     paused: bool,
+    /// The long-lived memory in bytes that the connection's requests have added and not freed.
+    added_bytes: u32,
 }
 
 impl ConnectionState {
     fn new(id: ConnId) -> Self {
         let subscriptions = Vec::new();
-        Self { id, subscriptions, session: None, attaching: false, paused: false }
+        Self { id, subscriptions, session: None, attaching: false, paused: false, added_bytes: 0 }
     }
 
     /// Returns the attached session.
@@ -87,10 +90,24 @@ impl ConnectionState {
         self.subscriptions.get(at)
     }
 
+    /// Returns the filter of the subscription with this number.
+    pub(crate) fn filter_of(&self, number: u32) -> Option<&Filter> {
+        let at = self.subscriptions.binary_search_by_key(&number, |h| h.number).ok()?;
+        Some(&self.subscriptions[at].filter)
+    }
+
     /// Removes a subscription and returns it.
     pub(crate) fn remove_subscription(&mut self, number: u32) -> Option<ActiveSubscription> {
         let at = self.subscriptions.binary_search_by_key(&number, |h| h.number).ok()?;
-        Some(self.subscriptions.remove(at))
+        let removed = self.subscriptions.remove(at);
+        if self.subscriptions.len() < self.subscriptions.capacity() / 4 {
+            self.subscriptions.shrink_to(2 * self.subscriptions.len());
+        }
+        Some(removed)
+    }
+
+    pub(crate) fn into_subscriptions(self) -> Vec<ActiveSubscription> {
+        self.subscriptions
     }
 
     pub(crate) fn subscriptions(&self) -> &[ActiveSubscription] {
@@ -167,6 +184,9 @@ impl PausedConnections {
 pub(crate) struct ConnectionStates {
     table: HashTable<Box<ConnectionState>>,
     hasher: DefaultHashBuilder,
+    /// For each connection with many subscriptions, a bound on how many of them match one subject.
+    overlaps: HashMap<ConnId, MatchCost>,
+    overlaps_bytes: usize,
 }
 
 impl ConnectionStates {
@@ -179,7 +199,7 @@ impl ConnectionStates {
     }
 
     pub(crate) fn entry(&mut self, conn: ConnId) -> &mut ConnectionState {
-        let Self { table, hasher } = self;
+        let Self { table, hasher, .. } = self;
         let entry = table.entry(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id));
         match entry {
             Entry::Occupied(found) => found.into_mut(),
@@ -188,6 +208,7 @@ impl ConnectionStates {
     }
 
     pub(crate) fn remove(&mut self, conn: ConnId) -> Option<ConnectionState> {
+        self.overlaps_bytes -= self.overlaps.remove(&conn).map_or(0, |cost| cost.memory());
         let found = self.table.find_entry(self.hasher.hash_one(conn), |c| c.id == conn).ok()?;
         Some(*found.remove().0)
     }
@@ -201,13 +222,45 @@ impl ConnectionStates {
         subscription.map(|conn| (conn.id, conn.session())).collect()
     }
 
-    /// Estimates the memory that connections and their subscriptions use, in bytes.
+    /// Estimates the memory of the states in bytes. The router counts the subscriptions.
     pub(crate) fn memory(&self) -> usize {
-        /// Size of a subscription, here and in the router.
-        const SUBSCRIPTION: usize = 400;
         const CONNECTION: usize =
-            size_of::<ConnectionState>() + 2 * size_of::<Box<ConnectionState>>();
-        self.table.iter().map(|conn| CONNECTION + conn.subscriptions.len() * SUBSCRIPTION).sum()
+            size_of::<ConnectionState>() + 3 * size_of::<Box<ConnectionState>>();
+        self.table.len() * CONNECTION + self.overlaps_bytes
+    }
+
+    /// Returns the long-lived memory in bytes that a connection's requests have added.
+    pub(crate) fn added_bytes(&self, conn: ConnId) -> usize {
+        self.get(conn).map_or(0, |state| state.added_bytes as usize)
+    }
+
+    /// Attributes a change of the long-lived memory from `before` to `after` bytes to a connection.
+    pub(crate) fn attribute(&mut self, conn: ConnId, before: usize, after: usize) {
+        let state = if after > before { Some(self.entry(conn)) } else { self.get_mut(conn) };
+        if let Some(state) = state {
+            let added = (state.added_bytes as usize + after).saturating_sub(before);
+            state.added_bytes = u32::try_from(added).unwrap_or(u32::MAX);
+        }
+    }
+
+    /// Returns the bound on a connection's matching subscriptions, if it is tracked.
+    pub(crate) fn overlap(&self, conn: ConnId) -> Option<&MatchCost> {
+        self.overlaps.get(&conn)
+    }
+
+    /// Starts to track the bound on a connection's matching subscriptions.
+    pub(crate) fn track_overlap(&mut self, conn: ConnId, cost: MatchCost) {
+        self.overlaps_bytes += cost.memory();
+        self.overlaps.insert(conn, cost);
+    }
+
+    /// Updates the bound on a connection's matching subscriptions, if it is tracked.
+    pub(crate) fn update_overlap(&mut self, conn: ConnId, change: impl FnOnce(&mut MatchCost)) {
+        if let Some(cost) = self.overlaps.get_mut(&conn) {
+            self.overlaps_bytes -= cost.memory();
+            change(cost);
+            self.overlaps_bytes += cost.memory();
+        }
     }
 
     /// Returns `true` unless the connection is paused.

@@ -25,7 +25,9 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hashbrown::HashMap;
+use meta::memory::dead_letter_memory;
 use meta::row::{Reader, Writer};
+use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::DeadLetterReason;
 use protocol::{ConnId, CursorPolicy, Message, RequestError};
@@ -46,6 +48,8 @@ const MEMBERS_MAX: usize = 10_000;
 pub(crate) const PENDING_MAX: usize = 4_095;
 /// Maximum size in bytes of the read-ahead buffer that is kept between dispatches.
 const READ_AHEAD_BYTES: usize = 256 * 1024;
+/// The memory of a member, in its consumer and in the table of its connection.
+pub(crate) const MEMBER_BYTES: usize = 160;
 
 /// A member of a shared consumer.
 #[derive(Debug)]
@@ -166,6 +170,9 @@ pub(crate) struct SharedConsumers {
     dirty: BTreeSet<ConsumerId>,
     /// For each connection, the consumer that it has joined under each number.
     by_connection: HashMap<ConnId, HashMap<u32, ConsumerId>>,
+    /// The estimated long-lived memory in bytes. Opening a cursor raises it, and a periodic
+    /// measurement corrects it.
+    memory: usize,
 }
 
 impl SharedConsumers {
@@ -180,21 +187,29 @@ impl SharedConsumers {
         Some((&consumer.name, consumer.log, consumer.policy.filter.as_ref()))
     }
 
-    /// Estimates the memory of all shared consumers in bytes.
+    /// Estimates the long-lived memory of all shared consumers in bytes.
     pub(crate) fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// Measures all shared consumers. Returns the memory of their buffered and unacknowledged
+    /// records in bytes, which is not long-lived.
+    pub(crate) fn measure_memory(&mut self) -> usize {
         /// Estimated size of one pending record.
         const PENDING: usize = 120;
+        let state = |consumer: &SharedConsumer| {
+            consumer_memory(&consumer.name, &consumer.policy)
+                + consumer.members.len() * MEMBER_BYTES
+        };
+        self.memory = self.map.values().map(state).sum();
         let of = |consumer: &SharedConsumer| {
-            size_of::<SharedConsumer>()
-                + consumer.name.len()
-                + consumer.members.len() * size_of::<ConsumerMember>()
-                + consumer.acks.pending() * PENDING
-                + consumer.read_ahead_bytes
+            consumer.acks.pending() * PENDING + consumer.read_ahead_bytes
         };
         self.map.values().map(of).sum()
     }
 
     fn insert(&mut self, id: ConsumerId, consumer: SharedConsumer) {
+        self.memory += consumer_memory(&consumer.name, &consumer.policy);
         self.by_name.insert(consumer.name.clone(), id);
         self.by_log.entry(consumer.log).or_default().push(id);
         self.map.insert(id, consumer);
@@ -202,6 +217,7 @@ impl SharedConsumers {
 
     fn remove(&mut self, id: ConsumerId) -> Option<SharedConsumer> {
         let consumer = self.map.remove(&id)?;
+        self.memory = self.memory.saturating_sub(consumer_memory(&consumer.name, &consumer.policy));
         self.by_name.remove(&consumer.name);
         self.dirty.remove(&id);
         if let Some(ids) = self.by_log.get_mut(&consumer.log) {
@@ -294,6 +310,7 @@ impl SharedConsumers {
         if consumer.members.len() >= MEMBERS_MAX {
             return Err(RequestError::Limit("members per shared consumer"));
         }
+        self.memory += MEMBER_BYTES;
         self.by_connection.entry(conn).or_default().insert(number, id);
         consumer.members.push(ConsumerMember { conn, number, credit: 0 });
         Ok(())
@@ -324,4 +341,13 @@ fn consumer_cursor_name(id: ConsumerId) -> Bytes {
 
 pub(crate) fn consumer_id_of(name: &[u8]) -> Option<ConsumerId> {
     Some(ConsumerId(u64::from_be_bytes(name.strip_prefix(b"g")?.try_into().ok()?)))
+}
+
+/// Estimates the memory of a shared consumer without members, in bytes.
+pub(crate) fn consumer_memory(name: &[u8], policy: &CursorPolicy) -> usize {
+    slot_bytes::<(ConsumerId, SharedConsumer)>()
+        + 2 * slot_bytes::<(Bytes, ConsumerId)>()
+        + heap_bytes(name.len())
+        + policy.filter.as_ref().map_or(0, Filter::memory)
+        + policy.dead_letter.as_ref().map_or(0, dead_letter_memory)
 }

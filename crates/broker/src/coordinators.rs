@@ -29,6 +29,16 @@ impl Coordinators {
         self.0.iter().flat_map(|hosted| hosted.coordinator.group_offsets())
     }
 
+    /// Estimates the memory of all coordinators in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.0.iter().map(|hosted| hosted.coordinator.memory_bytes()).sum()
+    }
+
+    /// Sets the bytes by which the next command can grow the state of its coordinator.
+    pub(crate) fn set_available_memory(&mut self, bytes: usize) {
+        self.0.iter_mut().for_each(|hosted| hosted.coordinator.set_available_memory(bytes));
+    }
+
     pub(crate) fn on_command(
         &mut self,
         cx: &mut impl EventContext<CoordinatorEvent>,

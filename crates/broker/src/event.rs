@@ -9,6 +9,7 @@ use storage::SubmitError;
 
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::AuthResult;
+use crate::cleanup::CleanupEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::sink::ReplyTo;
@@ -78,6 +79,7 @@ pub(crate) enum EventKind {
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
     Order(OrderEvent),
+    Cleanup(CleanupEvent),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
     /// The append of a record batch has completed.
@@ -182,6 +184,7 @@ wrap! {
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
     Order(OrderEvent),
+    Cleanup(CleanupEvent),
 }
 
 wrap! {

@@ -27,6 +27,7 @@
 
 mod auth;
 mod broker;
+mod cleanup;
 mod connections;
 mod consumers;
 mod context;
@@ -78,5 +79,5 @@ pub use shared::Protocols;
 pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{SubjectPage, SubjectReader};
 pub use tenants::dispatcher::TenantDispatcher;
-pub use tenants::overview::{PerTenant, TenantStats};
+pub use tenants::overview::{PerTenant, TenantMemory, TenantStats};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

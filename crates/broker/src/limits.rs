@@ -2,6 +2,7 @@
 
 pub(crate) mod blocked;
 pub(crate) mod connect_rate;
+pub(crate) mod memory;
 pub(crate) mod owners;
 pub(crate) mod resources;
 

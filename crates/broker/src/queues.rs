@@ -29,7 +29,8 @@ use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use model::budget::{MemoryAccount, MemoryClass};
+use meta::memory::queue_memory;
+use model::budget::{MemoryAccount, MemoryClass, slot_bytes};
 use protocol::{ConnId, DeliveryTag, Overflow, QueueDeclaration, QueueStatus};
 use storage::{LogId, Op, RefState, Reference};
 
@@ -187,6 +188,11 @@ pub(crate) struct Queues {
     entries: usize,
     /// The bytes of messages that durable queues cache, as of the last update.
     resident: usize,
+    /// The estimated memory of the queues without their messages, in bytes.
+    declared_bytes: usize,
+    /// The estimated memory of consumers and prefetch windows in bytes. Requests that change them
+    /// update it, and a periodic measurement corrects it.
+    client_bytes: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
@@ -233,6 +239,11 @@ impl Queues {
         payloads + self.entries * size_of::<QueueEntry>() + self.dead_letters.unrouted_memory()
     }
 
+    /// Estimates the long-lived memory of queues and their consumers in bytes.
+    pub(crate) fn state_memory(&self) -> usize {
+        self.declared_bytes + self.client_bytes
+    }
+
     pub(crate) fn id(&self, name: &Bytes) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
@@ -265,12 +276,15 @@ impl Queues {
     }
 
     fn insert(&mut self, id: QueueId, queue: Queue) {
+        self.declared_bytes += declared_memory(&queue.declaration);
         self.by_name.insert(queue.declaration.name.clone(), id);
         self.map.insert(id, queue);
     }
 
     fn remove(&mut self, id: QueueId) -> Option<Queue> {
         let mut queue = self.map.remove(&id)?;
+        self.declared_bytes =
+            self.declared_bytes.saturating_sub(declared_memory(&queue.declaration));
         self.by_name.remove(&queue.declaration.name);
         self.settled.remove(&id);
         self.released.remove(&id);
@@ -427,6 +441,13 @@ impl Queues {
     pub(crate) fn set_reorder_bytes(&mut self, bytes: usize) {
         self.reorder_bytes = bytes;
     }
+}
+
+/// Estimates the memory of an empty queue in bytes, including the entry of its owner.
+pub(crate) fn declared_memory(declaration: &QueueDeclaration) -> usize {
+    /// The first allocations of the backlog and of the list of consumers.
+    const LISTS: usize = 512;
+    slot_bytes::<(QueueId, Queue)>() + LISTS + queue_memory(declaration)
 }
 
 /// Events that continue work on queues. Queues are identified by id.

@@ -12,6 +12,7 @@ use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::principal::Principal;
+use crate::cleanup::WorkBudget;
 use crate::context::metrics::Counters;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
@@ -35,6 +36,7 @@ pub(crate) struct RequestContext<'a> {
     /// The resolved destination, if the request publishes to a reply alias.
     pub(crate) reply_target: Option<ReplyTarget>,
     pub(crate) deferred: DeferredWork,
+    pub(crate) work: WorkBudget,
 }
 
 impl<'a> RequestContext<'a> {
@@ -53,6 +55,7 @@ impl<'a> RequestContext<'a> {
             permissions: None,
             reply_target: None,
             deferred: DeferredWork::default(),
+            work: WorkBudget::default(),
         }
     }
 }

@@ -3,8 +3,10 @@
 pub(crate) mod balance;
 pub(crate) mod bindings;
 pub(crate) mod cache;
+pub(crate) mod cost;
 pub(crate) mod exclusive;
 pub(crate) mod groups;
+pub(crate) mod headers;
 pub(crate) mod member_limits;
 pub(crate) mod reply_alias;
 pub(crate) mod router;

@@ -15,6 +15,7 @@ pub(crate) mod deliver;
 pub(crate) mod drain;
 pub(crate) mod lifecycle;
 pub(crate) mod listing;
+pub(crate) mod memory;
 pub(crate) mod offline;
 pub(crate) mod restore;
 pub(crate) mod subscription;
@@ -34,6 +35,7 @@ use storage::{LogId, Op};
 use self::cursor::SessionCursor;
 use self::drain::Drain;
 use self::lifecycle::session_row;
+use self::memory::{SessionMemory, session_memory};
 use self::offline::OfflineSessions;
 use self::restore::StoredSession;
 use self::subscription::StoredSubscription;
@@ -162,20 +164,16 @@ impl Session {
         lost
     }
 
-    /// Estimates the memory of the session and its buffered messages in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        /// Estimated size of a session, including its index entries.
-        const SESSION: usize = size_of::<Session>() + 120;
-        const SUBSCRIPTION: usize = size_of::<StoredSubscription>() + 400;
+    /// Estimates the memory of the buffered and unacknowledged messages in bytes.
+    fn buffered_memory(&self) -> usize {
         const OFFSET: usize = 16;
         let of = |cursor: &SessionCursor| {
             let offsets = cursor.inflight.len() + cursor.done.len() + cursor.returned.len();
             let ranges = cursor.persisted.as_ref().map_or(0, |stored| stored.acked.len() * 16);
             let buffered = cursor.pending_bytes + cursor.waiting_bytes();
-            size_of::<SessionCursor>() + offsets * OFFSET + ranges + buffered
+            offsets * OFFSET + ranges + buffered
         };
-        let cursors: usize = self.cursors.values().map(of).sum();
-        SESSION + 2 * self.name.len() + self.subscriptions.len() * SUBSCRIPTION + cursors
+        self.cursors.values().map(of).sum()
     }
 
     fn has_credit(&self) -> bool {
@@ -204,6 +202,7 @@ pub(crate) struct Sessions {
     draining: HashMap<Box<[u8]>, Drain>,
     /// The size of the transient messages that wait behind the backlogs of all sessions.
     waiting_bytes: Arc<AtomicUsize>,
+    memory: SessionMemory,
 }
 
 impl Sessions {
@@ -360,6 +359,7 @@ impl Sessions {
     /// Adds a session. Its name must be unused.
     fn insert(&mut self, id: SessionId, session: Session) {
         let hash = self.hasher.hash_one(&*session.name);
+        self.memory.exact += session_memory(session.name.len());
         self.map.insert(id, Box::new(session));
         let rehash = |id: &SessionId| self.hasher.hash_one(&*self.map[id].name);
         self.by_name.insert_unique(hash, id, rehash);
@@ -367,6 +367,9 @@ impl Sessions {
 
     fn remove(&mut self, id: SessionId) -> Option<Box<Session>> {
         let session = self.map.remove(&id)?;
+        let subscriptions = session.subscriptions.values().map(StoredSubscription::memory);
+        self.memory.exact -= session_memory(session.name.len()) + subscriptions.sum::<usize>();
+        self.memory.adjust(session.attachment_memory(), 0);
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         let hash = self.hasher.hash_one(&*session.name);
         if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == id) {
@@ -439,13 +442,17 @@ impl Sessions {
         is_new: bool,
         ops: &mut Vec<Op>,
     ) {
-        let session = self.get_mut(id).expect("an attached session exists");
+        let session = self.map.get_mut(&id).expect("an attached session exists");
+        let before = session.attachment_memory();
         for &(log, end) in subscription.since.iter().filter(|_| is_new) {
             let cursor = session.cursors.get_or_insert_with(log, || SessionCursor::at(end));
             let state = Some(cursor.state(commits.get(log)));
             ops.push(Op::Cursor { name: session_cursor_name(id), log, state });
         }
-        session.subscriptions.insert(number, subscription);
+        self.memory.adjust(before, session.attachment_memory());
+        self.memory.exact += subscription.memory();
+        let replaced = session.subscriptions.insert(number, subscription);
+        self.memory.exact -= replaced.as_ref().map_or(0, StoredSubscription::memory);
     }
 
     pub(crate) fn remove_subscription(
@@ -453,7 +460,9 @@ impl Sessions {
         id: SessionId,
         number: u32,
     ) -> Option<StoredSubscription> {
-        self.get_mut(id)?.subscriptions.remove(&number)
+        let removed = self.get_mut(id)?.subscriptions.remove(&number)?;
+        self.memory.exact -= removed.memory();
+        Some(removed)
     }
 
     /// Advances a session past the records of `log` below `upto`, and returns how many of them it

@@ -46,6 +46,11 @@ pub(crate) struct Will {
 }
 
 impl Will {
+    /// Estimates the memory of the will in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>() + self.publish.to.memory() + self.publish.record.memory()
+    }
+
     /// Returns the operation that stores the will. The flag marks a delayed message, which has no
     /// session.
     pub(crate) fn row(

@@ -75,6 +75,8 @@ pub struct GroupCoordinator {
     random: Random,
     /// The estimated memory use of all groups.
     memory_bytes: usize,
+    /// The memory use up to which the broker currently allows the groups to grow.
+    memory_limit: usize,
     /// Whether groups were restored from storage and their timers are not set yet.
     restored: bool,
 }
@@ -89,6 +91,7 @@ impl GroupCoordinator {
             parked: ParkedByConnection::new(),
             random: Random::new(seed),
             memory_bytes: 0,
+            memory_limit: NODE_BYTES_MAX,
             restored: false,
         }
     }
@@ -114,7 +117,7 @@ impl GroupCoordinator {
         work: impl FnOnce(&mut Group, &mut Context<'_>) -> R,
     ) -> Option<R> {
         let group = self.groups.get_mut(id)?;
-        let available_bytes = NODE_BYTES_MAX.saturating_sub(self.memory_bytes);
+        let available_bytes = self.memory_limit.saturating_sub(self.memory_bytes);
         let (timers, parked, random) = (&mut self.timers, &mut self.parked, &mut self.random);
         let mut cx = Context { now, timers, parked, random, out, available_bytes };
         let result = work(group, &mut cx);
@@ -453,6 +456,14 @@ impl Coordinator for GroupCoordinator {
             let Some((group, due)) = self.timers.pop(now.instant) else { break };
             self.with_group(&group, now, out, |group, cx| group.on_timer(&due, cx));
         }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    fn set_available_memory(&mut self, bytes: usize) {
+        self.memory_limit = self.memory_bytes.saturating_add(bytes).min(NODE_BYTES_MAX);
     }
 
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {

@@ -1,7 +1,7 @@
 //! The catalog of named resources, the commands that change it, and the row formats of streams,
 //! views, exchanges and bindings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -9,11 +9,13 @@ use model::filter::Filter;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
+use model::tree::SubjectTree;
 use protocol::{
     BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, HeaderMatch,
     HeaderMatchMode, RequestError, Retention, StreamDeclaration,
 };
 
+use crate::memory::{binding_memory, exchange_memory, stream_memory, view_memory};
 use crate::queue::{Queue, read_queue, write_queue};
 use crate::row::{DecodeError, Reader, Writer};
 
@@ -98,7 +100,17 @@ pub struct Catalog {
     queues: BTreeMap<Bytes, Queue>,
     /// Keyed by target first, so that the bindings of a deleted queue form one range.
     bindings: BTreeMap<BindingId, Binding>,
+    /// The keys of `bindings` with the source first.
+    by_source: BTreeSet<(Exchange, BindTarget, Bytes)>,
+    /// The names of the streams that have only filters without wildcards, by captured subject.
+    literal_streams: SubjectTree<Bytes>,
+    /// The names of the other streams.
+    wildcard_streams: BTreeSet<Bytes>,
+    /// The subject and the name of each view.
+    view_subjects: BTreeSet<(Bytes, Bytes)>,
     next_log: u64,
+    /// The estimated memory of all streams, views, exchanges and bindings in bytes.
+    memory: usize,
 }
 
 /// The first byte of a row key, which identifies the kind of row.
@@ -125,11 +137,7 @@ impl Catalog {
     pub fn restore(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let mut row = Reader::new(value)?;
         match key.first().copied() {
-            Some(kind::STREAM) => {
-                let stream = read_stream(&mut row)?;
-                self.by_id.insert(stream.id, stream.name.clone());
-                self.streams.insert(stream.name.clone(), stream);
-            }
+            Some(kind::STREAM) => self.insert_stream(read_stream(&mut row)?),
             Some(kind::VIEW) => {
                 let view = View {
                     name: row.bytes()?,
@@ -137,25 +145,73 @@ impl Catalog {
                     subject: Subject::from_canonical(row.bytes()?).map_err(|_| DecodeError)?,
                     log: row.number()?,
                 };
-                self.by_id.insert(view.id, view.name.clone());
-                self.views.insert(view.name.clone(), view);
+                self.insert_view(view);
             }
-            Some(kind::EXCHANGE) => {
-                let exchange = read_exchange(&mut row)?;
-                self.exchanges.insert(exchange.name.clone(), exchange);
-            }
+            Some(kind::EXCHANGE) => self.insert_exchange(read_exchange(&mut row)?),
             Some(kind::QUEUE) => {
                 let queue = read_queue(&mut row)?;
                 self.queues.insert(queue.declaration.name.clone(), queue);
             }
             Some(kind::BINDING) => {
-                let binding = read_binding(&mut row)?;
-                self.bindings.insert(binding_id(&binding), binding);
+                self.bind(read_binding(&mut row)?, &mut Vec::new());
             }
             Some(kind::NEXT_LOG) => self.next_log = row.number()?,
             _ => return Err(DecodeError),
         }
         Ok(())
+    }
+
+    /// Returns the estimated memory of all streams, views, exchanges and bindings in bytes.
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
+
+    fn insert_stream(&mut self, stream: Stream) {
+        self.take_stream(&stream.name);
+        self.memory += stream_memory(&stream.filters, stream.logs.len());
+        self.by_id.insert(stream.id, stream.name.clone());
+        if stream.filters.iter().all(Filter::is_literal) {
+            for subject in stream.filters.iter().filter_map(Filter::as_literal) {
+                self.literal_streams.insert(&subject, stream.name.clone());
+            }
+        } else {
+            self.wildcard_streams.insert(stream.name.clone());
+        }
+        self.streams.insert(stream.name.clone(), stream);
+    }
+
+    fn take_stream(&mut self, name: &[u8]) -> Option<Stream> {
+        let stream = self.streams.remove(name)?;
+        self.memory -= stream_memory(&stream.filters, stream.logs.len());
+        self.by_id.remove(&stream.id);
+        if !self.wildcard_streams.remove(name) {
+            for subject in stream.filters.iter().filter_map(Filter::as_literal) {
+                self.literal_streams.remove(&subject);
+            }
+        }
+        Some(stream)
+    }
+
+    fn insert_view(&mut self, view: View) {
+        self.take_view(&view.name);
+        self.memory += view_memory(&view.name, &view.subject);
+        self.by_id.insert(view.id, view.name.clone());
+        self.view_subjects.insert((view.subject.bytes().clone(), view.name.clone()));
+        self.views.insert(view.name.clone(), view);
+    }
+
+    fn take_view(&mut self, name: &[u8]) -> Option<View> {
+        let view = self.views.remove(name)?;
+        self.memory -= view_memory(&view.name, &view.subject);
+        self.by_id.remove(&view.id);
+        self.view_subjects.remove(&(view.subject.bytes().clone(), view.name.clone()));
+        Some(view)
+    }
+
+    fn insert_exchange(&mut self, exchange: ExchangeDeclaration) {
+        self.memory += exchange_memory(&exchange);
+        let replaced = self.exchanges.insert(exchange.name.clone(), exchange);
+        self.memory -= replaced.as_ref().map_or(0, exchange_memory);
     }
 
     /// Allocates a log id that is never reused. The returned change must be stored in the same
@@ -177,6 +233,19 @@ impl Catalog {
         self.streams.range::<[u8], _>((from, Bound::Unbounded)).map(|(_, stream)| stream)
     }
 
+    /// Returns the streams that capture a subject that `filter` matches, in name order.
+    pub fn streams_overlapping(&self, filter: &Filter) -> Vec<&Stream> {
+        let literal = self.literal_streams.matching(filter, None).map(|(_, name)| name);
+        let wildcard = self.wildcard_streams.iter().filter_map(|name| self.streams.get(name));
+        let mut streams: Vec<&Stream> = wildcard
+            .filter(|stream| stream.filters.iter().any(|captured| captured.overlaps(filter)))
+            .chain(literal.filter_map(|name| self.streams.get(name)))
+            .collect();
+        streams.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        streams.dedup_by(|a, b| a.name == b.name);
+        streams
+    }
+
     /// Returns the number of streams.
     pub fn stream_count(&self) -> usize {
         self.streams.len()
@@ -195,6 +264,18 @@ impl Catalog {
     /// Returns the views whose names sort after `after`.
     pub fn views_after(&self, after: &[u8]) -> impl Iterator<Item = &View> {
         values_after(&self.views, after)
+    }
+
+    /// Returns the views whose subjects match one of `filters`.
+    pub fn views_within(&self, filters: &[Filter]) -> Vec<&View> {
+        if let [filter] = filters
+            && let Some(subject) = filter.as_literal()
+        {
+            let from = self.view_subjects.range((subject.bytes().clone(), Bytes::new())..);
+            let names = from.take_while(|(of, _)| of == subject.bytes());
+            return names.filter_map(|(_, name)| self.views.get(name)).collect();
+        }
+        self.views().filter(|view| filters.iter().any(|f| f.matches(&view.subject))).collect()
     }
 
     /// Returns the number of views.
@@ -244,8 +325,8 @@ impl Catalog {
         } else {
             declaration.filters.clone()
         };
-        for stream in self.streams.values() {
-            if filters.iter().any(|new| stream.filters.iter().any(|old| old.overlaps(new))) {
+        for filter in &filters {
+            if let Some(stream) = self.streams_overlapping(filter).first() {
                 return Err(RequestError::Overlap(stream.name.clone()));
             }
         }
@@ -255,30 +336,26 @@ impl Catalog {
     /// Adds or replaces a stream. A view with the same name is removed, and the stream inherits its
     /// id.
     pub fn add_stream(&mut self, mut stream: Stream, changes: &mut Vec<RowChange>) {
-        if let Some(view) = self.views.remove(&stream.name) {
+        if let Some(view) = self.take_view(&stream.name) {
             changes.push((view_key(&view.name), None));
             stream.id = view.id;
         }
-        self.by_id.insert(stream.id, stream.name.clone());
         changes.push((key(kind::STREAM, &stream.name), Some(write_stream(&stream))));
-        self.streams.insert(stream.name.clone(), stream);
+        self.insert_stream(stream);
     }
 
     /// Removes a stream or view. Returns the stream, or `None` if no stream has this name.
     pub fn remove_stream(&mut self, name: &[u8], changes: &mut Vec<RowChange>) -> Option<Stream> {
-        if let Some(view) = self.views.remove(name) {
-            self.by_id.remove(&view.id);
+        if self.take_view(name).is_some() {
             changes.push((view_key(name), None));
         }
-        let stream = self.streams.remove(name)?;
-        self.by_id.remove(&stream.id);
+        let stream = self.take_stream(name)?;
         changes.push((key(kind::STREAM, name), None));
         Some(stream)
     }
 
     /// Adds a view.
     pub fn add_view(&mut self, view: View, changes: &mut Vec<RowChange>) {
-        self.by_id.insert(view.id, view.name.clone());
         let row = Writer::default()
             .bytes(&view.name)
             .bytes(&view.id)
@@ -286,7 +363,7 @@ impl Catalog {
             .number(view.log)
             .finish();
         changes.push((view_key(&view.name), Some(row)));
-        self.views.insert(view.name.clone(), view);
+        self.insert_view(view);
     }
 
     /// Returns the number of exchanges.
@@ -314,14 +391,14 @@ impl Catalog {
         if exchange.durable && !exchange.builtin {
             changes.push((key(kind::EXCHANGE, &exchange.name), Some(write_exchange(&exchange))));
         }
-        self.exchanges.insert(exchange.name.clone(), exchange);
+        self.insert_exchange(exchange);
     }
 
     /// Removes an exchange. Its bindings must be removed separately.
     pub fn remove_exchange(&mut self, name: &[u8], changes: &mut Vec<RowChange>) {
-        if let Some(exchange) = self.exchanges.remove(name)
-            && exchange.durable
-        {
+        let Some(exchange) = self.exchanges.remove(name) else { return };
+        self.memory -= exchange_memory(&exchange);
+        if exchange.durable {
             changes.push((key(kind::EXCHANGE, name), None));
         }
     }
@@ -384,11 +461,24 @@ impl Catalog {
         self.bindings.range(from..).map(|(_, b)| b).take_while(move |b| b.target == *target)
     }
 
+    /// Returns the bindings from an exchange.
+    pub fn bindings_from(&self, source: Exchange) -> impl Iterator<Item = &Binding> {
+        let from = (source.clone(), BindTarget::Queue(Bytes::new()), Bytes::new());
+        let keys = self.by_source.range(from..).take_while(move |(of, ..)| *of == source);
+        keys.filter_map(|(source, target, identity)| {
+            self.bindings.get(&(target.clone(), source.clone(), identity.clone()))
+        })
+    }
+
     /// Adds a binding. Returns `false` if it already existed. The row of a durable binding is added
     /// to `changes` in both cases.
     pub fn bind(&mut self, binding: Binding, changes: &mut Vec<RowChange>) -> bool {
         let id = binding_id(&binding);
         let is_new = !self.bindings.contains_key(&id);
+        if is_new {
+            self.memory += binding_memory(&binding);
+            self.by_source.insert(source_key(&binding));
+        }
         let binding = self.bindings.entry(id).or_insert(binding);
         if binding.durable {
             changes.push((binding_key(binding), Some(write_binding(binding))));
@@ -401,6 +491,8 @@ impl Catalog {
         let mut removed = Vec::new();
         for binding in bindings {
             let Some(binding) = self.bindings.remove(&binding_id(binding)) else { continue };
+            self.memory -= binding_memory(&binding);
+            self.by_source.remove(&source_key(&binding));
             if binding.durable {
                 changes.push((binding_key(&binding), None));
             }
@@ -417,6 +509,10 @@ fn values_after<'a, T>(all: &'a BTreeMap<Bytes, T>, after: &[u8]) -> impl Iterat
 
 fn binding_id(binding: &Binding) -> BindingId {
     (binding.target.clone(), binding.source.clone(), binding.identity.clone())
+}
+
+fn source_key(binding: &Binding) -> (Exchange, BindTarget, Bytes) {
+    (binding.source.clone(), binding.target.clone(), binding.identity.clone())
 }
 
 fn is_name_byte(byte: u8) -> bool {

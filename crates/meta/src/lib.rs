@@ -11,6 +11,7 @@
 //! replicated. The crate uses no clock, randomness or I/O, and does no routing.
 
 pub mod catalog;
+pub mod memory;
 mod queue;
 pub mod row;
 

@@ -5,10 +5,25 @@
 //!
 //! The budget never rejects an allocation. It only reports a [`PressureLevel`], and callers decide
 //! how to react. It counts the memory that grows with load, not allocator overhead or code.
+//!
+//! Long-lived memory, such as subscriptions and queue definitions, is also summed separately. It
+//! does not shrink when the load falls, so the broker limits it when it is requested (ADR 37).
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Returns the approximate heap memory of a byte string of this length, including the rounding of
+/// the allocator and the reference count of shared bytes.
+pub const fn heap_bytes(length: usize) -> usize {
+    if length == 0 { 0 } else { length + length / 16 + 32 }
+}
+
+/// Returns the approximate memory of one entry of type `T` in a hash table, vector or B-tree, which
+/// are about half full after they have grown.
+pub const fn slot_bytes<T>() -> usize {
+    2 * size_of::<T>() + 2
+}
 
 /// The purpose for which memory is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -95,7 +110,26 @@ impl PressureLevel {
 #[derive(Debug)]
 pub struct MemoryBudget {
     limit: u64,
-    used: [AtomicU64; MemoryClass::ALL.len()],
+    used: ClassCounters,
+    /// The sum of the long-lived memory of all accounts.
+    long_lived: AtomicU64,
+}
+
+type ClassCounters = [AtomicU64; MemoryClass::ALL.len()];
+
+fn sum(counters: &ClassCounters) -> u64 {
+    counters.iter().map(read).fold(0, u64::saturating_add)
+}
+
+/// Reads a counter. It can be below zero for a moment, because two threads that set the same
+/// measurement can apply their differences in the opposite order.
+fn read(counter: &AtomicU64) -> u64 {
+    counter.load(Ordering::Relaxed).cast_signed().max(0).cast_unsigned()
+}
+
+fn share_of(limit: u64, percent: u64, max: usize) -> usize {
+    let share = u128::from(limit) * u128::from(percent) / 100;
+    usize::try_from(share).unwrap_or(usize::MAX).min(max)
 }
 
 impl Default for MemoryBudget {
@@ -108,7 +142,7 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// Creates an unused budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
-        Self { limit: limit.max(1), used: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()] }
+        Self { limit: limit.max(1), used: ClassCounters::default(), long_lived: AtomicU64::new(0) }
     }
 
     /// Returns the limit in bytes.
@@ -119,8 +153,7 @@ impl MemoryBudget {
     /// Returns `percent` of the limit in bytes, capped at `max`. Components derive their own limits
     /// from it.
     pub fn share(&self, percent: u64, max: usize) -> usize {
-        let share = u128::from(self.limit) * u128::from(percent) / 100;
-        usize::try_from(share).unwrap_or(usize::MAX).min(max)
+        share_of(self.limit, percent, max)
     }
 
     /// Adds `bytes` to the usage of a class.
@@ -143,12 +176,17 @@ impl MemoryBudget {
 
     /// Returns the bytes used by one class.
     pub fn used_by(&self, class: MemoryClass) -> u64 {
-        self.counter(class).load(Ordering::Relaxed)
+        read(self.counter(class))
     }
 
     /// Returns the bytes used by all classes.
     pub fn used(&self) -> u64 {
-        self.used.iter().map(|used| used.load(Ordering::Relaxed)).fold(0, u64::saturating_add)
+        sum(&self.used)
+    }
+
+    /// Returns the part of the used bytes that is long-lived.
+    pub fn long_lived_used(&self) -> u64 {
+        read(&self.long_lived)
     }
 
     /// Returns the current pressure level.
@@ -167,7 +205,10 @@ impl MemoryBudget {
 #[derive(Debug)]
 pub struct MemoryAccount {
     budget: Arc<MemoryBudget>,
-    usage: [AtomicU64; MemoryClass::ALL.len()],
+    /// All charges: the two measured values below, and those of [`MemoryAccount::adjust`].
+    usage: ClassCounters,
+    measured: ClassCounters,
+    long_lived: ClassCounters,
     quota: AtomicU64,
 }
 
@@ -182,7 +223,8 @@ impl MemoryAccount {
     /// Creates an empty account whose quota is the whole of `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Self {
         let quota = AtomicU64::new(budget.limit());
-        Self { budget, usage: [const { AtomicU64::new(0) }; MemoryClass::ALL.len()], quota }
+        let (usage, measured, long_lived) = Default::default();
+        Self { budget, usage, measured, long_lived, quota }
     }
 
     /// Returns the quota in bytes.
@@ -197,12 +239,22 @@ impl MemoryAccount {
 
     /// Returns the bytes that this account uses in one class.
     pub fn usage_of(&self, class: MemoryClass) -> u64 {
-        self.usage[class as usize].load(Ordering::Relaxed)
+        read(&self.usage[class as usize])
     }
 
     /// Returns the bytes that this account uses in all classes.
     pub fn usage(&self) -> u64 {
-        self.usage.iter().map(|used| used.load(Ordering::Relaxed)).fold(0, u64::saturating_add)
+        sum(&self.usage)
+    }
+
+    /// Returns the part of this account's usage that is long-lived.
+    pub fn long_lived_usage(&self) -> u64 {
+        sum(&self.long_lived)
+    }
+
+    /// Returns `percent` of the quota in bytes, capped at `max`.
+    pub fn share(&self, percent: u64, max: usize) -> usize {
+        share_of(self.quota(), percent, max)
     }
 
     /// Returns the pressure level that the used share of the quota gives, regardless of other
@@ -226,11 +278,19 @@ impl MemoryAccount {
         self.budget.counter(class).fetch_add(difference, Ordering::Relaxed);
     }
 
-    /// Sets this account's usage of a class and adjusts the budget by the difference.
+    /// Sets the measured bytes of a class that are not long-lived.
     pub fn set_usage(&self, class: MemoryClass, bytes: u64) {
-        let before = self.usage[class as usize].swap(bytes, Ordering::Relaxed);
-        // The difference wraps when usage shrinks, and the wrapping addition then subtracts it.
-        self.budget.counter(class).fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        let before = self.measured[class as usize].swap(bytes, Ordering::Relaxed);
+        self.adjust(class, before, bytes);
+    }
+
+    /// Sets the long-lived bytes of a class.
+    pub fn set_long_lived(&self, class: MemoryClass, bytes: u64) {
+        let before = self.long_lived[class as usize].swap(bytes, Ordering::Relaxed);
+        if before != bytes {
+            self.budget.long_lived.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+            self.adjust(class, before, bytes);
+        }
     }
 }
 
@@ -245,7 +305,8 @@ impl Deref for MemoryAccount {
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
         for (class, _) in MemoryClass::ALL {
-            self.set_usage(class, 0);
+            self.set_long_lived(class, 0);
+            self.adjust(class, self.usage_of(class), 0);
         }
     }
 }
@@ -293,7 +354,10 @@ mod tests {
         small.set_usage(MemoryClass::Queues, 30);
         small.set_usage(MemoryClass::Queues, 10);
         assert_eq!(budget.used_by(MemoryClass::Queues), 5010);
+        large.set_long_lived(MemoryClass::Queues, 700);
+        assert_eq!((budget.used(), budget.long_lived_used()), (5710, 700));
         drop(large);
+        assert_eq!(budget.long_lived_used(), 0);
         assert_eq!(budget.used_by(MemoryClass::Queues), 10);
     }
 

@@ -17,6 +17,7 @@ use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::budget::heap_bytes;
 use crate::render::{self, RenderError};
 use crate::subject::{INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8};
 
@@ -43,6 +44,35 @@ pub struct Filter {
     /// Invariant: `All` unless the first level is a wildcard, so that equivalent filters compare
     /// equal.
     scope: WildcardScope,
+}
+
+/// The positions of a filter's wildcards.
+///
+/// Unless they have a `#` before the last level, different filters of the same shape never match
+/// the same subject. The number of shapes therefore bounds the work of matching.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FilterShape {
+    /// Bit sets of the levels that are `+` and `#`.
+    one: u128,
+    any: u128,
+    levels: u8,
+    scope: WildcardScope,
+}
+
+impl FilterShape {
+    /// Returns the number of levels, or 0 for a filter without wildcards. All such filters have the
+    /// same shape.
+    #[must_use]
+    pub fn levels(self) -> u32 {
+        u32::from(self.levels)
+    }
+
+    /// Returns the number of `#` levels before the last level.
+    #[must_use]
+    pub fn inner_any_levels(self) -> u32 {
+        let last = 1_u128 << self.levels.saturating_sub(1);
+        (self.any & !last).count_ones()
+    }
 }
 
 /// One token of a filter.
@@ -229,6 +259,28 @@ impl Filter {
         Levels(Tokens::of(&self.text))
     }
 
+    /// Returns the positions of the wildcards.
+    #[must_use]
+    pub fn shape(&self) -> FilterShape {
+        let mut shape = FilterShape { one: 0, any: 0, levels: 0, scope: self.scope };
+        if self.is_literal() {
+            return shape;
+        }
+        // `check_text` limits a filter to the 128 levels that the bit sets hold.
+        for level in self.levels() {
+            shape.one |= u128::from(level == Level::One) << shape.levels;
+            shape.any |= u128::from(level == Level::Any) << shape.levels;
+            shape.levels += 1;
+        }
+        shape
+    }
+
+    /// Returns the approximate heap memory of the filter in bytes.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        heap_bytes(self.text.len())
+    }
+
     /// Returns the scope of the leading wildcard.
     #[must_use]
     pub fn scope(&self) -> WildcardScope {
@@ -301,6 +353,12 @@ impl Filter {
     /// Returns `true` if at least one subject matches both filters.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
+        // Most pairs differ in a literal level before any `#`, and need no search.
+        let differ = |pair| matches!(pair, (Level::Literal(a), Level::Literal(b)) if a != b);
+        let aligned = |pair: &(Level<'_>, Level<'_>)| pair.0 != Level::Any && pair.1 != Level::Any;
+        if self.levels().zip(other.levels()).take_while(aligned).any(differ) {
+            return false;
+        }
         let ours: Vec<_> = self.levels().collect();
         let theirs: Vec<_> = other.levels().collect();
         let width = theirs.len() + 1;

@@ -15,14 +15,15 @@
 //! is evaluated and reported once. The depth is bounded by
 //! [`SUBJECT_LEVELS_MAX`](crate::subject::SUBJECT_LEVELS_MAX).
 
-use std::hash::Hash;
+use std::hash::{BuildHasher, Hash};
 
 use foldhash::fast::FixedState;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::{HashMap, HashSet, HashTable};
 
+use crate::budget::{heap_bytes, slot_bytes};
 use crate::filter::{Filter, Level, Levels, WildcardScope};
 use crate::small_set::SmallSet;
-use crate::subject::{Subject, Tokens};
+use crate::subject::Subject;
 
 /// Maximum number of literal children that a node stores in a list instead of a hash table.
 const LINEAR_CHILDREN_MAX: usize = 8;
@@ -40,6 +41,8 @@ pub struct FilterIndex<T> {
     inboxes: Node<T>,
     public: Node<T>,
     len: usize,
+    /// The approximate heap memory in bytes.
+    memory: usize,
     hasher: FixedState,
 }
 
@@ -60,6 +63,7 @@ impl<T> FilterIndex<T> {
             inboxes: Node::default(),
             public: Node::default(),
             len: 0,
+            memory: 0,
             hasher,
         }
     }
@@ -76,6 +80,24 @@ impl<T> FilterIndex<T> {
         self.len == 0
     }
 
+    /// Returns the approximate heap memory of the index in bytes, without that of the items.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// Returns an upper bound on the growth of [`FilterIndex::memory`] when a pair with this filter
+    /// is inserted.
+    #[must_use]
+    pub fn memory_bound(filter: &Filter) -> usize {
+        let path = if filter.is_literal() {
+            literal_bytes::<T>(filter.text())
+        } else {
+            filter.levels().map(node_bytes::<T>).sum()
+        };
+        path + item_bytes::<T>()
+    }
+
     /// Calls `report` once for each pair whose filter matches `subject`.
     ///
     /// An item that is stored under two matching filters is reported twice.
@@ -83,11 +105,16 @@ impl<T> FilterIndex<T> {
         if let Some(members) = self.literals.get(subject.as_bytes()) {
             members.as_slice().iter().for_each(&mut report);
         }
-        walk(&self.all, subject.tokens(), &self.hasher, &mut report);
+        if self.all.is_empty() && self.inboxes.is_empty() && self.public.is_empty() {
+            return;
+        }
+        let mut tokens = Vec::with_capacity(16);
+        tokens.extend(subject.tokens().map(|token| Token::new(token, &self.hasher)));
+        walk(&self.all, &tokens, &self.hasher, &mut report);
         if !subject.is_private() {
-            walk(&self.inboxes, subject.tokens(), &self.hasher, &mut report);
+            walk(&self.inboxes, &tokens, &self.hasher, &mut report);
             if !subject.is_inbox() {
-                walk(&self.public, subject.tokens(), &self.hasher, &mut report);
+                walk(&self.public, &tokens, &self.hasher, &mut report);
             }
         }
     }
@@ -105,8 +132,12 @@ impl<T: Eq + Hash> FilterIndex<T> {
     /// Inserts a pair. Returns `false` if it is already present.
     pub fn insert(&mut self, filter: &Filter, item: T) -> bool {
         let hasher = self.hasher.clone();
+        let mut grown = 0;
         let members = if filter.is_literal() {
-            self.literals.entry(filter.text().into()).or_insert(SmallSet::None)
+            self.literals.entry(filter.text().into()).or_insert_with(|| {
+                grown = literal_bytes::<T>(filter.text());
+                SmallSet::None
+            })
         } else {
             let mut node = self.root_mut(filter.scope());
             for level in filter.levels() {
@@ -115,34 +146,77 @@ impl<T: Eq + Hash> FilterIndex<T> {
                     Level::One => node.one.get_or_insert_default(),
                     Level::Any => node.any.get_or_insert_default(),
                 };
+                // Only a new node is empty.
+                if node.is_empty() {
+                    grown += node_bytes::<T>(level);
+                }
             }
             &mut node.items
         };
+        let is_inline = members.is_empty();
         let added = members.insert(item, &hasher);
         self.len += usize::from(added);
+        self.memory += grown + usize::from(added && !is_inline) * item_bytes::<T>();
         added
     }
 
     /// Removes a pair. Returns `false` if it is not present.
     pub fn remove(&mut self, filter: &Filter, item: &T) -> bool {
         let hasher = self.hasher.clone();
-        let removed = if filter.is_literal() {
+        let freed = if filter.is_literal() {
             self.remove_literal(filter.text(), item)
         } else {
             remove(self.root_mut(filter.scope()), filter.levels(), item, &hasher)
         };
-        self.len -= usize::from(removed);
-        removed
+        let Some(freed) = freed else { return false };
+        self.len -= 1;
+        self.memory -= freed;
+        true
     }
 
-    fn remove_literal(&mut self, text: &[u8], item: &T) -> bool {
-        let Some(members) = self.literals.get_mut(text) else { return false };
-        let removed = members.remove(item, &self.hasher);
-        if removed && members.is_empty() {
-            self.literals.remove(text);
-            shrink(&mut self.literals);
+    /// Returns the freed bytes, or `None` if the pair is not present.
+    fn remove_literal(&mut self, text: &[u8], item: &T) -> Option<usize> {
+        let members = self.literals.get_mut(text)?;
+        let freed = remove_item(members, item, &self.hasher)?;
+        if !members.is_empty() {
+            return Some(freed);
         }
-        removed
+        self.literals.remove(text);
+        if is_sparse(self.literals.len(), self.literals.capacity()) {
+            self.literals.shrink_to(self.literals.len() * 2);
+        }
+        Some(literal_bytes::<T>(text))
+    }
+}
+
+/// Returns the memory of the entry for a filter without wildcards.
+fn literal_bytes<T>(text: &[u8]) -> usize {
+    slot_bytes::<(Box<[u8]>, SmallSet<T>)>() + heap_bytes(text.len())
+}
+
+/// Returns the memory of the trie node for a level.
+fn node_bytes<T>(level: Level<'_>) -> usize {
+    match level {
+        Level::Literal(token) => slot_bytes::<Child<T>>() + heap_bytes(token.len()),
+        Level::One | Level::Any => heap_bytes(size_of::<Node<T>>()),
+    }
+}
+
+/// Returns the memory of each item of a filter except the first, which is stored inline.
+fn item_bytes<T>() -> usize {
+    slot_bytes::<T>() + slot_bytes::<u32>()
+}
+
+/// A token with its hash, which is computed once for all nodes that a walk visits.
+#[derive(Clone, Copy)]
+struct Token<'a> {
+    bytes: &'a [u8],
+    hash: u64,
+}
+
+impl<'a> Token<'a> {
+    fn new(bytes: &'a [u8], hasher: &FixedState) -> Self {
+        Self { bytes, hash: hasher.hash_one(bytes) }
     }
 }
 
@@ -172,11 +246,13 @@ impl<T> Node<T> {
     }
 }
 
+type Child<T> = (Box<[u8]>, Node<T>);
+
 /// The children of a node by literal token.
 #[derive(Debug)]
 enum Children<T> {
-    List(Vec<(Box<[u8]>, Node<T>)>),
-    Table(Box<HashMap<Box<[u8]>, Node<T>, FixedState>>),
+    List(Vec<Child<T>>),
+    Table(Box<HashTable<Child<T>>>),
 }
 
 impl<T> Children<T> {
@@ -187,113 +263,121 @@ impl<T> Children<T> {
         }
     }
 
-    fn get(&self, token: &[u8]) -> Option<&Node<T>> {
-        match self {
-            Self::List(list) => list.iter().find(|(key, _)| **key == *token).map(|(_, node)| node),
-            Self::Table(table) => table.get(token),
-        }
+    fn get(&self, token: Token<'_>) -> Option<&Node<T>> {
+        let is_child = |child: &Child<T>| *child.0 == *token.bytes;
+        let child = match self {
+            Self::List(list) => list.iter().find(|child| is_child(child)),
+            Self::Table(table) => table.find(token.hash, is_child),
+        };
+        child.map(|(_, node)| node)
     }
 
-    fn get_mut(&mut self, token: &[u8]) -> Option<&mut Node<T>> {
-        match self {
-            Self::List(list) => {
-                list.iter_mut().find(|(key, _)| **key == *token).map(|(_, node)| node)
-            }
-            Self::Table(table) => table.get_mut(token),
-        }
+    fn get_mut(&mut self, token: Token<'_>) -> Option<&mut Node<T>> {
+        let is_child = |child: &Child<T>| *child.0 == *token.bytes;
+        let child = match self {
+            Self::List(list) => list.iter_mut().find(|child| is_child(child)),
+            Self::Table(table) => table.find_mut(token.hash, is_child),
+        };
+        child.map(|(_, node)| node)
     }
 
     fn get_or_insert(&mut self, token: &[u8], hasher: &FixedState) -> &mut Node<T> {
+        let is_child = |child: &Child<T>| *child.0 == *token;
+        let hash = |child: &Child<T>| hasher.hash_one(&*child.0);
         if let Self::List(list) = self
             && list.len() >= LINEAR_CHILDREN_MAX
-            && !list.iter().any(|(key, _)| **key == *token)
+            && !list.iter().any(is_child)
         {
-            let mut table = HashMap::with_hasher(hasher.clone());
-            table.extend(std::mem::take(list));
+            let mut table = HashTable::new();
+            for child in std::mem::take(list) {
+                table.insert_unique(hash(&child), child, hash);
+            }
             *self = Self::Table(Box::new(table));
         }
         match self {
             Self::List(list) => {
-                let at = match list.iter().position(|(key, _)| **key == *token) {
-                    Some(at) => at,
-                    None => {
-                        list.push((token.into(), Node::default()));
-                        list.len() - 1
-                    }
-                };
+                let at = list.iter().position(is_child).unwrap_or_else(|| {
+                    // Most nodes have one child, and a vector would reserve space for four.
+                    list.reserve_exact(1);
+                    list.push((token.into(), Node::default()));
+                    list.len() - 1
+                });
                 &mut list[at].1
             }
-            Self::Table(table) => table.entry(token.into()).or_insert_with(Node::default),
+            Self::Table(table) => {
+                let entry = table.entry(hasher.hash_one(token), is_child, hash);
+                &mut entry.or_insert_with(|| (token.into(), Node::default())).into_mut().1
+            }
         }
     }
 
-    fn remove(&mut self, token: &[u8]) {
+    /// Removes a child and releases its space, because [`FilterIndex::memory`] no longer counts it.
+    fn remove(&mut self, token: Token<'_>, hasher: &FixedState) {
+        let is_child = |child: &Child<T>| *child.0 == *token.bytes;
         match self {
             Self::List(list) => {
-                list.retain(|(key, _)| **key != *token);
-                if list.is_empty() {
-                    *list = Vec::new();
-                }
+                list.retain(|child| !is_child(child));
+                list.shrink_to_fit();
             }
             Self::Table(table) => {
-                table.remove(token);
-                if table.is_empty() {
-                    *self = Self::List(Vec::new());
-                } else {
-                    shrink(table);
+                if let Ok(entry) = table.find_entry(token.hash, is_child) {
+                    entry.remove();
+                }
+                if table.len() <= LINEAR_CHILDREN_MAX / 2 {
+                    *self = Self::List(table.drain().collect());
+                } else if is_sparse(table.len(), table.capacity()) {
+                    table.shrink_to(table.len() * 2, |child| hasher.hash_one(&*child.0));
                 }
             }
         }
     }
 }
 
-/// Shrinks a table that is mostly empty. The amortized cost per removal is constant.
-fn shrink<V>(table: &mut HashMap<Box<[u8]>, V, FixedState>) {
-    if table.capacity() > 64 && table.len() < table.capacity() / 4 {
-        table.shrink_to(table.len() * 2);
-    }
+/// Returns `true` if a table is mostly empty and should shrink. The amortized cost per removal is
+/// then constant.
+fn is_sparse(len: usize, capacity: usize) -> bool {
+    capacity > 16 && len < capacity / 4
 }
 
-/// Removes an item below `node` and prunes the nodes that become empty.
+/// Removes an item from a set. Returns the freed bytes, or `None` if it is not present.
+fn remove_item<T: Eq + Hash>(
+    items: &mut SmallSet<T>,
+    item: &T,
+    hasher: &FixedState,
+) -> Option<usize> {
+    items.remove(item, hasher).then(|| usize::from(!items.is_empty()) * item_bytes::<T>())
+}
+
+/// Removes an item below `node` and prunes the nodes that become empty. Returns the freed bytes, or
+/// `None` if the item is not present.
 fn remove<T: Eq + Hash>(
     node: &mut Node<T>,
     mut levels: Levels<'_>,
     item: &T,
     hasher: &FixedState,
-) -> bool {
-    match levels.next() {
-        None => node.items.remove(item, hasher),
-        Some(Level::Literal(token)) => {
-            let Some(child) = node.children.get_mut(token) else { return false };
-            let removed = remove(child, levels, item, hasher);
-            if removed && child.is_empty() {
-                node.children.remove(token);
-            }
-            removed
-        }
-        Some(Level::One) => remove_branch(&mut node.one, levels, item, hasher),
-        Some(Level::Any) => remove_branch(&mut node.any, levels, item, hasher),
+) -> Option<usize> {
+    let Some(level) = levels.next() else { return remove_item(&mut node.items, item, hasher) };
+    let child = match level {
+        Level::Literal(token) => node.children.get_mut(Token::new(token, hasher))?,
+        Level::One => node.one.as_deref_mut()?,
+        Level::Any => node.any.as_deref_mut()?,
+    };
+    let freed = remove(child, levels, item, hasher)?;
+    if !child.is_empty() {
+        return Some(freed);
     }
-}
-
-fn remove_branch<T: Eq + Hash>(
-    branch: &mut Option<Box<Node<T>>>,
-    levels: Levels<'_>,
-    item: &T,
-    hasher: &FixedState,
-) -> bool {
-    let Some(child) = branch else { return false };
-    let removed = remove(child, levels, item, hasher);
-    if removed && child.is_empty() {
-        *branch = None;
+    match level {
+        Level::Literal(token) => node.children.remove(Token::new(token, hasher), hasher),
+        Level::One => node.one = None,
+        Level::Any => node.any = None,
     }
-    removed
+    Some(freed + node_bytes::<T>(level))
 }
 
 /// Reports the matches of the remaining tokens below `node`, whose path contains no `#`.
 fn walk<'a, T, F: FnMut(&'a T)>(
     node: &'a Node<T>,
-    mut tokens: Tokens<'_>,
+    tokens: &[Token<'_>],
     hasher: &FixedState,
     report: &mut F,
 ) {
@@ -301,17 +385,17 @@ fn walk<'a, T, F: FnMut(&'a T)>(
         if any.is_leaf() {
             any.items.as_slice().iter().for_each(&mut *report);
         } else {
-            walk_multi_level(any, tokens.clone(), hasher, report);
+            walk_multi_level(any, tokens, hasher, report);
         }
     }
-    let Some(token) = tokens.next() else {
+    let Some((token, rest)) = tokens.split_first() else {
         return node.items.as_slice().iter().for_each(report);
     };
-    if let Some(child) = node.children.get(token) {
-        walk(child, tokens.clone(), hasher, report);
+    if let Some(child) = node.children.get(*token) {
+        walk(child, rest, hasher, report);
     }
     if let Some(child) = &node.one {
-        walk(child, tokens, hasher, report);
+        walk(child, rest, hasher, report);
     }
 }
 
@@ -321,7 +405,7 @@ fn walk<'a, T, F: FnMut(&'a T)>(
 /// it is entered only once. Any other node is entered at most once per token, from its only parent.
 fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
     start: &'a Node<T>,
-    tokens: Tokens<'_>,
+    tokens: &[Token<'_>],
     hasher: &FixedState,
     report: &mut F,
 ) {
@@ -333,7 +417,7 @@ fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
     for token in tokens {
         next.clear();
         for node in live.iter().chain(&loops.nodes) {
-            next.extend(node.children.get(token));
+            next.extend(node.children.get(*token));
             next.extend(node.one.as_deref());
         }
         for node in &next {
@@ -365,6 +449,34 @@ impl<'a, T> MultiLevelNodes<'a, T> {
             }
             self.nodes.push(node);
             at = node.any.as_deref();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn memory_stays_within_its_bound_and_returns_to_zero(
+            pairs in prop::collection::vec(("[a-l*#](\\.[ab*#]){0,2}", 0_u8..3), 0..100),
+        ) {
+            let filter = |key: &str| Filter::amqp(key.as_bytes()).unwrap();
+            let mut index = FilterIndex::default();
+            for (key, item) in &pairs {
+                let before = index.memory();
+                let bound = FilterIndex::<u8>::memory_bound(&filter(key));
+                let added = index.insert(&filter(key), *item);
+                prop_assert!(added || index.memory() == before);
+                prop_assert!(index.memory() <= before + bound);
+            }
+            for (key, item) in &pairs {
+                index.remove(&filter(key), item);
+            }
+            prop_assert_eq!(index.memory(), 0);
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::budget::heap_bytes;
 use crate::subject::Subject;
 
 /// A namespace of subjects with its own bindings: the exchange shared by all protocols, or a named
@@ -35,6 +36,11 @@ impl Exchange {
     pub fn name(&self) -> Option<&str> {
         self.0.as_deref()
     }
+
+    /// Returns the approximate heap memory of the name in bytes.
+    pub fn memory(&self) -> usize {
+        heap_bytes(self.name().map_or(0, str::len))
+    }
 }
 
 /// The destination of a published message.
@@ -50,6 +56,16 @@ impl Address {
     /// Returns the address of a subject in the shared exchange.
     pub fn shared(subject: Subject) -> Self {
         Self::Subject(Exchange::SHARED, subject)
+    }
+
+    /// Returns the approximate heap memory of the address in bytes.
+    pub fn memory(&self) -> usize {
+        match self {
+            Self::Subject(exchange, subject) => {
+                exchange.memory() + heap_bytes(subject.as_bytes().len())
+            }
+            Self::Queue(name) => heap_bytes(name.len()),
+        }
     }
 }
 
@@ -122,6 +138,28 @@ impl Record {
         self.key.as_ref().map_or(0, Bytes::len)
             + self.value.as_ref().map_or(0, Bytes::len)
             + headers
+    }
+
+    /// Returns the approximate heap memory of the record in bytes. Unlike [`Record::size`], it
+    /// includes the properties and the overhead of each header.
+    pub fn memory(&self) -> usize {
+        let of = |bytes: &Option<Bytes>| heap_bytes(bytes.as_ref().map_or(0, Bytes::len));
+        let of_header = |header: &Header| heap_bytes(header.name.len()) + of(&header.value);
+        let of_death = |death: &Death| {
+            size_of::<Death>() + heap_bytes(death.queue.len()) + death.address.memory()
+        };
+        let properties = self.properties.as_deref().map_or(0, |properties| {
+            size_of::<Properties>()
+                + of(&properties.content_type)
+                + of(&properties.correlation)
+                + of(&properties.message_id)
+                + properties.reply_to.as_ref().map_or(0, Address::memory)
+                + properties.raw.as_ref().map_or(0, |raw| heap_bytes(raw.block.len()))
+                + properties.deaths.iter().map(of_death).sum::<usize>()
+        });
+        let headers = self.headers.len() * size_of::<Header>()
+            + self.headers.iter().map(of_header).sum::<usize>();
+        of(&self.key) + of(&self.value) + headers + properties
     }
 }
 

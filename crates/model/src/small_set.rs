@@ -74,6 +74,8 @@ impl<T: Eq + Hash> SmallSet<T> {
                     && let Some(last) = items.pop()
                 {
                     *self = Self::One(last);
+                } else if items.len() <= items.capacity() / 4 {
+                    items.shrink_to_fit();
                 }
                 true
             }

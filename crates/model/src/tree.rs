@@ -21,6 +21,9 @@ use bytes::{BufMut, BytesMut};
 use crate::filter::{Filter, Level, WildcardScope};
 use crate::subject::{INBOX, Subject};
 
+/// The bytes of subject and filter that count as one more visit towards a scan limit.
+const VISIT_BYTES: usize = 512;
+
 /// A map from [`Subject`] to `V`, in the order of tokens.
 #[derive(Clone, Debug)]
 pub struct SubjectTree<V> {
@@ -127,9 +130,12 @@ impl<'a, V> Iterator for Matching<'a, V> {
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.done && self.remaining > 0 {
-            self.remaining -= 1;
-            if let Some(found) = self.step() {
-                return Some(found);
+            let found = self.step();
+            let bytes =
+                self.filter.text().len() + self.last.map_or(0, |last| last.as_bytes().len());
+            self.remaining = self.remaining.saturating_sub(1 + bytes / VISIT_BYTES);
+            if found.is_some() {
+                return found;
             }
         }
         None
@@ -137,7 +143,8 @@ impl<'a, V> Iterator for Matching<'a, V> {
 }
 
 impl<'a, V> Matching<'a, V> {
-    /// Stops the scan after visiting `count` subjects, regardless of how many of them match.
+    /// Stops the scan after visiting `count` subjects, regardless of how many of them match. A
+    /// visit counts several times if the subject or the filter is long.
     #[must_use]
     pub fn scan_limit(self, count: usize) -> Self {
         Self { remaining: count, ..self }
@@ -382,6 +389,15 @@ mod tests {
             count += 1;
         }
         count
+    }
+
+    #[test]
+    fn scan_limit_counts_long_subjects_several_times() {
+        let subject = |n| Bytes::from(format!("{n:0>width$}", width = 9 * VISIT_BYTES));
+        let tree: SubjectTree<u32> =
+            (0..50).map(|n| (Subject::from_canonical(subject(n)).unwrap(), n)).collect();
+        let all = Filter::everything(WildcardScope::All);
+        assert_eq!(tree.matching(&all, None).scan_limit(100).count(), 10);
     }
 
     #[test]

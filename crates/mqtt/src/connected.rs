@@ -590,7 +590,9 @@ impl Connected {
             let streams = self.streams.as_slice().iter().map(offset).collect();
             let takeover =
                 self.outbound.as_mut().map(|inner| inner.take_state()).unwrap_or_default();
-            Handover(Box::new(TakeoverState { streams, ..takeover }))
+            let state = TakeoverState { streams, ..takeover };
+            let bytes = state.memory();
+            Handover(Box::new(state), bytes)
         });
         cx.out.send_oneway(Request::DetachSession(DetachSession {
             expiry: Some(self.expiry),

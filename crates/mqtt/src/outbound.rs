@@ -259,6 +259,11 @@ fn is_shared(
 }
 
 impl Outgoing {
+    /// Returns the approximate memory in bytes if no other receiver shares the message.
+    pub(crate) fn retained_bytes(&self) -> usize {
+        size_of::<Self>() + self.message.memory()
+    }
+
     pub(crate) fn new(delivery: &Delivery, options: DeliveryOptions) -> Self {
         let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
         let message = Arc::clone(&delivery.message);
@@ -826,6 +831,11 @@ impl Outbound {
 }
 
 impl InFlight {
+    /// Returns the approximate memory of the exchange and its message in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>() + self.outgoing.as_ref().map_or(0, Outgoing::retained_bytes)
+    }
+
     /// Converts the entry to the state in which the next connection inherits it, or drops it.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {

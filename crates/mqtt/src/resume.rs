@@ -33,6 +33,15 @@ pub(crate) struct TakeoverState {
 }
 
 impl TakeoverState {
+    /// Returns the approximate memory of the state in bytes. Shared messages count in full, because
+    /// the other receivers can release them at any time.
+    pub(crate) fn memory(&self) -> usize {
+        let in_flight: usize = self.in_flight.iter().map(InFlight::memory).sum();
+        let pending: usize = self.pending.iter().map(|outgoing| outgoing.retained_bytes()).sum();
+        let offsets: usize = self.streams.iter().map(|(_, all)| size_of_val(&all[..])).sum();
+        size_of::<Self>() + in_flight + pending + offsets
+    }
+
     /// Returns `true` if no QoS 1 or 2 message was ever sent or queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.last_id == 0 && self.in_flight.is_empty() && self.pending.is_empty()

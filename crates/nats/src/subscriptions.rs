@@ -100,10 +100,11 @@ impl Subscriptions {
         self.by_sid.len()
     }
 
-    /// Returns the approximate memory use in bytes, without the filters, which the broker accounts
-    /// for.
+    /// Returns the approximate memory use in bytes, without the text of the filters, which the
+    /// broker accounts for.
     pub(crate) fn memory(&self) -> usize {
-        self.by_number.allocation_size() + self.by_sid.allocation_size() + self.sid_bytes
+        let tables = self.by_number.allocation_size() + self.by_sid.allocation_size();
+        tables + self.sid_bytes + self.by_filter.memory()
     }
 
     /// Adds a subscription. Returns `None` if the sid is in use, which nats-server ignores, or if

@@ -48,6 +48,16 @@ pub trait Coordinator: Send {
     /// Handles the expiry of the deadline.
     fn on_timeout(&mut self, now: Now, out: &mut Effects);
 
+    /// Returns the approximate memory of the state in bytes, without its stored rows. The call must
+    /// be cheap.
+    fn memory_bytes(&self) -> usize {
+        0
+    }
+
+    /// Sets the bytes by which the next command can grow the state and its rows. The coordinator
+    /// rejects a command that needs more.
+    fn set_available_memory(&mut self, _bytes: usize) {}
+
     /// Returns the committed offsets of all groups in a stable order, for lag monitoring.
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {
         Box::new(std::iter::empty())

@@ -46,6 +46,11 @@ impl Message {
             Address::Queue(_) => None,
         }
     }
+
+    /// Returns the approximate memory of the message in bytes, without its cached frames.
+    pub fn memory(&self) -> usize {
+        size_of::<Self>() + self.address.memory() + self.record.memory()
+    }
 }
 
 /// Caches up to two encodings of a message, so that fan-out encodes it only once.

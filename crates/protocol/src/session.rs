@@ -174,8 +174,8 @@ pub enum Close {
 }
 
 /// State passed from one connection to the next connection of the same session. It is opaque to the
-/// broker.
-pub struct Handover(pub Box<dyn Any + Send>);
+/// broker. The second field is its approximate memory in bytes.
+pub struct Handover(pub Box<dyn Any + Send>, pub usize);
 
 impl fmt::Debug for Handover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

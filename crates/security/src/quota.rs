@@ -22,6 +22,9 @@ pub struct Quota {
     /// Maximum bytes in the streams that a user owns. For a tenant, all its stored data counts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
+    /// Maximum bytes of memory that a tenant uses. Users and roles cannot have this limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
     /// Maximum connection attempts per client and minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connects: Option<u64>,
@@ -52,6 +55,7 @@ impl Quota {
             streams: None,
             queues: None,
             stored_bytes: None,
+            memory_bytes: None,
             ..self
         }
     }
@@ -79,6 +83,7 @@ impl Quota {
             streams: choose(self.streams, other.streams),
             queues: choose(self.queues, other.queues),
             stored_bytes: choose(self.stored_bytes, other.stored_bytes),
+            memory_bytes: choose(self.memory_bytes, other.memory_bytes),
             connects: choose(self.connects, other.connects),
             subscriptions: choose(self.subscriptions, other.subscriptions),
             messages_in: choose(self.messages_in, other.messages_in),

@@ -13,9 +13,9 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::state::query::Search;
 use storage::{
-    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health, LogId,
-    Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, Table,
-    WriteBatch,
+    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health,
+    IndexMemory, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    SubjectSpan, Table, WriteBatch,
 };
 
 use crate::fs::vfs::{Lock, Vfs};
@@ -330,6 +330,10 @@ impl Engine for JournalEngine {
 
     fn pending_bytes(&self) -> u64 {
         self.read_state.counters.pending_bytes.load(Ordering::Relaxed)
+    }
+
+    fn index_memory(&self, tenant: u32) -> IndexMemory {
+        self.read_state.state().index_memory(tenant)
     }
 
     fn stats(&self) -> EngineStats {

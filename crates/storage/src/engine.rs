@@ -474,6 +474,18 @@ pub struct Reference {
 /// caller's thread. It must not block or call the engine.
 pub type CommitCallback = Box<dyn FnOnce(Result<Committed, SubmitError>) + Send>;
 
+/// The estimated memory of a tenant's part of an engine's index, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IndexMemory {
+    /// Table rows and cursors.
+    pub rows: u64,
+    /// The subject tables of logs.
+    pub subjects: u64,
+    /// Queue references, producers and deduplication ids. For tenant 0, it includes the logs and
+    /// extents of all tenants.
+    pub other: u64,
+}
+
 /// Counters for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
@@ -750,6 +762,10 @@ pub trait Engine: Send + Sync + fmt::Debug {
 
     /// Returns the bytes of submitted writes that are not yet committed. This call is cheap.
     fn pending_bytes(&self) -> u64;
+
+    /// Estimates the memory of one tenant's part of the index. Tenant 0 is the namespace without a
+    /// prefix, and a [`crate::TenantEngine`] presents its own namespace as that. The call is cheap.
+    fn index_memory(&self, tenant: u32) -> IndexMemory;
 
     /// Waits for all submitted writes, syncs them and rejects further writes. Reads still work.
     fn close(&self);

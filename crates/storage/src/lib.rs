@@ -18,6 +18,7 @@
 pub mod engine;
 mod format;
 pub mod memory;
+mod namespace;
 pub mod ranges;
 pub mod state;
 pub mod suite;

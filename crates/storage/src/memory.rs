@@ -12,8 +12,9 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::engine::{
-    Bounds, CommitCallback, CursorState, Engine, EngineStats, LogId, Offset, ReadError, ReadLimits,
-    Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
+    Bounds, CommitCallback, CursorState, Engine, EngineStats, IndexMemory, LogId, Offset,
+    ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
+    Table, WriteBatch,
 };
 
 use crate::state::planner::{PlanStep, Planner};
@@ -180,6 +181,10 @@ impl Engine for MemoryEngine {
         let commits = self.committer.lock().unwrap_or_else(PoisonError::into_inner).commits;
         let bytes = self.state().memory_bytes();
         EngineStats { commits, metrics: vec![memory_metric(bytes)], ..EngineStats::default() }
+    }
+
+    fn index_memory(&self, tenant: u32) -> IndexMemory {
+        self.state().index_memory(tenant)
     }
 
     fn close(&self) {

@@ -37,7 +37,7 @@ pub use self::log::{DeletedOffsets, Extent, LocatedBatch, StoredRef};
 use self::log::{Log, Reader, RowStatus};
 use self::log_table::LogTable;
 pub use self::memory_usage::memory_metric;
-use self::memory_usage::{MemoryUsage, adjust};
+use self::memory_usage::{EntryKind, MemoryUsage};
 use self::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
 use self::offset_set::block_of;
 use self::producers::ProducerState;
@@ -228,13 +228,13 @@ impl<P: Location> State<P> {
 
     /// Changes the state of a producer, possibly evicting other producers.
     fn with_producer(&mut self, id: LogId, producer: i64, change: impl FnOnce(&mut ProducerState)) {
-        let over_budget = self.usage.producers >= PRODUCERS_MAX;
+        let over_budget = self.usage.total(EntryKind::Producer) >= PRODUCERS_MAX;
         let log = self.log_mut(id);
         let before = log.extra().producers.len();
         let (window, removed) = log.producer(producer, over_budget);
         change(window);
         let after = log.extra().producers.len();
-        adjust(&mut self.usage.producers, before, after);
+        self.usage.adjust(id, EntryKind::Producer, before, after);
         self.dirty.add(RowKey::Producer(id, producer));
         self.dirty.extend(removed.into_iter().map(|removed| RowKey::Producer(id, removed)));
     }
@@ -247,7 +247,7 @@ impl<P: Location> State<P> {
         let inserted = log.insert(meta, location, false);
         let slots = if inserted { log.index_subjects(meta) } else { Vec::new() };
         let after = log.subjects.heap_subjects();
-        adjust(&mut self.usage.subjects, before, after);
+        self.usage.adjust(meta.log, EntryKind::Subject, before, after);
         if !inserted {
             return;
         }
@@ -271,14 +271,14 @@ impl<P: Location> State<P> {
         }
         keys.into_iter().for_each(|key| self.dirty.mark(key));
         for (index, id) in &meta.dedup_ids {
-            let over_budget = self.usage.dedup_ids >= DEDUP_IDS_MAX;
+            let over_budget = self.usage.total(EntryKind::DedupId) >= DEDUP_IDS_MAX;
             let extra = self.log_mut(meta.log).extra_mut();
             let before = extra.dedup.seen.len();
             let offset = meta.base + u64::from(*index);
             let window = extra.policy.dedup_window_ms;
             let removed = extra.dedup.push((*id, offset), meta.appended_ms, window, over_budget);
             let after = extra.dedup.seen.len();
-            adjust(&mut self.usage.dedup_ids, before, after);
+            self.usage.adjust(meta.log, EntryKind::DedupId, before, after);
             self.dirty.add(RowKey::DedupId(meta.log, *id));
             self.dirty.extend(removed.into_iter().map(|id| RowKey::DedupId(meta.log, id)));
         }
@@ -298,7 +298,7 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(meta.log) else { return };
         let before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, true);
-        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
         if inserted {
             self.note_segment(segment_id, meta);
             // The batch may have been freed before the checkpoint. Its bytes are already subtracted
@@ -307,7 +307,7 @@ impl<P: Location> State<P> {
             let (bytes, before) = (log.bytes, log.subjects.heap_subjects());
             let _ = log.free((meta.base, meta.last + 1));
             log.bytes = bytes;
-            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+            self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
         }
     }
 
@@ -348,7 +348,7 @@ impl<P: Location> State<P> {
                 self.dirty.add(RowKey::Refs(id, touched));
             }
         }
-        adjust(&mut self.usage.refs, before, refs.len());
+        self.usage.adjust(id, EntryKind::Ref, before, refs.len());
         self.log_mut(id).extra_mut().refs = refs;
     }
 
@@ -357,7 +357,7 @@ impl<P: Location> State<P> {
             return;
         }
         let new = self.log_mut(queue).extra_mut().refs.insert(queue_offset, reference).is_none();
-        self.usage.refs += u64::from(new);
+        self.usage.adjust(queue, EntryKind::Ref, 0, usize::from(new));
         if let Some(log) = self.logs.get_mut(reference.log) {
             log.add_ref(reference.offset);
         }
@@ -410,7 +410,7 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(id) else { return };
         let before = log.subjects.heap_subjects();
         let swept = log.subjects.sweep(log.row.first);
-        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         for removed in swept {
             self.dirty.add(RowKey::Subject(id, removed));
         }
@@ -455,7 +455,7 @@ impl<P: Location> State<P> {
         removed.extend(producers);
         removed.extend(log.extra().dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
         if !log.extra().producers.is_empty() {
-            adjust(&mut self.usage.producers, log.extra().producers.len(), 0);
+            self.usage.adjust(id, EntryKind::Producer, log.extra().producers.len(), 0);
             log.extra_mut().producers.clear();
         }
         self.dirty.extend(removed);
@@ -473,10 +473,10 @@ impl<P: Location> State<P> {
             self.changed(id);
             if let Some(log) = self.logs.remove(id) {
                 let extra = log.extra();
-                adjust(&mut self.usage.subjects, log.subjects.heap_subjects(), 0);
-                adjust(&mut self.usage.producers, extra.producers.len(), 0);
-                adjust(&mut self.usage.dedup_ids, extra.dedup.seen.len(), 0);
-                adjust(&mut self.usage.refs, extra.refs.len(), 0);
+                self.usage.adjust(id, EntryKind::Subject, log.subjects.heap_subjects(), 0);
+                self.usage.adjust(id, EntryKind::Producer, extra.producers.len(), 0);
+                self.usage.adjust(id, EntryKind::DedupId, extra.dedup.seen.len(), 0);
+                self.usage.adjust(id, EntryKind::Ref, extra.refs.len(), 0);
             }
         }
     }
@@ -539,6 +539,8 @@ impl<P: Location> State<P> {
             },
             None => self.cursors.remove(&key),
         };
+        let (existed, exists) = (usize::from(before.is_some()), usize::from(state.is_some()));
+        self.usage.adjust(id, EntryKind::Cursor, existed, exists);
         self.dirty.add(RowKey::Cursor(name.clone(), id));
         if state.is_none() && before.is_none() {
             return;
@@ -562,7 +564,8 @@ impl<P: Location> State<P> {
             return;
         }
         self.log_mut(id).move_floor(&name, None, Some(state.floor));
-        self.cursors.insert((name, id), state);
+        let new = self.cursors.insert((name, id), state).is_none();
+        self.usage.adjust(id, EntryKind::Cursor, 0, usize::from(new));
     }
 
     /// Iterates over the positions of all cursors on a log.
@@ -598,7 +601,7 @@ impl<P: Location> State<P> {
                 return;
             }
             let Some(reference) = log.extra_mut().refs.remove(queue_offset) else { continue };
-            self.usage.refs -= 1;
+            self.usage.adjust(queue, EntryKind::Ref, 1, 0);
             self.dirty.add(RowKey::Refs(queue, refs_block(*queue_offset)));
             let Some(log) = self.logs.get_mut(reference.log) else { continue };
             if log.remove_ref(reference.offset) {
@@ -627,17 +630,17 @@ impl<P: Location> State<P> {
         let clean = match value {
             Some(value) => {
                 let row = Row { value: Bytes::copy_from_slice(value), dirty: true };
-                self.usage.add_row(key.len(), value.len());
+                self.usage.add_row(table, key, value.len());
                 match rows.get_mut(key) {
                     Some(existing) => {
-                        self.usage.remove_row(key.len(), existing.value.len());
+                        self.usage.remove_row(table, key, existing.value.len());
                         !std::mem::replace(existing, row).dirty
                     }
                     None => rows.insert(Bytes::copy_from_slice(key), row).is_none(),
                 }
             }
             None => rows.remove(key).is_some_and(|row| {
-                self.usage.remove_row(key.len(), row.value.len());
+                self.usage.remove_row(table, key, row.value.len());
                 !row.dirty
             }),
         };
@@ -651,7 +654,7 @@ impl<P: Location> State<P> {
             self.loading.insert(table.into(), Vec::new());
         }
         if let Some(rows) = self.loading.get_mut(table) {
-            self.usage.add_row(key.len(), value.len());
+            self.usage.add_row(table, &key, value.len());
             rows.push((key, Row { value, dirty: false }));
         }
     }
@@ -667,7 +670,7 @@ impl<P: Location> State<P> {
         let touched = log.extent_from(range.0).filter(|extent| extent.base < range.1);
         let before = log.subjects.heap_subjects();
         let removed = log.free(range);
-        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         if removed.is_empty() {
             self.touched_files.extend(touched.map(|extent| extent.file));
             return;
@@ -834,7 +837,7 @@ impl<P: Location> State<P> {
         {
             let before = log.subjects.heap_subjects();
             log.subjects.remove_if_idle(slot, first);
-            adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+            self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         }
     }
 }

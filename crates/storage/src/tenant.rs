@@ -17,15 +17,12 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::engine::{
-    Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, LogId, Offset, Op,
-    ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
-    Table, WriteBatch,
+    Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, IndexMemory,
+    LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan,
+    SubmitError, Table, WriteBatch,
 };
+use crate::namespace::{LOG_BITS, ROWS};
 
-/// The table that stores the rows of all tenants.
-const ROWS: Table = "parts";
-/// The number of bits of a log id that are local to the tenant.
-const LOG_BITS: u32 = 40;
 /// The first byte of a tenant's cursor names.
 const CURSOR: u8 = b't';
 
@@ -272,6 +269,11 @@ impl Engine for TenantEngine {
     /// Returns the pending bytes of the whole shared engine.
     fn pending_bytes(&self) -> u64 {
         self.engine.pending_bytes()
+    }
+
+    fn index_memory(&self, tenant: u32) -> IndexMemory {
+        debug_assert_eq!(tenant, 0, "tenants are not nested");
+        self.engine.index_memory(self.number)
     }
 
     /// Closes the whole shared engine.

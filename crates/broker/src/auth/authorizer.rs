@@ -16,6 +16,7 @@ use std::sync::{Arc, RwLock};
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use meta::Stream;
+use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::{Address, Exchange};
 use model::render;
@@ -46,6 +47,15 @@ struct ConnectionAuth {
 }
 
 impl ConnectionAuth {
+    /// Estimates the memory of the entry in bytes, without the values that a user's connections
+    /// share.
+    fn memory(&self) -> usize {
+        let of = |principal: &Arc<Principal>| {
+            heap_bytes(size_of::<Principal>()) + heap_bytes(principal.client.len())
+        };
+        slot_bytes::<(ConnId, Self)>() + self.principal.as_ref().map_or(0, of)
+    }
+
     /// Returns the user name, or `None` for an anonymous or unauthenticated client.
     fn user(&self) -> Option<Arc<str>> {
         let identity = &self.principal.as_ref()?.identity;
@@ -125,6 +135,8 @@ struct AuthState {
     restricted: usize,
     /// Whether a client may be denied messages in a queue that it can consume.
     any_consume_deny: bool,
+    /// The estimated memory of `connections` in bytes.
+    memory: usize,
 }
 
 impl AuthState {
@@ -133,6 +145,7 @@ impl AuthState {
     }
 
     fn insert(&mut self, conn: ConnId, auth: ConnectionAuth) {
+        self.memory += auth.memory();
         self.restricted += usize::from(auth.is_restricted());
         self.any_consume_deny |= has_deny(&auth.permissions, Action::Consume);
         if let (Some(name), Some(principal)) = (auth.counted_user(), &auth.principal) {
@@ -154,6 +167,7 @@ impl AuthState {
 
     /// Removes a connection from the counters.
     fn uncount(&mut self, auth: &ConnectionAuth) {
+        self.memory -= auth.memory();
         self.restricted -= usize::from(auth.is_restricted());
         let Some(user) = auth.counted_user() else { return };
         self.authenticated -= 1;
@@ -471,6 +485,11 @@ impl Authorizer {
         self.read(|state| {
             state.connections.get(&conn).map_or(state.anonymous_quota, |auth| *auth.quota)
         })
+    }
+
+    /// Estimates the memory of the authentication state of all connections in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.read(|state| state.memory) + self.inboxes.memory()
     }
 
     /// Returns the quota that all users of the tenant share.

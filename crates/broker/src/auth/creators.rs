@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use meta::row::Writer;
+use model::budget::{heap_bytes, slot_bytes};
 use protocol::{BindTarget, Binding, ConnId};
 use security::{Action, Permissions};
 use storage::{Engine, Op};
@@ -81,6 +82,19 @@ pub(crate) struct Creators {
     by_key: HashMap<Bytes, (Arc<Creator>, bool)>,
     /// The distinct creators, by their encoded principals.
     distinct: HashMap<Bytes, CreatorUsage>,
+    /// The estimated memory of both maps in bytes.
+    memory: usize,
+}
+
+fn route_memory(key: &[u8]) -> usize {
+    slot_bytes::<(Bytes, (Arc<Creator>, bool))>() + heap_bytes(key.len())
+}
+
+/// Estimates the memory of a creator, which has its principal both encoded and decoded.
+fn creator_memory(row: &[u8]) -> usize {
+    /// The entry, the identity and the compiled permissions of a typical user.
+    const CREATOR: usize = 1024;
+    CREATOR + 2 * row.len()
 }
 
 impl Creators {
@@ -129,6 +143,8 @@ impl Creators {
             checked: None,
         });
         usage.routes += 1;
+        self.memory += usize::from(usage.routes == 1) * creator_memory(&usage.creator.row);
+        self.memory += usize::from(!self.by_key.contains_key(&key)) * route_memory(&key);
         let creator = usage.creator.clone();
         if let Some((replaced, _)) = self.by_key.insert(key, (creator.clone(), stored)) {
             self.release(&replaced);
@@ -139,6 +155,7 @@ impl Creators {
     /// Removes the entry of a deleted route.
     pub(crate) fn remove(&mut self, RouteKey(key): RouteKey, ops: &mut Vec<Op>) {
         let Some((creator, stored)) = self.by_key.remove(&key) else { return };
+        self.memory -= route_memory(&key);
         self.release(&creator);
         ops.extend(stored.then_some(Op::Remove { table: table::CREATORS, key }));
     }
@@ -148,7 +165,13 @@ impl Creators {
         usage.routes -= 1;
         if usage.routes == 0 {
             self.distinct.remove(&creator.row);
+            self.memory -= creator_memory(&creator.row);
         }
+    }
+
+    /// Estimates the memory of all entries in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
     }
 
     pub(crate) fn get(&self, key: &RouteKey) -> Option<&Arc<Creator>> {

@@ -18,6 +18,7 @@ use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
+use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, FilterToken};
 use model::record::Exchange;
 use model::subject::{INBOX, Subject};
@@ -78,6 +79,12 @@ struct Claims {
     owners: HashMap<Bytes, (Arc<str>, usize)>,
     /// The inbox of each subscription, by connection and subscription number.
     by_subscription: BTreeMap<(ConnId, u32), Bytes>,
+    /// The estimated memory of all claims in bytes.
+    memory: usize,
+}
+
+fn claim_memory(name: &[u8]) -> usize {
+    slot_bytes::<[Bytes; 4]>() + heap_bytes(name.len())
 }
 
 impl Claims {
@@ -88,6 +95,7 @@ impl Claims {
 
     fn release(&mut self, subscription: (ConnId, u32)) {
         let Some(name) = self.by_subscription.remove(&subscription) else { return };
+        self.memory -= claim_memory(&name);
         let Some((_, count)) = self.owners.get_mut(&name) else { return };
         *count -= 1;
         if *count == 0 {
@@ -127,6 +135,7 @@ impl Inboxes {
             claims.release(subscription);
             if claims.owner(&inbox).is_none_or(|owner| *owner == user) {
                 claims.owners.entry(inbox.name.clone()).or_insert((user, 0)).1 += 1;
+                claims.memory += claim_memory(&inbox.name);
                 claims.by_subscription.insert(subscription, inbox.name);
             }
         });
@@ -144,6 +153,11 @@ impl Inboxes {
                 claims.release(subscription);
             }
         });
+    }
+
+    /// Estimates the memory of all claims in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.claims.read().expect("lock is not poisoned").memory
     }
 
     fn update(&self, change: impl FnOnce(&mut Claims)) {

@@ -7,6 +7,7 @@ use protocol::{
 };
 
 use super::handle::BrokerHandle;
+use super::handlers::admission::Lifetime;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
@@ -20,6 +21,7 @@ use crate::event::{BrokerEvent, EventKind, TimerEvent};
 use crate::fan_out::LogCommit;
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
+use crate::queues::clients::CONSUMER_BYTES;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::request_context::RequestContext;
 use crate::retained::RetainedEvent;
@@ -112,7 +114,12 @@ impl BrokerHandle {
             | Request::Coordinator(_)
             | Request::InitProducerId) => {
                 let mut state = broker.lock();
+                // Acknowledgements are on the message path and add no state.
+                let before = (!matches!(other, Request::Settle(_))).then(|| state.state_memory(cx));
                 state.request(cx, reply_to, other);
+                if let Some(before) = before {
+                    state.account_request(cx, conn, before);
+                }
             }
         }
         self.run_deferred(cx);
@@ -153,6 +160,7 @@ impl BrokerHandle {
             EventKind::CursorsPersisted(flush, error) => {
                 broker.lock().on_flushed(cx, *flush, error.as_ref())
             }
+            EventKind::Cleanup(_) => broker.lock().continue_cleanup(cx),
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
             EventKind::Queue(event) => broker.lock().on_queue_event(cx, event),
@@ -362,16 +370,17 @@ impl BrokerState {
                 };
                 cx.reply(reply_to, reply);
             }
-            Request::Consume(consume) => self.consume(cx, reply_to, consume),
+            Request::Consume(consume) => match self.admit(cx, Lifetime::Connection, CONSUMER_BYTES)
+            {
+                Ok(()) => self.consume(cx, reply_to, consume),
+                Err(error) => cx.reject(reply_to, error),
+            },
             Request::Cancel(number) => {
                 self.cancel(cx, conn, number);
                 cx.reply(reply_to, Reply::Done);
             }
             Request::SetPrefetch { prefetch_id, size } => {
-                self.connections.register(conn);
-                self.queues.set_prefetch(conn, prefetch_id, size);
-                self.resume_if_ready(cx, conn);
-                cx.reply(reply_to, Reply::Done);
+                self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
             Request::Pull(pull) => self.pull(cx, reply_to, &pull),
             Request::OpenCursor(open) => self.open_cursor(cx, reply_to, open),
@@ -380,6 +389,8 @@ impl BrokerState {
             }
             Request::CloseCursor(close) => self.close_cursor(cx, reply_to, close),
             Request::Coordinator(command) => {
+                let available = self.available_memory(cx, conn);
+                self.coordinators.set_available_memory(available);
                 self.coordinators.on_command(cx, &mut self.timers, reply_to, command)
             }
             Request::InitProducerId => self.producers.allocate(cx, reply_to),

@@ -23,4 +23,7 @@ pub struct BrokerHandle {
     pub(crate) fan_outs: FanOuts,
     /// Connections whose authentication is in progress.
     pub(crate) authenticating: HashSet<ConnId>,
+    /// The bytes that this worker's publishes may have added to the engine's index since it last
+    /// measured the index.
+    pub(crate) unmeasured_bytes: usize,
 }

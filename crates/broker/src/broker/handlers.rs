@@ -4,10 +4,12 @@
 //! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage
 //! without holding it.
 
+pub(crate) mod admission;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;
 pub(crate) mod authorize_session;
+pub(crate) mod cleanup;
 pub(crate) mod commit;
 pub(crate) mod connection;
 pub(crate) mod dead_letter;

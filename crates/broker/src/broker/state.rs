@@ -11,6 +11,7 @@ use protocol::{ConnId, SecureRandom};
 use storage::{LogId, Op};
 
 use crate::auth::creators::Creators;
+use crate::cleanup::CleanupQueue;
 use crate::connections::ConnectionStates;
 use crate::consumers::SharedConsumers;
 use crate::context::durable_timers::DurableTimers;
@@ -62,6 +63,7 @@ pub(crate) struct BrokerState {
     pub(super) retention: AgeRetention,
     pub(super) compactor: Compactor,
     pub(super) pins: PinLimiter,
+    pub(super) cleanup: CleanupQueue,
     pub(super) owners: ResourceOwners,
     pub(super) creators: Creators,
     pub(super) connect_rate: ConnectRateLimiter,
@@ -109,6 +111,7 @@ impl BrokerState {
             retention: AgeRetention::default(),
             compactor: Compactor::default(),
             pins: PinLimiter::default(),
+            cleanup: CleanupQueue::default(),
             owners,
             creators: Creators::default(),
             connect_rate: ConnectRateLimiter::default(),

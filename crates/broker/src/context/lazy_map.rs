@@ -28,6 +28,11 @@ impl<K, V> LazyMap<K, V> {
         self.0.iter_mut().flat_map(|map| map.iter_mut()).map(|(key, value)| (key, value.as_mut()))
     }
 
+    /// Removes all entries and returns them in key order.
+    pub(crate) fn take_all(&mut self) -> Vec<(K, Box<V>)> {
+        self.0.take().into_iter().flat_map(|map| *map).collect()
+    }
+
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }

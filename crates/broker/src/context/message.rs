@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
-use protocol::Message;
+use protocol::{Message, Publish, StreamRef};
 pub(crate) use protocol::{detach, detached, detached_address};
 use storage::{StoredBatch, batch};
 
@@ -14,6 +14,28 @@ use storage::{StoredBatch, batch};
 pub(crate) fn matched_in(message: &Message) -> Option<(Exchange, &Subject)> {
     let Address::Subject(exchange, subject) = &message.address else { return None };
     Some((if subject.is_private() { exchange.clone() } else { Exchange::SHARED }, subject))
+}
+
+/// Copies the address and the record of a publish so that they do not reference a read buffer.
+pub(crate) fn detach_publish(publish: &mut Publish) {
+    let mut message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
+    detach(&mut message);
+    (publish.to, publish.record) = (message.address, message.record);
+}
+
+/// Copies the name of a stream so that it does not reference a read buffer.
+pub(crate) fn detach_stream(stream: &mut StreamRef) {
+    if let StreamRef::Name(name) = stream {
+        *name = Bytes::copy_from_slice(name);
+    }
+}
+
+/// Estimates the heap memory of a reference to a stream in bytes.
+pub(crate) fn stream_ref_memory(stream: &StreamRef) -> usize {
+    match stream {
+        StreamRef::Name(name) => model::budget::heap_bytes(name.len()),
+        StreamRef::Id(_) => 0,
+    }
 }
 
 /// Decodes a record that is stored outside a batch, such as in a table row. The record consists of

@@ -73,6 +73,10 @@ counters! {
     publishes_rejected,
     /// Messages not retained because a limit on retained messages was reached.
     retained_messages_rejected,
+    /// Requests rejected because they needed too much long-lived memory or matching work.
+    state_requests_rejected,
+    /// Delayed wills and in-memory session states discarded at a disconnect for lack of memory.
+    session_states_discarded,
     /// Messages dropped because a queue or a session had no memory left.
     dropped,
     /// Records deleted by purge requests.

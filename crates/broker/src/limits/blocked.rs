@@ -61,7 +61,7 @@ impl BlockedPublishes {
         publish: Publish,
         limit: usize,
     ) -> bool {
-        let bytes = publish.record.size() + OVERHEAD;
+        let bytes = publish.record.memory() + publish.to.memory() + OVERHEAD;
         let conn_bytes = self.map.get(&conn).map_or(0, |all| all.values().map(|w| w.bytes).sum());
         if conn_bytes + bytes > CONN_BYTES_MAX || self.bytes + bytes > limit {
             return false;

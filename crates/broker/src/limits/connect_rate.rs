@@ -1,5 +1,6 @@
 //! Limits how often each client id can connect (generic cell rate algorithm).
 
+use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,16 +12,17 @@ const WINDOW: Duration = Duration::from_secs(60);
 const CLIENTS_MAX: usize = 16_384;
 
 /// The theoretical arrival time of each client: every connect advances it by the period divided by
-/// the limit.
+/// the limit. The keys are hashes, because a client id can have 64 KiB.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectRateLimiter(HashMap<Bytes, Instant>);
+pub(crate) struct ConnectRateLimiter(HashMap<u64, Instant>);
 
 impl ConnectRateLimiter {
     /// Counts a connect. Returns `false`, without counting it, if the client has already used its
     /// `limit` connects for the period.
     pub(crate) fn try_connect(&mut self, client: &Bytes, limit: u64, now: Instant) -> bool {
         let each = WINDOW / u32::try_from(limit.max(1)).unwrap_or(u32::MAX);
-        let until = self.0.get(client).map_or(now, |until| now.max(*until)) + each;
+        let client = self.0.hasher().hash_one(client);
+        let until = self.0.get(&client).map_or(now, |until| now.max(*until)) + each;
         if until > now + WINDOW {
             return false;
         }
@@ -28,7 +30,7 @@ impl ConnectRateLimiter {
             self.0.retain(|_, until| *until > now);
         }
         if self.0.len() < CLIENTS_MAX {
-            self.0.insert(Bytes::copy_from_slice(client), until);
+            self.0.insert(client, until);
         }
         true
     }

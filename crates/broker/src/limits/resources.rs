@@ -16,19 +16,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use meta::Stream;
-use model::budget::{MemoryAccount, MemoryBudget, PressureLevel};
+use model::budget::{MemoryAccount, MemoryClass, PressureLevel};
 use protocol::RequestError;
-use storage::{Health, LogId, SubmitError};
+use storage::{Engine, Health, LogId, SubmitError};
 
+use super::memory::{Priority, available};
 use crate::context::Context;
 
 /// Number of consecutive healthy checks after which publishing resumes, if a write failed as
 /// disk-full but the engine never reported itself full.
 const HEALTHY_CHECKS: u8 = 5;
+/// The percentage of the memory quota that the subjects of stored messages can always use.
+const SUBJECTS_SHARE: u64 = 20;
 /// The reasons why publishing is blocked, as shown to the operator.
 pub(crate) const DISK_FULL: &str = "the disk of the data directory is full";
 pub(crate) const STORAGE_FAILED: &str = "a write or fsync in the data directory failed";
-pub(crate) const LOW_MEMORY: &str = "memory usage is over 90 % of the budget";
+pub(crate) const LOW_MEMORY: &str = "memory usage is over 90 % of the budget or of the quota";
 pub(crate) const OVER_QUOTA: &str = "the tenant has reached its storage quota";
 // Ordered by severity, so that `fetch_max` keeps the worse state.
 const HEALTH_GOOD: u8 = 0;
@@ -51,6 +54,10 @@ pub(crate) struct ResourceMonitor {
     over_quota: AtomicBool,
     /// At least one stream owner has reached its storage quota.
     owner_over_quota: AtomicBool,
+    /// The storage engine's index has no memory for further subjects.
+    subjects_full: AtomicBool,
+    /// There is no memory for further rows of session state.
+    session_state_full: AtomicBool,
     /// Whether clients have been told that publishing is blocked.
     publishing_blocked: AtomicBool,
     /// The last sequence number assigned to a publish that can block.
@@ -69,6 +76,8 @@ impl ResourceMonitor {
             low_memory: AtomicBool::new(false),
             over_quota: AtomicBool::new(false),
             owner_over_quota: AtomicBool::new(false),
+            subjects_full: AtomicBool::new(false),
+            session_state_full: AtomicBool::new(false),
             publishing_blocked: AtomicBool::new(false),
             next_sequence: AtomicU64::new(0),
             overloaded_workers: AtomicU64::new(0),
@@ -89,7 +98,7 @@ impl ResourceMonitor {
     /// possible.
     pub(crate) fn memory_error(&self) -> Option<RequestError> {
         let low_memory = self.low_memory.load(Ordering::Relaxed)
-            || self.budget.level() >= PressureLevel::RejectPublishes;
+            || self.budget.pressure() >= PressureLevel::RejectPublishes;
         low_memory.then_some(RequestError::ResourceExhausted)
     }
 
@@ -107,7 +116,7 @@ impl ResourceMonitor {
     /// memory is low.
     pub(crate) fn should_drop_transient(&self) -> bool {
         self.low_memory.load(Ordering::Relaxed)
-            || self.budget.level() >= PressureLevel::DropTransient
+            || self.budget.pressure() >= PressureLevel::DropTransient
     }
 
     /// Returns `true` if clients should be told that publishing is blocked.
@@ -118,7 +127,7 @@ impl ResourceMonitor {
     /// Returns `true` if the delivery of retained messages should wait. No message is skipped.
     pub(crate) fn should_postpone_retained(&self) -> bool {
         self.overloaded_workers.load(Ordering::Relaxed) != 0
-            || self.budget.level() >= PressureLevel::RejectPublishes
+            || self.budget.pressure() >= PressureLevel::RejectPublishes
     }
 
     /// Records whether a worker is overloaded.
@@ -177,7 +186,7 @@ impl ResourceMonitor {
                 self.health.store(HEALTH_GOOD, Ordering::Relaxed);
             }
         }
-        let level = self.budget.level();
+        let level = self.budget.pressure();
         if level >= PressureLevel::RejectPublishes {
             self.low_memory.store(true, Ordering::Relaxed);
         } else if level < PressureLevel::DropTransient {
@@ -187,6 +196,28 @@ impl ResourceMonitor {
 
     pub(crate) fn budget(&self) -> &Arc<MemoryAccount> {
         &self.budget
+    }
+
+    /// Charges the tenant's part of the storage engine's index to its account.
+    pub(crate) fn measure_index(&self, engine: &dyn Engine) {
+        let (account, index) = (&self.budget, engine.index_memory(0));
+        account.set_long_lived(MemoryClass::State, index.rows + index.subjects);
+        account.set_usage(MemoryClass::State, index.other);
+        let subjects_full = index.subjects > account.quota() / 100 * SUBJECTS_SHARE
+            && account.long_lived_usage() > account.quota() / 2;
+        self.subjects_full.store(subjects_full, Ordering::Relaxed);
+        let session_state_full = available(account, Priority::Essential) == 0;
+        self.session_state_full.store(session_state_full, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if messages with a subject that their log does not have yet are rejected.
+    pub(crate) fn are_subjects_full(&self) -> bool {
+        self.subjects_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if sessions cannot store further state.
+    pub(crate) fn is_session_state_full(&self) -> bool {
+        self.session_state_full.load(Ordering::Relaxed)
     }
 
     /// Records whether the tenant, and whether any of its users, has reached its storage quota.
@@ -203,10 +234,12 @@ impl ResourceMonitor {
 /// Memory estimates that are expensive to compute and are therefore updated periodically.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MemoryUsage {
-    /// Bytes used by sessions and shared consumers.
+    /// Bytes used by the buffered and unacknowledged messages of sessions and shared consumers.
     pub(crate) sessions: usize,
-    /// Bytes used by the subscriptions, consumers and unacknowledged deliveries of connections.
-    pub(crate) subscriptions: usize,
+    /// Bytes used by the unacknowledged deliveries of queues.
+    pub(crate) unacked: usize,
+    /// The number of rejected requests that has been logged.
+    pub(crate) logged_rejections: u64,
 }
 
 /// Returns the size of a stream's logs, including pinned records.
@@ -216,7 +249,7 @@ pub(crate) fn stored_bytes(cx: &impl Context, stream: &Stream) -> u64 {
 }
 
 /// Logs a change of the reason for blocking, with the remedy.
-pub(crate) fn log_blocked_change(before: Option<&str>, now: Option<&str>, budget: &MemoryBudget) {
+pub(crate) fn log_blocked_change(before: Option<&str>, now: Option<&str>, budget: &MemoryAccount) {
     match now {
         Some(DISK_FULL) => tracing::error!(
             "publishing blocked: {DISK_FULL}; free disk space or lower the streams' max_bytes \
@@ -234,8 +267,11 @@ pub(crate) fn log_blocked_change(before: Option<&str>, now: Option<&str>, budget
         Some(why) => tracing::warn!(
             used = budget.used(),
             limit = budget.limit(),
-            "publishing blocked: {why}; raise memory.budget, or check the memory metrics \
-                 for the cause; publishing resumes automatically below 80 %"
+            tenant_used = budget.usage(),
+            tenant_quota = budget.quota(),
+            "publishing blocked: {why}; raise memory.budget or the tenant's memory_bytes, or \
+                 check the memory metrics for the cause; publishing resumes automatically \
+                 below 80 %"
         ),
         None => {
             let before = before.unwrap_or_default();

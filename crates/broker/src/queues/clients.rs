@@ -10,6 +10,11 @@ use super::Queues;
 use super::entry::QueueEntry;
 use crate::context::ids::QueueId;
 
+/// The memory of a consumer, in the state of its connection and of its queue.
+pub(crate) const CONSUMER_BYTES: usize = 224;
+/// The memory of a prefetch window.
+pub(crate) const WINDOW_BYTES: usize = 32;
+
 /// State that only consumers need. It is allocated on first use.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerState {
@@ -21,6 +26,14 @@ pub(crate) struct ConsumerState {
     pub(super) unsettled: HashMap<DeliveryTag, UnackedDelivery>,
     /// The unacknowledged deliveries that the session carried over from an earlier connection.
     pub(super) inherited: Vec<DeliveryTag>,
+}
+
+impl ConsumerState {
+    fn memory(&self) -> usize {
+        2 * size_of::<Self>()
+            + self.consumers.len() * CONSUMER_BYTES
+            + self.windows.len() * WINDOW_BYTES
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,7 +108,13 @@ impl Queues {
 
     /// Sets the size of a prefetch window. A size of 0 means no limit.
     pub(crate) fn set_prefetch(&mut self, conn: ConnId, window: u32, size: u32) {
+        self.client_bytes += usize::from(!self.has_prefetch(conn, window)) * WINDOW_BYTES;
         self.clients.entry(conn).windows.entry(window).or_default().size = size;
+    }
+
+    /// Returns whether the connection has a prefetch window with this id.
+    pub(crate) fn has_prefetch(&self, conn: ConnId, window: u32) -> bool {
+        self.clients.get(conn).is_some_and(|client| client.windows.contains_key(&window))
     }
 
     /// Creates a prefetch window, unless the connection has it already.
@@ -129,18 +148,16 @@ impl Queues {
 
     /// Drops the state of a closed connection, whose consumers were removed before.
     pub(crate) fn remove_connection(&mut self, conn: ConnId) {
-        self.clients.0.remove(&conn);
+        let windows = self.clients.0.remove(&conn).map_or(0, |client| client.windows.len());
+        self.client_bytes = self.client_bytes.saturating_sub(windows * WINDOW_BYTES);
     }
 
-    /// Estimates the memory that consumers and unacknowledged deliveries use, in bytes.
-    pub(crate) fn client_memory(&self) -> usize {
+    /// Measures the state of all connections. Returns the memory of their unacknowledged deliveries
+    /// in bytes, which is not long-lived.
+    pub(crate) fn measure_clients(&mut self) -> usize {
         /// Size of an unacknowledged delivery, including unused capacity of its map.
         const UNACKED: usize = 2 * size_of::<(DeliveryTag, UnackedDelivery)>();
-        let of = |client: &ConsumerState| {
-            size_of::<ConsumerState>()
-                + client.unsettled.len() * UNACKED
-                + (client.consumers.len() + client.windows.len()) * 32
-        };
-        self.clients.0.values().map(|client| of(client)).sum()
+        self.client_bytes = self.clients.0.values().map(|client| client.memory()).sum();
+        self.clients.0.values().map(|client| client.unsettled.len() * UNACKED).sum()
     }
 }

@@ -6,7 +6,7 @@ use protocol::{
 };
 use storage::Op;
 
-use super::clients::QueueClients;
+use super::clients::{CONSUMER_BYTES, QueueClients};
 use super::entry::load_entry;
 use super::{Queue, QueueEvent, QueueTimer, Queues, settle_op};
 use crate::connections::ConnectionStates;
@@ -19,6 +19,9 @@ use crate::streams::reader::LoadResult;
 
 /// Maximum number of consumers per connection.
 const CONSUMERS_MAX: usize = 65_536;
+/// Maximum number of consumers that one connection has on one queue, because choosing a consumer
+/// can visit all of them. It allows one for each of the 2,047 channels of an AMQP connection.
+const CONSUMERS_PER_QUEUE_MAX: usize = 2_048;
 
 #[derive(Debug)]
 pub(super) struct QueueConsumer {
@@ -54,8 +57,8 @@ impl QueueConsumers {
     fn add(&mut self, consumer: QueueConsumer, exclusive: bool) {
         self.exclusive = exclusive;
         self.had_one = true;
-        self.all.push(consumer);
-        self.all.sort_by_key(|c| std::cmp::Reverse(c.priority));
+        let at = self.all.partition_point(|other| other.priority >= consumer.priority);
+        self.all.insert(at, consumer);
     }
 
     /// Returns the next consumer for a message, among the highest-priority consumers that have
@@ -116,10 +119,15 @@ impl Queues {
         if queue.consumers.exclusive || (consume.exclusive && conflicts) {
             return cx.reject(reply_to, RequestError::InUse);
         }
-        if self.clients.entry(conn).consumers.len() >= CONSUMERS_MAX {
+        let own = self.clients.entry(conn).consumers.len();
+        if own >= CONSUMERS_MAX {
             return cx.reject(reply_to, RequestError::Limit("consumers per connection"));
         }
         let queue = self.get_mut(id).expect("the name index has only live ids");
+        let on_queue = || queue.consumers.all.iter().filter(|other| other.conn == conn).count();
+        if own >= CONSUMERS_PER_QUEUE_MAX && on_queue() >= CONSUMERS_PER_QUEUE_MAX {
+            return cx.reject(reply_to, RequestError::Limit("consumers per connection and queue"));
+        }
         let consumer = QueueConsumer {
             conn,
             number: consume.number,
@@ -128,6 +136,7 @@ impl Queues {
             windows: consume.prefetch_ids,
         };
         queue.consumers.add(consumer, consume.exclusive);
+        self.client_bytes += CONSUMER_BYTES;
         self.clients.entry(conn).consumers.insert(consume.number, id);
         cx.reply(reply_to, Reply::Subscribed);
         self.dispatch(cx, timers, connections, id);
@@ -235,8 +244,11 @@ impl Queues {
 
     /// Removes the consumers that `is_leaving` selects, by connection and number, from a queue.
     pub(crate) fn drop_consumers(&mut self, id: QueueId, is_leaving: impl Fn(ConnId, u32) -> bool) {
-        let Some(queue) = self.get_mut(id) else { return };
+        let Some(queue) = self.map.get_mut(&id) else { return };
+        let before = queue.consumers.len();
         queue.consumers.all.retain(|consumer| !is_leaving(consumer.conn, consumer.number));
+        let freed = (before - queue.consumers.len()) * CONSUMER_BYTES;
+        self.client_bytes = self.client_bytes.saturating_sub(freed);
         if queue.consumers.all.is_empty() {
             queue.consumers.exclusive = false;
         }

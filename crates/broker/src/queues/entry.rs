@@ -17,7 +17,7 @@ const UNKNOWN: i64 = i64::MIN;
 /// The message does not expire.
 const NEVER: i64 = i64::MAX;
 /// Estimated size of a message without its data.
-const MESSAGE_OVERHEAD: usize = 512;
+const MESSAGE_OVERHEAD: usize = 256;
 
 /// One message in a queue.
 #[derive(Clone, Debug)]
@@ -134,7 +134,7 @@ impl QueueEntry {
 
     /// Returns the size of the in-memory message, or 0 if there is none.
     pub(super) fn resident(&self) -> usize {
-        self.message.as_ref().map_or(0, |m| m.record.size())
+        self.message.as_ref().map_or(0, |message| message.memory())
     }
 
     /// Returns the bytes that the entry counts towards the limit for transient messages.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hashbrown::HashMap;
-use model::budget::{MemoryAccount, MemoryClass};
+use model::budget::{MemoryAccount, MemoryClass, heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::{Exchange, Record};
 use model::subject::Subject;
@@ -21,6 +21,7 @@ use storage::Op;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::principal::Principal;
 use crate::context::tables::table;
+use crate::limits::memory::{Priority, available};
 use crate::routing::target::hash;
 
 /// Maximum share of the memory budget for retained messages, in percent.
@@ -28,6 +29,8 @@ const BUDGET_SHARE: u64 = 25;
 /// Maximum number of subjects examined per page. The reader holds the broker lock, and few subjects
 /// may match.
 const SCAN_MAX: usize = 1024;
+/// The bytes by which a retained message can grow while there is no memory for new ones.
+const GROWTH_BYTES: usize = 256;
 /// Maximum number of expired messages removed per tick.
 const EXPIRE_MAX: usize = 10_000;
 /// The order of a message that has no row. It is the highest, so no client publish replaces it.
@@ -86,14 +89,28 @@ impl RetainedStore {
         subject: &Subject,
         record: &Record,
     ) -> bool {
-        if record.payload().is_empty() {
+        let has_memory = |bytes| bytes <= available(&self.budget, Priority::Bulk);
+        let is_clearing = record.payload().is_empty();
+        if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {
             return true;
         }
         let values = self.values.read().expect("lock is not poisoned");
         let present = values.exchanges.get(exchange).and_then(|tree| tree.get(subject)?.counted());
+        if is_clearing {
+            return present.is_some() || has_memory(tombstone_memory(subject));
+        }
         let replaced = present.map_or(0, |message| retained_size(subject, &message.record));
+        let freed = present.map_or(0, |message| retained_memory(subject, &message.record));
+        // The row is a second copy. A message can always be replaced by one of about its size.
+        let grown = retained_memory(subject, record).saturating_sub(freed);
         (present.is_some() || values.count < self.limits.max_messages)
             && values.bytes - replaced + retained_size(subject, record) <= self.limits.max_bytes
+            && (has_memory(2 * grown) || (present.is_some() && self.can_grow(grown)))
+    }
+
+    /// Returns `true` if an existing message can grow by `bytes` although new ones are rejected.
+    fn can_grow(&self, bytes: usize) -> bool {
+        bytes == 0 || (bytes <= GROWTH_BYTES && available(&self.budget, Priority::Essential) > 0)
     }
 
     /// Registers a write that sets or clears a retained message. `end` must follow.
@@ -160,7 +177,7 @@ impl RetainedStore {
         });
         let tree = tree.collect();
         values.exchanges.insert(exchange, tree);
-        self.budget.set_usage(MemoryClass::Retained, values.bytes as u64);
+        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
     }
 
     /// Sets a retained message, or clears it with `None`. A message that was published before the
@@ -188,20 +205,24 @@ impl RetainedStore {
             Some(message) => {
                 values.count(self.expiry_of(&message.record), exchange, subject, &message.record);
             }
-            None => values.cleared[0].push((exchange.clone(), subject.detached())),
+            None => {
+                values.memory += tombstone_memory(subject);
+                values.cleared[0].push((exchange.clone(), subject.detached()));
+            }
         }
         let value = RetainedValue { order, sequence: values.sequence, message, principal };
         let tree = values.exchanges.entry_ref(exchange).or_default();
         if let Some(old) = tree.insert(subject, value) {
             self.uncount(values, subject, &old);
         }
-        self.budget.set_usage(MemoryClass::Retained, values.bytes as u64);
+        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
     }
 
     /// Removes a replaced or expired message from the accounting.
     fn uncount(&self, values: &mut RetainedIndex, subject: &Subject, old: &RetainedValue) {
         let Some(message) = old.counted() else { return };
         values.bytes -= retained_size(subject, &message.record);
+        values.memory -= retained_memory(subject, &message.record);
         values.count -= 1;
         if let Some(end) = self.expiry_of(&message.record) {
             values.expiries.remove(&(end, old.sequence));
@@ -228,7 +249,7 @@ impl RetainedStore {
                 self.uncount(values, subject, &old);
             }
         }
-        self.budget.set_usage(MemoryClass::Retained, values.bytes as u64);
+        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
         remove(expired.iter().map(|(exchange, subject)| retained_key(exchange, subject)).collect());
     }
 
@@ -238,11 +259,13 @@ impl RetainedStore {
         let values = &mut *values;
         let older = std::mem::take(&mut values.cleared[0]);
         for (exchange, subject) in std::mem::replace(&mut values.cleared[1], older) {
+            values.memory -= tombstone_memory(&subject);
             let Some(tree) = values.exchanges.get_mut(&exchange) else { continue };
             if tree.get(&subject).is_some_and(|value| value.message.is_none()) {
                 tree.remove(&subject);
             }
         }
+        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
     }
 
     /// Returns the current sequence number. A subscription created now receives later messages
@@ -306,6 +329,8 @@ struct RetainedIndex {
     sequence: u64,
     count: usize,
     bytes: usize,
+    /// The estimated memory of the messages and tombstones in bytes, without their rows.
+    memory: usize,
     exchanges: HashMap<Exchange, SubjectTree<RetainedValue>>,
     /// Messages that expire, keyed by expiry time and sequence number.
     expiries: BTreeMap<(i64, u64), (Exchange, Subject)>,
@@ -317,6 +342,7 @@ impl RetainedIndex {
     /// Accounts for the message with the latest sequence number, which expires at `end`.
     fn count(&mut self, end: Option<i64>, exchange: &Exchange, subject: &Subject, record: &Record) {
         self.bytes += retained_size(subject, record);
+        self.memory += retained_memory(subject, record);
         self.count += 1;
         if let Some(end) = end {
             self.expiries.insert((end, self.sequence), (exchange.clone(), subject.detached()));
@@ -366,6 +392,28 @@ fn subject_hash(exchange: &Exchange, subject: &Subject) -> u64 {
 
 fn retained_size(subject: &Subject, record: &Record) -> usize {
     record.size() + subject.as_bytes().len()
+}
+
+/// Estimates the memory of a retained message in bytes, without its row.
+fn retained_memory(subject: &Subject, record: &Record) -> usize {
+    /// The largest payload that a cached frame contains.
+    const FRAME_PAYLOAD: usize = 1024;
+    let (name, content) = (heap_bytes(subject.as_bytes().len()), record.memory());
+    // Receivers cache a frame in the message if it has more than a payload. A message that can
+    // expire is also listed by its expiry time.
+    let payload = record.value.as_ref().map_or(0, Bytes::len);
+    let has_frame = record.properties.is_some() || !record.headers.is_empty();
+    let frame = content - payload.saturating_sub(FRAME_PAYLOAD) + 2 * name;
+    slot_bytes::<(Subject, RetainedValue)>()
+        + heap_bytes(size_of::<Message>())
+        + 2 * name
+        + content
+        + if has_frame { frame } else { 0 }
+}
+
+/// Estimates the memory of the tombstone of a cleared message in bytes.
+fn tombstone_memory(subject: &Subject) -> usize {
+    2 * (slot_bytes::<(Subject, RetainedValue)>() + heap_bytes(subject.as_bytes().len()))
 }
 
 /// Returns the operation that stores a retained message, or removes it if the payload is empty.

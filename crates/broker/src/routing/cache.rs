@@ -1,12 +1,11 @@
 //! The per-worker cache of computed routes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
-use foldhash::fast::FixedState;
 use hashbrown::HashMap;
-use model::budget::{MemoryAccount, PressureLevel};
+use model::budget::{MemoryAccount, MemoryClass, PressureLevel, heap_bytes, slot_bytes};
 use model::record::Exchange;
 use model::subject::Subject;
 
@@ -17,40 +16,62 @@ use crate::context::ids::QueueId;
 const ROUTES_MAX: usize = 65_536;
 /// Maximum number of cached routes per worker under memory pressure.
 const ROUTES_MAX_LOW_MEMORY: usize = 4_096;
+/// Maximum share of the tenant's memory quota for the caches of all workers, in percent.
+const QUOTA_SHARE: u64 = 10;
+/// The number of routes up to which the tables keep their allocations when the cache is cleared.
+const KEPT_ROUTES: usize = 128;
+/// The cache is charged to the account in multiples of this many bytes, so that most misses do not
+/// touch the shared counters.
+const CHARGE_BYTES: usize = 16 * 1024;
+/// The memory of one entry of a table.
+const SLOT_BYTES: usize = slot_bytes::<(Subject, Arc<Route>)>();
 
 /// A cache of the routes of recently used subjects and queue names.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RouteCache {
     epoch: u64,
     len: usize,
-    shared: HashMap<Subject, Arc<Route>, FixedState>,
-    named: HashMap<Exchange, HashMap<Subject, Arc<Route>, FixedState>>,
-    queues: HashMap<Bytes, Arc<Route>, FixedState>,
+    /// The estimated memory of the routes, and the bytes that are charged to `account` for them.
+    bytes: usize,
+    charged: usize,
+    account: Arc<MemoryAccount>,
+    shared: HashMap<Subject, Arc<Route>>,
+    named: HashMap<Exchange, HashMap<Subject, Arc<Route>>>,
+    queues: HashMap<Bytes, Arc<Route>>,
 }
 
 impl RouteCache {
-    /// Returns the route of a subject, computing it on a cache miss.
+    /// Creates an empty cache that charges its memory to `account`.
+    pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
+        let (shared, named, queues) = Default::default();
+        Self { epoch: 0, len: 0, bytes: 0, charged: 0, account, shared, named, queues }
+    }
+
+    /// Returns the route of a subject, computing it on a cache miss. `workers` is the number of
+    /// caches that divide the memory among them.
     pub(crate) fn get(
         &mut self,
         router: &SharedRouter,
-        budget: &MemoryAccount,
+        workers: &AtomicU16,
         exchange: &Exchange,
         subject: &Subject,
         compute: impl FnOnce() -> Route,
     ) -> Arc<Route> {
-        self.evict_stale(router, budget);
+        self.evict_stale(router);
+        let cache =
+            if exchange.is_shared() { Some(&self.shared) } else { self.named.get(exchange) };
+        if let Some(route) = cache.and_then(|cache| cache.get(subject)) {
+            return route.clone();
+        }
+        // The first route of a private exchange also allocates a table.
+        let table = if exchange.is_shared() { 0 } else { 3 * SLOT_BYTES + exchange.memory() };
+        let route = Arc::new(Route { epoch: self.epoch, ..compute() });
+        self.reserve(workers, route.memory() + heap_bytes(subject.as_bytes().len()) + table);
         let cache = if exchange.is_shared() {
             &mut self.shared
         } else {
             self.named.entry_ref(exchange).or_default()
         };
-        if let Some(route) = cache.get(subject) {
-            return route.clone();
-        }
-        self.len += 1;
-        router.cached_routes.fetch_add(1, Ordering::Relaxed);
-        let route = compute();
-        let route = Arc::new(Route { epoch: self.epoch, ..route });
         cache.insert(subject.detached(), route.clone());
         route
     }
@@ -59,36 +80,73 @@ impl RouteCache {
     pub(crate) fn of_queue(
         &mut self,
         router: &SharedRouter,
-        budget: &MemoryAccount,
+        workers: &AtomicU16,
         name: &Bytes,
         find: impl FnOnce() -> Option<QueueId>,
     ) -> Arc<Route> {
-        self.evict_stale(router, budget);
+        self.evict_stale(router);
         if let Some(route) = self.queues.get(name) {
             return route.clone();
         }
         // A miss is not cached, because creating a queue does not invalidate routes.
         let Some(queue) = find() else { return Arc::default() };
-        self.len += 1;
-        router.cached_routes.fetch_add(1, Ordering::Relaxed);
         let route = Arc::new(Route { queues: vec![queue], ..Route::default() });
+        self.reserve(workers, route.memory() + heap_bytes(name.len()));
         self.queues.insert(Bytes::copy_from_slice(name), route.clone());
         route
     }
 
-    /// Clears the cache if the routes are stale or the cache is full.
-    fn evict_stale(&mut self, router: &SharedRouter, budget: &MemoryAccount) {
+    /// Clears the cache if the router has changed.
+    fn evict_stale(&mut self, router: &SharedRouter) {
         let epoch = router.epoch();
-        let low_memory =
-            self.len >= ROUTES_MAX_LOW_MEMORY && budget.level() >= PressureLevel::ShrinkCaches;
-        if epoch == self.epoch && self.len < ROUTES_MAX && !low_memory {
-            return;
+        if epoch != self.epoch {
+            self.clear();
+            self.epoch = epoch;
         }
+    }
+
+    /// Accounts for a new route of `bytes` bytes, and clears the cache first if it is full. A route
+    /// that exceeds the limit by itself is still cached, because it is expensive to compute.
+    fn reserve(&mut self, workers: &AtomicU16, bytes: usize) {
+        let bytes = bytes + SLOT_BYTES;
+        if self.len >= ROUTES_MAX || (self.bytes + bytes > self.charged && self.is_full(workers)) {
+            self.clear();
+        }
+        self.len += 1;
+        self.bytes += bytes;
+        if self.bytes > self.charged {
+            self.charge(self.bytes.next_multiple_of(CHARGE_BYTES));
+        }
+    }
+
+    fn is_full(&self, workers: &AtomicU16) -> bool {
+        let workers = usize::from(workers.load(Ordering::Relaxed).max(1));
+        self.bytes >= self.account.share(QUOTA_SHARE, usize::MAX) / workers
+            || (self.len >= ROUTES_MAX_LOW_MEMORY
+                && self.account.pressure() >= PressureLevel::ShrinkCaches)
+    }
+
+    fn clear(&mut self) {
         self.shared.clear();
         self.named.clear();
         self.queues.clear();
-        router.cached_routes.fetch_sub(self.len as u64, Ordering::Relaxed);
-        self.len = 0;
-        self.epoch = epoch;
+        if self.len > KEPT_ROUTES {
+            (self.shared, self.named, self.queues) = Default::default();
+        }
+        (self.len, self.bytes) = (0, 0);
+        self.charge(self.charged.min(CHARGE_BYTES));
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        if bytes != self.charged {
+            self.account.adjust(MemoryClass::Routing, self.charged as u64, bytes as u64);
+            self.charged = bytes;
+        }
+    }
+}
+
+impl Drop for RouteCache {
+    fn drop(&mut self) {
+        self.charge(0);
     }
 }

@@ -2,14 +2,15 @@
 //! subscriptions to the same filter are not affected.
 
 use hashbrown::HashMap;
+use model::budget::slot_bytes;
 use model::filter::Filter;
 use model::record::Exchange;
 use protocol::ConnId;
 
 use crate::context::ids::SessionId;
 
-/// Minimum number of entries at which stale entries are swept.
-const SWEEP_AT: usize = 1_000;
+/// Minimum memory in bytes at which stale entries are swept.
+const SWEEP_AT: usize = 64 * 1024;
 
 /// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +26,9 @@ pub(crate) type SubscriptionKey = (SubscriptionOwner, u32);
 #[derive(Debug, Default)]
 pub(crate) struct ExclusiveFilters {
     owners: HashMap<(Exchange, Filter), SubscriptionKey>,
-    /// The number of entries after the last sweep.
+    /// The estimated memory of the entries in bytes.
+    memory: usize,
+    /// The memory after the last sweep.
     swept: usize,
 }
 
@@ -37,7 +40,29 @@ impl ExclusiveFilters {
         filter: &Filter,
         subscription: SubscriptionKey,
     ) {
-        self.owners.insert((exchange.clone(), filter.clone()), subscription);
+        self.insert((exchange.clone(), filter.clone()), subscription);
+    }
+
+    /// Estimates the memory of the entries in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// Removes the entries whose subscriptions have ended.
+    pub(crate) fn sweep(
+        &mut self,
+        is_subscribed: impl Fn(&(Exchange, Filter), SubscriptionKey) -> bool,
+    ) {
+        self.owners.retain(|key, owner| is_subscribed(key, *owner));
+        self.memory = self.owners.keys().map(|(_, filter)| entry_memory(filter)).sum();
+        self.swept = self.memory;
+    }
+
+    fn insert(&mut self, key: (Exchange, Filter), subscription: SubscriptionKey) {
+        let bytes = entry_memory(&key.1);
+        if self.owners.insert(key, subscription).is_none() {
+            self.memory += bytes;
+        }
     }
 
     /// Reserves a filter for a subscription. Returns `false` if another subscription has it.
@@ -55,11 +80,14 @@ impl ExclusiveFilters {
         if present.is_some_and(|present| present != subscription && is_subscribed(&key, present)) {
             return false;
         }
-        if self.owners.len() >= SWEEP_AT.max(2 * self.swept) {
-            self.owners.retain(|key, owner| is_subscribed(key, *owner));
-            self.swept = self.owners.len();
+        if self.memory >= SWEEP_AT.max(2 * self.swept) {
+            self.sweep(is_subscribed);
         }
-        self.owners.insert(key, subscription);
+        self.insert(key, subscription);
         true
     }
+}
+
+fn entry_memory(filter: &Filter) -> usize {
+    slot_bytes::<((Exchange, Filter), SubscriptionKey)>() + filter.memory()
 }

@@ -1,24 +1,36 @@
 //! The router finds the receivers of a message. Each exchange has one filter index, which holds
 //! subscriptions, durable sessions, bindings and stream captures.
 
+use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
+use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::index::FilterIndex;
 use model::record::Exchange;
 use model::subject::Subject;
 use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
 
+use super::cost::{CostEntry, MatchCost};
 use super::groups::is_deleted_when_unused;
+use super::headers::condition_steps;
 use super::target::TargetStream;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::random::next_random;
 
 /// Maximum number of capture leases. Views without a lease contain only persistent messages.
 const LEASES_MAX: usize = 100_000;
+/// The work of adding a message to a queue, in the steps of [`MatchCost`].
+pub(crate) const QUEUE_STEPS: u64 = 16;
+/// The work of passing a message to another exchange, without the matching there.
+pub(crate) const EXCHANGE_STEPS: u64 = 32;
+/// The memory of a live subscription in its connection's state and in its protocol session.
+const SUBSCRIPTION_BYTES: usize = 320;
+/// The memory of a member's entry in the list of its group.
+const MEMBER_BYTES: usize = 384;
 
 /// An entry of the filter index.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,6 +56,28 @@ pub(crate) struct LiveMode {
     pub(crate) manual_ack: bool,
     /// The connection's session has durable subscriptions, whose backlog must not be overtaken.
     pub(crate) follows_session: bool,
+}
+
+impl RouteTarget {
+    /// Estimates the memory of the copies that exist outside the index for an entry. Sessions and
+    /// the catalog count their own.
+    fn memory(&self, filter: &Filter) -> usize {
+        match self {
+            Self::Live { .. } => live_subscription_memory(filter, None),
+            Self::Member { group, .. } => live_subscription_memory(filter, Some(group.len())),
+            Self::Durable { .. }
+            | Self::Queue { .. }
+            | Self::Exchange { .. }
+            | Self::Capture(_) => 0,
+        }
+    }
+}
+
+/// Estimates the memory of a live subscription outside the index. `group` is the length of its
+/// group key.
+pub(crate) fn live_subscription_memory(filter: &Filter, group: Option<usize>) -> usize {
+    let member = group.map_or(0, |length| MEMBER_BYTES + 2 * heap_bytes(length));
+    SUBSCRIPTION_BYTES + 2 * filter.memory() + member
 }
 
 /// A member of a non-durable group. Members sort in the order in which they joined.
@@ -83,12 +117,36 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Estimates the memory of the route in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let numbers = |matched: &Matched| match matched {
+            Matched::One(_) => 0,
+            Matched::Many(numbers) => heap_bytes(size_of_val(&**numbers)),
+        };
+        let live = self.live.iter().map(|target| 2 * numbers(&target.matched));
+        let sessions = self.sessions.iter().map(|(_, matched)| numbers(matched));
+        let groups = self.groups.iter().map(|group| vec_bytes(&group.members));
+        let chained = self.chained.values().map(|route| route.memory());
+        heap_bytes(size_of::<Self>())
+            + vec_bytes(&self.live)
+            + vec_bytes(&self.groups)
+            + vec_bytes(&self.sessions)
+            + vec_bytes(&self.queues)
+            + vec_bytes(&self.conditional)
+            + self.chained.len() * slot_bytes::<(Exchange, Arc<Self>)>()
+            + live.chain(sessions).chain(groups).chain(chained).sum::<usize>()
+    }
+
     fn exchanges_by_headers(&self) -> impl Iterator<Item = Exchange> {
         self.conditional.iter().filter_map(|(_, next_hop)| match next_hop {
             BindingDestination::Exchange(exchange) => Some(exchange.clone()),
             BindingDestination::Queue(_) => None,
         })
     }
+}
+
+fn vec_bytes<T>(items: &Vec<T>) -> usize {
+    heap_bytes(items.capacity() * size_of::<T>())
 }
 
 /// A connection with its matching subscriptions.
@@ -118,11 +176,39 @@ pub(crate) enum BindingDestination {
     Exchange(Exchange),
 }
 
+/// The entries of one exchange.
+#[derive(Debug)]
+struct ExchangeRoutes {
+    index: FilterIndex<RouteTarget>,
+    cost: MatchCost,
+}
+
+impl Default for ExchangeRoutes {
+    fn default() -> Self {
+        // With a known seed, a client could choose filters whose hashes collide.
+        let seed = DefaultHashBuilder::default().hash_one(0);
+        Self { index: FilterIndex::seeded(seed), cost: MatchCost::default() }
+    }
+}
+
+impl ExchangeRoutes {
+    fn memory(&self) -> usize {
+        let own = if self.index.is_empty() { 0 } else { slot_bytes::<(Exchange, Self)>() };
+        own + self.index.memory() + self.cost.memory()
+    }
+}
+
 /// The filter indexes of all exchanges. The router is behind one lock, and every change increments
 /// the route epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Router {
-    exchanges: HashMap<Exchange, FilterIndex<RouteTarget>>,
+    exchanges: HashMap<Exchange, ExchangeRoutes>,
+    /// The number of bindings to each exchange that has any.
+    inbound: HashMap<Exchange, usize>,
+    /// The total cost of those exchanges, because one message can pass through all of them.
+    chained_steps: u64,
+    /// The estimated memory of the indexes, the live subscriptions and the leases in bytes.
+    memory: usize,
     conditions: HashMap<u64, Arc<HeaderMatch>>,
     streams: HashMap<u64, Arc<TargetStream>>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
@@ -132,32 +218,107 @@ pub(crate) struct Router {
 }
 
 impl Router {
+    /// Adds an entry. The condition of a header binding must have been set before.
     pub(crate) fn insert(
         &mut self,
         exchange: &Exchange,
         filter: &Filter,
         target: RouteTarget,
     ) -> bool {
-        self.exchanges.entry_ref(exchange).or_default().insert(filter, target)
+        let entry = CostEntry::routed(filter, self.weight(&target));
+        let routes = self.exchanges.entry_ref(exchange).or_default();
+        let (memory, steps) = (routes.memory(), routes.cost.total());
+        let (outside, next_hop) = (target.memory(filter), bound_exchange(&target).cloned());
+        if !routes.index.insert(filter, target) {
+            return false;
+        }
+        routes.cost.add(entry);
+        self.memory += routes.memory() - memory + outside;
+        if self.inbound.contains_key(exchange) {
+            self.chained_steps += routes.cost.total() - steps;
+        }
+        if let Some(next_hop) = next_hop {
+            self.chained_steps += self.unchained_steps(&next_hop);
+            *self.inbound.entry(next_hop).or_default() += 1;
+        }
+        true
     }
 
+    /// Removes an entry. The condition of a header binding must be cleared afterwards.
     pub(crate) fn remove(
         &mut self,
         exchange: &Exchange,
         filter: &Filter,
         target: &RouteTarget,
     ) -> bool {
-        let Some(index) = self.exchanges.get_mut(exchange) else { return false };
-        let removed = index.remove(filter, target);
-        if index.is_empty() {
+        let entry = CostEntry::routed(filter, self.weight(target));
+        let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
+        let (memory, steps) = (routes.memory(), routes.cost.total());
+        if !routes.index.remove(filter, target) {
+            return false;
+        }
+        routes.cost.remove(entry);
+        self.memory -= memory - routes.memory() + target.memory(filter);
+        if self.inbound.contains_key(exchange) {
+            self.chained_steps -= steps - routes.cost.total();
+        }
+        if routes.index.is_empty() {
             self.exchanges.remove(exchange);
         }
-        removed
+        if let Some(next_hop) = bound_exchange(target)
+            && let Some(count) = self.inbound.get_mut(next_hop)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.inbound.remove(next_hop);
+                self.chained_steps -= self.unchained_steps(next_hop);
+            }
+        }
+        true
+    }
+
+    /// Returns the steps that an entry costs for a matching message. A subscription has none: the
+    /// fan-out to connections is limited by their number, and by a limit for each of them.
+    fn weight(&self, target: &RouteTarget) -> u64 {
+        let condition = |id: &u64| self.conditions.get(id).map_or(0, |of| condition_steps(of));
+        match target {
+            RouteTarget::Queue { binding, .. } => QUEUE_STEPS + condition(binding),
+            RouteTarget::Exchange { binding, .. } => EXCHANGE_STEPS + condition(binding),
+            RouteTarget::Live { .. }
+            | RouteTarget::Member { .. }
+            | RouteTarget::Durable { .. }
+            | RouteTarget::Capture(_) => 0,
+        }
+    }
+
+    /// Returns the cost of an exchange, or 0 if it is already part of `chained_steps`.
+    fn unchained_steps(&self, exchange: &Exchange) -> u64 {
+        let routes = self.exchanges.get(exchange).filter(|_| !self.inbound.contains_key(exchange));
+        routes.map_or(0, |routes| routes.cost.total())
+    }
+
+    /// Returns `true` if a new entry keeps the cost of its exchange, and the total cost of the
+    /// exchanges that bindings lead to, within `limit` steps. An entry that raises neither always
+    /// fits. `next_hop` is the destination of a binding to an exchange.
+    pub(crate) fn fits(
+        &self,
+        exchange: &Exchange,
+        entry: CostEntry<'_>,
+        next_hop: Option<&Exchange>,
+        limit: u64,
+    ) -> bool {
+        let empty = MatchCost::default();
+        let cost = self.exchanges.get(exchange).map_or(&empty, |routes| &routes.cost);
+        let own = cost.increase(entry);
+        let own_chained = if self.inbound.contains_key(exchange) { own } else { 0 };
+        let chained = own_chained + next_hop.map_or(0, |next_hop| self.unchained_steps(next_hop));
+        let is_within = |before: u64, added: u64| added == 0 || before + added <= limit;
+        is_within(cost.total(), own) && is_within(self.chained_steps, chained)
     }
 
     /// Returns the number of entries over all exchanges.
     pub(crate) fn len(&self) -> usize {
-        self.exchanges.values().map(FilterIndex::len).sum()
+        self.exchanges.values().map(|routes| routes.index.len()).sum()
     }
 
     pub(crate) fn set_condition(&mut self, binding: u64, condition: HeaderMatch) {
@@ -193,6 +354,7 @@ impl Router {
             return None;
         }
         let lease = Arc::new(AtomicI64::new(0));
+        self.memory += lease_memory(subject);
         self.leases.insert(subject.detached(), lease.clone());
         Some(lease)
     }
@@ -208,7 +370,8 @@ impl Router {
     /// Removes the leases that have ended by `unix_ms`. Returns `true` if there were any.
     pub(crate) fn sweep_leases(&mut self, unix_ms: i64) -> bool {
         let before = self.leases.len();
-        self.leases.retain(|_, until| until.load(Ordering::Relaxed) > unix_ms);
+        let ended = self.leases.extract_if(|_, until| until.load(Ordering::Relaxed) <= unix_ms);
+        self.memory -= ended.map(|(subject, _)| lease_memory(&subject)).sum::<usize>();
         before != self.leases.len()
     }
 
@@ -271,8 +434,8 @@ impl Router {
         subject: &Subject,
         mut take: impl FnMut(SessionId, u32),
     ) {
-        let Some(index) = self.exchanges.get(exchange) else { return };
-        index.matches(subject, |target| {
+        let Some(routes) = self.exchanges.get(exchange) else { return };
+        routes.index.matches(subject, |target| {
             if let RouteTarget::Durable { session, number } = target {
                 take(*session, *number);
             }
@@ -306,8 +469,8 @@ impl Router {
         builder: &mut RouteBuilder,
     ) -> Vec<Exchange> {
         let mut next_hop = Vec::new();
-        let Some(index) = self.exchanges.get(exchange) else { return next_hop };
-        index.matches(subject, |target| match target {
+        let Some(routes) = self.exchanges.get(exchange) else { return next_hop };
+        routes.index.matches(subject, |target| match target {
             RouteTarget::Live { conn, number, no_local, mode } => {
                 builder.live.push((*conn, *number, *no_local, *mode))
             }
@@ -349,13 +512,30 @@ impl Router {
         subject: &Subject,
     ) -> Option<Arc<TargetStream>> {
         let mut stream = None;
-        self.exchanges.get(exchange)?.matches(subject, |target| {
+        self.exchanges.get(exchange)?.index.matches(subject, |target| {
             if let RouteTarget::Capture(id) = target {
                 stream = self.streams.get(id).cloned();
             }
         });
         stream
     }
+}
+
+/// Returns the exchange that an entry leads to.
+fn bound_exchange(target: &RouteTarget) -> Option<&Exchange> {
+    if let RouteTarget::Exchange { exchange, .. } = target { Some(exchange) } else { None }
+}
+
+/// Estimates the memory of a capture lease in bytes.
+pub(crate) fn lease_memory(subject: &Subject) -> usize {
+    slot_bytes::<(Subject, Arc<AtomicI64>)>()
+        + heap_bytes(size_of::<AtomicI64>())
+        + heap_bytes(subject.as_bytes().len())
+}
+
+/// Returns an upper bound on the memory that the index needs for a new entry.
+pub(crate) fn index_memory(filter: &Filter) -> usize {
+    FilterIndex::<RouteTarget>::memory_bound(filter)
 }
 
 #[derive(Default)]
@@ -417,17 +597,13 @@ pub(crate) struct SharedRouter {
     router: RwLock<Router>,
     /// Incremented when the router changes or a queue is deleted. Routes of other epochs are stale.
     epoch: AtomicU64,
-    /// Number of routes in the caches of all workers, for memory accounting.
-    pub(super) cached_routes: AtomicU64,
+    /// A copy of the router's memory estimate, which can be read without the lock.
+    memory: AtomicUsize,
 }
 
 impl SharedRouter {
     pub(crate) fn new() -> Self {
-        Self {
-            router: RwLock::default(),
-            epoch: AtomicU64::new(1),
-            cached_routes: AtomicU64::new(0),
-        }
+        Self { router: RwLock::default(), epoch: AtomicU64::new(1), memory: AtomicUsize::new(0) }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Router> {
@@ -438,6 +614,7 @@ impl SharedRouter {
     pub(crate) fn update<R>(&self, change: impl FnOnce(&mut Router) -> R) -> R {
         let mut router = self.router.write().expect("the router lock is not poisoned");
         let result = change(&mut router);
+        self.memory.store(router.memory, Ordering::Relaxed);
         self.invalidate();
         result
     }
@@ -451,24 +628,14 @@ impl SharedRouter {
         self.epoch.load(Ordering::Acquire)
     }
 
-    pub(crate) fn cached_routes(&self) -> u64 {
-        self.cached_routes.load(Ordering::Relaxed)
+    /// Estimates the memory of the indexes, the live subscriptions and the leases in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory.load(Ordering::Relaxed)
     }
 
     /// Returns the stream that currently captures `subject`.
     pub(crate) fn target_stream(&self, subject: &Subject) -> Option<Arc<TargetStream>> {
         self.read().target_stream(&Exchange::SHARED, subject)
-    }
-}
-
-/// Returns `true` if a message's routing headers satisfy a header binding.
-pub(crate) fn headers_match(condition: &HeaderMatch, headers: &[(Bytes, Bytes)]) -> bool {
-    let has = |(name, value): &(Bytes, Option<Bytes>)| {
-        headers.iter().any(|(n, v)| n == name && value.as_ref().is_none_or(|want| want == v))
-    };
-    match condition.mode {
-        HeaderMatchMode::All => condition.headers.iter().all(has),
-        HeaderMatchMode::Any => condition.headers.iter().any(has),
     }
 }
 
@@ -491,6 +658,29 @@ pub(crate) fn count_receivers(route: &Route, chained_routes: &[Arc<Route>], queu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn chained_exchanges_share_one_limit_until_they_are_unbound() {
+        let all = Filter::amqp(b"#").unwrap();
+        let [source, a, b] = ["source", "a", "b"].map(Exchange::named);
+        let mut router = Router::default();
+        let queue = |binding| RouteTarget::Queue { queue: QueueId(binding), binding };
+        for n in 0..10 {
+            router.insert(&a, &all, queue(n));
+            router.insert(&b, &all, queue(n));
+        }
+        let to_a = RouteTarget::Exchange { exchange: a.clone(), binding: 10 };
+        router.insert(&source, &all, to_a.clone());
+        let entry = CostEntry::routed(&all, EXCHANGE_STEPS);
+        assert!(!router.fits(&source, entry, Some(&b), 15 * QUEUE_STEPS));
+        router.remove(&source, &all, &to_a);
+        assert!(router.fits(&source, entry, Some(&b), 15 * QUEUE_STEPS));
+        for n in 0..10 {
+            router.remove(&a, &all, &queue(n));
+            router.remove(&b, &all, &queue(n));
+        }
+        assert_eq!((router.memory, router.chained_steps), (0, 0));
+    }
 
     #[test]
     fn filter_index_entry_is_small() {

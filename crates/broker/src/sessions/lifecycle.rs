@@ -70,7 +70,9 @@ impl Sessions {
         session.owner = Some(conn);
         session.attached = false;
         session.take_deadlines(id, ops);
+        let before = session.attachment_memory();
         session.drop_will(id, ops);
+        self.memory.adjust(before, session.attachment_memory());
         session.outstanding = 0;
         if session.persisted && !keeps_row {
             ops.push(session_row(id, session, None));
@@ -103,6 +105,7 @@ impl Sessions {
         // The messages in a handover are not authorized again, so a restricted client receives them
         // only if the policy has not changed since.
         let left = session.handover.take();
+        self.memory.adjust(left.as_ref().map_or(0, |left| left.1.1), 0);
         let left =
             left.filter(|left| left.0 == authorizer.epoch() || !authorizer.is_restricted(conn));
         reply.handover = left.map(|left| left.1);
@@ -121,13 +124,16 @@ impl Sessions {
         handover: Option<Box<(u64, Handover)>>,
         expiry: Option<Expiry>,
     ) -> bool {
-        let Some(session) = self.get_mut(id).filter(|session| session.owner == Some(conn)) else {
+        let Some(session) = self.map.get_mut(&id).filter(|session| session.owner == Some(conn))
+        else {
             return false;
         };
         session.owner = None;
         session.outstanding = 0;
         if session.attached {
+            let before = session.attachment_memory();
             session.handover = handover;
+            self.memory.adjust(before, session.attachment_memory());
         }
         if let Some(expiry) = expiry {
             session.expiry = expiry;

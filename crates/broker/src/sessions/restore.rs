@@ -122,6 +122,7 @@ impl Sessions {
                     (SubscriptionOwner::Session(id), number),
                 );
             }
+            self.memory.exact += durable.memory();
             session.subscriptions.insert(number, durable);
             true
         })?;

@@ -9,6 +9,7 @@ use storage::{LogId, Op};
 
 use super::Sessions;
 use super::cursor::SessionCursor;
+use super::memory::subscription_memory;
 use crate::context::ids::SessionId;
 use crate::context::tables::{session_cursor_name, session_key, table};
 use crate::routing::groups::group_key;
@@ -35,6 +36,12 @@ impl StoredSubscription {
         Some(group_key(self.group.as_ref()?, &self.filter))
     }
 
+    /// Estimates the memory of the subscription in bytes.
+    pub(super) fn memory(&self) -> usize {
+        let Self { filter, group, options_blob, since, .. } = self;
+        subscription_memory(filter, group.as_ref(), options_blob.len(), since.len())
+    }
+
     pub(super) fn wants(&self, log: LogId, offset: u64) -> bool {
         self.group.is_none()
             && self.since.iter().find(|(l, _)| *l == log).is_none_or(|(_, since)| *since <= offset)
@@ -42,35 +49,39 @@ impl StoredSubscription {
 }
 
 impl Sessions {
-    /// Creates cursors at the start of a new stream for the durable sessions whose filters overlap
-    /// it. They are stored with the stream, so a crash right after its first message loses nothing.
+    /// Returns the durable sessions whose filters overlap one of `filters`.
+    pub(crate) fn overlapping(&self, filters: &[Filter]) -> Vec<SessionId> {
+        let is_reached = |s: &StoredSubscription| {
+            s.group.is_none()
+                && s.exchange.is_shared()
+                && filters.iter().any(|filter| filter.overlaps(&s.filter))
+        };
+        let reached =
+            self.iter().filter(|(_, session)| session.subscriptions.values().any(is_reached));
+        reached.map(|(id, _)| id).collect()
+    }
+
+    /// Creates cursors at the start of a new stream for the sessions whose filters overlap it. They
+    /// are stored with the stream, so a crash right after its first message loses nothing.
     pub(crate) fn open_cursors(
         &mut self,
-        stream: &Stream,
+        (stream, sessions): (&Stream, &[SessionId]),
         first: u64,
         limit: usize,
         ops: &mut Vec<Op>,
     ) {
-        let mut touched = Vec::new();
-        for (id, session) in self.iter_mut() {
-            let reached = session.subscriptions.values().any(|s| {
-                s.group.is_none()
-                    && s.exchange.is_shared()
-                    && stream.filters.iter().any(|filter| filter.overlaps(&s.filter))
-            });
-            if reached {
-                for log in &stream.logs {
-                    let at = || SessionCursor::at(first);
-                    let cursor = session.cursors.get_or_insert_with(LogId(*log), at);
-                    if ops.len() < limit {
-                        let (name, log) = (session_cursor_name(id), LogId(*log));
-                        ops.push(Op::Cursor { name, log, state: Some(cursor.state(0)) });
-                    }
+        for &id in sessions {
+            let Some(session) = self.map.get_mut(&id) else { continue };
+            let before = session.attachment_memory();
+            for log in &stream.logs {
+                let at = || SessionCursor::at(first);
+                let cursor = session.cursors.get_or_insert_with(LogId(*log), at);
+                if ops.len() < limit {
+                    let (name, log) = (session_cursor_name(id), LogId(*log));
+                    ops.push(Op::Cursor { name, log, state: Some(cursor.state(0)) });
                 }
-                touched.push(id);
             }
-        }
-        for id in touched {
+            self.memory.adjust(before, session.attachment_memory());
             self.mark_dirty(id);
         }
     }

@@ -87,8 +87,10 @@ impl Sessions {
     }
 
     pub(crate) fn set_will(&mut self, id: SessionId, will: Option<Box<Will>>) {
-        if let Some(session) = self.get_mut(id) {
+        if let Some(session) = self.map.get_mut(&id) {
+            let before = session.attachment_memory();
             session.will = will;
+            self.memory.adjust(before, session.attachment_memory());
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use hashbrown::HashMap;
+use model::budget::slot_bytes;
 use protocol::{ConnId, ReadItem, RequestError, RequestId};
 use storage::LogId;
 
@@ -11,6 +12,7 @@ use super::StreamTimer;
 use super::offset_lookup::OffsetLookup;
 use super::source::PartitionSource;
 use crate::context::Context;
+use crate::context::message::{detach_stream, stream_ref_memory};
 use crate::context::timers::{TimerId, Timers};
 
 /// A fetch that is waiting for data.
@@ -47,10 +49,19 @@ pub(crate) struct DelayedFetches {
     map: HashMap<u64, DelayedFetch>,
     by_log: HashMap<LogId, Vec<u64>>,
     lookups: HashMap<u64, OffsetLookup>,
+    /// The estimated memory of the fetches in bytes.
+    memory: usize,
 }
 
 impl DelayedFetches {
-    fn insert(&mut self, id: u64, fetch: DelayedFetch) {
+    /// Estimates the memory of all delayed fetches in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
+    }
+
+    fn insert(&mut self, id: u64, mut fetch: DelayedFetch) {
+        fetch.items.iter_mut().for_each(|(item, _)| detach_stream(&mut item.stream));
+        self.memory += fetch_memory(&fetch.items);
         for log in fetch.logs() {
             self.by_log.entry(log).or_default().push(id);
         }
@@ -63,6 +74,7 @@ impl DelayedFetches {
         timers: &mut Timers<impl From<StreamTimer>>,
     ) -> Option<DelayedFetch> {
         let fetch = self.map.remove(&id)?;
+        self.memory -= fetch_memory(&fetch.items);
         timers.cancel(fetch.timer);
         for log in fetch.logs() {
             if let Some(ids) = self.by_log.get_mut(&log) {
@@ -158,6 +170,14 @@ impl DelayedFetches {
     pub(crate) fn end_attempt(&mut self, id: u64, bytes: usize) -> bool {
         self.map.get_mut(&id).is_some_and(|fetch| fetch.is_due_after(bytes))
     }
+}
+
+/// Estimates the memory of a delayed fetch of these partitions in bytes.
+pub(crate) fn fetch_memory(items: &[(ReadItem, Result<PartitionSource, RequestError>)]) -> usize {
+    /// The memory of a partition's entry in the index by log.
+    const BY_LOG: usize = 96;
+    let names: usize = items.iter().map(|(item, _)| stream_ref_memory(&item.stream)).sum();
+    slot_bytes::<(u64, DelayedFetch)>() + size_of_val(items) + items.len() * BY_LOG + names
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use meta::{Catalog, Stream, View};
-use model::filter::Filter;
 use protocol::{Durability, Retention, StreamRef, StreamStatus};
 use security::{Action, Permissions, ResourceKind};
 use storage::{LogId, Op, WriteMode};
@@ -125,14 +124,6 @@ pub(crate) fn all_streams(catalog: &Catalog) -> Vec<StreamStatus> {
         .views()
         .map(|v| StreamOrView::View(v.clone()).status(StreamRef::Name(v.name.clone())));
     streams.chain(views).collect()
-}
-
-/// Returns the views whose subject one of the filters matches.
-pub(crate) fn views_within<'a>(
-    catalog: &'a Catalog,
-    filters: &[Filter],
-) -> impl Iterator<Item = &'a View> {
-    catalog.views().filter(|view| filters.iter().any(|f| f.matches(&view.subject)))
 }
 
 /// Converts a stream's durability to the durability of its logs.

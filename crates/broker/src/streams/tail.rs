@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use model::budget::slot_bytes;
 use model::filter::Filter;
 use protocol::{
     ConnId, Message, PartitionOffset, Reply, RequestError, RequestId, StreamRef, TailBatch,
@@ -17,6 +18,7 @@ use storage::LogId;
 use super::reader::PartitionReader;
 use crate::auth::permissions::resource_of;
 use crate::context::Context;
+use crate::context::message::stream_ref_memory;
 use crate::context::metrics::add;
 
 /// Maximum number of messages, and approximate maximum bytes, in one reply.
@@ -36,6 +38,16 @@ pub(crate) struct TailReader {
 }
 
 impl TailReader {
+    /// Estimates the memory of the reader in bytes, including its index entries.
+    pub(crate) fn memory(&self) -> usize {
+        let by_log = self.partitions.len() * slot_bytes::<(LogId, TailKey)>();
+        slot_bytes::<(TailKey, Self)>()
+            + stream_ref_memory(&self.stream)
+            + self.filter.memory()
+            + 2 * size_of_val(&self.partitions[..])
+            + by_log
+    }
+
     fn logs(&self) -> impl Iterator<Item = LogId> {
         self.partitions.iter().map(|(log_reader, _)| log_reader.log())
     }
@@ -88,16 +100,32 @@ impl TailReader {
 pub(crate) struct TailReaders {
     map: BTreeMap<TailKey, Arc<TailReader>>,
     by_log: BTreeSet<(LogId, TailKey)>,
+    /// The estimated memory of the readers in bytes.
+    memory: usize,
 }
 
 impl TailReaders {
+    /// Estimates the memory of all readers in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// Estimates the memory of the first `limit` readers of a connection in bytes.
+    pub(crate) fn memory_of(&self, conn: ConnId, limit: usize) -> usize {
+        let readers = self.map.range((conn, 0)..=(conn, u32::MAX)).take(limit);
+        readers.map(|(_, reader)| reader.memory()).sum()
+    }
+
     pub(crate) fn insert(&mut self, key: TailKey, reader: TailReader) {
+        self.take(key);
+        self.memory += reader.memory();
         self.by_log.extend(reader.logs().map(|log| (log, key)));
         self.map.insert(key, Arc::new(reader));
     }
 
     fn take(&mut self, key: TailKey) -> Option<Arc<TailReader>> {
         let reader = self.map.remove(&key)?;
+        self.memory -= reader.memory();
         for log in reader.logs() {
             self.by_log.remove(&(log, key));
         }

@@ -34,7 +34,12 @@ pub(crate) fn record_bounds(
 /// one, so that existing data is not shadowed by a new stream. Protocol-private subjects have no
 /// views.
 pub(crate) fn has_records(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
-    !subject.is_private() && engine.subject(log, subject).map_or(true, |span| span.is_some())
+    !subject.is_private() && has_subject(engine, log, subject)
+}
+
+/// Like [`has_records`], but also for a private subject.
+pub(crate) fn has_subject(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
+    engine.subject(log, subject).map_or(true, |span| span.is_some())
 }
 
 /// Returns batches with the first records of `subject` in a range, up to about `max_bytes`.

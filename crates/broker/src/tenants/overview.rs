@@ -40,6 +40,15 @@ pub struct TenantStats {
     pub dropped_records: Vec<PerTenant<DroppedRecords>>,
 }
 
+/// The memory usage of one tenant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TenantMemory {
+    /// The accounted usage in bytes.
+    pub used_bytes: u64,
+    /// The quota in bytes.
+    pub quota_bytes: u64,
+}
+
 impl Tenants {
     /// Returns the statistics of all tenants. Each ranked list has at most `limit` entries.
     pub fn overview(&self, limit: usize) -> TenantStats {
@@ -80,6 +89,18 @@ impl Tenants {
             all.extend(backlogs.map(|backlog| (broker.tenant().clone(), backlog)));
         }
         keep_largest(&mut all, limit, |backlog| backlog.bytes);
+        all
+    }
+
+    /// Returns the `limit` tenants that use the most memory.
+    pub fn memory_usage(&self, limit: usize) -> Vec<PerTenant<TenantMemory>> {
+        let of = |broker: &Arc<Broker>| {
+            let account = broker.shared.resources.budget();
+            let memory = TenantMemory { used_bytes: account.usage(), quota_bytes: account.quota() };
+            (broker.tenant().clone(), memory)
+        };
+        let mut all = self.all().iter().map(of).collect();
+        keep_largest(&mut all, limit, |memory: &TenantMemory| memory.used_bytes);
         all
     }
 

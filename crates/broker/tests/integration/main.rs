@@ -44,6 +44,7 @@ mod revocation;
 mod sessions;
 mod shared_consumers;
 mod shared_subscriptions;
+mod state_limits;
 mod stream_permissions;
 mod tail;
 mod tenants;

@@ -264,7 +264,7 @@ fn session_takeover_notifies_old_connection_and_passes_handover() {
     assert_eq!(broker.sink.notices.pop(), Some((conn(1), Notice::SessionTakenOver)));
     broker.run_until_idle();
     assert!(!broker.sink.replies.contains_key(&request_id), "the old connection must detach first");
-    let handover = Some(Handover(Box::new(42_u8)));
+    let handover = Some(Handover(Box::new(42_u8), 1));
     let release = DetachSession { handover, ..DetachSession::default() };
     broker.request(conn(1), Request::DetachSession(release));
     let Some(Reply::SessionAttached(attached)) = broker.sink.replies.remove(&request_id) else {
@@ -278,7 +278,7 @@ fn session_takeover_notifies_old_connection_and_passes_handover() {
 fn session_handover_survives_takeover_of_unanswered_attach() {
     let mut broker = TestBroker::new();
     broker.attach(conn(1), "s", true, 10);
-    let handover = Some(Handover(Box::new(42_u8)));
+    let handover = Some(Handover(Box::new(42_u8), 1));
     broker.request(
         conn(1),
         Request::DetachSession(DetachSession { handover, ..DetachSession::default() }),

@@ -12,7 +12,7 @@ use super::context::ReplyTo;
 use super::timers::Timer;
 
 /// The estimated memory use of a member, excluding its variable-length fields.
-const OVERHEAD_BYTES: usize = 512;
+const OVERHEAD_BYTES: usize = 1280;
 /// The first JoinGroup version with a rebalance timeout. Earlier versions use the session timeout.
 const FIRST_WITH_REBALANCE_TIMEOUT: i16 = 1;
 
@@ -107,7 +107,7 @@ impl Member {
     /// Returns the estimated memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let protocols: usize =
-            self.protocols.iter().map(|(name, metadata)| 64 + name.len() + metadata.len()).sum();
+            self.protocols.iter().map(|(name, metadata)| 192 + name.len() + metadata.len()).sum();
         OVERHEAD_BYTES
             + self.instance.as_ref().map_or(0, Text::len)
             + self.client.host.len()

@@ -16,6 +16,9 @@ use super::member::ParkedRequest;
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
 
+/// The size of the assignment that each member can have even if no memory is available.
+const ASSIGNMENT_BYTES: usize = 1024;
+
 /// The first LeaveGroup version that can list several members.
 const FIRST_BATCHED_LEAVE: i16 = 3;
 
@@ -126,7 +129,9 @@ impl Group {
         let new: usize = known.map(|(_, assignment)| assignment.len()).sum();
         let old: usize = self.members.values().map(|member| member.assignment.len()).sum();
         let grown = new.saturating_sub(old);
-        if grown > cx.available_bytes || self.member_bytes() + grown > MEMBER_BYTES_PER_GROUP_MAX {
+        // Members that were admitted must be able to get assignments of the usual size.
+        let is_over = grown > cx.available_bytes && new > ASSIGNMENT_BYTES * self.members.len();
+        if is_over || self.member_bytes() + grown > MEMBER_BYTES_PER_GROUP_MAX {
             return Err(ErrorCode::InvalidRequest);
         }
         self.assign(|id| {

@@ -15,7 +15,7 @@ use kafka_codec::{ErrorCode, Text};
 
 use super::context::Context;
 use super::limits::{OFFSET_METADATA_BYTES_MAX, TOPIC_BYTES_MAX};
-use super::offsets::{CommittedOffset, row_key};
+use super::offsets::{CommittedOffset, row_key, row_memory};
 use super::state::{Group, GroupState};
 use crate::metadata::LEADER_EPOCH;
 
@@ -182,7 +182,11 @@ impl Group {
         if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || at < 0 {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
-        if !self.offsets.has_capacity(topic, at, metadata_bytes, cx.available_bytes) {
+        // Each row repeats both names, so the rows can be far larger than the request.
+        let is_new = self.offsets.get(topic, at).is_none();
+        let row_bytes = if is_new { row_memory(&self.id, topic, metadata_bytes) } else { 0 };
+        let available_bytes = cx.available_bytes.saturating_sub(row_bytes);
+        if !self.offsets.has_capacity(topic, at, metadata_bytes, available_bytes) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
         let entry =
@@ -190,7 +194,7 @@ impl Group {
         let before = self.offsets.bytes();
         cx.out.rows.push((row_key(&self.id, topic, at), Some(entry.to_row())));
         self.offsets.put(topic, at, entry);
-        cx.available_bytes = (cx.available_bytes + before).saturating_sub(self.offsets.bytes());
+        cx.available_bytes = (available_bytes + before).saturating_sub(self.offsets.bytes());
         Ok(())
     }
 

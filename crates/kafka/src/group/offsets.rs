@@ -19,9 +19,11 @@ const HAS_EXPIRY: u8 = 2;
 /// The size of a stored value, excluding the metadata.
 const FIXED_BYTES: usize = 30;
 /// The estimated memory use of an offset, excluding its metadata.
-const OFFSET_BYTES: usize = 128;
+const OFFSET_BYTES: usize = 176;
+/// The estimated memory use of a stored row, excluding its names and metadata.
+const ROW_BYTES: usize = 200;
 /// The estimated memory use of a topic entry, excluding its name.
-const TOPIC_BYTES: usize = 128;
+const TOPIC_BYTES: usize = 1024;
 
 /// One committed offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +92,11 @@ pub(super) fn row_key(group: &Text, topic: &Text, partition: i32) -> Bytes {
     }
     key.put_i32(partition);
     key.freeze()
+}
+
+/// Estimates the memory that the storage engine needs for the row of an offset.
+pub(super) fn row_memory(group: &Text, topic: &Text, metadata: usize) -> usize {
+    ROW_BYTES + group.len() + topic.len() + metadata
 }
 
 /// Parses a storage key into group, topic and partition.

@@ -25,9 +25,11 @@ use super::offsets::CommittedOffsets;
 use super::timers::{Timer, TimerKind};
 
 /// The estimated memory use of a group, excluding its members and offsets.
-const OVERHEAD_BYTES: usize = 512;
+const OVERHEAD_BYTES: usize = 2048;
+/// The estimated memory use of the first nodes of the maps of members.
+const MEMBER_MAPS_BYTES: usize = 4096;
 /// The estimated memory use of a pending member.
-pub(super) const PENDING_BYTES: usize = 512;
+pub(super) const PENDING_BYTES: usize = 1024;
 
 /// The rebalance state of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +126,8 @@ impl Group {
     /// Returns the estimated memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         OVERHEAD_BYTES
+            + self.id.len()
+            + self.protocol_type.as_ref().map_or(0, |name| MEMBER_MAPS_BYTES + name.len())
             + self.member_bytes
             + self.pending.len() * PENDING_BYTES
             + self.offsets.bytes()

@@ -268,6 +268,19 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     for (class, name) in MemoryClass::ALL {
         family.sample(&[("class", name)], budget.used_by(class))?;
     }
+    let help = "Accounted memory of long-lived state, such as subscriptions, sessions and queues.";
+    out.gauge("memory_long_lived_bytes", help, budget.long_lived_used())?;
+    let tenants = services.tenants.memory_usage(TOP_COUNT);
+    let help = "Accounted memory usage of the tenants that use the most.";
+    let mut family = out.gauges("tenant_memory_used_bytes", help)?;
+    for (tenant, memory) in &tenants {
+        family.sample(&[("tenant", &**tenant)], memory.used_bytes)?;
+    }
+    let help = "Memory quota of the tenants that use the most.";
+    let mut family = out.gauges("tenant_memory_quota_bytes", help)?;
+    for (tenant, memory) in &tenants {
+        family.sample(&[("tenant", &**tenant)], memory.quota_bytes)?;
+    }
     let help = "Memory pressure level: 0 normal (below 70 %), 1 shrinking caches, 2 dropping \
                 non-persistent messages, 3 blocking publishes, 4 closing the largest connections.";
     out.gauge("memory_level", help, budget.level() as u64)

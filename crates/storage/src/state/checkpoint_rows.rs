@@ -11,7 +11,7 @@ use bytes::Bytes;
 use model::subject::Subject;
 
 use super::log::{Extent, Log, RowStatus, StoredRef};
-use super::memory_usage::adjust;
+use super::memory_usage::EntryKind;
 use super::mutation::LogRow;
 use super::producers::ProducerState;
 use super::{Location, State};
@@ -239,7 +239,7 @@ impl<P: Location> State<P> {
             }
             (RowKey::Producer(log, id), RowValue::Producer(window)) => {
                 let new = self.log_mut(log).extra_mut().producers.insert(id, window).is_none();
-                self.usage.producers += u64::from(new);
+                self.usage.adjust(log, EntryKind::Producer, 0, usize::from(new));
             }
             (RowKey::Row(table, key), RowValue::Row(value)) => {
                 self.load_table_row(&table, key, value);
@@ -249,7 +249,7 @@ impl<P: Location> State<P> {
                 let before = subjects.heap_subjects();
                 subjects.load(&subject, (first, last), newest);
                 let after = subjects.heap_subjects();
-                adjust(&mut self.usage.subjects, before, after);
+                self.usage.adjust(log, EntryKind::Subject, before, after);
             }
             (RowKey::Refs(queue, _), RowValue::Refs(refs)) => {
                 for (queue_offset, reference) in refs {
@@ -267,7 +267,7 @@ impl<P: Location> State<P> {
                 let before = dedup.seen.len();
                 dedup.load(id, offset, at_ms);
                 let after = dedup.seen.len();
-                adjust(&mut self.usage.dedup_ids, before, after);
+                self.usage.adjust(log, EntryKind::DedupId, before, after);
             }
             (key, _) => debug_assert!(false, "row value does not match its key: {key:?}"),
         }

@@ -1,8 +1,11 @@
 //! Estimates the memory used by the state. The counters are updated incrementally, so the estimate
 //! is cheap.
 
+use hashbrown::HashMap;
+
 use super::{Location, State};
-use crate::engine::Metric;
+use crate::engine::{IndexMemory, LogId, Metric};
+use crate::namespace::{tenant_of_log, tenant_of_row};
 
 /// The approximate overhead of each kind of entry in bytes, including map slots, names and
 /// allocator overhead.
@@ -11,73 +14,136 @@ const EXTENT: u64 = 56;
 const CURSOR: u64 = 240;
 const ROW: u64 = 160;
 const REF: u64 = 100;
-const SUBJECT: u64 = 140;
+const SUBJECT: u64 = 220;
 const PRODUCER: u64 = 360;
 const DEDUP_ID: u64 = 80;
 
-/// The number of entries of each kind in the state.
+/// The bytes of a subject's name that count as one more subject. A log stores each name twice.
+pub(super) const SUBJECT_NAME_BYTES: usize = 96;
+
+/// The kinds of entries that belong to a log.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum EntryKind {
+    Cursor,
+    /// A queue reference.
+    Ref,
+    /// A subject on the heap. Inline subjects are not counted.
+    Subject,
+    Producer,
+    DedupId,
+}
+
+/// The entries of one tenant, or of all tenants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct EntryCounts {
+    /// The estimated memory of the table rows.
+    row_bytes: u64,
+    /// The number of entries of each [`EntryKind`].
+    entries: [u64; 5],
+}
+
+impl EntryCounts {
+    fn memory(&self) -> IndexMemory {
+        let [cursors, refs, subjects, producers, dedup_ids] = self.entries;
+        IndexMemory {
+            rows: self.row_bytes + cursors * CURSOR,
+            subjects: subjects * SUBJECT,
+            other: refs * REF + producers * PRODUCER + dedup_ids * DEDUP_ID,
+        }
+    }
+}
+
+/// The number of entries of each kind in the state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MemoryUsage {
-    /// The number of table rows, and the total bytes of their keys and values.
-    pub(super) rows: (u64, u64),
-    /// Queue references.
-    pub(super) refs: u64,
-    /// Subjects on the heap. Inline subjects are not counted.
-    pub(super) subjects: u64,
-    /// Producer states.
-    pub(super) producers: u64,
-    /// Deduplication ids.
-    pub(super) dedup_ids: u64,
+    total: EntryCounts,
+    /// The entries of tenant 0, which need no lookup.
+    first: EntryCounts,
+    /// The other tenants that have any entries.
+    others: HashMap<u32, EntryCounts>,
     /// Extents in data files.
     pub(super) extents: u64,
 }
 
 impl MemoryUsage {
-    /// Counts an added row.
-    pub(super) fn add_row(&mut self, key: usize, value: usize) {
-        self.rows.0 += 1;
-        self.rows.1 += (key + value) as u64;
+    /// Returns the number of entries of a kind over all tenants.
+    pub(super) fn total(&self, kind: EntryKind) -> u64 {
+        self.total.entries[kind as usize]
     }
 
-    /// Counts a removed row.
-    pub(super) fn remove_row(&mut self, key: usize, value: usize) {
-        self.rows.0 -= 1;
-        self.rows.1 -= (key + value) as u64;
+    /// Records that the number of a log's entries of a kind changed from `before` to `after`.
+    pub(super) fn adjust(&mut self, log: LogId, kind: EntryKind, before: usize, after: usize) {
+        if before != after {
+            self.update(tenant_of_log(log), |counts| {
+                let count = &mut counts.entries[kind as usize];
+                *count = (*count + after as u64) - before as u64;
+            });
+        }
     }
-}
 
-/// Updates `sum` for a term that changed from `before` to `after`.
-pub(super) fn adjust(sum: &mut u64, before: usize, after: usize) {
-    *sum = (*sum + after as u64) - before as u64;
+    /// Counts an added row whose value has `value` bytes.
+    pub(super) fn add_row(&mut self, table: &str, key: &[u8], value: usize) {
+        let bytes = ROW + (key.len() + value) as u64;
+        self.update(tenant_of_row(table, key), |counts| counts.row_bytes += bytes);
+    }
+
+    /// Counts a removed row whose value had `value` bytes.
+    pub(super) fn remove_row(&mut self, table: &str, key: &[u8], value: usize) {
+        let bytes = ROW + (key.len() + value) as u64;
+        self.update(tenant_of_row(table, key), |counts| counts.row_bytes -= bytes);
+    }
+
+    fn update(&mut self, tenant: u32, change: impl Fn(&mut EntryCounts)) {
+        change(&mut self.total);
+        if tenant == 0 {
+            return change(&mut self.first);
+        }
+        let counts = self.others.entry(tenant).or_default();
+        change(counts);
+        if *counts == EntryCounts::default() {
+            self.others.remove(&tenant);
+        }
+    }
 }
 
 impl<P: Location> State<P> {
     /// Estimates the memory used by the state in bytes, excluding the bytes of batches.
     pub fn memory_bytes(&self) -> u64 {
-        let MemoryUsage { rows, refs, subjects, producers, dedup_ids: dedup, extents } = self.usage;
-        self.logs.len() as u64 * LOG
-            + self.cursors.len() as u64 * CURSOR
-            + rows.0 * ROW
-            + rows.1
-            + refs * REF
-            + subjects * SUBJECT
-            + producers * PRODUCER
-            + dedup * DEDUP_ID
-            + extents * EXTENT
+        let IndexMemory { rows, subjects, other } = self.usage.total.memory();
+        rows + subjects + other + self.shared_bytes()
+    }
+
+    /// Estimates one tenant's part of [`State::memory_bytes`].
+    pub fn index_memory(&self, tenant: u32) -> IndexMemory {
+        if tenant != 0 {
+            return self.usage.others.get(&tenant).map(EntryCounts::memory).unwrap_or_default();
+        }
+        let memory = self.usage.first.memory();
+        IndexMemory { other: memory.other + self.shared_bytes(), ..memory }
+    }
+
+    /// Returns the memory that is not counted per tenant.
+    fn shared_bytes(&self) -> u64 {
+        self.logs.len() as u64 * LOG + self.usage.extents * EXTENT
     }
 
     /// Recomputes the counters from scratch, for debug assertions.
     pub(super) fn recount_usage(&self) -> MemoryUsage {
         let mut usage = MemoryUsage { extents: self.usage.extents, ..MemoryUsage::default() };
-        for (key, row) in self.tables.values().flatten() {
-            usage.add_row(key.len(), row.value.len());
+        for (table, rows) in &self.tables {
+            for (key, row) in rows {
+                usage.add_row(table, key, row.value.len());
+            }
         }
-        for log in self.logs.iter() {
+        for (_, log) in self.cursors.keys() {
+            usage.adjust(*log, EntryKind::Cursor, 0, 1);
+        }
+        for (id, log) in self.logs.ids().filter_map(|id| Some((id, self.logs.get(id)?))) {
             let extra = log.extra();
-            usage.refs += extra.refs.len() as u64;
-            usage.subjects += log.subjects.heap_subjects() as u64;
-            usage.producers += extra.producers.len() as u64;
-            usage.dedup_ids += extra.dedup.seen.len() as u64;
+            usage.adjust(id, EntryKind::Ref, 0, extra.refs.len());
+            usage.adjust(id, EntryKind::Subject, 0, log.subjects.heap_subjects());
+            usage.adjust(id, EntryKind::Producer, 0, extra.producers.len());
+            usage.adjust(id, EntryKind::DedupId, 0, extra.dedup.seen.len());
         }
         usage
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::checkpoint_rows::refs_block;
 use super::log::RowStatus;
-use super::memory_usage::adjust;
+use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
 use crate::engine::{LogId, Offset};
 
@@ -26,7 +26,7 @@ impl<P: Location> State<P> {
                 log.subjects.release(&column, last - base + 1);
             }
         }
-        adjust(&mut self.usage.subjects, before, log.subjects.heap_subjects());
+        self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         self.remove_if_dropped(id);
     }
 

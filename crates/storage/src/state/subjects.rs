@@ -18,6 +18,7 @@ use model::tree::OrderedSubject;
 use self::inline::InlineSubject;
 use self::map::SubjectMap;
 use super::log::DeletedOffsets;
+use super::memory_usage::SUBJECT_NAME_BYTES;
 use crate::engine::{Offset, Subjects};
 
 mod inline;
@@ -93,12 +94,14 @@ pub(super) struct Slot<'a> {
 }
 
 impl SubjectTable {
-    /// Returns the number of subjects that use heap memory.
+    /// Returns the number of subjects that use heap memory. A long name counts several times.
     pub(super) fn heap_subjects(&self) -> usize {
         match &self.0 {
             Repr::Empty => 0,
-            Repr::Single { name, .. } => usize::from(name.is_long()),
-            Repr::Map(map) => map.len(),
+            Repr::Single { name, .. } => {
+                usize::from(name.is_long()) + name.as_bytes().len() / SUBJECT_NAME_BYTES
+            }
+            Repr::Map(map) => map.len() + map.long_names(),
         }
     }
 

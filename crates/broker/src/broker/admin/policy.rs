@@ -11,6 +11,7 @@ use crate::auth::policy_store::grantee_rows;
 use crate::broker::Broker;
 use crate::broker::handlers::authenticate::login_action;
 use crate::context::tables::write_blocking;
+use crate::limits::memory;
 
 impl Broker {
     /// Returns a snapshot of the users and roles.
@@ -121,6 +122,8 @@ impl Broker {
     /// Applies a policy and has every worker authorize the affected connections again.
     fn apply_policy(&self, policy: Policy) {
         self.shared.reauthorize(self.shared.authorizer.set_policy(policy));
+        let memory_bytes = self.shared.authorizer.tenant_quota().memory_bytes;
+        memory::set_quota(self.shared.resources.budget(), &self.shared.tenant, memory_bytes);
     }
 
     /// Records an administrative action other than a policy change in the audit log. Blocks for one

@@ -28,7 +28,8 @@ impl BrokerState {
         if state.is_paused() {
             cx.shared.paused.set(conn, false);
         }
-        self.unroute(cx, state.subscriptions());
+        self.unroute_connection(cx, state.into_subscriptions());
+        self.account_memory(cx);
     }
 
     pub(crate) fn set_paused(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, paused: bool) {

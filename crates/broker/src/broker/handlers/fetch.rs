@@ -9,6 +9,7 @@ use security::{Action, ResourceKind};
 use storage::batch::BatchHeader;
 use storage::{LogId, ReadError, batch};
 
+use super::admission::Lifetime;
 use super::stream::renew_capture_lease;
 use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
@@ -18,6 +19,7 @@ use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
+use crate::streams::delayed_fetch::fetch_memory;
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{StreamOrView, find_stream, is_compacted, stream_name};
 use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
@@ -76,6 +78,10 @@ impl BrokerHandle {
         }
         let id = {
             let state = &mut *self.broker.lock();
+            // Without memory to wait, the fetch returns what there is and the client asks again.
+            if state.admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
+                return cx.reply(reply_to, Reply::Read(first.outcomes));
+            }
             let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
             let bytes = (read.min_bytes.max(1), max_bytes);
             state.fetches.delay(cx, &mut state.timers, (conn, request_id), items, bytes, at)

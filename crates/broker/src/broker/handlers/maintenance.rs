@@ -16,7 +16,7 @@ use crate::context::tables::table;
 use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::limits::LimitEvent;
-use crate::limits::resources::{MemoryUsage, log_blocked_change, stored_bytes};
+use crate::limits::resources::{log_blocked_change, stored_bytes};
 use crate::pending::PendingFlush;
 use crate::request_context::RequestContext;
 
@@ -98,12 +98,8 @@ impl BrokerState {
 
     /// Reports the estimated memory usage of the broker and the engine to the budget.
     fn update_memory_budget(&self, cx: &RequestContext<'_>, stats: &EngineStats) {
-        /// Estimated sizes of a timer, a delayed fetch, a stream and a route, including their
-        /// names.
+        /// Estimated size of a timer.
         const TIMER: usize = 64;
-        const READ: usize = 1_000;
-        const STREAM: usize = 1_000;
-        const ROUTE: u64 = 500;
         let metric = |name: &str| {
             let found = stats.metrics.iter().find(|metric| metric.name == name);
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "bytes")]
@@ -111,19 +107,16 @@ impl BrokerState {
         };
         let counters = &cx.shared.counters;
         let budget = cx.shared.resources.budget();
-        let (timers, reads) = (self.timers.len() * TIMER, self.fetches.len() * READ);
-        let cursors = self.memory_usage.sessions + timers + reads;
-        let names = (self.catalog.stream_count() + self.catalog.view_count()) * STREAM;
-        let routes = cx.shared.router.cached_routes() * ROUTE;
+        let cursors = self.memory_usage.sessions + self.timers.len() * TIMER;
+        let routing =
+            self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
         // All tenants share one engine, so these values are set and not added up.
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes);
         budget.set(MemoryClass::TailCache, metric("tail_cache_bytes"));
         budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
-        budget.set(MemoryClass::State, metric("state_memory_bytes"));
-        budget.set_usage(
-            MemoryClass::Routing,
-            (names + self.memory_usage.subscriptions) as u64 + routes,
-        );
+        self.account_memory(cx);
+        cx.shared.resources.measure_index(cx.engine());
+        budget.set_usage(MemoryClass::Routing, routing as u64);
         budget.set_usage(MemoryClass::Cursors, cursors as u64);
         budget.set_usage(MemoryClass::Inbound, self.blocked.bytes() as u64);
         set(&counters.publishes_blocked, self.blocked.len());
@@ -132,11 +125,10 @@ impl BrokerState {
     /// Recomputes the memory estimates of queues, sessions, shared consumers and connections.
     pub(crate) fn measure_memory(&mut self) {
         self.queues.measure_memory();
-        let sessions: usize = self.sessions.iter().map(|(_, session)| session.memory()).sum();
-        self.memory_usage = MemoryUsage {
-            sessions: sessions + self.consumers.memory(),
-            subscriptions: self.connections.memory() + self.queues.client_memory(),
-        };
+        self.sweep_exclusive();
+        self.memory_usage.sessions =
+            self.sessions.measure_memory() + self.consumers.measure_memory();
+        self.memory_usage.unacked = self.queues.measure_clients();
     }
 
     /// Runs one maintenance tick.
@@ -177,6 +169,7 @@ impl BrokerState {
             &mut self.queues,
         );
         self.measure_memory();
+        self.log_rejections(cx);
         self.consumers.trim(cx);
         self.sessions.mark_connected_dirty();
         self.flush(cx);

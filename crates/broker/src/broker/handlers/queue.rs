@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use meta::Queue as QueueRow;
+use meta::memory::detach_queue;
 use model::subject::INBOX;
 use protocol::{
     BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
@@ -9,8 +10,10 @@ use protocol::{
 };
 use storage::{Op, WriteMode};
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::auth::creators::RouteKey;
 use crate::broker::state::BrokerState;
+use crate::cleanup::{CleanupTask, RESOURCE_STEPS};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
@@ -18,10 +21,11 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::context::{Context, EventContext};
 use crate::limits::owners::OwnedKind;
+use crate::queues::clients::WINDOW_BYTES;
 use crate::queues::delayed::submit_page_in;
 use crate::queues::dispatch::{PushResult, QueueTargets};
 use crate::queues::entry::QueueEntry;
-use crate::queues::{OFFSETS_PER_OP, QueueEvent};
+use crate::queues::{OFFSETS_PER_OP, QueueEvent, declared_memory};
 use crate::request_context::RequestContext;
 use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
 use crate::routing::target::hash;
@@ -50,10 +54,12 @@ impl BrokerState {
         };
         let name = queue.declaration.name.clone();
         let unused = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
-        if unused || queue.should_auto_delete() {
+        if !unused && !queue.should_auto_delete() {
+            self.queues.mark_used(cx, &mut self.timers, id);
+        } else if cx.work.spend(RESOURCE_STEPS) {
             self.remove_queue(cx, &name);
         } else {
-            self.queues.mark_used(cx, &mut self.timers, id);
+            self.cleanup.push(cx, CleanupTask::ConsumerLeft(id));
         }
     }
 
@@ -74,7 +80,7 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        declaration: QueueDeclaration,
+        mut declaration: QueueDeclaration,
     ) {
         let conn = reply_to.conn;
         if let Some(id) = self.queues.id(&declaration.name) {
@@ -87,9 +93,10 @@ impl BrokerState {
         if is_reserved_name(&declaration.name) {
             return cx.reject(reply_to, RequestError::Reserved);
         }
-        if let Err(error) = self.check_queue_limits(cx, true) {
+        if let Err(error) = self.check_queue_limits(cx, &declaration, true) {
             return cx.reject(reply_to, error);
         }
+        detach_queue(&mut declaration);
         let mut ops = Vec::new();
         let id = self.create_queue(cx, declaration.clone(), Some(conn), &mut ops);
         self.owners.record(
@@ -116,11 +123,15 @@ impl BrokerState {
     pub(crate) fn check_queue_limits(
         &self,
         cx: &RequestContext<'_>,
+        declaration: &QueueDeclaration,
         counted: bool,
     ) -> Result<(), RequestError> {
         if self.queues.len() >= QUEUES_MAX {
             return Err(RequestError::Limit("queues"));
         }
+        let lifetime = if declaration.exclusive { Lifetime::Connection } else { Lifetime::Shared };
+        let rows = 2 * (ROW_BYTES + declaration.name.len()) + declaration.arguments.len();
+        self.admit(cx, lifetime, declared_memory(declaration) + rows)?;
         if counted {
             self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Queue)
         } else {
@@ -161,21 +172,27 @@ impl BrokerState {
         id
     }
 
-    /// Deletes a queue with its bindings and messages. Returns the number of ready messages
-    /// deleted.
-    pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) -> u64 {
-        let (count, ops) = self.take_queue(cx, name);
+    /// Deletes a queue with its bindings and messages. A queue with very many bindings exists until
+    /// they are removed in later iterations.
+    pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
+        if let Some(id) = self.queues.id(name)
+            && self.shed_bindings(cx, &BindTarget::Queue(name.clone()))
+        {
+            return self.cleanup.push(cx, CleanupTask::RemoveQueue(id));
+        }
+        let (_, ops) = self.take_queue(cx, name);
         if !ops.is_empty() {
             cx.submit_detached(ops, WriteMode::Async);
         }
-        count
     }
 
     /// Deletes the exclusive queues of a connection.
     pub(crate) fn remove_exclusive_queues(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         for id in self.queues.take_exclusive(conn) {
-            if let Some(name) = self.queues.get(id).map(|queue| queue.declaration.name.clone()) {
-                self.remove_queue(cx, &name);
+            if cx.work.spend(RESOURCE_STEPS) {
+                self.remove_queue_by_id(cx, id);
+            } else {
+                self.cleanup.push(cx, CleanupTask::RemoveQueue(id));
             }
         }
     }
@@ -222,8 +239,9 @@ impl BrokerState {
         if unused && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
             if !self.groups.has_durable(&name) {
-                let dropped = self.remove_queue(cx, &name);
-                add(&cx.shared.counters.queue_expired, usize::try_from(dropped).unwrap_or(0));
+                let dropped = queue.len();
+                self.remove_queue(cx, &name);
+                add(&cx.shared.counters.queue_expired, dropped);
                 if dropped > 0 && is_shared_queue(&name) {
                     tracing::warn!(
                         "deleted queue {} with {dropped} messages: it has had no subscriber for \
@@ -246,6 +264,25 @@ impl BrokerState {
     ) {
         self.queues.add_consumer(cx, &mut self.timers, &self.connections, reply_to, consume);
         self.register_queue_client(reply_to.conn);
+    }
+
+    pub(crate) fn set_prefetch(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        window: u32,
+        size: u32,
+    ) {
+        let conn = reply_to.conn;
+        if !self.queues.has_prefetch(conn, window)
+            && let Err(error) = self.admit(cx, Lifetime::Connection, WINDOW_BYTES)
+        {
+            return cx.reject(reply_to, error);
+        }
+        self.connections.register(conn);
+        self.queues.set_prefetch(conn, window, size);
+        self.resume_if_ready(cx, conn);
+        cx.reply(reply_to, Reply::Done);
     }
 
     pub(crate) fn pull(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, pull: &Pull) {

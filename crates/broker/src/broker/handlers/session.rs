@@ -11,6 +11,7 @@ use protocol::{
 };
 use storage::{Engine, LogId, Op, WriteMode};
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::auth::permissions::can_consume;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
@@ -29,6 +30,7 @@ use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
 use crate::sessions::SessionEvent;
 use crate::sessions::lifecycle::{read_session_state, schedule_state_removal};
+use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
 use crate::will::Will;
 
@@ -47,6 +49,15 @@ impl BrokerState {
         let Some(id) = self.session_of(reply_to.conn) else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
+        // A write that removes a row or settles a delivery can free memory, so it is not rejected.
+        let only_adds = put.settled.is_empty() && put.rows.iter().all(|(_, value)| value.is_some());
+        if only_adds {
+            cx.shared.resources.measure_index(cx.engine());
+        }
+        if only_adds && cx.shared.resources.is_session_state_full() {
+            add(&cx.shared.counters.state_requests_rejected, 1);
+            return cx.reject(reply_to, RequestError::ResourceExhausted);
+        }
         let mut ops = Vec::new();
         // A row that records an in-flight delivery must be removed in a write that also settles the
         // delivery, even if another such write is in flight. Otherwise a crash between the two
@@ -114,9 +125,21 @@ impl BrokerState {
         if known.is_none() && all.is_some_and(|limit| self.sessions.len() as u64 >= limit) {
             return cx.reject(reply_to, RequestError::Limit("sessions per tenant"));
         }
+        // A durable session is admitted once, when it becomes durable.
+        let was_durable = known.and_then(|id| self.sessions.get(id)).map(|s| s.expiry.is_durable());
+        let bytes = session_memory(attach.name.len());
+        let admitted = match (was_durable, attach.expiry.is_durable()) {
+            (Some(true), _) | (Some(false), false) => Ok(()),
+            (None | Some(false), true) => self.admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES),
+            (None, false) => self.admit(cx, Lifetime::Connection, bytes),
+        };
+        if let Err(error) = admitted {
+            return cx.reject(reply_to, error);
+        }
         if let Some(id) = known
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {
+            attach.name = Bytes::copy_from_slice(&attach.name);
             self.sessions.begin_takeover(cx, id, reply_to, attach);
             self.connections.entry(conn).attach(id, true);
             return;
@@ -251,12 +274,13 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        detach: DetachSession,
+        mut detach: DetachSession,
     ) {
         let conn = reply_to.conn;
         let Some(id) = self.connections.get_mut(conn).and_then(|c| c.detach()) else {
             return cx.reply(reply_to, Reply::Done);
         };
+        self.admit_detach(cx, &mut detach);
         self.queues.hold_for_session(conn, id, &detach.keep);
         self.remove_consumers(cx, conn);
         // The client sends blocked publishes again on its next connection.
@@ -342,13 +366,8 @@ impl BrokerState {
         ops: &mut Vec<Op>,
     ) -> Option<SessionId> {
         self.queues.ack_held(cx, &mut self.timers, id, ops);
-        let session = self.sessions.end_generation(id, ops)?;
-        let mut routes = Vec::new();
-        for (number, subscription) in session.subscriptions.iter() {
-            ops.push(remove_subscription_op(id, *number));
-            routes.extend(self.drop_durable(cx, id, *number, subscription));
-        }
-        self.unroute(cx, &routes);
+        let mut session = self.sessions.end_generation(id, ops)?;
+        self.end_subscriptions(cx, id, session.subscriptions.take_all(), ops);
         if !session.is_persisted() {
             return None;
         }

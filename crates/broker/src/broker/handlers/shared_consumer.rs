@@ -1,10 +1,12 @@
 //! Opens and closes shared consumers, which need a stream lookup and a catalog id.
 
+use meta::memory::detach_dead_letter;
 use protocol::{CloseCursor, OpenCursor, Reply, RequestError};
 use storage::Op;
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::broker::state::BrokerState;
-use crate::consumers::PENDING_MAX;
+use crate::consumers::{MEMBER_BYTES, PENDING_MAX, consumer_memory};
 use crate::context::Context;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
@@ -28,6 +30,13 @@ impl BrokerState {
             || self.queues.has_consumer(conn, open.number)
         {
             return cx.reject(reply_to, RequestError::InUse);
+        }
+        let (lifetime, bytes) = match self.consumers.id(&open.name) {
+            Some(_) => (Lifetime::Connection, 0),
+            None => (Lifetime::Shared, 2 * (consumer_memory(&open.name, &open.policy) + ROW_BYTES)),
+        };
+        if let Err(error) = self.admit(cx, lifetime, bytes + MEMBER_BYTES) {
+            return cx.reject(reply_to, error);
         }
         let mut ops = Vec::new();
         let number = match self.consumers.id(&open.name) {
@@ -60,6 +69,8 @@ impl BrokerState {
         let engine = &*cx.shared.engine;
         let start = find_position(engine, &source, open.start).map_err(|e| read_error(&e))?;
         let mut policy = open.policy.clone();
+        policy.filter = policy.filter.map(|filter| filter.detached());
+        policy.dead_letter.iter_mut().for_each(detach_dead_letter);
         let log = match source {
             PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => log,
             PartitionSource::View { log, subject, .. } => {

@@ -47,7 +47,6 @@ impl BrokerState {
         }
         // A queue that is deleted with its members does not count towards its creator's quota.
         let is_permanent = !is_deleted_when_unused(name);
-        self.check_queue_limits(cx, is_permanent)?;
         let declaration = QueueDeclaration {
             name: name.clone(),
             durable: true,
@@ -56,6 +55,16 @@ impl BrokerState {
             arguments: Bytes::new(),
             options: None,
         };
+        let binding = Binding {
+            source: exchange.clone(),
+            target: BindTarget::Queue(name.clone()),
+            filter: filter.clone(),
+            headers: None,
+            identity: Bytes::new(),
+            durable: true,
+        };
+        self.check_queue_limits(cx, &declaration, is_permanent)?;
+        self.admit_binding(cx, &binding)?;
         self.create_queue(cx, declaration, None, ops);
         if is_permanent {
             self.owners.record(
@@ -66,14 +75,6 @@ impl BrokerState {
                 ops,
             );
         }
-        let binding = Binding {
-            source: exchange.clone(),
-            target: BindTarget::Queue(name.clone()),
-            filter: filter.clone(),
-            headers: None,
-            identity: Bytes::new(),
-            durable: true,
-        };
         let mut changes = Vec::new();
         self.add_binding(cx, binding, &mut changes);
         ops.extend(catalog_ops(changes));

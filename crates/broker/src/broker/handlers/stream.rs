@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use meta::catalog::PredecessorLog;
+use meta::memory::{stream_memory, view_memory};
 use meta::{Stream, View};
 use model::filter::Filter;
+use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
 use protocol::{
@@ -16,21 +18,27 @@ use protocol::{
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::cleanup::RESOURCE_STEPS;
+use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{SPOOL, catalog_ops};
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
+use crate::limits::memory::{Priority, available};
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
+use crate::routing::router::{index_memory, lease_memory};
 use crate::routing::target::target_stream_of;
+use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
 use crate::streams::purge::{PendingPurge, PurgedStream};
 use crate::streams::registry::{
-    StreamOrView, all_streams, durability_of, find_stream, store_stream, stream_name, views_within,
+    StreamOrView, all_streams, durability_of, find_stream, store_stream, stream_name,
 };
 use crate::streams::source::PartitionSource;
 use crate::streams::{StreamEvent, views};
@@ -131,7 +139,7 @@ impl BrokerState {
     /// permissions.
     fn find_allowed(
         &mut self,
-        cx: &RequestContext<'_>,
+        cx: &mut RequestContext<'_>,
         stream: &StreamRef,
         create: bool,
         ops: &mut Vec<Op>,
@@ -148,7 +156,7 @@ impl BrokerState {
 
     fn find_or_create(
         &mut self,
-        cx: &RequestContext<'_>,
+        cx: &mut RequestContext<'_>,
         stream: &StreamRef,
         create: bool,
         ops: &mut Vec<Op>,
@@ -179,6 +187,7 @@ impl BrokerState {
             if self.catalog.view_count() >= VIEWS_MAX {
                 return Err(RequestError::Limit("named views"));
             }
+            self.admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
             let view = View {
                 name: Bytes::copy_from_slice(name),
                 id: self.random_id(),
@@ -191,7 +200,8 @@ impl BrokerState {
             renew_capture_lease(cx, &subject);
             return Ok(StreamOrView::View(view));
         }
-        if !create {
+        // One request creates a limited number of streams. The client asks again for the others.
+        if !create || !cx.work.spend(RESOURCE_STEPS) {
             // A client is waiting for this name. Store its messages now, so that they exist when it
             // asks again.
             renew_capture_lease(cx, &subject);
@@ -256,6 +266,11 @@ impl BrokerState {
         let filters = self.catalog.check_stream(declaration)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
+        let sessions = self.sessions_overlapping(cx, &filters);
+        let partitions = self.partitions(cx, declaration) as usize;
+        let routes: usize = filters.iter().map(|f| index_memory(f) + f.memory()).sum();
+        let cursors = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
+        self.admit(cx, Lifetime::Shared, stream_memory(&filters, partitions) + routes + cursors)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let (mut logs, mut create_ops) = (Vec::new(), Vec::new());
@@ -287,7 +302,7 @@ impl BrokerState {
             &mut create_ops,
         );
         self.sessions.open_cursors(
-            &stream,
+            (&stream, &sessions),
             first,
             CURSORS_MAX.saturating_sub(ops.len()),
             &mut create_ops,
@@ -306,11 +321,21 @@ impl BrokerState {
         Ok(self.catalog.stream(name).expect("the stream was just added").clone())
     }
 
+    /// Returns the durable sessions that receive messages of a stream with these filters.
+    fn sessions_overlapping(&self, cx: &RequestContext<'_>, filters: &[Filter]) -> Vec<SessionId> {
+        if let [filter] = filters
+            && let Some(subject) = filter.as_literal()
+        {
+            return cx.shared.router.read().sessions_of(&Exchange::SHARED, &subject);
+        }
+        self.sessions.overlapping(filters)
+    }
+
     /// Returns the predecessor log of a new stream: the log that has stored its subjects so far,
     /// and a first offset that no existing reader has reached.
     fn predecessor_log(&self, shared: &SharedState, filters: &[Filter]) -> Option<PredecessorLog> {
         let mut logs: BTreeSet<LogId> =
-            views_within(&self.catalog, filters).map(|view| LogId(view.log)).collect();
+            self.catalog.views_within(filters).into_iter().map(|view| LogId(view.log)).collect();
         if let [one] = filters
             && let Some(subject) = one.as_literal()
         {
@@ -364,7 +389,8 @@ impl BrokerState {
         if let StreamOrView::Stream(stream) = &found {
             // Also delete the views that predate the stream, because their readers have offsets in
             // its logs.
-            let views: Vec<View> = views_within(&self.catalog, &stream.filters).cloned().collect();
+            let views: Vec<View> =
+                self.catalog.views_within(&stream.filters).into_iter().cloned().collect();
             for view in views {
                 names.extend(self.take_stream(cx, &StreamOrView::View(view), &mut ops));
             }
@@ -491,7 +517,11 @@ pub(crate) fn renew_capture_lease(cx: &RequestContext<'_>, subject: &Subject) {
         let router = cx.shared.router.read();
         router.lease_of(subject)
     };
-    let lease = known.or_else(|| cx.shared.router.update(|router| router.lease(subject)));
+    let lease = known.or_else(|| {
+        let bytes = lease_memory(subject);
+        let has_memory = bytes <= available(cx.budget(), Priority::Bulk);
+        has_memory.then(|| cx.shared.router.update(|router| router.lease(subject)))?
+    });
     if let Some(lease) = lease {
         lease.store(until, Ordering::Relaxed);
     }

@@ -3,22 +3,29 @@
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{ConnId, Reply, RequestError, SendRetained, Subscribe};
+use protocol::{ConnId, Reply, RequestError, SendRetained, Subscribe, SubscriptionGroup};
 use storage::{LogId, Op, WriteMode};
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::broker::state::BrokerState;
-use crate::connections::ActiveSubscription;
+use crate::connections::{ActiveSubscription, ConnectionStates};
 use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingCreate;
+use crate::queues::clients::CONSUMER_BYTES;
 use crate::request_context::RequestContext;
 use crate::retained::delivery::RetainedDelivery;
+use crate::routing::cost::CostEntry;
 use crate::routing::exclusive::{SubscriptionKey, SubscriptionOwner};
 use crate::routing::groups::group_key;
-use crate::routing::router::{GroupMember, LiveMode, RouteTarget};
+use crate::routing::router::{
+    GroupMember, LiveMode, RouteTarget, index_memory, live_subscription_memory,
+};
+use crate::sessions::Sessions;
+use crate::sessions::memory::{CURSOR_BYTES, subscription_memory};
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, subscription_row};
 
 /// The subscription that a new one with the same number replaces.
@@ -39,21 +46,64 @@ impl BrokerState {
         subscription: SubscriptionKey,
     ) -> bool {
         let Self { exclusive, connections, sessions, .. } = self;
-        // A session's next owner reuses subscription numbers, so the filter is compared as well.
-        exclusive.reserve(exchange, filter, subscription, |(exchange, filter), (owner, number)| {
-            match owner {
-                SubscriptionOwner::Connection(conn) => {
-                    connections.get(conn).is_some_and(|conn| conn.has_subscription(number))
-                }
-                SubscriptionOwner::Session(id) => {
-                    let found =
-                        sessions.get(id).and_then(|session| session.subscriptions.get(&number));
-                    found.is_some_and(|s| {
-                        s.exclusive && s.exchange == *exchange && s.filter == *filter
-                    })
-                }
+        let is_subscribed = |key: &_, owner| has_exclusive(connections, sessions, key, owner);
+        exclusive.reserve(exchange, filter, subscription, is_subscribed)
+    }
+
+    /// Releases the filters of the exclusive subscriptions that have ended.
+    pub(crate) fn sweep_exclusive(&mut self) {
+        let Self { exclusive, connections, sessions, .. } = self;
+        exclusive.sweep(|key, owner| has_exclusive(connections, sessions, key, owner));
+    }
+
+    /// Checks the limits on the number, the memory and the matching work of subscriptions.
+    /// `session` is the session that will own a durable subscription.
+    fn admit_subscription(
+        &mut self,
+        cx: &RequestContext<'_>,
+        (conn, session): (ConnId, Option<SessionId>),
+        subscribe: &Subscribe,
+        is_new: bool,
+    ) -> Result<(), RequestError> {
+        let Subscribe { number, exchange, filter, group, options_blob, .. } = subscribe;
+        let limit = cx.shared.node.get().limits.max_subscriptions;
+        let quota = cx.shared.authorizer.quota(conn).subscriptions;
+        let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
+        let state = self.connections.get(conn);
+        let owned = self.session_of(conn);
+        let count = state.map_or(0, |state| state.subscriptions().len())
+            + owned.map_or(0, |id| self.sessions.subscriptions(id));
+        if is_new && count >= limit {
+            return Err(RequestError::Limit("subscriptions per connection"));
+        }
+        let present = match session {
+            Some(id) => {
+                self.sessions.get(id).and_then(|s| Some(&s.subscriptions.get(number)?.filter))
             }
-        })
+            None => state.and_then(|state| state.filter_of(*number)),
+        };
+        // Repeating a subscription adds nothing.
+        if present == Some(filter) {
+            return Ok(());
+        }
+        let queue = self.queue_for(subscribe, filter);
+        let routed = if queue.is_some() { CONSUMER_BYTES } else { index_memory(filter) };
+        if session.is_some() {
+            let logs = if group.is_some() { 0 } else { self.logs_for_filter(cx, filter).len() };
+            // Each log can need a new cursor, and the subscription and the cursors have rows.
+            let own = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
+            let cursors = logs * (CURSOR_BYTES + ROW_BYTES);
+            self.admit(cx, Lifetime::Shared, routed + 2 * own + cursors)?;
+        } else {
+            let key = group.as_ref().map(|group| group_key(group, filter).len());
+            self.admit(cx, Lifetime::Connection, routed + live_subscription_memory(filter, key))?;
+        }
+        // The limits for a queue are checked when it is created.
+        if queue.is_none() {
+            self.admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
+            self.admit_overlap(cx, (conn, count), filter)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn subscribe(
@@ -63,22 +113,17 @@ impl BrokerState {
         subscribe: Subscribe,
     ) {
         let conn = reply_to.conn;
-        let limit = cx.shared.node.get().limits.max_subscriptions;
-        let quota = cx.shared.authorizer.quota(conn).subscriptions;
-        let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
-        let active = self.connections.get(conn).map_or(0, |c| c.subscriptions().len());
         let owned = self.session_of(conn);
-        let durable = owned.map_or(0, |id| self.sessions.subscriptions(id));
         let number = subscribe.number;
         let durable_owner = owned.filter(|id| self.sessions.has_subscription(*id, number));
         let is_new = durable_owner.is_none()
             && !self.connections.get(conn).is_some_and(|c| c.has_subscription(number));
-        if is_new && active + durable >= limit {
-            return cx.reject(reply_to, RequestError::Limit("subscriptions per connection"));
-        }
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
         let session = owned.filter(|_| subscribe.durable).or(durable_owner);
+        if let Err(error) = self.admit_subscription(cx, (conn, session), &subscribe, is_new) {
+            return cx.reject(reply_to, error);
+        }
         let filter = subscribe.filter.detached();
         let exchange = subscribe.exchange.clone();
         if cx.shared.authorizer.is_foreign_inbox(conn, &exchange, &filter) {
@@ -101,6 +146,9 @@ impl BrokerState {
         }
         cx.shared.authorizer.claim_inbox((conn, number), &exchange, &filter);
         let replaced = self.take_subscription(cx, conn, number);
+        if queue.is_none() {
+            self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(&filter)));
+        }
         let wants_retained = match subscribe.send_retained {
             SendRetained::Never => false,
             SendRetained::Always => true,
@@ -218,7 +266,7 @@ impl BrokerState {
         let subscription = StoredSubscription {
             exchange: exchange.clone(),
             filter: filter.clone(),
-            group,
+            group: group.map(detached_group),
             options_blob: Bytes::copy_from_slice(&options_blob),
             no_local,
             exclusive,
@@ -266,10 +314,8 @@ impl BrokerState {
             Some(subject) => logs.push(default.log(subject, None, None)),
             None => logs.extend(&default.logs),
         }
-        for stream in self.catalog.streams() {
-            if stream.filters.iter().any(|f| f.overlaps(filter)) {
-                logs.extend(stream.logs.iter().map(|log| LogId(*log)));
-            }
+        for stream in self.catalog.streams_overlapping(filter) {
+            logs.extend(stream.logs.iter().map(|log| LogId(*log)));
         }
         logs
     }
@@ -296,6 +342,9 @@ impl BrokerState {
         if let Some((id, old)) = &durable {
             routes.extend(self.drop_durable(cx, *id, number, old));
         }
+        self.connections.update_overlap(conn, |cost| {
+            routes.iter().for_each(|route| cost.remove(CostEntry::counted(&route.filter)));
+        });
         found.then_some(ReplacedSubscription { routes, durable: durable.map(|(_, old)| old) })
     }
 
@@ -364,4 +413,34 @@ impl BrokerState {
             }
         }
     }
+}
+
+/// Returns `true` if the subscription that reserved an exclusive filter still exists.
+fn has_exclusive(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    (exchange, filter): &(Exchange, Filter),
+    (owner, number): SubscriptionKey,
+) -> bool {
+    // A session's next owner reuses subscription numbers, so the filter is compared as well.
+    match owner {
+        SubscriptionOwner::Connection(conn) => {
+            connections.get(conn).is_some_and(|conn| conn.has_subscription(number))
+        }
+        SubscriptionOwner::Session(id) => {
+            let found = sessions.get(id).and_then(|session| session.subscriptions.get(&number));
+            found.is_some_and(|s| s.exclusive && s.exchange == *exchange && s.filter == *filter)
+        }
+    }
+}
+
+/// Copies the name of a group so that it does not reference a read buffer.
+fn detached_group(mut group: SubscriptionGroup) -> SubscriptionGroup {
+    match &mut group {
+        SubscriptionGroup::Named(name) | SubscriptionGroup::Share(name) => {
+            *name = Bytes::copy_from_slice(name);
+        }
+        SubscriptionGroup::Queue => {}
+    }
+    group
 }

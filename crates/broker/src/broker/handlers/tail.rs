@@ -8,8 +8,10 @@ use protocol::{
     TailBatch,
 };
 
+use super::admission::Lifetime;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::message::detach_stream;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
@@ -17,6 +19,9 @@ use crate::streams::StreamEvent;
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::stream_name;
 use crate::streams::tail::{TailKey, TailReader};
+
+/// The number of a connection's readers that is enough to exceed its guaranteed memory.
+const COUNTED_READERS: usize = 32;
 
 impl BrokerState {
     /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
@@ -53,7 +58,7 @@ impl BrokerHandle {
     pub(crate) fn tail(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
-        let Tail { number, stream, filter, mut from } = tail;
+        let Tail { number, mut stream, filter, mut from } = tail;
         let key = (conn, number);
         {
             let mut state = self.broker.lock();
@@ -80,11 +85,17 @@ impl BrokerHandle {
         else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
-        let filter = filter.detached();
+        detach_stream(&mut stream);
+        let reader = TailReader { request_id, stream, filter: filter.detached(), partitions };
         let mut state = self.broker.lock();
+        // A reader ends with each reply, so the connection's other readers are counted here.
+        let bytes = reader.memory() + state.tail_readers.memory_of(conn, COUNTED_READERS);
+        if let Err(error) = state.admit(cx, Lifetime::Connection, bytes) {
+            return cx.reject(reply_to, error);
+        }
         // Create the connection's state, so that flow control is recorded for it.
         state.connections.register(conn);
-        state.tail_readers.insert(key, TailReader { request_id, stream, filter, partitions });
+        state.tail_readers.insert(key, reader);
         drop(state);
         // Poll in a later iteration, when earlier output has been sent or has paused the
         // connection.

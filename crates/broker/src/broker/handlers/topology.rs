@@ -1,18 +1,24 @@
 //! Declares and deletes exchanges and bindings, and dispatches `Declare` and `Delete` requests.
 
+use bytes::Bytes;
+use meta::memory::{binding_memory, detach_binding, detach_exchange, exchange_memory};
 use protocol::{
     BindTarget, Binding, Declare, Declared, Delete, ExchangeDeclaration, Reply, RequestError,
 };
 use storage::Op;
 
+use super::admission::{Lifetime, ROW_BYTES};
 use crate::auth::creators::RouteKey;
 use crate::broker::state::BrokerState;
+use crate::cleanup::CleanupTask;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::request_context::RequestContext;
 use crate::routing::bindings::{declared_name, exchange_named};
-use crate::routing::router::{RouteTarget, Router};
+use crate::routing::cost::CostEntry;
+use crate::routing::headers::condition_steps;
+use crate::routing::router::{EXCHANGE_STEPS, QUEUE_STEPS, RouteTarget, Router, index_memory};
 
 /// Maximum number of exchanges.
 const EXCHANGES_MAX: usize = 100_000;
@@ -37,13 +43,18 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        exchange: ExchangeDeclaration,
+        mut exchange: ExchangeDeclaration,
     ) {
         let existing = self.catalog.exchange(&exchange.name).cloned();
         let is_new = existing.is_none();
         if is_new && self.catalog.exchange_count() >= EXCHANGES_MAX {
             return cx.reject(reply_to, RequestError::Limit("exchanges"));
         }
+        let bytes = 2 * exchange_memory(&exchange) + ROW_BYTES;
+        if is_new && let Err(error) = self.admit(cx, Lifetime::Shared, bytes) {
+            return cx.reject(reply_to, error);
+        }
+        detach_exchange(&mut exchange);
         let mut changes = Vec::new();
         match existing {
             Some(existing) if !is_same_exchange(&existing, &exchange) => {
@@ -61,7 +72,7 @@ impl BrokerState {
         reply_to: ReplyTo,
         mut binding: Binding,
     ) {
-        binding.filter = binding.filter.detached();
+        detach_binding(&mut binding);
         // The shared exchange and the private exchanges of protocols always exist.
         let source = match declared_name(&binding.source).map(|name| self.catalog.exchange(name)) {
             Some(None) => return cx.reject(reply_to, RequestError::NotFound),
@@ -80,8 +91,10 @@ impl BrokerState {
                 None => return cx.reject(reply_to, RequestError::NotFound),
             },
         };
-        if self.catalog.binding_count() >= BINDINGS_MAX {
-            return cx.reject(reply_to, RequestError::Limit("bindings"));
+        if self.catalog.binding(&binding).is_none()
+            && let Err(error) = self.admit_binding(cx, &binding)
+        {
+            return cx.reject(reply_to, error);
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
@@ -108,6 +121,44 @@ impl BrokerState {
         }
         let ops = self.unbind(cx, &[binding]);
         cx.reply_when_stored(reply_to, ops, Reply::Done);
+    }
+
+    /// Checks the limits on the number, the memory and the matching work of bindings.
+    pub(crate) fn admit_binding(
+        &self,
+        cx: &RequestContext<'_>,
+        binding: &Binding,
+    ) -> Result<(), RequestError> {
+        if self.catalog.binding_count() >= BINDINGS_MAX {
+            return Err(RequestError::Limit("bindings"));
+        }
+        let (lifetime, steps, next_hop) = match &binding.target {
+            BindTarget::Queue(name) => {
+                let queue = self.queues.id(name).and_then(|id| self.queues.get(id));
+                let is_exclusive = queue.is_some_and(|queue| queue.owner.is_some());
+                let lifetime = if is_exclusive { Lifetime::Connection } else { Lifetime::Shared };
+                (lifetime, QUEUE_STEPS, None)
+            }
+            BindTarget::Exchange(name) => {
+                (Lifetime::Shared, EXCHANGE_STEPS, Some(exchange_named(name)))
+            }
+        };
+        // The key and the value of a row both contain the identity.
+        let row = ROW_BYTES + 2 * binding.identity.len() + binding.filter.memory();
+        self.admit(cx, lifetime, binding_memory(binding) + index_memory(&binding.filter) + row)?;
+        let steps = steps + binding.headers.as_ref().map_or(0, condition_steps);
+        let entry = CostEntry::routed(&binding.filter, steps);
+        self.admit_route(cx, &binding.source, entry, next_hop.as_ref())
+    }
+
+    /// Returns the bindings to a queue or an exchange, followed by those from the exchange.
+    pub(crate) fn bindings_of(&self, resource: &BindTarget) -> impl Iterator<Item = &Binding> {
+        let source = match resource {
+            BindTarget::Queue(_) => None,
+            BindTarget::Exchange(name) => Some(exchange_named(name)),
+        };
+        let from = source.into_iter().flat_map(|source| self.catalog.bindings_from(source));
+        self.catalog.bindings_to(resource).chain(from)
     }
 
     /// Adds a binding to the catalog and the router. Returns `false` if it already existed.
@@ -150,46 +201,43 @@ impl BrokerState {
     /// operations to write.
     pub(crate) fn unbind(&mut self, cx: &RequestContext<'_>, removed_ones: &[Binding]) -> Vec<Op> {
         let mut changes = Vec::new();
-        let removed = self.catalog.unbind(removed_ones, &mut changes);
-        for binding in &removed {
-            let Some(number) = self.bindings.remove(binding) else { continue };
-            let Some(target) = self.binding_target(binding, number) else { continue };
-            cx.shared.router.update(|router| {
-                router.remove(&binding.source, &binding.filter, &target);
-                router.clear_condition(number);
-            });
-        }
-        let mut ops = catalog_ops(changes);
-        for binding in &removed {
-            self.creators.remove(RouteKey::binding(binding), &mut ops);
+        let mut ops = Vec::new();
+        let mut removed = self.catalog.unbind(removed_ones, &mut changes);
+        // Deleting an exchange removes the bindings to it, so a whole chain can be deleted.
+        while let Some(binding) = removed.pop() {
+            if let Some(number) = self.bindings.remove(&binding)
+                && let Some(target) = self.binding_target(&binding, number)
+            {
+                cx.shared.router.update(|router| {
+                    router.remove(&binding.source, &binding.filter, &target);
+                    router.clear_condition(number);
+                });
+            }
+            self.creators.remove(RouteKey::binding(&binding), &mut ops);
             let Some(name) = binding.source.name().and_then(|n| n.strip_prefix("exchange/")) else {
                 continue;
             };
             let auto = self.catalog.exchange(name.as_bytes()).is_some_and(|s| s.auto_delete);
-            if auto && !self.catalog.bindings().any(|b| b.source == binding.source) {
-                ops.extend(self.remove_exchange(cx, name.as_bytes()));
+            if auto && self.catalog.bindings_from(binding.source.clone()).next().is_none() {
+                let unused = self.take_exchange(cx, name.as_bytes(), &mut changes);
+                removed.extend(self.catalog.unbind(&unused, &mut changes));
             }
         }
+        ops.extend(catalog_ops(changes));
         ops
     }
 
-    fn remove_exchange(&mut self, cx: &RequestContext<'_>, name: &[u8]) -> Vec<Op> {
-        let mut changes = Vec::new();
-        self.catalog.remove_exchange(name, &mut changes);
+    /// Removes an exchange from the catalog and returns its bindings, which the caller removes.
+    fn take_exchange(
+        &mut self,
+        cx: &RequestContext<'_>,
+        name: &[u8],
+        changes: &mut Vec<meta::RowChange>,
+    ) -> Vec<Binding> {
+        self.catalog.remove_exchange(name, changes);
         // Cached routes record that the exchange exists, even if it has no bindings.
         cx.shared.router.invalidate();
-        let mut ops = catalog_ops(changes);
-        let exchange = exchange_named(name);
-        let removed_ones: Vec<Binding> = self
-            .catalog
-            .bindings()
-            .filter(|b| {
-                b.source == exchange || matches!(&b.target, BindTarget::Exchange(n) if n == name)
-            })
-            .cloned()
-            .collect();
-        ops.extend(self.unbind(cx, &removed_ones));
-        ops
+        self.bindings_of(&BindTarget::Exchange(Bytes::copy_from_slice(name))).cloned().collect()
     }
 
     pub(crate) fn delete(
@@ -209,10 +257,17 @@ impl BrokerState {
                     return cx.reject(reply_to, RequestError::Reserved);
                 }
                 let source = exchange_named(&name);
-                if if_unused && self.catalog.bindings().any(|b| b.source == source) {
+                if if_unused && self.catalog.bindings_from(source).next().is_some() {
                     return cx.reject(reply_to, RequestError::InUse);
                 }
-                let ops = self.remove_exchange(cx, &name);
+                if self.shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
+                    let rest = Delete::Exchange { name, if_unused: false };
+                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+                }
+                let mut changes = Vec::new();
+                let bindings = self.take_exchange(cx, &name, &mut changes);
+                let mut ops = catalog_ops(changes);
+                ops.extend(self.unbind(cx, &bindings));
                 cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
             }
             Delete::Queue { name, if_unused, if_empty } => {
@@ -226,6 +281,10 @@ impl BrokerState {
                 }
                 if if_empty && !queue.is_empty() {
                     return cx.reject(reply_to, RequestError::NotEmpty);
+                }
+                if self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
+                    let rest = Delete::Queue { name, if_unused: false, if_empty: false };
+                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
                 }
                 let (count, ops) = self.take_queue(cx, &name);
                 cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));

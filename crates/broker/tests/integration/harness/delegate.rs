@@ -24,6 +24,10 @@ macro_rules! delegate_lookups {
             self.inner.pending_bytes()
         }
 
+        fn index_memory(&self, tenant: u32) -> storage::IndexMemory {
+            self.inner.index_memory(tenant)
+        }
+
         fn bounds(&self, log: storage::LogId) -> Option<storage::Bounds> {
             self.inner.bounds(log)
         }

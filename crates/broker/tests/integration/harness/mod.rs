@@ -306,9 +306,14 @@ impl TestBroker {
     }
 
     pub fn disconnect(&mut self, conn: ConnId) {
+        self.begin_disconnect(conn);
+        self.run_until_idle();
+    }
+
+    /// Closes a connection without handling the resulting events.
+    pub fn begin_disconnect(&mut self, conn: ConnId) {
         self.sink.worker = conn.worker;
         self.dispatchers[usize::from(conn.worker)].on_disconnect(self.now, conn, &mut self.sink);
-        self.run_until_idle();
     }
 
     /// Returns the dispatcher of a worker.

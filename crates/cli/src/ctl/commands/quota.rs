@@ -55,6 +55,9 @@ pub(crate) struct QuotaLimits {
     /// Maximum size of owned streams. For a tenant, all stored data counts.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     stored_bytes: Option<Value>,
+    /// Maximum memory, for a tenant only. The default is a quarter of the memory budget.
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    memory_bytes: Option<Value>,
     /// Maximum number of connects per client and minute.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     connects_per_minute: Option<Value>,
@@ -86,6 +89,7 @@ impl QuotaLimits {
             ("streams", &self.streams),
             ("queues", &self.queues),
             ("stored_bytes", &self.stored_bytes),
+            ("memory_bytes", &self.memory_bytes),
             ("connects_per_minute", &self.connects_per_minute),
             ("subscriptions", &self.subscriptions),
             ("messages_in_per_second", &self.messages_in_per_second),

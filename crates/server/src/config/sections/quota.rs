@@ -60,6 +60,7 @@ impl QuotaConfig {
         let size = |of: &OptionalLimit<ByteSize>| of.0.map(|size| size.0);
         Quota {
             subscriptions: None,
+            memory_bytes: None,
             connections: number(&self.connections),
             sessions: number(&self.sessions),
             connects: number(&self.connects_per_minute),

@@ -12,6 +12,7 @@ use model::tree::SubjectTree;
 use super::Slot;
 use crate::engine::Offset;
 use crate::state::log::DeletedOffsets;
+use crate::state::memory_usage::SUBJECT_NAME_BYTES;
 
 /// Maximum number of subjects that are searched linearly.
 const LINEAR_SUBJECTS_MAX: usize = 8;
@@ -25,6 +26,8 @@ pub(super) struct SubjectMap {
     free: Vec<u32>,
     /// The number of subjects after the last sweep.
     swept: usize,
+    /// The sum of the name lengths, each divided by [`SUBJECT_NAME_BYTES`].
+    long_names: usize,
 }
 
 /// Indexes from subject to slot.
@@ -111,11 +114,17 @@ impl SubjectMap {
         self.entries.len() - self.free.len()
     }
 
+    /// Returns the number of further subjects that the long names count as.
+    pub(super) fn long_names(&self) -> usize {
+        self.long_names
+    }
+
     /// Removes a slot from the indexes and makes it reusable.
     fn free_slot(&mut self, slot: u32, subject: &Subject) {
         if let Some(by_name) = &mut self.by_name {
             by_name.remove(slot, subject);
         }
+        self.long_names -= subject.as_bytes().len() / SUBJECT_NAME_BYTES;
         self.free.push(slot);
     }
 
@@ -132,6 +141,7 @@ impl SubjectMap {
         if let Some(slot) = self.find(subject) {
             return slot;
         }
+        self.long_names += subject.as_bytes().len() / SUBJECT_NAME_BYTES;
         let entry = Entry::of(subject);
         let slot = match self.free.pop() {
             Some(slot) => {

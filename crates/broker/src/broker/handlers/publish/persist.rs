@@ -70,6 +70,12 @@ impl BrokerHandle {
             cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
         }
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
+        // A dead letter or a will has no publisher that could try again.
+        if conn.is_some()
+            && let Err(rejection) = self.admit_stored(cx, &message, log, session_state.is_some())
+        {
+            return reject_publish(cx, reply_to, rejection);
+        }
         if persistent && !durable.is_empty() {
             mode = WriteMode::Durable;
         }

@@ -23,8 +23,9 @@ use crate::pending::{DeadLetterSource, PublishOptions};
 use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
+use crate::routing::headers::RoutingHeaders;
 use crate::routing::reply_alias::ReplyTarget;
-use crate::routing::router::{BindingDestination, Route, count_receivers, headers_match};
+use crate::routing::router::{BindingDestination, Route, count_receivers};
 
 /// The next step for a message that has been routed.
 pub(crate) enum RouteOutcome {
@@ -157,7 +158,7 @@ impl BrokerHandle {
         match address {
             Address::Subject(exchange, subject) => self.subject_route(cx, exchange, subject),
             Address::Queue(name) => {
-                self.routes.of_queue(&cx.shared.router, cx.shared.resources.budget(), name, || {
+                self.routes.of_queue(&cx.shared.router, &cx.shared.workers, name, || {
                     self.broker.lock().queues.id(name)
                 })
             }
@@ -173,7 +174,7 @@ impl BrokerHandle {
     ) -> Arc<Route> {
         let shared = cx.shared;
         let compute = || shared.fresh_route(exchange, subject);
-        self.routes.get(&shared.router, shared.resources.budget(), exchange, subject, compute)
+        self.routes.get(&shared.router, &shared.workers, exchange, subject, compute)
     }
 
     /// Creates a reply alias for responders whose protocol cannot carry the reply address and
@@ -205,7 +206,9 @@ impl BrokerHandle {
                 None => authorizer.permissions_of(&principal),
             },
         };
-        message.reply_alias.get_or_init(|| cx.shared.aliases.create(cx.now.unix_ms, target));
+        message
+            .reply_alias
+            .get_or_init(|| cx.shared.aliases.create(cx.now.unix_ms, target, cx.budget()));
     }
 }
 
@@ -218,15 +221,13 @@ pub(crate) fn resolve_header_bindings<'a>(
     if route.conditional.is_empty() {
         return (Cow::Borrowed(&route.queues), Vec::new());
     }
+    let headers = RoutingHeaders::new(routing_headers);
     let mut queues = route.queues.clone();
     let mut chained_routes = Vec::new();
     let mut reached = HashSet::new();
     let mut next = vec![route];
     while let Some(part) = next.pop() {
-        let met = part
-            .conditional
-            .iter()
-            .filter(|(condition, _)| headers_match(condition, routing_headers));
+        let met = part.conditional.iter().filter(|(condition, _)| headers.satisfy(condition));
         for (_, next_hop) in met {
             match next_hop {
                 BindingDestination::Queue(queue) => queues.push(*queue),

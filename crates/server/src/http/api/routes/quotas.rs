@@ -31,6 +31,7 @@ fn to_limits(quota: security::Quota) -> QuotaLimits {
         streams: quota.streams,
         queues: quota.queues,
         stored_bytes: quota.stored_bytes,
+        memory_bytes: quota.memory_bytes,
         connects_per_minute: quota.connects,
         subscriptions: quota.subscriptions,
         messages_in_per_second: quota.messages_in,
@@ -47,6 +48,7 @@ fn to_quota(limits: &QuotaLimits) -> security::Quota {
         streams: limits.streams,
         queues: limits.queues,
         stored_bytes: limits.stored_bytes,
+        memory_bytes: limits.memory_bytes,
         connects: limits.connects_per_minute,
         subscriptions: limits.subscriptions,
         messages_in: limits.messages_in_per_second,
@@ -108,6 +110,10 @@ async fn put(
         && tenants.broker(name).is_none()
     {
         return Err(HttpError::not_found("tenant", name));
+    }
+    if limits.memory_bytes.is_some() && !matches!(grantee, Grantee::Tenant(_)) {
+        let text = "memory_bytes applies only to a tenant; set it in the quota tenant:NAME";
+        return Err(HttpError::invalid(text));
     }
     let quota = to_quota(&limits);
     change(&cx, Change::PutQuota(grantee.clone(), quota)).await?;
