@@ -14,22 +14,25 @@ PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=
+PLAYWRIGHT_ARGS ?=
 # Most interoperability tests wait for clients or timers, so there are more workers than cores.
 PYTEST_WORKERS ?= 4
 PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
 FUZZ_SECONDS ?= 60
 
-TEST_STEPS := test-build lint unit interop crash-smoke
+TEST_STEPS := test-build lint unit interop console-test crash-smoke
 FULL_STEPS := lint-full interop-auth build interop-release crash-test site fuzz packages edge
 
-.PHONY: help run test test-full fmt release-check bench toolchain clients $(TEST_STEPS) $(FULL_STEPS)
+.PHONY: help run test test-full fmt release-check bench console screenshots toolchain clients
+.PHONY: $(TEST_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 18
 
 run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 	@scripts/install-clients.sh try
-	@printf '%s\n' '' 'Starting the server; Ctrl-C stops it. Try these in another terminal:' '' \
+	@printf '%s\n' '' 'Starting the server; Ctrl-C stops it. The web console is at http://localhost:8088.' \
+		'Try these in another terminal:' '' \
 		'  bin/robust-ctl status' \
 		'  mosquitto_pub -q 1 -t factory/line1/temp -m 21.5' \
 		"  bin/robust-ctl tail 'factory/#'" \
@@ -37,31 +40,36 @@ run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 		'' 'docs/start.md continues from there.' ''
 	@exec bin/robust-server $(RUN_ARGS)
 
-build: toolchain ## build the release binaries into ./bin
+build: toolchain console ## build the release binaries into ./bin
 	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
 	@echo "built $(addprefix bin/,$(PROGRAMS))"
 
-test: ## the everyday run, also in CI: lint, unit, interoperability and short crash tests
+console: ## build the web console into console/dist, if its sources changed
+	@scripts/console.sh build
+
+test: ## the everyday run, also in CI: lint, unit, interoperability, browser and short crash tests
 	@scripts/timed-steps.sh $(TEST_STEPS)
 
 test-full: ## `make test` and the slow groups: release build, documentation, fuzzing, packages
 	@scripts/timed-steps.sh $(TEST_STEPS) $(FULL_STEPS)
 
-fmt: toolchain clients ## format the Rust and Python sources
+fmt: toolchain clients ## format the Rust, Python and TypeScript sources
 	cargo fmt --all
 	$(CACHE)/venv/bin/ruff format -q
+	scripts/console.sh run format
 
-test-build: toolchain
+test-build: toolchain console
 	cargo test -q --workspace --locked --no-run
 
-lint: toolchain clients ## formatting, layers, clippy, and the Python and shell linters
+lint: toolchain clients ## formatting, layers, clippy, and the Python, TypeScript and shell linters
 	cargo fmt --all --check
 	cargo xtask ci-static
 	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 	cargo clippy -q --workspace --all-targets --locked -- -D warnings
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
+	scripts/console.sh run lint
 	shellcheck -x .ci/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
 lint-full: toolchain ## clippy for the edge feature set, and rustdoc
@@ -80,6 +88,12 @@ interop-auth: test-build clients ## the protocol tests with authenticated client
 
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
+
+console-test: test-build clients ## test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
+	$(WITH_TEST_BUILD) scripts/console.sh browser test -- $(PLAYWRIGHT_ARGS)
+
+screenshots: test-build clients ## save every page of the console, with sample data, in console/screenshots
+	$(WITH_TEST_BUILD) scripts/console.sh browser screenshots -- $(PLAYWRIGHT_ARGS)
 
 crash-smoke: test-build clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --rounds 5

@@ -12,6 +12,7 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 export PATH=$cache/static/bin:$cache/bin:$HOME/.cargo/bin:$PATH
 scripts/install-toolchain.sh
 scripts/install-packers.sh static deb
+scripts/console.sh build
 
 dist=$CARGO_TARGET_DIR/dist
 [ $# -gt 0 ] || set -- x86_64 aarch64
@@ -53,7 +54,8 @@ for machine in "$@"; do
     install -D -m 644 -t "$staging/$name/share/bash-completion/completions" "$manual"/*.bash
     install -D -m 644 -t "$staging/$name/share/zsh/site-functions" "$manual"/_*
     install -D -m 644 -t "$staging/$name/share/fish/vendor_completions.d" "$manual"/*.fish
-    install -D -m 644 -t "$staging/$name/share/doc/robustmq" LICENSE README.md CHANGELOG.md
+    install -D -m 644 -t "$staging/$name/share/doc/robustmq" LICENSE README.md CHANGELOG.md \
+        "$built/package/console-notices.txt"
     # Fixed order, owner and time make the archive reproducible.
     tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$(git log -1 --format=%ct)" \
         -C "$staging" -cf - "$name" | gzip -9n >"$dist/$name.tar.gz"

@@ -68,15 +68,17 @@ async fn events(
         cx.require_describe("connections")?;
     }
     let filter = request.tail.as_deref().map(filter).transpose()?;
-    let upgrade = upgrade.map_err(|error| {
-        HttpError::invalid(error.body_text())
-            .hint("this path is a WebSocket; connect with ws:// or wss://")
-    })?;
     if let Some(filter) = filter {
         let name = spelled(&filter);
         let subscribed = cx.request(Request::Subscribe(tail(filter))).await;
         subscribed.map_err(|error| error.for_resource("filter", &name))?;
     }
+    // This check comes last, because a browser repeats a failed upgrade as a plain request to read
+    // the error.
+    let upgrade = upgrade.map_err(|error| {
+        HttpError::invalid(error.body_text())
+            .hint("this path is a WebSocket; connect with ws:// or wss://")
+    })?;
     cx.watch_connections(request.connections);
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
     // A browser that offers subprotocols requires the server to select one.

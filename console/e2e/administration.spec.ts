@@ -1,0 +1,91 @@
+import { expect } from "@playwright/test";
+import { button, deleteRow, fill, row, submitDialog, test } from "./support/fixtures";
+import { ADMIN } from "./support/server";
+
+test("a role and a user are created, edited, tested and deleted", async ({ page }) => {
+  await page.goto("/roles");
+  await submitDialog(button(page, "Create role"), { Name: "sensors", Grants: "allow consume subject plant/**" });
+  await submitDialog(button(row(page, "sensors"), "Edit"), { Grants: "allow publish subject plant/**" });
+  await page.getByRole("link", { name: "Users" }).click();
+  await submitDialog(button(page, "Create user"), { "User name": "grace", Password: ADMIN.password, sensors: true });
+  await submitDialog(button(row(page, "grace"), "Edit"), { Grants: "deny publish subject plant/secret" });
+
+  await page.getByRole("link", { name: "Permission tester" }).click();
+  for (const [resource, verdict] of Object.entries({ "plant/oven": "Allowed", "plant/secret": "Denied" })) {
+    await fill(page, { User: "grace", Resource: resource });
+    await button(page, "Check").click();
+    await expect(page.getByText(verdict, { exact: true })).toBeVisible();
+  }
+
+  await page.getByRole("link", { name: "Users" }).click();
+  await deleteRow(page, "grace");
+  await page.getByRole("link", { name: "Roles" }).click();
+  await deleteRow(page, "sensors");
+  await page.getByRole("link", { name: "Audit log" }).click();
+  await expect(page.getByRole("row").nth(1)).toContainText("sensors");
+});
+
+test("creating a role does not replace one with the same name", async ({ page }) => {
+  await page.goto("/roles");
+  await button(page, "Create role").click();
+  await fill(page, { Name: "anonymous" });
+  await button(page, "Save").click();
+  await expect(page.getByRole("alert")).toContainText("is in use");
+});
+
+test("a token works until it is deleted", async ({ page, request }) => {
+  await page.goto("/tokens");
+  await submitDialog(button(page, "Create token"), { Name: "backup" });
+  const headers = { Authorization: `Bearer ${await page.getByRole("dialog").locator("code").innerText()}` };
+  await button(page, "Close").click();
+  expect((await request.get("/api/v1/users", { headers })).status()).toBe(200);
+  await deleteRow(page, "backup");
+  expect((await request.get("/api/v1/users", { headers })).status()).toBe(401);
+});
+
+test("a tenant is created, selected and deleted", async ({ page }) => {
+  await page.goto("/tenants");
+  await submitDialog(button(page, "Create tenant"), { Name: "acme" });
+  await row(page, "acme").getByRole("link", { name: "Queues" }).click();
+  await submitDialog(button(page, "Create queue"), { Name: "private" });
+  await expect(row(page, "private")).toBeVisible();
+  await fill(page, { "Selected tenant": "Default tenant" });
+  await expect(page.getByText("No queues")).toBeVisible();
+  await page.goto("/tenants?tenant=acme");
+  await deleteRow(page, "acme");
+  await expect(page.getByText("Only the default tenant exists")).toBeVisible();
+
+  await page.goto("/streams?tenant=acme");
+  await expect(page.getByText("Not found", { exact: true })).toBeVisible();
+  await fill(page, { "Selected tenant": "Default tenant" });
+  await expect(row(page, "_default")).toBeVisible();
+});
+
+test("a quota and a ban are created and deleted", async ({ page }) => {
+  await page.goto("/quotas");
+  await submitDialog(button(page, "Set quota"), { Name: "admin", Streams: "5" });
+  await submitDialog(button(row(page, "Streams: 5"), "Edit"), { "Stored bytes": "64" });
+  await expect(row(page, "Streams: 5")).toContainText("Stored bytes: 64 MiB");
+  await deleteRow(page, "Streams: 5");
+
+  await page.getByRole("link", { name: "Bans" }).click();
+  await submitDialog(button(page, "Create ban"), {
+    "Applies to": "Address or network",
+    Name: "203.0.113.0/24",
+    "Expires after": "10",
+  });
+  await deleteRow(page, "203.0.113.0/24");
+});
+
+test("a setting raises an alarm and is rolled back", async ({ page, server }) => {
+  await page.goto("/config?search=max_fsync_latency");
+  await submitDialog(button(row(page, "alarms.max_fsync_latency"), "Edit"), { Value: "0ms" });
+  await page.getByRole("link", { name: "Overview" }).click();
+  await server.publish("needs/fsync", "x", "--repeat", "50");
+  await expect(page.getByRole("status").filter({ hasText: "slow_syncs" })).toBeVisible({ timeout: 30_000 });
+
+  await page.goto("/config/history");
+  await submitDialog(button(row(page, "#1"), "Roll back"));
+  await page.goto("/config?search=max_fsync_latency");
+  await expect(row(page, "alarms.max_fsync_latency")).toContainText("Default");
+});

@@ -1,0 +1,78 @@
+// Saves every view with sample data in console/screenshots, for a review by eye.
+
+import type { Page } from "@playwright/test";
+import { button, test } from "./support/fixtures";
+import { open, setTheme, VIEWS } from "./support/views";
+
+const CHART_HISTORY_MS = 60_000;
+const MAIN_VIEWS = Object.entries(VIEWS).filter(([name]) =>
+  ["overview", "subject", "connections", "streams"].includes(name),
+);
+
+const save = (page: Page, name: string) => page.screenshot({ path: `screenshots/${name}.png` });
+
+async function saveBothThemes(page: Page, name: string) {
+  for (const theme of ["dark", "light"] as const) {
+    await setTheme(page, theme);
+    await save(page, `${name}-${theme}`);
+  }
+}
+
+test("pages", async ({ page, server }) => {
+  await server.startDemo();
+  for (const [name, view] of Object.entries(VIEWS)) {
+    await open(page, view);
+    await saveBothThemes(page, name);
+  }
+  for (const [name, view] of MAIN_VIEWS) {
+    await page.setViewportSize({ width: 820, height: 1180 });
+    await open(page, view);
+    await save(page, `${name}-tablet`);
+  }
+  await page.setViewportSize({ width: 1440, height: 900 });
+  await button(page, "切换到中文").click();
+  await button(page, "Switch to English").waitFor();
+  for (const [name, view] of MAIN_VIEWS) {
+    await open(page, view);
+    await save(page, `${name}-chinese`);
+  }
+});
+
+test("alarm", async ({ page, server, api }) => {
+  await api("PATCH", "/config", { "alarms.max_fsync_latency": "0ms" });
+  await server.startDemo();
+  await open(page, { url: "/" });
+  await page.getByText("slow_syncs").waitFor();
+  await saveBothThemes(page, "overview-alarm");
+  await open(page, { url: "/alarms" });
+  await saveBothThemes(page, "alarms-active");
+});
+
+test("readme", async ({ page, server }) => {
+  await server.startDemo();
+  await page.setViewportSize({ width: 1440, height: 816 });
+  await open(page, { url: "/" });
+  await page.waitForTimeout(CHART_HISTORY_MS);
+  await save(page, "readme");
+  await setTheme(page, "dark");
+  await save(page, "readme-dark");
+});
+
+test.describe("empty server", () => {
+  test.use({ withAdmin: false });
+
+  test("guided start", async ({ page, server }) => {
+    await page.goto("/");
+    await button(page, "Publish from the browser").click({ trial: true });
+    await saveBothThemes(page, "guide");
+    await button(page, "Publish from the browser").click();
+    await page.getByRole("button", { name: /through Kafka/ }).waitFor();
+    await saveBothThemes(page, "guide-done");
+    await open(page, { url: "/login" });
+    await saveBothThemes(page, "first-user");
+    await open(page, { url: "/groups" });
+    await server.stop();
+    await page.getByRole("alert").waitFor();
+    await saveBothThemes(page, "server-down");
+  });
+});

@@ -1,0 +1,212 @@
+"""Fills a server with the data of a small factory and web shop, and keeps clients of all protocols busy.
+
+python3 demo.py --password PASSWORD_OF_ADMIN [--http 8088 --mqtt 1883 --kafka 9092 --nats 4222 --amqp 5672]
+"""
+
+import argparse
+import asyncio
+import base64
+import itertools
+import json
+import math
+import random
+import time
+import urllib.request
+
+import confluent_kafka
+import nats
+import paho.mqtt.client as paho
+import pika
+
+HOST = "127.0.0.1"
+PORTS = {"http": 8088, "mqtt": 1883, "kafka": 9092, "nats": 4222, "amqp": 5672}
+PASSWORD = "password of the demo"
+TICK_S = 0.2
+DAY_MS = 86_400_000
+MACHINES = [(line, kind) for line in ("line1", "line2", "line3") for kind in ("oven", "press", "robot")]
+REGIONS = ("eu", "us", "apac")
+
+ROLES = {
+    "devices": ["allow publish,consume subject factory/**", "deny publish subject factory/*/commands/**"],
+    "services": [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group")],
+    "operators": ["allow consume subject **", "allow describe admin **"],
+}
+USERS = {"gateway": "devices", "shop": "services", "ada": "operators", "wei": "operators"}
+RESOURCES = [
+    ("/streams/telemetry", {"filters": ["factory/#"], "partitions": 3, "retention": {"max_age_ms": 7 * DAY_MS}}),
+    ("/streams/orders", {"filters": ["orders/#"], "partitions": 4, "retention": {"max_age_ms": 30 * DAY_MS}}),
+    ("/streams/clicks", {"partitions": 2, "durability": "async", "retention": {"max_age_ms": DAY_MS}}),
+    ("/queues/payments.dead", {}),
+    ("/queues/payments", {"dead_letter_queue": "payments.dead"}),
+    ("/queues/shipping", {"max_messages": 100_000}),
+    ("/queues/emails", {"message_ttl_ms": DAY_MS}),
+    ("/tenants/staging", None),
+    ("/tenants/partner-acme", None),
+    ("/quotas/role:devices", {"connections": 500, "messages_in_per_second": 1000, "bytes_in_per_second": 2**20}),
+    ("/quotas/tenant:staging", {"streams": 20, "stored_bytes": 10 * 2**30}),
+    ("/bans/client:press-line7", {"reason": "Reconnects in a loop since firmware 2.4", "expires_in": 86_400}),
+    ("/bans/address:203.0.113.0%2F24", {"reason": "Password guessing"}),
+]
+
+
+def administer(options):
+    authorization = "Basic " + base64.b64encode(f"admin:{options.password}".encode()).decode()
+
+    def call(method, path, body=None):
+        headers = {"Authorization": authorization, "Content-Type": "application/json"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(f"http://{HOST}:{options.http}/api/v1{path}", data, headers, method=method)
+        return urllib.request.urlopen(request).read()
+
+    call("POST", "/tokens", {"name": "prometheus"})
+    token = json.loads(call("POST", "/tokens", {"name": "deployment", "expires_in": 90 * 86_400}))["token"]
+    authorization = f"Bearer {token}"
+    for name, grants in ROLES.items():
+        call("PUT", f"/roles/{name}", {"grants": grants})
+    for name, role in USERS.items():
+        call("PUT", f"/users/{name}", {"roles": [role]})
+    for name in ("gateway", "shop"):
+        call("PUT", f"/users/{name}/password", {"password": PASSWORD})
+    for path, body in RESOURCES:
+        call("PUT", path, body)
+    for queue, subjects in (("payments", "orders/#"), ("shipping", "orders/eu"), ("emails", "shop/signups")):
+        call("POST", "/bindings", {"queue": queue, "filter": subjects})
+    call("PATCH", "/config", {"kafka.default_partitions": "3"})
+    call("PATCH", "/config", {"limits.max_connections": "15000", "limits.max_message_bytes": "4MiB"})
+
+
+def mqtt_client(options, name, user, subscription=None):
+    client = paho.Client(paho.CallbackAPIVersion.VERSION2, name, clean_session=subscription is None)
+    client.username_pw_set(user, PASSWORD)
+    client.connect(HOST, options.mqtt)
+    if subscription:
+        client.subscribe(subscription, qos=1)
+    client.loop_start()
+    return client
+
+
+def wave(period_s, phase=0):
+    """Returns a value between 0 and 1 that changes slowly."""
+    return (1 + math.sin(time.time() * math.tau / period_s + phase)) / 2
+
+
+class Factory:
+    """Machines that publish through MQTT, a dashboard that subscribes, and a tablet that is offline."""
+
+    def __init__(self, options):
+        self.machines = {
+            f"factory/{line}/{kind}": mqtt_client(options, f"{kind}-{line}", "gateway") for line, kind in MACHINES
+        }
+        self.dashboard = mqtt_client(options, "control-room", "gateway", "factory/#")
+        tablet = mqtt_client(options, "maintenance-tablet", "gateway", "factory/line2/#")
+        for line, state in (("line1", "running"), ("line2", "running"), ("line3", "maintenance")):
+            tablet.publish(f"factory/{line}/state", state, qos=1, retain=True).wait_for_publish()
+        # The role denies this message, which gives the audit log a denied request.
+        tablet.publish("factory/line1/commands/stop", "now", qos=1).wait_for_publish()
+        tablet.disconnect()
+
+    def tick(self):
+        for phase, (topic, client) in enumerate(self.machines.items()):
+            celsius = round(176 + 8 * wave(7, phase) + random.random(), 1)
+            reading = {"celsius": celsius, "rpm": random.randint(1380, 1460), "door": "closed"}
+            client.publish(topic, json.dumps(reading), qos=1)
+
+
+class Analytics:
+    """A Kafka producer of clicks, a consumer group that keeps up, and a group that has stopped."""
+
+    def __init__(self, options):
+        self.settings = {
+            "bootstrap.servers": f"{HOST}:{options.kafka}",
+            "security.protocol": "SASL_PLAINTEXT",
+            "sasl.mechanism": "PLAIN",
+            "sasl.username": "shop",
+            "sasl.password": PASSWORD,
+        }
+        self.producer = confluent_kafka.Producer(self.settings | {"client.id": "web-frontend"})
+        self.consumer = self.group("analytics")
+        self.consumer.subscribe(["telemetry", "orders", "clicks"])
+
+    def group(self, name):
+        settings = {"group.id": name, "client.id": name, "auto.commit.interval.ms": 1000}
+        return confluent_kafka.Consumer(self.settings | settings)
+
+    def commit_stopped_group(self):
+        consumer = self.group("nightly-export")
+        offsets = [
+            confluent_kafka.TopicPartition(topic, partition, end * 2 // 3)
+            for topic, partitions in (("orders", 4), ("clicks", 2))
+            for partition in range(partitions)
+            for _, end in [consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, partition))]
+        ]
+        consumer.commit(offsets=offsets, asynchronous=False)
+        consumer.close()
+
+    def tick(self):
+        for _ in range(int(20 + 14 * wave(37) + 5 * random.random())):
+            click = {"page": random.choice(("/", "/cart", "/search")), "ms": random.randint(20, 400)}
+            self.producer.produce("clicks", json.dumps(click), key=f"visitor-{random.randrange(500)}")
+        self.producer.poll(0)
+        self.consumer.consume(1000, 0)
+
+
+class Shop:
+    """An AMQP service that publishes orders and processes their payments, of which some fail."""
+
+    def __init__(self, options):
+        credentials = pika.PlainCredentials("shop", PASSWORD)
+        properties = {"connection_name": "order-service"}
+        parameters = pika.ConnectionParameters(HOST, options.amqp, "/", credentials, client_properties=properties)
+        self.connection = pika.BlockingConnection(parameters)
+        self.channel = self.connection.channel()
+        self.numbers = itertools.count(48_201)
+        self.channel.exchange_declare("notifications", "fanout", durable=True)
+        self.channel.queue_bind("emails", "notifications")
+        self.channel.basic_consume("payments", self.charge)
+
+    def charge(self, channel, delivery, _properties, _body):
+        if delivery.delivery_tag % 7 == 0 and delivery.delivery_tag < 60:
+            channel.basic_reject(delivery.delivery_tag, requeue=False)
+        else:
+            channel.basic_ack(delivery.delivery_tag)
+
+    def tick(self):
+        properties = pika.BasicProperties("application/json", delivery_mode=2, headers={"source": "checkout"})
+        for _ in range(int(4 + 4 * wave(23) + 2 * random.random())):
+            order = {"order": next(self.numbers), "total": round(random.uniform(9, 240), 2), "currency": "EUR"}
+            self.channel.basic_publish("amq.topic", f"orders.{random.choice(REGIONS)}", json.dumps(order), properties)
+        self.connection.process_data_events()
+
+
+async def run(options):
+    administer(options)
+    factory, analytics, shop = Factory(options), Analytics(options), Shop(options)
+    fleet = await nats.connect(f"nats://{HOST}:{options.nats}", user="shop", password=PASSWORD, name="fleet-tracker")
+
+    async def ignore(_message):
+        pass
+
+    for subjects in ("fleet.>", "orders.*"):
+        await fleet.subscribe(subjects, cb=ignore)
+    for tick in itertools.count():
+        for service in (factory, analytics, shop):
+            service.tick()
+        for truck in range(int(12 + 8 * wave(51))):
+            position = {"lat": round(52.3 + random.random(), 4), "lon": round(4.8 + random.random(), 4)}
+            await fleet.publish(f"fleet.truck{truck}.position", json.dumps(position).encode())
+        if tick == 10:
+            analytics.commit_stopped_group()
+            print("The demo is running.", flush=True)
+        await asyncio.sleep(TICK_S - time.time() % TICK_S)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--password", required=True)
+    for name, port in PORTS.items():
+        parser.add_argument(f"--{name}", type=int, default=port)
+    asyncio.run(run(parser.parse_args()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,108 @@
+import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { promisify } from "node:util";
+
+export const ADMIN = { user: "admin", password: "correct horse battery" };
+
+const ROOT = join(import.meta.dirname, "../../..");
+const PYTHON = join(ROOT, ".venv/bin/python");
+const BINARY = process.env.ROBUST_SERVER_BIN ?? join(ROOT, "bin/robust-server");
+
+const run = async (program: string, args: string[]) => (await promisify(execFile)(program, args)).stdout;
+
+/** A real server on free ports, with the client programs that a test starts against it. */
+export class Server {
+  private readonly directory = mkdtempSync(join(tmpdir(), "robust-console-"));
+  private readonly data = join(this.directory, "data");
+  private readonly processes: ChildProcess[] = [];
+  private ports: Record<string, number> = {};
+
+  get url() {
+    return `http://127.0.0.1:${this.ports.http}`;
+  }
+
+  createAdmin() {
+    execFileSync(BINARY, ["init", "--data", this.data, "--password-stdin"], { input: ADMIN.password });
+  }
+
+  /** Starts the server. After `stop`, it starts on the same ports. */
+  async start() {
+    const config = join(this.directory, "robust.toml");
+    const renderer = join(ROOT, "tests/interop/harness/config.py");
+    writeFileSync(config, await run(PYTHON, [renderer, "--data", this.data, "--workers", "1", ...this.portOptions()]));
+    const log = await this.launch(BINARY, ["start", "--config", config], /ready in/);
+    const listeners = [...log.matchAll(/listening (\w+) \S+:(\d+)/g)];
+    this.ports = Object.fromEntries(listeners.map(([, protocol, port]) => [protocol, Number(port)]));
+  }
+
+  async stop() {
+    for (const child of this.processes.splice(0).reverse()) {
+      if (child.kill("SIGKILL")) await once(child, "exit");
+    }
+  }
+
+  async dispose() {
+    await this.stop();
+    rmSync(this.directory, { recursive: true });
+  }
+
+  /** Fills the server with sample data, and keeps clients of all protocols busy until `stop`. */
+  async startDemo() {
+    const script = join(import.meta.dirname, "demo.py");
+    await this.launch(PYTHON, [script, "--password", ADMIN.password, ...this.portOptions()], /The demo is running/);
+  }
+
+  publish(topic: string, payload: string, ...options: string[]) {
+    return run("mosquitto_pub", [...this.mqttOptions(), "-t", topic, "-m", payload, ...options]);
+  }
+
+  /** Connects an MQTT client with a persistent session, and returns once it has subscribed. */
+  async subscribe(client: string, filter: string) {
+    const subscriber = ["mosquitto_sub", ...this.mqttOptions(), "-d", "-c", "-i", client, "-t", filter];
+    await this.launch("stdbuf", ["-oL", ...subscriber], /received SUBACK/);
+  }
+
+  /** Reads a topic to its end as a member of a Kafka consumer group, commits, and returns the payloads. */
+  async consume(group: string, topic: string) {
+    const settings = ["-X", "auto.offset.reset=earliest", "-X", "fetch.wait.max.ms=50"];
+    const output = await run("kcat", [
+      "-b",
+      `127.0.0.1:${this.ports.kafka}`,
+      ...settings,
+      "-q",
+      "-e",
+      "-G",
+      group,
+      topic,
+    ]);
+    return output.split("\n").filter(Boolean);
+  }
+
+  private mqttOptions() {
+    return ["-h", "127.0.0.1", "-p", String(this.ports.mqtt), "-q", "1"];
+  }
+
+  private portOptions() {
+    return Object.entries(this.ports).flatMap(([protocol, port]) => [`--${protocol}`, String(port)]);
+  }
+
+  /** Starts a program and returns its output up to the moment at which the output matches `ready`. */
+  private launch(program: string, args: string[], ready: RegExp): Promise<string> {
+    const child = spawn(program, args, { cwd: this.directory });
+    this.processes.push(child);
+    return new Promise((resolve, reject) => {
+      let output = "";
+      const collect = (chunk: Buffer) => {
+        output += chunk;
+        if (ready.test(output)) resolve(output);
+      };
+      child.stdout.on("data", collect);
+      child.stderr.on("data", collect);
+      child.on("error", reject);
+      child.on("close", (status) => reject(new Error(`${program} ended with status ${status}:\n${output}`)));
+    });
+  }
+}

@@ -1,0 +1,79 @@
+import { expect, type Page } from "@playwright/test";
+import { button } from "./fixtures";
+
+export interface View {
+  url: string;
+  /** Opens a dialog or starts an operation. */
+  prepare?: (page: Page) => Promise<void>;
+}
+
+const click = (name: string) => (page: Page) => button(page, name).first().click();
+const SUBJECT = "/messages?subject=factory/line1/oven";
+
+/** Every page of the console and its main dialogs, for a server that runs demo.py. */
+export const VIEWS: Record<string, View> = {
+  overview: { url: "/", prepare: (page) => page.locator(".flow-band").first().waitFor({ state: "attached" }) },
+  tail: { url: "/messages?rate=10", prepare: (page) => page.getByRole("row").nth(8).waitFor() },
+  subject: { url: SUBJECT },
+  commands: { url: `${SUBJECT}&tab=commands` },
+  message: {
+    url: "/queues?name=payments.dead",
+    prepare: (page) => page.getByTitle("Show the message").first().click(),
+  },
+  publish: { url: SUBJECT, prepare: click("Publish") },
+  alarms: { url: "/alarms" },
+  trace: {
+    url: "/trace?client=oven-line1",
+    prepare: async (page) => {
+      await click("Start trace")(page);
+      await page.getByRole("row").nth(4).waitFor();
+    },
+  },
+  streams: { url: "/streams" },
+  stream: { url: "/streams?name=orders" },
+  partitions: { url: "/streams?name=orders&tab=partitions" },
+  "create-stream": { url: "/streams", prepare: click("Create stream") },
+  queues: { url: "/queues" },
+  "dead-letters": { url: "/queues?name=payments.dead" },
+  exchanges: { url: "/exchanges" },
+  bindings: { url: "/bindings" },
+  groups: { url: "/groups" },
+  group: { url: "/groups?name=nightly-export" },
+  "reset-offsets": {
+    url: "/groups?name=nightly-export",
+    prepare: async (page) => {
+      await click("Reset offsets")(page);
+      await click("Preview")(page);
+      await page.getByRole("dialog").getByRole("table").waitFor();
+    },
+  },
+  retained: { url: "/retained" },
+  connections: { url: "/connections" },
+  sessions: { url: "/sessions" },
+  subscriptions: { url: "/subscriptions" },
+  users: { url: "/users" },
+  "create-user": { url: "/users", prepare: click("Create user") },
+  roles: { url: "/roles" },
+  tokens: { url: "/tokens" },
+  permissions: { url: "/permissions?user=gateway&kind=subject&action=publish&name=factory/line1/oven" },
+  tenants: { url: "/tenants" },
+  quotas: { url: "/quotas" },
+  bans: { url: "/bans" },
+  config: { url: "/config" },
+  "config-history": { url: "/config/history" },
+  audit: { url: "/audit" },
+  palette: { url: "/streams", prepare: (page) => page.keyboard.press("Control+k") },
+  login: { url: "/login" },
+};
+
+export async function open(page: Page, { url, prepare }: View) {
+  await page.goto(url);
+  await page.getByRole("heading", { level: 1 }).waitFor();
+  await page.waitForFunction(() => !document.querySelector(".loading"));
+  await prepare?.(page);
+  await expect(page.locator(".state-detail")).toHaveCount(0);
+}
+
+export async function setTheme(page: Page, theme: "light" | "dark") {
+  await page.evaluate((theme) => document.documentElement.setAttribute("data-theme", theme), theme);
+}

@@ -1,0 +1,60 @@
+import { SearchX } from "lucide-react";
+import { useEffect } from "react";
+import { usePermissions } from "@/api/session";
+import { t } from "@/i18n";
+import { navigate, pageUrl, useParam, useUrl } from "@/lib/url";
+import { Link } from "@/ui/Link";
+import { PageHeader } from "@/ui/layout";
+import { EmptyState } from "@/ui/states";
+import { ErrorBoundary } from "./ErrorBoundary";
+import { hasPath, type Route, SECTIONS, sectionTitle, useVisibleSections } from "./routes";
+
+export function CurrentPage() {
+  const { pathname } = useUrl();
+  const name = useParam("name");
+  const skipOverview = !usePermissions().canDescribe("metrics") && pathname === "/";
+  useEffect(() => {
+    if (skipOverview) navigate(pageUrl("/messages"), { replace: true });
+  }, [skipOverview]);
+
+  const route = SECTIONS.flatMap(({ routes }) => routes).find(({ path }) => path === pathname);
+  if (!route) return <EmptyState icon={SearchX} {...t.states.noPage} />;
+  if (skipOverview) return null;
+  return (
+    <ErrorBoundary key={route.detail ? `${pathname}/${name}` : pathname}>
+      <Page route={route} name={name} />
+    </ErrorBoundary>
+  );
+}
+
+function Page({ route, name }: { route: Route; name: string }) {
+  const section = useVisibleSections().find((section) => hasPath(section, route.path));
+  useEffect(() => {
+    scrollTo(0, 0);
+  }, []);
+
+  if (route.detail && name) {
+    return (
+      <>
+        <title>{`${name} · RobustMQ`}</title>
+        <route.detail name={name} />
+      </>
+    );
+  }
+  return (
+    <>
+      <title>{`${route.text.title} · RobustMQ`}</title>
+      <PageHeader title={section ? sectionTitle(section) : route.text.title} description={route.text.description} />
+      {section && section.routes.length > 1 && (
+        <nav className="tabs" aria-label={sectionTitle(section)}>
+          {section.routes.map(({ path, text }) => (
+            <Link key={path} to={path} aria-current={path === route.path}>
+              {text.title}
+            </Link>
+          ))}
+        </nav>
+      )}
+      <route.page />
+    </>
+  );
+}

@@ -1,0 +1,82 @@
+import { useMutation } from "@tanstack/react-query";
+import { CircleUserRound, LogOut, Search } from "lucide-react";
+import { useEffect } from "react";
+import { usePage } from "@/api/queries";
+import { logOut, useLoginStatus, usePermissions } from "@/api/session";
+import { t } from "@/i18n";
+import { navigate, pageUrl, useParam } from "@/lib/url";
+import { IconButton } from "@/ui/Button";
+import { optionsOf, Select } from "@/ui/controls";
+import { openDialog } from "@/ui/Dialog";
+import { Link } from "@/ui/Link";
+import { ErrorNotice } from "@/ui/states";
+import { CommandPalette } from "./CommandPalette";
+import { Preferences } from "./Preferences";
+
+export function TopBar() {
+  return (
+    <header className="top-bar">
+      <PaletteButton />
+      <TenantSelect />
+      <Preferences />
+      <Account />
+    </header>
+  );
+}
+
+const openPalette = () => openDialog(<CommandPalette />);
+
+function PaletteButton() {
+  useEffect(() => {
+    const onKey = (event: KeyboardEvent) => {
+      if (event.key !== "k" || !(event.ctrlKey || event.metaKey)) return;
+      event.preventDefault();
+      openPalette();
+    };
+    addEventListener("keydown", onKey);
+    return () => removeEventListener("keydown", onKey);
+  }, []);
+  return (
+    <button type="button" className="palette-button" onClick={openPalette}>
+      <Search />
+      {t.palette.title}
+      <kbd>Ctrl K</kbd>
+    </button>
+  );
+}
+
+function TenantSelect() {
+  const tenant = useParam("tenant");
+  const enabled = usePermissions().canDescribe("tenants");
+  const names = usePage("/tenants", {}, { enabled }).data?.items.map(({ name }) => name) ?? [];
+  if (names.length === 0 && !tenant) return null;
+  return (
+    <Select
+      label={t.tenants.current}
+      value={tenant}
+      options={{ ...optionsOf([tenant, ...names]), "": t.tenants.default }}
+      onChange={(tenant) => navigate(pageUrl(location.pathname, { tenant }))}
+    />
+  );
+}
+
+function Account() {
+  const session = useLoginStatus().data?.session;
+  const { mutate, error } = useMutation({ mutationFn: logOut });
+  if (!session)
+    return (
+      <Link to="/login" className="button secondary">
+        {t.login.existing.submit}
+      </Link>
+    );
+  return (
+    <>
+      <ErrorNotice error={error} />
+      <span className="account">
+        <CircleUserRound />
+        {session.user}
+      </span>
+      <IconButton label={t.shell.logOut} icon={LogOut} run={() => mutate()} />
+    </>
+  );
+}

@@ -1,0 +1,151 @@
+// The pages of the console. The sidebar, the tabs, the page headers and the command palette derive from this table.
+
+import {
+  BellRing,
+  Building2,
+  Cable,
+  Gauge,
+  Layers,
+  ListOrdered,
+  type LucideIcon,
+  MessagesSquare,
+  Pin,
+  Radar,
+  ScrollText,
+  Settings2,
+  ShieldCheck,
+  UsersRound,
+} from "lucide-react";
+import type { ComponentType } from "react";
+import { type Area, usePermissions } from "@/api/session";
+import { t } from "@/i18n";
+import { PermissionTester } from "@/pages/access/PermissionTester";
+import { Roles } from "@/pages/access/Roles";
+import { Tokens } from "@/pages/access/Tokens";
+import { Users } from "@/pages/access/Users";
+import { Connections } from "@/pages/clients/Connections";
+import { Sessions } from "@/pages/clients/Sessions";
+import { Subscriptions } from "@/pages/clients/Subscriptions";
+import { Trace } from "@/pages/clients/Trace";
+import { GroupDetail } from "@/pages/groups/GroupDetail";
+import { Groups } from "@/pages/groups/Groups";
+import { Bans } from "@/pages/limits/Bans";
+import { Quotas } from "@/pages/limits/Quotas";
+import { Tenants } from "@/pages/limits/Tenants";
+import { Explorer } from "@/pages/messages/Explorer";
+import { Retained } from "@/pages/messages/Retained";
+import { Overview } from "@/pages/overview/Overview";
+import { Bindings } from "@/pages/queues/Bindings";
+import { Exchanges } from "@/pages/queues/Exchanges";
+import { QueueDetail } from "@/pages/queues/QueueDetail";
+import { Queues } from "@/pages/queues/Queues";
+import { StreamDetail } from "@/pages/streams/StreamDetail";
+import { Streams } from "@/pages/streams/Streams";
+import { Alarms } from "@/pages/system/Alarms";
+import { Audit } from "@/pages/system/Audit";
+import { ConfigHistory } from "@/pages/system/ConfigHistory";
+import { Settings } from "@/pages/system/Settings";
+
+export interface Route {
+  path: string;
+  text: { title: string; description: string };
+  page: ComponentType;
+  /** Replaces the page when the URL has the parameter `name`. */
+  detail?: ComponentType<{ name: string }>;
+  /** The area that the user must be allowed to describe in order to see links to the page. */
+  area?: Area;
+}
+
+/** An entry of the sidebar. Its routes are tabs if it has several. */
+export interface Section {
+  group: keyof typeof t.navigation.groups;
+  icon: LucideIcon;
+  /** The default is the title of the first route. */
+  title?: string;
+  routes: Route[];
+}
+
+export const SECTIONS: Section[] = [
+  { group: "monitor", icon: Gauge, routes: [{ path: "/", text: t.overview, page: Overview, area: "metrics" }] },
+  { group: "monitor", icon: MessagesSquare, routes: [{ path: "/messages", text: t.explorer, page: Explorer }] },
+  { group: "monitor", icon: BellRing, routes: [{ path: "/alarms", text: t.alarms, page: Alarms, area: "alarms" }] },
+  { group: "monitor", icon: Radar, routes: [{ path: "/trace", text: t.trace, page: Trace, area: "trace" }] },
+  {
+    group: "resources",
+    icon: Layers,
+    routes: [{ path: "/streams", text: t.streams, page: Streams, detail: StreamDetail }],
+  },
+  {
+    group: "resources",
+    icon: ListOrdered,
+    routes: [
+      { path: "/queues", text: t.queues, page: Queues, detail: QueueDetail },
+      { path: "/exchanges", text: t.exchanges, page: Exchanges },
+      { path: "/bindings", text: t.bindings, page: Bindings },
+    ],
+  },
+  {
+    group: "resources",
+    icon: UsersRound,
+    routes: [{ path: "/groups", text: t.groups, page: Groups, detail: GroupDetail }],
+  },
+  { group: "resources", icon: Pin, routes: [{ path: "/retained", text: t.retained, page: Retained }] },
+  {
+    group: "resources",
+    icon: Cable,
+    title: t.navigation.clients,
+    routes: [
+      { path: "/connections", text: t.connections, page: Connections, area: "connections" },
+      { path: "/sessions", text: t.sessions, page: Sessions, area: "connections" },
+      { path: "/subscriptions", text: t.subscriptions, page: Subscriptions, area: "connections" },
+    ],
+  },
+  {
+    group: "administration",
+    icon: ShieldCheck,
+    title: t.navigation.access,
+    routes: [
+      { path: "/users", text: t.users, page: Users, area: "users" },
+      { path: "/roles", text: t.roles, page: Roles, area: "roles" },
+      { path: "/tokens", text: t.tokens, page: Tokens },
+      { path: "/permissions", text: t.tester, page: PermissionTester, area: "users" },
+    ],
+  },
+  {
+    group: "administration",
+    icon: Building2,
+    title: t.navigation.limits,
+    routes: [
+      { path: "/tenants", text: t.tenants, page: Tenants, area: "tenants" },
+      { path: "/quotas", text: t.quotas, page: Quotas, area: "quotas" },
+      { path: "/bans", text: t.bans, page: Bans, area: "bans" },
+    ],
+  },
+  {
+    group: "administration",
+    icon: Settings2,
+    title: t.navigation.configuration,
+    routes: [
+      { path: "/config", text: t.settings, page: Settings, area: "config" },
+      { path: "/config/history", text: t.history, page: ConfigHistory, area: "config" },
+    ],
+  },
+  {
+    group: "administration",
+    icon: ScrollText,
+    routes: [{ path: "/audit", text: t.audit, page: Audit, area: "audit" }],
+  },
+];
+
+export const sectionTitle = (section: Section) => section.title ?? section.routes[0]?.text.title ?? "";
+
+export const hasPath = (section: Section, path: string) => section.routes.some((route) => route.path === path);
+
+/** Returns the sections and routes that the user is allowed to open. */
+export function useVisibleSections(): Section[] {
+  const { canDescribe } = usePermissions();
+  return SECTIONS.map((section) => ({
+    ...section,
+    routes: section.routes.filter(({ area }) => canDescribe(area)),
+  })).filter(({ routes }) => routes.length > 0);
+}

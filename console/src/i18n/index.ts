@@ -1,0 +1,14 @@
+import { en } from "./en";
+import { zh } from "./zh";
+
+const chinese = (localStorage.getItem("language") ?? navigator.language).startsWith("zh");
+
+/** The texts in the user's language. They are constant, because a change of language loads the page again. */
+export const t = chinese ? zh : en;
+export const locale = chinese ? "zh-CN" : "en";
+document.documentElement.lang = locale;
+
+export function toggleLanguage() {
+  localStorage.setItem("language", chinese ? "en" : "zh");
+  location.reload();
+}

@@ -1,0 +1,92 @@
+import { Ban, ListFilter, Radar, Unplug } from "lucide-react";
+import { api, type Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { PROTOCOLS, protocolName } from "@/lib/protocols";
+import { navigate, pageUrl, useParam } from "@/lib/url";
+import { Backlog, Badge, ProtocolLabel } from "@/ui/Badge";
+import type { Action } from "@/ui/Button";
+import { optionsOf, ParamCheckbox, ParamSelect } from "@/ui/controls";
+import { confirmed, opens } from "@/ui/FormDialog";
+import { ResourceList } from "@/ui/ResourceList";
+import type { Column } from "@/ui/Table";
+import { BanDialog } from "../limits/Bans";
+
+const text = t.connections;
+
+const columns: Column<Schema<"Connection">>[] = [
+  {
+    header: t.common.client,
+    cell: ({ client, id }) => (client ? <b title={client}>{client}</b> : <span className="muted">{id}</span>),
+  },
+  {
+    header: t.common.protocol,
+    cell: ({ protocol, encrypted }) => (
+      <span className="inline">
+        <ProtocolLabel protocol={protocol} />
+        {encrypted && <Badge tone="good">TLS</Badge>}
+      </span>
+    ),
+  },
+  { header: t.common.user, cell: ({ user }) => format.user(user) },
+  { header: t.common.address, cell: ({ address }) => <code>{address ?? NONE}</code> },
+  {
+    header: text.age,
+    secondary: true,
+    cell: (row) => format.duration(Math.max(0, Date.now() - row.connected_at_ms)),
+    layout: "number",
+  },
+  { header: text.received, secondary: true, cell: (row) => format.bytes(row.received_bytes), layout: "number" },
+  { header: text.sent, secondary: true, cell: (row) => format.bytes(row.sent_bytes), layout: "number" },
+  {
+    header: text.pending,
+    cell: (row) => <Backlog amount={row.pending_bytes} format={format.bytes} />,
+    layout: "number",
+  },
+];
+
+function actions({ id, client }: Schema<"Connection">): Action[] {
+  return [
+    {
+      label: t.subscriptions.title,
+      icon: ListFilter,
+      run: () => navigate(pageUrl("/subscriptions", { connection: id })),
+    },
+    { label: t.trace.title, icon: Radar, run: () => navigate(pageUrl("/trace", { client: client || id })) },
+    opens(<BanDialog id={`client:${client}`} />, t.bans.ban, Ban),
+    confirmed({
+      name: client || id,
+      label: text.disconnect,
+      icon: Unplug,
+      consequence: text.disconnectConsequence,
+      done: text.disconnected,
+      run: () => api.delete("/connections/{id}", { path: { id } }),
+    }),
+  ];
+}
+
+export function Connections() {
+  const [protocol, slow] = [useParam("protocol"), useParam("slow")];
+  return (
+    <ResourceList
+      path="/connections"
+      area="connections"
+      query={{ protocol, min_pending_bytes: slow ? 1 : undefined }}
+      text={text}
+      columns={columns}
+      rowKey={({ id }) => id}
+      actions={actions}
+      filtered={Boolean(protocol || slow)}
+      filters={
+        <>
+          <ParamSelect
+            param="protocol"
+            label={t.common.protocol}
+            options={{ "": t.bindings.allProtocols, ...optionsOf(PROTOCOLS, protocolName) }}
+          />
+          <ParamCheckbox param="slow" label={text.slowOnly} />
+        </>
+      }
+    />
+  );
+}

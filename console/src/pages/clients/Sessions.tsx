@@ -1,0 +1,74 @@
+import { api, type Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { useParam } from "@/lib/url";
+import { Backlog, Badge } from "@/ui/Badge";
+import { ParamCheckbox, ParamSelect } from "@/ui/controls";
+import { confirmed } from "@/ui/FormDialog";
+import { Link } from "@/ui/Link";
+import { ResourceList } from "@/ui/ResourceList";
+import type { Column } from "@/ui/Table";
+
+const text = t.sessions;
+
+const columns: Column<Schema<"Session">>[] = [
+  { header: t.common.client, cell: ({ client }) => <b title={client}>{client}</b> },
+  {
+    header: t.common.state,
+    cell: ({ connection }) => (connection ? <Badge tone="good">{text.online}</Badge> : <Badge>{text.offline}</Badge>),
+  },
+  { header: t.common.user, cell: ({ user }) => format.user(user) },
+  {
+    header: t.subscriptions.title,
+    cell: ({ id, subscriptions }) => (
+      <Link to="/subscriptions" params={{ session: id }}>
+        {format.number(subscriptions)}
+      </Link>
+    ),
+    layout: "number",
+  },
+  { header: t.common.unacked, cell: ({ unacked }) => format.number(unacked), layout: "number" },
+  { header: t.common.lag, cell: ({ lag }) => <Backlog amount={lag} format={format.number} />, layout: "number" },
+  {
+    header: text.expiry,
+    secondary: true,
+    cell: ({ expiry_ms }) => (expiry_ms === 0 ? NONE : format.limit(expiry_ms, format.duration)),
+    layout: "number",
+  },
+];
+
+function actions({ id, client }: Schema<"Session">) {
+  return [
+    confirmed({
+      name: client,
+      consequence: text.deleteConsequence,
+      run: () => api.delete("/sessions/{id}", { path: { id } }),
+    }),
+  ];
+}
+
+export function Sessions() {
+  const [state, slow] = [useParam("state"), useParam("slow")];
+  return (
+    <ResourceList
+      path="/sessions"
+      area="connections"
+      query={{ connected: state ? state === "online" : undefined, min_lag: slow ? 1 : undefined }}
+      text={text}
+      columns={columns}
+      rowKey={({ id }) => id}
+      actions={actions}
+      filtered={Boolean(state || slow)}
+      filters={
+        <>
+          <ParamSelect
+            param="state"
+            label={t.common.state}
+            options={{ "": text.anyState, online: text.online, offline: text.offline }}
+          />
+          <ParamCheckbox param="slow" label={text.laggingOnly} />
+        </>
+      }
+    />
+  );
+}

@@ -1,0 +1,70 @@
+import type { Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format } from "@/lib/format";
+import { Backlog } from "@/ui/Badge";
+import { Link, ResourceLink } from "@/ui/Link";
+import { Card, Facts, PageHeader } from "@/ui/layout";
+import { EmptyState, Loaded } from "@/ui/states";
+import { type Column, Table } from "@/ui/Table";
+import { groupActions } from "./Groups";
+
+const text = t.groups;
+
+const columns: Column<Schema<"GroupOffset">>[] = [
+  { header: text.stream, cell: ({ stream }) => <ResourceLink to="/streams" name={stream} /> },
+  { header: t.streams.partition, cell: ({ partition }) => partition, layout: "number" },
+  {
+    header: text.committed,
+    cell: ({ stream, partition, offset }) => (
+      <Link to="/streams" params={{ name: stream, partition, offset }}>
+        {format.number(offset)}
+      </Link>
+    ),
+    layout: "number",
+  },
+  { header: t.streams.endOffset, cell: ({ end_offset }) => format.number(end_offset), layout: "number" },
+  {
+    header: text.progress,
+    secondary: true,
+    cell: ({ offset, lag }) => (
+      <progress aria-label={text.progress} value={lag ? offset : 1} max={lag ? offset + lag : 1} />
+    ),
+  },
+  { header: t.common.lag, cell: ({ lag }) => <Backlog amount={lag} format={format.number} />, layout: "number" },
+];
+
+export function GroupDetail({ name }: { name: string }) {
+  const query = useGet("/groups/{name}", { path: { name } });
+  return (
+    <>
+      <PageHeader
+        title={name}
+        parent={{ path: "/groups", title: text.title }}
+        actions={query.data && groupActions(query.data)}
+      />
+      <Loaded query={query}>
+        {({ state, members, lag, offsets = [] }) => (
+          <>
+            <Facts
+              variant="tiles"
+              facts={[
+                [t.common.state, state],
+                [text.members, format.number(members)],
+                [t.streams.partitions, format.number(offsets.length)],
+                [t.common.lag, format.number(lag)],
+              ]}
+            />
+            <Card title={text.offsets}>
+              {offsets.length === 0 ? (
+                <EmptyState {...text.noOffsets} />
+              ) : (
+                <Table columns={columns} rows={offsets} rowKey={({ stream, partition }) => `${stream}/${partition}`} />
+              )}
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}

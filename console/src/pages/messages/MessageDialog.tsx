@@ -1,0 +1,74 @@
+import { useState } from "react";
+import type { Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { format } from "@/lib/format";
+import { hexDump, jsonTokens, parseJson, preview, toBytes, toText } from "@/lib/payload";
+import { CopyButton } from "@/ui/Copy";
+import { Segmented } from "@/ui/controls";
+import { Dialog } from "@/ui/Dialog";
+import { Facts } from "@/ui/layout";
+import { Notice } from "@/ui/states";
+
+/** The fields that live, stored, queued and retained messages have in common. */
+export interface Message extends Pick<Schema<"Message">, "subject" | "time_ms" | "key" | "value" | "content_type"> {
+  headers?: Schema<"Header">[];
+  offset?: number;
+  /** The size of the whole payload in bytes, if `value` may be truncated. */
+  size?: number;
+}
+
+const MAX_SHOWN_BYTES = 64 * 1024;
+
+export function MessageDialog({ message }: { message: Message }) {
+  const { subject, time_ms, offset, key, value, content_type, headers = [] } = message;
+  const size = message.size ?? toBytes(value).length;
+  return (
+    <Dialog title={subject ?? t.message.title} wide>
+      <div className="dialog-body">
+        <Facts
+          facts={[
+            [t.common.time, format.dateTime(time_ms)],
+            [t.records.offset, offset],
+            [t.common.size, format.bytes(size)],
+            [t.message.key, key && preview(key)],
+            [t.message.contentType, content_type],
+          ]}
+        />
+        {headers.length > 0 && (
+          <div>
+            <h3>{t.message.headers}</h3>
+            <pre>{headers.map(({ name, value }) => `${name}: ${preview(value)}`).join("\n")}</pre>
+          </div>
+        )}
+        <PayloadView value={value} size={size} />
+      </div>
+    </Dialog>
+  );
+}
+
+function PayloadView({ value, size }: { value: Message["value"]; size: number }) {
+  const bytes = toBytes(value).subarray(0, MAX_SHOWN_BYTES);
+  const text = new TextDecoder().decode(bytes);
+  const isJson = parseJson(text) !== undefined;
+  const isBinary = value != null && "base64" in value;
+  const [view, setView] = useState<keyof typeof t.message.views>(isJson ? "json" : isBinary ? "hex" : "text");
+  return (
+    <div className="payload">
+      <div className="inline">
+        <Segmented label={t.message.view} value={view} options={t.message.views} onChange={setView} />
+        <CopyButton text={view === "hex" ? hexDump(bytes) : toText(value)} />
+      </div>
+      {bytes.length < size && <Notice tone="warning">{t.message.truncated(format.bytes(bytes.length))}</Notice>}
+      {view === "json" && !isJson && <Notice tone="warning">{t.message.notJson}</Notice>}
+      <pre>{view === "hex" ? hexDump(bytes) : view === "json" && isJson ? <Json text={text} /> : text}</pre>
+    </div>
+  );
+}
+
+function Json({ text }: { text: string }) {
+  return jsonTokens(text).map(({ position, kind, text }) => (
+    <span key={position} className={`json-${kind}`}>
+      {text}
+    </span>
+  ));
+}

@@ -1,0 +1,126 @@
+import { RefreshCw, Undo2 } from "lucide-react";
+import type { Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { useChoiceParam } from "@/lib/url";
+import { Badge } from "@/ui/Badge";
+import { ActionButton } from "@/ui/Button";
+import { ParamTabs } from "@/ui/controls";
+import { opens } from "@/ui/FormDialog";
+import { ResourceLink } from "@/ui/Link";
+import { Card, Facts, PageHeader, Toolbar } from "@/ui/layout";
+import { EmptyState, Loaded } from "@/ui/states";
+import type { Column } from "@/ui/Table";
+import { columns, MessageTable } from "../messages/MessageTable";
+import { Bindings } from "./Bindings";
+import { queueActions, RepublishDialog } from "./dialogs";
+import { DeadLetterTarget, Features } from "./Queues";
+
+const text = t.queues;
+const SHOWN_MESSAGES = 50;
+
+export function QueueDetail({ name }: { name: string }) {
+  const query = useGet("/queues/{name}", { path: { name } });
+  const tab = useChoiceParam("tab", ["messages", "bindings", "settings"]);
+  return (
+    <>
+      <PageHeader
+        title={name}
+        parent={{ path: "/queues", title: text.title }}
+        actions={query.data && queueActions(query.data)}
+      />
+      <Loaded query={query}>
+        {(queue) => (
+          <>
+            <Facts
+              variant="tiles"
+              facts={[
+                [text.ready, format.number(queue.ready)],
+                [t.common.unacked, format.number(queue.unacked)],
+                [t.common.size, format.bytes(queue.ready_bytes)],
+                [text.consumers, format.number(queue.consumers)],
+              ]}
+            />
+            <ParamTabs param="tab" value={tab} options={text.tabs} />
+            {tab === "messages" && <Messages name={name} />}
+            {tab === "bindings" && <Bindings queue={name} />}
+            {tab === "settings" && <QueueSettings queue={queue} />}
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+const deathColumn: Column<Schema<"QueueMessage">> = {
+  header: text.deadLettered,
+  cell: ({ deaths: [death] }) =>
+    death ? (
+      <span className="inline">
+        <Badge tone="bad">
+          {text.reasons[death.reason]}
+          {death.count > 1 && ` × ${death.count}`}
+        </Badge>
+        <ResourceLink to="/queues" name={death.queue} />
+      </span>
+    ) : (
+      NONE
+    ),
+};
+
+function Messages({ name }: { name: string }) {
+  // Consumers cannot receive the messages during this request, so it is not polled.
+  const query = useGet(
+    "/queues/{name}/messages",
+    { path: { name }, query: { limit: SHOWN_MESSAGES } },
+    { poll: false },
+  );
+  const hasDeadLetters = query.data?.items.some(({ deaths }) => deaths.length > 0);
+  const republish = (label: string, id?: string) => opens(<RepublishDialog queue={name} id={id} />, label, Undo2);
+  const tools = (
+    <>
+      {hasDeadLetters && <ActionButton {...republish(text.republishMany)} />}
+      <ActionButton label={t.common.refresh} icon={RefreshCw} run={() => void query.refetch()} />
+    </>
+  );
+  return (
+    <Card>
+      <Toolbar end={tools}>
+        <span className="muted">{text.peekHint(SHOWN_MESSAGES)}</span>
+      </Toolbar>
+      <Loaded query={query}>
+        {({ items }) =>
+          items.length === 0 ? (
+            <EmptyState {...text.noMessages} />
+          ) : (
+            <MessageTable
+              messages={items}
+              columns={[columns.time, columns.subject, ...(hasDeadLetters ? [deathColumn] : []), columns.payload]}
+              actions={hasDeadLetters ? ({ id }) => [republish(text.republish, id)] : undefined}
+            />
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
+
+function QueueSettings({ queue }: { queue: Schema<"Queue"> }) {
+  return (
+    <Card>
+      <div className="card-body">
+        <Facts
+          facts={[
+            [text.features, <Features key="features" of={queue} />],
+            [text.maxMessages, format.limit(queue.max_messages, format.number)],
+            [t.streams.maxBytes, format.limit(queue.max_bytes, format.bytes)],
+            [text.ttl, format.limit(queue.message_ttl_ms, format.duration)],
+            [t.common.whenFull, t.common.discards[queue.discard]],
+            [text.deadLetterTarget, <DeadLetterTarget key="target" queue={queue} />],
+          ]}
+        />
+      </div>
+    </Card>
+  );
+}

@@ -1,0 +1,137 @@
+import type { Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format } from "@/lib/format";
+import { useChoiceParam, useNumberParam } from "@/lib/url";
+import { optionsOf, ParamSelect, ParamTabs } from "@/ui/controls";
+import { Link } from "@/ui/Link";
+import { Card, Facts, PageHeader, Toolbar } from "@/ui/layout";
+import { EmptyState, Loaded } from "@/ui/states";
+import { type Column, Table } from "@/ui/Table";
+import { columns, MessageTable } from "../messages/MessageTable";
+import { PAGE_SIZE, PositionControls, RecordPager, usePosition } from "../messages/position";
+import { streamActions } from "./dialogs";
+import { CapturedSubjects } from "./Streams";
+
+type Props = { stream: Schema<"Stream"> };
+const text = t.streams;
+
+export function StreamDetail({ name }: { name: string }) {
+  const query = useGet("/streams/{name}", { path: { name } });
+  const tab = useChoiceParam("tab", ["records", "partitions", "settings"]);
+  return (
+    <>
+      <PageHeader
+        title={name}
+        parent={{ path: "/streams", title: text.title }}
+        description={query.data && <CapturedSubjects stream={query.data} />}
+        actions={query.data && streamActions(query.data)}
+      />
+      <Loaded query={query}>
+        {(stream) => (
+          <>
+            <Facts
+              variant="tiles"
+              facts={[
+                [text.records, format.number(stream.records)],
+                [t.common.size, format.bytes(stream.bytes)],
+                [text.partitions, stream.partitions],
+                [text.pinned, format.bytes(stream.pinned_bytes)],
+              ]}
+            />
+            <ParamTabs param="tab" value={tab} options={text.tabs} />
+            <Card>
+              {tab === "records" && <Records stream={stream} />}
+              {tab === "partitions" && <Partitions stream={stream} />}
+              {tab === "settings" && <StreamSettings stream={stream} />}
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+function Records({ stream }: Props) {
+  const partitions = stream.partition_details ?? [];
+  const firstWithRecords = partitions.find(({ records }) => records > 0)?.partition ?? 0;
+  const partition = useNumberParam("partition") ?? firstWithRecords;
+  const { offset, time } = usePosition();
+  const last = (offset ?? time) === undefined ? PAGE_SIZE : undefined;
+  const records = useGet("/streams/{name}/records", {
+    path: { name: stream.name },
+    query: { partition, offset, time, last, limit: PAGE_SIZE },
+  });
+  const options = optionsOf(
+    partitions.map((each) => String(each.partition)),
+    text.partitionNumber,
+  );
+  return (
+    <>
+      <Toolbar>
+        <ParamSelect param="partition" label={text.partition} options={options} fallback={String(partition)} />
+        <PositionControls />
+      </Toolbar>
+      <Loaded query={records}>
+        {({ items, start_offset, end_offset, next }) => {
+          const first = Math.min(offset ?? Infinity, items[0]?.offset ?? end_offset);
+          return (
+            <>
+              {items.length === 0 ? (
+                <EmptyState {...t.records.empty} />
+              ) : (
+                <MessageTable
+                  messages={items.toReversed()}
+                  columns={[columns.offset, columns.time, columns.subject, columns.key, columns.payload]}
+                />
+              )}
+              <RecordPager
+                older={first > start_offset ? { offset: Math.max(start_offset, first - PAGE_SIZE) } : undefined}
+                newer={next < end_offset ? { offset: next } : undefined}
+              />
+            </>
+          );
+        }}
+      </Loaded>
+    </>
+  );
+}
+
+function Partitions({ stream }: Props) {
+  const partitionColumns: Column<Schema<"Partition">>[] = [
+    {
+      header: text.partition,
+      cell: ({ partition }) => (
+        <Link to="/streams" params={{ name: stream.name, partition }}>
+          {text.partitionNumber(String(partition))}
+        </Link>
+      ),
+    },
+    { header: text.startOffset, cell: (row) => format.number(row.start_offset), layout: "number" },
+    { header: text.endOffset, cell: (row) => format.number(row.end_offset), layout: "number" },
+    { header: text.records, cell: (row) => format.number(row.records), layout: "number" },
+    { header: t.common.size, cell: (row) => format.bytes(row.bytes), layout: "number" },
+    { header: text.pinned, cell: (row) => format.bytes(row.pinned_bytes), layout: "number" },
+  ];
+  return (
+    <Table columns={partitionColumns} rows={stream.partition_details ?? []} rowKey={({ partition }) => partition} />
+  );
+}
+
+function StreamSettings({ stream: { durability, retention } }: Props) {
+  return (
+    <div className="card-body">
+      <Facts
+        facts={[
+          [text.durability, text.durabilities[durability]],
+          [text.maxAge, format.limit(retention.max_age_ms, format.duration)],
+          [text.maxBytes, format.limit(retention.max_bytes, format.bytes)],
+          [text.maxRecords, format.limit(retention.max_records, format.number)],
+          [text.maxPerSubject, format.limit(retention.max_per_subject, format.number)],
+          [t.common.whenFull, t.common.discards[retention.discard ?? "old"]],
+          [text.cleanup, text.cleanups[retention.cleanup ?? "delete"]],
+        ]}
+      />
+    </div>
+  );
+}

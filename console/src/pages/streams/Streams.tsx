@@ -1,0 +1,59 @@
+import type { Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { Badge } from "@/ui/Badge";
+import { ResourceLink, SubjectLink } from "@/ui/Link";
+import { ResourceList } from "@/ui/ResourceList";
+import type { Column } from "@/ui/Table";
+import { CreateStreamDialog, streamActions } from "./dialogs";
+
+type Stream = Schema<"Stream">;
+const text = t.streams;
+
+export function CapturedSubjects({ stream }: { stream: Stream }) {
+  if (stream.filters.length === 0) return <span className="muted">{stream.internal ? text.allOthers : NONE}</span>;
+  return (
+    <span className="inline wrap">
+      {stream.filters.map((filter) => (
+        <SubjectLink key={filter} subject={filter} />
+      ))}
+    </span>
+  );
+}
+
+const columns: Column<Stream>[] = [
+  {
+    header: t.common.name,
+    cell: ({ name, view, internal }) => (
+      <span className="inline">
+        <ResourceLink to="/streams" name={name} />
+        {view && <Badge>{text.view}</Badge>}
+        {internal && <Badge>{t.common.builtIn}</Badge>}
+      </span>
+    ),
+  },
+  { header: text.subjects, cell: (stream) => <CapturedSubjects stream={stream} />, layout: "wrap" },
+  { header: text.partitions, cell: ({ partitions }) => partitions, layout: "number" },
+  { header: text.records, cell: ({ records }) => format.number(records), layout: "number" },
+  { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number" },
+  {
+    header: text.maxAge,
+    secondary: true,
+    cell: ({ retention }) => format.limit(retention.max_age_ms, format.duration),
+    layout: "number",
+  },
+  { header: text.durability, secondary: true, cell: ({ durability }) => text.durabilities[durability] },
+];
+
+export function Streams() {
+  return (
+    <ResourceList
+      path="/streams"
+      text={text}
+      columns={columns}
+      rowKey={({ name }) => name}
+      actions={streamActions}
+      create={{ label: text.create, dialog: <CreateStreamDialog /> }}
+    />
+  );
+}

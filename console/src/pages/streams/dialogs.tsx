@@ -1,0 +1,100 @@
+import { Eraser } from "lucide-react";
+import { api, type Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { BYTE_UNITS, TIME_UNITS } from "@/lib/format";
+import { setParams } from "@/lib/url";
+import type { Action } from "@/ui/Button";
+import { FieldRow, type FormValues, NumberField, SelectField, TextArea, TextField } from "@/ui/Form";
+import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
+
+const text = t.streams;
+
+function RetentionFields({ retention = {} }: { retention?: Schema<"Retention"> }) {
+  return (
+    <>
+      <FieldRow>
+        <NumberField name="maxAge" label={text.maxAge} units={TIME_UNITS} value={retention.max_age_ms} />
+        <NumberField name="maxBytes" label={text.maxBytes} units={BYTE_UNITS} value={retention.max_bytes} />
+      </FieldRow>
+      <FieldRow>
+        <NumberField name="maxRecords" label={text.maxRecords} value={retention.max_records} />
+        <NumberField name="maxPerSubject" label={text.maxPerSubject} value={retention.max_per_subject} />
+      </FieldRow>
+      <FieldRow>
+        <SelectField
+          name="discard"
+          label={t.common.whenFull}
+          options={t.common.discards}
+          defaultValue={retention.discard}
+        />
+        <SelectField name="cleanup" label={text.cleanup} options={text.cleanups} defaultValue={retention.cleanup} />
+      </FieldRow>
+    </>
+  );
+}
+
+function readRetention(form: FormValues): Schema<"Retention"> {
+  return {
+    max_age_ms: form.number("maxAge"),
+    max_bytes: form.number("maxBytes"),
+    max_records: form.number("maxRecords"),
+    max_per_subject: form.number("maxPerSubject"),
+    discard: form.choice("discard", t.common.discards),
+    cleanup: form.choice("cleanup", text.cleanups),
+  };
+}
+
+export function CreateStreamDialog() {
+  const create = (form: FormValues) =>
+    api.put("/streams/{name}", {
+      path: { name: form.text("name") },
+      body: {
+        filters: form.lines("filters"),
+        partitions: form.number("partitions") ?? undefined,
+        durability: form.choice("durability", text.durabilities),
+        retention: readRetention(form),
+      },
+    });
+  return (
+    <FormDialog title={text.create} submit={create} submitLabel={t.common.create}>
+      <TextField name="name" label={t.common.name} hint={text.nameHint} required />
+      <TextArea name="filters" label={text.subjects} hint={text.subjectsHint} placeholder="orders/#" rows={2} />
+      <FieldRow>
+        <NumberField name="partitions" label={text.partitions} placeholder={t.common.default} />
+        <SelectField name="durability" label={text.durability} options={text.durabilities} />
+      </FieldRow>
+      <RetentionFields />
+    </FormDialog>
+  );
+}
+
+function EditStreamDialog({ stream: { name, retention } }: { stream: Schema<"Stream"> }) {
+  const save = (form: FormValues) => api.patch("/streams/{name}", { path: { name }, body: readRetention(form) });
+  return (
+    <FormDialog title={t.common.editNamed(name)} submit={save}>
+      <p className="muted">{text.editHint}</p>
+      <RetentionFields retention={retention} />
+    </FormDialog>
+  );
+}
+
+export function streamActions(stream: Schema<"Stream">): Action[] {
+  const { name } = stream;
+  if (stream.view || stream.internal) return [];
+  return [
+    opens(<EditStreamDialog stream={stream} />),
+    confirmed({
+      name,
+      label: t.common.purge,
+      icon: Eraser,
+      consequence: text.purgeConsequence,
+      done: t.common.purged,
+      run: () => api.post("/streams/{name}/purge", { path: { name }, body: {} }),
+    }),
+    confirmed({
+      name,
+      consequence: text.deleteConsequence,
+      run: () => api.delete("/streams/{name}", { path: { name } }).then(() => setParams({ name: null })),
+    }),
+  ];
+}

@@ -1,0 +1,82 @@
+import { useMutation } from "@tanstack/react-query";
+import { Pencil, Trash2 } from "lucide-react";
+import type { ReactNode } from "react";
+import { t } from "@/i18n";
+import { type Action, Button } from "./Button";
+import { Dialog, openDialog, useCloseDialog } from "./Dialog";
+import { Form, type FormValues } from "./Form";
+import { ErrorNotice } from "./states";
+import { toast } from "./Toast";
+
+interface FormDialogProps {
+  title: string;
+  submit: (form: FormValues) => Promise<unknown>;
+  submitLabel?: string;
+  /** The confirmation after a success; `null` if `submit` reports the result itself. */
+  done?: string | null;
+  danger?: boolean;
+  children: ReactNode;
+}
+
+/** A form that closes when `submit` succeeds, and shows the server's error when it fails. */
+export function FormDialog({
+  title,
+  submit,
+  submitLabel = t.common.save,
+  done = t.common.saved,
+  danger,
+  children,
+}: FormDialogProps) {
+  const close = useCloseDialog();
+  const { mutate, error, isPending } = useMutation({
+    mutationFn: submit,
+    onSuccess: () => {
+      close();
+      if (done) toast(done);
+    },
+  });
+  return (
+    <Dialog title={title}>
+      <Form onSubmit={mutate}>
+        <div className="dialog-body">{children}</div>
+        <footer>
+          <ErrorNotice error={error} />
+          <Button onClick={close}>{t.common.cancel}</Button>
+          <Button type="submit" variant={danger ? "danger" : "primary"} disabled={isPending}>
+            {submitLabel}
+          </Button>
+        </footer>
+      </Form>
+    </Dialog>
+  );
+}
+
+interface Confirmation extends Partial<Pick<Action, "label" | "icon">> {
+  /** The name of the affected object. */
+  name: string;
+  consequence: string;
+  done?: string;
+  run: () => Promise<unknown>;
+}
+
+/** Returns a destructive action that asks first. By default, it is a deletion. */
+export function confirmed({
+  label = t.common.delete,
+  icon = Trash2,
+  done = t.common.deleted,
+  name,
+  consequence,
+  run,
+}: Confirmation): Action {
+  const dialog = (
+    <FormDialog title={t.common.confirm(label, name)} submit={run} submitLabel={label} done={done} danger>
+      <p>{consequence}</p>
+    </FormDialog>
+  );
+  return { label, icon, danger: true, run: () => openDialog(dialog) };
+}
+
+/** Returns an action that opens a dialog. By default, it is an edit. */
+export function opens(dialog: ReactNode, label = t.common.edit, icon = Pencil): Action {
+  return { label, icon, run: () => openDialog(dialog) };
+}

@@ -1,0 +1,20 @@
+import { defineConfig } from "vite";
+import { notices } from "./build/notices.ts";
+import { sizeBudget } from "./build/size-budget.ts";
+
+export default defineConfig({
+  plugins: [notices(), sizeBudget(200_000)],
+  resolve: { tsconfigPaths: true },
+  build: {
+    target: ["chrome123", "firefox120", "safari17.5"],
+    // The content security policy forbids fonts in data URLs.
+    assetsInlineLimit: 0,
+    reportCompressedSize: false,
+    // The "use client" directives of the libraries matter only for server-side rendering.
+    rolldownOptions: { checks: { moduleLevelDirective: false } },
+  },
+  server: {
+    // The server rejects a request whose Origin differs from its Host, so the proxy keeps both.
+    proxy: { "/api": { target: process.env.ROBUST_URL ?? "http://127.0.0.1:8088", ws: true, changeOrigin: false } },
+  },
+});
