@@ -572,6 +572,7 @@ export const en = {
       streams: "Streams",
       queues: "Queues",
       stored_bytes: "Stored bytes",
+      memory_bytes: "Memory of a tenant",
     },
     deleteConsequence: "The default limits apply again.",
   },

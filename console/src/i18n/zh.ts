@@ -546,6 +546,7 @@ export const zh: typeof en = {
       streams: "流数量",
       queues: "队列数",
       stored_bytes: "存储容量",
+      memory_bytes: "租户内存",
     },
     deleteConsequence: "将恢复使用默认限制。",
   },
