@@ -17,7 +17,8 @@ export default defineConfig({
     reducedMotion: "reduce",
     screenshot: "only-on-failure",
     launchOptions: {
-      executablePath: process.env.CHROMIUM ?? execSync("command -v chromium", { encoding: "utf8" }).trim(),
+      executablePath:
+        process.env.CHROMIUM ?? execSync("command -v chromium-headless-shell", { encoding: "utf8" }).trim(),
       args: ["--disable-gpu", "--disable-quic"],
     },
   },

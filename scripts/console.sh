@@ -3,7 +3,7 @@
 #
 #   scripts/console.sh build                 build console/dist, if its sources changed
 #   scripts/console.sh run SCRIPT [ARG...]   run a script of console/package.json
-#   scripts/console.sh browser SCRIPT ...    the same, with Chromium installed
+#   scripts/console.sh browser SCRIPT ...    the same, with headless Chromium installed
 #   scripts/console.sh sbom                  print a CycloneDX bill of materials of the bundled packages
 set -euo pipefail
 cd "$(dirname "$0")/../console"
@@ -59,7 +59,7 @@ build() {
 case ${1:-} in
 build) build ;;
 run | browser)
-    [ "$1" = run ] || [ -n "${CHROMIUM:-}" ] || packages_for chromium:chromium
+    [ "$1" = run ] || [ -n "${CHROMIUM:-}" ] || packages_for chromium-headless-shell:chromium-headless-shell
     install_dependencies
     exec npm run --silent "${@:2}"
     ;;
