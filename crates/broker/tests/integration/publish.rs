@@ -220,7 +220,9 @@ fn stored_batch_has_the_highest_timestamp_in_its_header() {
 fn large_batch_is_delivered_in_slices_and_before_later_commits() {
     let mut broker = TestBroker::new();
     describe(&mut broker, name("k.b"), true);
-    (1..=10).for_each(|number| drop(broker.subscribe(conn(number), 1, "k/b", false)));
+    for number in 1..=10 {
+        broker.subscribe(conn(number), 1, "k/b", false);
+    }
     broker.run_until_idle();
     let values: Vec<String> = (0..3_001).map(|n| n.to_string()).collect();
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
