@@ -1,5 +1,5 @@
 import { expect } from "@playwright/test";
-import { button, deleteRow, fill, row, submitDialog, test } from "./support/fixtures";
+import { button, deleteRow, fill, logIn, row, submitDialog, test } from "./support/fixtures";
 import { ADMIN } from "./support/server";
 
 test("a role and a user are created, edited, tested and deleted", async ({ page }) => {
@@ -88,4 +88,39 @@ test("a setting raises an alarm and is rolled back", async ({ page, server }) =>
   await submitDialog(button(row(page, "#1"), "Roll back"));
   await page.goto("/config?search=max_fsync_latency");
   await expect(row(page, "alarms.max_fsync_latency")).toContainText("Default");
+});
+
+test("the configuration history starts with the newest change", async ({ page, api }) => {
+  for (let ms = 1; ms <= 51; ms++) await api("PATCH", "/config", { "alarms.max_fsync_latency": `${ms}s` });
+  await page.goto("/config/history");
+  await expect(page.getByRole("row").nth(1)).toContainText("#51");
+});
+
+test("storage damage is listed and cleared", async ({ page, server }) => {
+  for (const payload of ["first", "damaged payload", "third", "fourth"]) await server.publish("plant/oven", payload);
+  await server.stop();
+  server.corrupt("damaged payload");
+  await server.start({ ROBUST_SERVER_STORAGE_REPAIR_AT_STARTUP: "true" });
+  await page.goto("/");
+  await logIn(page, ADMIN.user, ADMIN.password);
+  await page.getByRole("link", { name: "Storage damage" }).click();
+  await expect(row(page, "stream _default")).toBeVisible();
+  await submitDialog(button(page, "Clear"));
+  await expect(page.getByText("No damage")).toBeVisible();
+});
+
+test("the clock is accepted after a long downtime", async ({ page, server }) => {
+  await server.stop();
+  await server.start({
+    LD_PRELOAD: "/usr/$LIB/faketime/libfaketimeMT.so.1",
+    FAKETIME: "+60d",
+    FAKETIME_DONT_FAKE_MONOTONIC: "1",
+  });
+  await page.goto("/alarms");
+  await logIn(page, ADMIN.user, ADMIN.password);
+  await submitDialog(button(page, "Accept the clock"));
+  // The login has expired by the accepted clock.
+  await logIn(page, ADMIN.user, ADMIN.password);
+  await expect(row(page, "clock")).toContainText("Cleared");
+  await expect(button(page, "Accept the clock")).toHaveCount(0);
 });

@@ -1,6 +1,6 @@
 import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
@@ -29,11 +29,11 @@ export class Server {
   }
 
   /** Starts the server. After `stop`, it starts on the same ports. */
-  async start() {
+  async start(environment: Record<string, string> = {}) {
     const config = join(this.directory, "robust.toml");
     const renderer = join(ROOT, "tests/interop/harness/config.py");
     writeFileSync(config, await run(PYTHON, [renderer, "--data", this.data, "--workers", "1", ...this.portOptions()]));
-    const log = await this.launch(BINARY, ["start", "--config", config], /ready in/);
+    const log = await this.launch(BINARY, ["start", "--config", config], /ready in/, environment);
     const listeners = [...log.matchAll(/listening (\w+) \S+:(\d+)/g)];
     this.ports = Object.fromEntries(listeners.map(([, protocol, port]) => [protocol, Number(port)]));
   }
@@ -41,6 +41,16 @@ export class Server {
   async stop() {
     for (const child of this.processes.splice(0).reverse()) {
       if (child.kill("SIGKILL")) await once(child, "exit");
+    }
+  }
+
+  /** Changes a byte of this text in the data files of a stopped server. */
+  corrupt(text: string) {
+    for (const entry of readdirSync(this.data, { withFileTypes: true }).filter((entry) => entry.isFile())) {
+      const path = join(this.data, entry.name);
+      const bytes = readFileSync(path);
+      const at = bytes.indexOf(text);
+      if (at >= 0) writeFileSync(path, bytes.fill(0, at, at + 1));
     }
   }
 
@@ -90,8 +100,8 @@ export class Server {
   }
 
   /** Starts a program and returns its output up to the moment at which the output matches `ready`. */
-  private launch(program: string, args: string[], ready: RegExp): Promise<string> {
-    const child = spawn(program, args, { cwd: this.directory });
+  private launch(program: string, args: string[], ready: RegExp, environment = {}): Promise<string> {
+    const child = spawn(program, args, { cwd: this.directory, env: { ...process.env, ...environment } });
     this.processes.push(child);
     return new Promise((resolve, reject) => {
       let output = "";

@@ -22,6 +22,7 @@ export const VIEWS: Record<string, View> = {
   },
   publish: { url: SUBJECT, prepare: click("Publish") },
   alarms: { url: "/alarms" },
+  damage: { url: "/damage" },
   trace: {
     url: "/trace?client=oven-line1",
     prepare: async (page) => {

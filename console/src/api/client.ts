@@ -1,5 +1,6 @@
 // The client of the admin API. Its paths, parameters and bodies are typed from the OpenAPI document.
 
+import { t } from "@/i18n";
 import { type Params, selectedTenant, withQuery } from "@/lib/url";
 import type { components, paths } from "./schema";
 
@@ -65,8 +66,14 @@ for (const event of ["pointerdown", "keydown", "wheel"]) {
   );
 }
 
+function encodeSegment(value: string | number = ""): string {
+  // A browser resolves these segments even if they are escaped, so the request would reach another resource.
+  if (value === "." || value === "..") throw new Error(t.states.dotName(value));
+  return encodeURIComponent(value);
+}
+
 function urlOf(template: string, { path = {}, query }: UntypedInput): string {
-  return withQuery(BASE + template.replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(path[name] ?? "")), query);
+  return withQuery(BASE + template.replace(/\{(\w+)\}/g, (_, name) => encodeSegment(path[name])), query);
 }
 
 async function send(method: Method, template: string, input: UntypedInput, signal: AbortSignal): Promise<Response> {

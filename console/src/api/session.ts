@@ -13,6 +13,7 @@ export type Area =
   | "metrics"
   | "quotas"
   | "roles"
+  | "storage"
   | "tenants"
   | "trace"
   | "users";

@@ -44,6 +44,7 @@ import { Streams } from "@/pages/streams/Streams";
 import { Alarms } from "@/pages/system/Alarms";
 import { Audit } from "@/pages/system/Audit";
 import { ConfigHistory } from "@/pages/system/ConfigHistory";
+import { Damage } from "@/pages/system/Damage";
 import { Settings } from "@/pages/system/Settings";
 
 export interface Route {
@@ -68,7 +69,14 @@ export interface Section {
 export const SECTIONS: Section[] = [
   { group: "monitor", icon: Gauge, routes: [{ path: "/", text: t.overview, page: Overview, area: "metrics" }] },
   { group: "monitor", icon: MessagesSquare, routes: [{ path: "/messages", text: t.explorer, page: Explorer }] },
-  { group: "monitor", icon: BellRing, routes: [{ path: "/alarms", text: t.alarms, page: Alarms, area: "alarms" }] },
+  {
+    group: "monitor",
+    icon: BellRing,
+    routes: [
+      { path: "/alarms", text: t.alarms, page: Alarms, area: "alarms" },
+      { path: "/damage", text: t.damage, page: Damage, area: "storage" },
+    ],
+  },
   { group: "monitor", icon: Radar, routes: [{ path: "/trace", text: t.trace, page: Trace, area: "trace" }] },
   {
     group: "resources",

@@ -64,6 +64,7 @@ export const en = {
     perSecond: (amount: string) => `${amount}/s`,
   },
   states: {
+    dotName: (name: string) => `A browser cannot put the name "${name}" in a request. Use a protocol client instead.`,
     loading: "Loading…",
     failed: { title: "The request failed", hint: "Correct the cause below, or check the server's log." },
     forbidden: {
@@ -635,6 +636,34 @@ export const en = {
     details: "Details",
     raised: "Raised",
     duration: "Duration",
+    clock: {
+      title: "The system clock differs from the stored time.",
+      hint: "If it is wrong, correct it on the server's host. If it is right, for example after a long downtime, accept it.",
+      open: "Accept the clock",
+      accept: "Accept",
+      name: "the system clock",
+      consequence:
+        "Messages and committed offsets that have expired by the system clock are deleted permanently. You may have to log in again.",
+      accepted: "The server uses the system clock",
+    },
+  },
+  damage: {
+    title: "Storage damage",
+    description: "Damaged files, and the records that were lost with them. Check the disk before you clear the list.",
+    search: "Search files",
+    empty: { title: "No damage", hint: "No action is needed. The server lists damaged files here when it finds them." },
+    file: "File",
+    problem: "Problem",
+    owner: "Stream or queue",
+    lostOffsets: "Lost offsets",
+    range: (first: string, last: string) => `${first} to ${last}`,
+    upperBound: "At most",
+    detected: "Detected",
+    clear: "Clear",
+    listName: "the damage list",
+    clearConsequence:
+      "The whole list and the quarantined files are deleted permanently, and the alarm clears. The lost records are not restored.",
+    cleared: "Cleared",
   },
   audit: {
     title: "Audit log",

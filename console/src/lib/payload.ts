@@ -76,13 +76,15 @@ export function jsonTokens(json: string): JsonToken[] {
 
 const MAX_FIELDS = 32;
 const MAX_FIELD_DEPTH = 4;
+/** Larger numbers, such as the maximum that a broken sensor reports, would overflow the axis of a plot. */
+const MAX_MAGNITUDE = 1e21;
 
 /** Returns the numbers in a JSON payload by their path, such as `$.motor.rpm`. A bare number has the path `$`. */
 export function numericFields(content: Content): Map<string, number> {
   const fields = new Map<string, number>();
   const visit = (value: unknown, path: string, depth: number) => {
     if (fields.size >= MAX_FIELDS) return;
-    if (typeof value === "number" && Number.isFinite(value)) fields.set(path, value);
+    if (typeof value === "number" && Math.abs(value) < MAX_MAGNITUDE) fields.set(path, value);
     if (typeof value !== "object" || value === null || depth === MAX_FIELD_DEPTH) return;
     for (const [name, child] of Object.entries(value)) visit(child, `${path}.${name}`, depth + 1);
   };

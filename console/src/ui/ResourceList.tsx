@@ -13,6 +13,7 @@ import { EmptyState, Loaded, type StateText } from "./states";
 import { Table, type TableProps } from "./Table";
 
 const PAGE_SIZE = 50;
+const REVERSED_PAGE_SIZE = 1000;
 
 interface ResourceListProps<P extends ListPath> extends Omit<TableProps<ListItem<P>>, "rows"> {
   path: P;
@@ -22,6 +23,8 @@ interface ResourceListProps<P extends ListPath> extends Omit<TableProps<ListItem
   filters?: ReactNode;
   /** Whether `filters` currently hide items. */
   filtered?: boolean;
+  /** Shows the last item first. The API pages only forward, so the whole list must fit in one large page. */
+  reversed?: boolean;
   create?: { label: string; dialog: ReactNode };
   tools?: ReactNode;
   /** The area that the user must be allowed to alter in order to see `create`, `tools` and `actions`. */
@@ -30,12 +33,13 @@ interface ResourceListProps<P extends ListPath> extends Omit<TableProps<ListItem
 
 /** A table that the server filters and pages. The search text and the page are in the URL. */
 export function ResourceList<P extends ListPath>(props: ResourceListProps<P>) {
-  const { path, query, text, filters, filtered, create, tools, area, actions, ...table } = props;
+  const { path, query, text, filters, filtered, reversed, create, tools, area, actions, ...table } = props;
   const editable = usePermissions().canAlter(area);
   const search = useParam("search");
   const after = useParam("after");
   const match = toGlob(useDebounced(search));
-  const page = usePage(path, { ...(query as ListQuery<P>), match, after, limit: PAGE_SIZE });
+  const limit = reversed ? REVERSED_PAGE_SIZE : PAGE_SIZE;
+  const page = usePage(path, { ...(query as ListQuery<P>), match, after, limit });
 
   const createButton = create && (
     <Button variant="primary" icon={Plus} onClick={() => openDialog(create.dialog)}>
@@ -61,7 +65,11 @@ export function ResourceList<P extends ListPath>(props: ResourceListProps<P>) {
       </Toolbar>
       <Loaded query={page}>
         {({ items }) =>
-          items.length > 0 ? <Table {...table} rows={items} actions={editable ? actions : undefined} /> : empty
+          items.length > 0 ? (
+            <Table {...table} rows={reversed ? items.toReversed() : items} actions={editable ? actions : undefined} />
+          ) : (
+            empty
+          )
         }
       </Loaded>
       <Pager after={after} next={page.isPlaceholderData ? undefined : page.data?.next} />

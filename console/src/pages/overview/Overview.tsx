@@ -1,12 +1,10 @@
-import { usePage } from "@/api/queries";
-import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
 import { Dot } from "@/ui/Badge";
-import { Link } from "@/ui/Link";
 import { Card, Facts } from "@/ui/layout";
-import { Loaded, Notice } from "@/ui/states";
+import { Loaded } from "@/ui/states";
 import { GuidedStart, useStartedEmpty } from "../messages/GuidedStart";
+import { ActiveAlarms } from "../system/ActiveAlarms";
 import { Charts } from "./Charts";
 import { FlowDiagram } from "./FlowDiagram";
 import { type Counter, rateOf, type Sample, type Samples, useSamples } from "./samples";
@@ -30,15 +28,6 @@ export function Overview() {
       </Loaded>
     </>
   );
-}
-
-function ActiveAlarms() {
-  const alarms = usePage("/alarms", { raised: true }, { enabled: usePermissions().canDescribe("alarms") });
-  return alarms.data?.items.map(({ number, kind, message }) => (
-    <Notice key={number} tone="warning" action={<Link to="/alarms">{t.alarms.title}</Link>}>
-      <strong>{kind}</strong> {message}
-    </Notice>
-  ));
 }
 
 function Health({ ready, alarms }: Sample) {

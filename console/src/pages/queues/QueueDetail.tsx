@@ -96,7 +96,12 @@ function Messages({ name }: { name: string }) {
           ) : (
             <MessageTable
               messages={items}
-              columns={[columns.time, columns.subject, ...(hasDeadLetters ? [deathColumn] : []), columns.payload]}
+              columns={[
+                columns.time,
+                ...(items.some(({ subject }) => subject) ? [columns.subject] : []),
+                ...(hasDeadLetters ? [deathColumn] : []),
+                columns.payload,
+              ]}
               actions={hasDeadLetters ? ({ id }) => [republish(text.republish, id)] : undefined}
             />
           )

@@ -6,6 +6,7 @@ import { Badge } from "@/ui/Badge";
 import { ParamCheckbox } from "@/ui/controls";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
+import { ClockNotice } from "./ActiveAlarms";
 
 const text = t.alarms;
 
@@ -27,13 +28,16 @@ const columns: Column<Schema<"Alarm">>[] = [
 
 export function Alarms() {
   return (
-    <ResourceList
-      path="/alarms"
-      query={{ raised: useParam("active") ? true : undefined }}
-      text={text}
-      columns={columns}
-      rowKey={({ number }) => number}
-      filters={<ParamCheckbox param="active" label={text.activeOnly} />}
-    />
+    <>
+      <ClockNotice />
+      <ResourceList
+        path="/alarms"
+        query={{ raised: useParam("active") ? true : undefined }}
+        text={text}
+        columns={columns}
+        rowKey={({ number }) => number}
+        filters={<ParamCheckbox param="active" label={text.activeOnly} />}
+      />
+    </>
   );
 }

@@ -46,6 +46,7 @@ export function ConfigHistory() {
     <ResourceList
       path="/config/history"
       area="config"
+      reversed
       text={text}
       columns={columns}
       rowKey={({ number }) => number}
