@@ -128,6 +128,10 @@ def test_failed_login_sets_no_cookie_and_opens_no_dialog(secured, user):
     assert fetch(secured, "/api/v1/login", "POST", login, {"Content-Type": "text/plain"})[0] == 400
 
 
+def test_login_rejects_a_large_body(secured):
+    assert fetch(secured, "/api/v1/login", "POST", {"user": "admin", "password": "x" * 20_000})[0] == 413
+
+
 def test_repeated_failed_logins_are_throttled(tmp_path):
     server = start_secured(tmp_path)
     try:

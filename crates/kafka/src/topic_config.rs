@@ -49,27 +49,41 @@ pub(crate) struct ConfigEntry {
     pub(crate) documentation: &'static str,
 }
 
-/// Returns the effective configs of a topic.
-pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEntry> {
-    let retention = &stream.retention;
-    let own = |name, kind, (value, is_set): (String, bool), inherits, documentation| ConfigEntry {
+/// Returns a topic config that clients can change. `is_set` is `false` for the default value.
+fn own(
+    name: &'static str,
+    kind: i8,
+    (value, is_set): (String, bool),
+    inherits: &'static str,
+    documentation: &'static str,
+) -> ConfigEntry {
+    let source = if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT };
+    ConfigEntry {
         name,
         value,
         kind,
-        source: if is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT },
+        source,
         inherits: Some(inherits),
         read_only: false,
         documentation,
-    };
-    let fixed = |name, value: &str, inherits, documentation| ConfigEntry {
-        name,
-        value: value.to_owned(),
-        kind: if value.parse::<i32>().is_ok() { INT } else { STRING },
-        source: SOURCE_DEFAULT,
-        inherits: Some(inherits),
-        read_only: true,
-        documentation,
-    };
+    }
+}
+
+/// Returns a topic config that has only one supported value.
+fn fixed(
+    name: &'static str,
+    value: &str,
+    inherits: &'static str,
+    documentation: &'static str,
+) -> ConfigEntry {
+    let kind = if value.parse::<i32>().is_ok() { INT } else { STRING };
+    let entry = own(name, kind, (value.to_owned(), false), inherits, documentation);
+    ConfigEntry { read_only: true, ..entry }
+}
+
+/// Returns the effective configs of a topic.
+pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEntry> {
+    let retention = &stream.retention;
     let limit = |limit: Option<u64>| {
         (limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string()), limit.is_some())
     };

@@ -7,7 +7,6 @@
 
 #![expect(
     clippy::unwrap_used,
-    clippy::wildcard_enum_match_arm,
     unreachable_pub,
     reason = "tests panic on unexpected values and export nothing"
 )]

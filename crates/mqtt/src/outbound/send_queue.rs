@@ -117,7 +117,7 @@ impl SendQueue {
         self.is_reading = false;
         let Some(Entry::Offsets(logs)) = self.entries.front_mut() else { return };
         let Some((_, offsets)) = logs.first_mut() else { return };
-        if let Some(last) = offsets.iter().take(covered).last() {
+        if let Some(last) = offsets.iter().take(covered).next_back() {
             let removed = usize::try_from(offsets.remove_range(..=last)).unwrap_or(covered);
             self.offset_bytes -= removed * OFFSET_BYTES;
         }

@@ -60,11 +60,7 @@ impl BrokerHandle {
         let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
         let captured = shared.stream.is_some() && log.is_some();
         let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
-        let is_durable_target =
-            |target: &QueueTarget| target.store_all || (is_stored && target.queue.is_durable());
-        let mut durable = targets.accepted;
-        let transient: Vec<QueueTarget> =
-            durable.extract_if(.., |target| !is_durable_target(target)).collect();
+        let (durable, transient) = split_targets(targets.accepted, is_stored);
         let is_queued = !(durable.is_empty() && transient.is_empty());
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
@@ -92,11 +88,8 @@ impl BrokerHandle {
             let Some(session) = self.session_of(conn) else {
                 return reject_publish(cx, reply_to, RequestError::NotFound);
             };
-            ops.push(Op::Put {
-                table: table::SESSION_STATE,
-                key: session_key(session, &key),
-                value,
-            });
+            let key = session_key(session, &key);
+            ops.push(Op::Put { table: table::SESSION_STATE, key, value });
         }
         if !ops.is_empty() {
             ops.extend(dead_letter.as_deref().and_then(DeadLetterSource::settle_op));
@@ -292,4 +285,15 @@ fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
             .collect(),
         dedup_id: None,
     })
+}
+
+/// Splits queues into those that get a stored reference and those that keep the message in memory.
+fn split_targets(
+    mut targets: Vec<QueueTarget>,
+    is_stored: bool,
+) -> (Vec<QueueTarget>, Vec<QueueTarget>) {
+    let is_durable =
+        |target: &QueueTarget| target.store_all || (is_stored && target.queue.is_durable());
+    let transient = targets.extract_if(.., |target| !is_durable(target)).collect();
+    (targets, transient)
 }
