@@ -174,6 +174,28 @@ pub(crate) fn check_queue_sources(
             check_filter(permissions, Action::Consume, &binding.filter)?;
         }
     }
+    check_upstream(catalog, permissions, target)
+}
+
+/// Checks the consumption of an exchange and of the exchanges that lead to it.
+///
+/// Removing a binding or the exchange needs this check. A queue would otherwise keep its messages
+/// and lose the bindings that show that they are denied.
+pub(crate) fn check_exchange_sources(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    exchange: &[u8],
+) -> Result<(), String> {
+    check_name(permissions, (Action::Consume, ResourceKind::Exchange, exchange))?;
+    check_upstream(catalog, permissions, BindTarget::Exchange(Bytes::copy_from_slice(exchange)))
+}
+
+/// Checks the consumption of the exchanges that lead to `target`.
+fn check_upstream(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    target: BindTarget,
+) -> Result<(), String> {
     if !permissions.has_deny(Action::Consume, ResourceKind::Exchange) {
         return Ok(());
     }

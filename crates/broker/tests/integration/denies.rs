@@ -7,13 +7,13 @@ use std::time::Duration;
 use broker::Change;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    ConnId, DeadLetter, Declare, Delete, Notice, Publish, PurgeSelector, PurgeStream, QueueOptions,
-    Reply, Request, Retention,
+    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Notice, Publish, PurgeSelector,
+    PurgeStream, QueueOptions, Reply, Request, Retention,
 };
 use security::{Action, Decision, Identity, ResourceKind};
 
 use crate::authorization::{bytes, is_permission_denied, log_in, name, put_user, setup_on};
-use crate::harness::queues::{binding, consume, create_queue, drain, send, with};
+use crate::harness::queues::{binding, consume, create_queue, drain, exchange, send, with};
 use crate::harness::{TestBroker, conn, memory, message, subscription};
 use crate::publish::read_from;
 use crate::retention::declare;
@@ -216,4 +216,27 @@ fn request_is_rejected_when_its_reply_address_is_denied() {
         let reply = broker.request(ada, Request::Publish(request));
         assert_eq!(is_permission_denied(reply.as_ref()), denied, "{reply_to}");
     }
+}
+
+#[test]
+fn route_from_a_denied_exchange_cannot_be_removed() {
+    let (mut broker, ada) = setup();
+    let all = || subscription(1, "#", false).filter;
+    let to_queue = binding(Exchange::named("exchange/middle"), "q", all());
+    let to_middle = Binding {
+        target: BindTarget::Exchange(bytes("middle")),
+        ..binding(Exchange::named("exchange/orders"), "q", all())
+    };
+    for name in ["orders", "middle", "other"] {
+        broker.request(conn(8), Request::Declare(Declare::Exchange(exchange(name))));
+    }
+    for binding in [to_queue.clone(), to_middle] {
+        assert!(matches!(broker.request(conn(8), Request::Bind(binding)), Some(Reply::Done)));
+    }
+    deny(&mut broker, &["allow all exchange **", "deny consume exchange orders"]);
+    let delete = |name| Request::Delete(Delete::Exchange { name: bytes(name), if_unused: false });
+    for request in [Request::Unbind(to_queue), delete("middle"), delete("orders")] {
+        assert!(is_permission_denied(broker.request(ada, request).as_ref()));
+    }
+    assert!(!is_permission_denied(broker.request(ada, delete("other")).as_ref()));
 }

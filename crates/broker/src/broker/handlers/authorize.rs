@@ -19,7 +19,7 @@ use crate::auth::permissions::{
 };
 use crate::broker::handle::BrokerHandle;
 use crate::request_context::RequestContext;
-use crate::routing::bindings::{EXCHANGE_PREFIX, exchange_named};
+use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
 use crate::routing::groups::{group_key, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::target::subject_of_stream;
@@ -69,14 +69,14 @@ impl BrokerHandle {
                 self.check_stream(&permissions, Action::Delete, stream)
             }
             Request::Delete(Delete::Exchange { name, .. }) => {
-                check(Action::Delete, ResourceKind::Exchange, name)
+                self.check_delete_exchange(&permissions, name)
             }
             Request::Delete(Delete::Queue { name, .. }) => {
                 check_queue(&permissions, Action::Delete, name)
             }
             Request::Bind(binding) => check_bind(&permissions, binding)
                 .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
-            Request::Unbind(binding) => check_bind(&permissions, binding),
+            Request::Unbind(binding) => self.check_unbind(&permissions, binding),
             Request::DescribeQueue(name) => check_describe(&permissions, ResourceKind::Queue, name),
             Request::DescribeExchange(name) => {
                 check_describe(&permissions, ResourceKind::Exchange, name)
@@ -126,6 +126,17 @@ impl BrokerHandle {
                 Err(RequestError::PermissionDenied)
             }
         }
+    }
+
+    fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), String> {
+        check_permission(permissions, (Action::Delete, ResourceKind::Exchange, name))?;
+        denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
+    }
+
+    fn check_unbind(&self, permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+        check_bind(permissions, binding)?;
+        let Some(name) = declared_name(&binding.source) else { return Ok(()) };
+        denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
     }
 
     /// Checks a publish. A reply alias is resolved first, so that it cannot bypass the permissions
