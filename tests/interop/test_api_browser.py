@@ -79,6 +79,23 @@ def test_embedded_page_has_security_and_caching_headers(secured):
     assert fetch(secured, "/", headers={"If-None-Match": headers["ETag"]})[::2] == (304, b"")
 
 
+def test_cached_page_is_the_same_for_head_and_get(secured):
+    _, headers, page = fetch(secured, "/")
+    status, head, body = fetch(secured, "/", "HEAD")
+    assert (status, head["ETag"], head["Content-Length"], body) == (200, headers["ETag"], str(len(page)), b"")
+    assert fetch(secured, "/")[2] == page
+
+
+def test_tenant_header_does_not_reveal_which_tenants_exist(secured, admin, user):
+    def select(api):
+        return api.request("GET", "streams", headers={"Tenant": user})
+
+    missing = select(Api(secured, user, "secret"))
+    assert (missing[0], select(admin)[0]) == (403, 404)
+    assert admin.request("PUT", f"tenants/{user}", {})[0] < 300
+    assert select(Api(secured, user, "secret")) == missing
+
+
 def test_client_side_routes_get_the_page_and_other_paths_do_not(secured):
     assert fetch(secured, "/streams/orders.eu")[2] == fetch(secured, "/")[2]
     for method, path in [("GET", "/api/v1/none"), ("GET", "/health/x"), ("GET", "/assets/none.js"), ("POST", "/")]:

@@ -1,6 +1,7 @@
 """Tests the subject tree, the records of a subject, dead letters, traffic counters and very long lists."""
 
 import contextlib
+import http.client
 import socket
 import struct
 import time
@@ -195,6 +196,60 @@ def test_republish_keeps_messages_without_destination(api, dead_letters, token):
     result = api.request("POST", f"queues/{dead}/republish", {})
     assert result == (200, {"republished": 0, "skipped": 3, "remaining": 3})
     assert [one["value"]["text"] for one in api.get(f"queues/{dead}/messages")["items"]] == ["0", "1", "2"]
+
+
+def test_republish_stops_at_a_full_queue(api, dead_letters, token):
+    _, dead = dead_letters
+    assert api.request("PUT", f"queues/{token}-small", {"max_messages": 1})[0] == 200
+    _, body = api.request("POST", f"queues/{dead}/republish", {"to_queue": f"{token}-small"})
+    assert "is full" in body["error"]["message"] and body["error"]["hint"].startswith("1 message was")
+    assert [api.get(f"queues/{name}")["ready"] for name in (dead, f"{token}-small")] == [2, 1]
+
+
+def test_republish_does_not_remove_the_subject_of_a_message(api, token):
+    for name in (token, f"{token}-other"):
+        assert api.request("PUT", f"queues/{name}", {})[0] == 200
+    assert api.request("POST", "bindings", {"queue": token, "filter": f"{token}/a"})[0] < 300
+    publish(api, f"{token}/a", "secret")
+    assert api.request("POST", f"queues/{token}/republish", {"to_queue": f"{token}-other"})[0] == 409
+    assert [api.get(f"queues/{name}")["ready"] for name in (token, f"{token}-other")] == [1, 0]
+
+
+def test_unread_pages_are_limited(tmp_path):
+    with contextlib.closing(Server(tmp_path, more='[memory]\nbudget = "64MiB"\n')) as server:
+        api, path = Api(server), "subject/records?subject=big"
+        for _ in range(40):
+            publish(api, "big", "x" * 250_000)
+        publish(api, "control", "\x01" * 300)
+        with contextlib.closing(http.client.HTTPConnection(*server.address("http"), timeout=30)) as slow:
+            slow.request("GET", f"/api/v1/{path}")
+            unread = slow.getresponse()
+            assert (unread.status, api.request("GET", path)[0]) == (200, 503)
+            assert api.get("subject/records?subject=control")["items"][0]["value"] == {"base64": "AQEB" * 100}
+            unread.read()
+        assert len(api.get(path)["items"]) == 40
+
+
+def test_cursors_do_not_reveal_denied_subjects(tmp_path):
+    assert run_cli("init", "--data-dir", tmp_path / "data", "--password-stdin", given=PASSWORD).returncode == 0
+    with contextlib.closing(Server(tmp_path, more='[security]\nanonymous = "never"\n')) as server:
+        admin, reader = Api(server, "admin", PASSWORD), Api(server, "reader", "password")
+        assert admin.request("PUT", "users/reader", {"grants": ["allow consume subject visible"]})[0] == 200
+        assert admin.request("PUT", "users/reader/password", {"password": "password"})[0] == 204
+        assert admin.request("PUT", "queues/q", {})[0] == 200
+        for number in range(2):
+            assert admin.request("POST", "bindings", {"queue": "q", "filter": f"secret/{number}"})[0] < 300
+        cursor = admin.get("bindings?limit=1")["next"]
+        assert cursor.startswith("~cursor-") and len(admin.all("bindings", limit=1)) == 2
+        assert admin.request("GET", f"retained?after={cursor}")[0] == 400, "a cursor belongs to one list"
+        with amqp.connect(server.address("amqp"), "admin", PASSWORD) as connection:
+            channel, stored = connection.channel(), pika.BasicProperties(delivery_mode=2)
+            for name in [f"secret.{number}" for number in range(20_000)] + ["visible"]:
+                channel.basic_publish("amq.topic", name, b"x", stored)
+            wait_until(lambda: admin.get("subject?subject=visible")["records"], "the messages are stored", 60)
+        for path in ("subjects", "subject-tree"):
+            found = list(pages(reader, path))
+            assert "secret" not in str(found) and sum(len(page["items"]) for page in found) == 1
 
 
 def test_ctl_explores_subjects_and_republishes(api, robustmq, dead_letters, token, tmp_path):

@@ -126,6 +126,8 @@ pub struct ServerStatus {
     /// The start time in milliseconds since the Unix epoch.
     started_ms: i64,
     logins: LoginSessions,
+    cursors: api::CursorTable,
+    message_pages: api::MessagePages,
 }
 
 impl ServerStatus {
@@ -134,7 +136,17 @@ impl ServerStatus {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let (services, started) = (OnceLock::new(), Notify::new());
         let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
-        Arc::new(Self { version, stage, services, started, started_ms, logins })
+        let (cursors, message_pages) = Default::default();
+        Arc::new(Self {
+            version,
+            stage,
+            services,
+            started,
+            started_ms,
+            logins,
+            cursors,
+            message_pages,
+        })
     }
 
     /// Makes the components available to the handlers. Only the first call has an effect.

@@ -6,6 +6,8 @@
 //! browser       the session cookie, CSRF protection and response headers
 //! extract       extractors for bodies and query strings
 //! pagination    pages of lists
+//! cursors       opaque cursors that hide scanned keys
+//! message_pages limits the memory of pages of messages
 //! subject_scan  an ordered scan over stored and retained subjects
 //! ndjson        streaming responses
 //! encoding      bytes, subjects and headers in JSON
@@ -21,9 +23,11 @@
 mod audit_hook;
 mod browser;
 mod context;
+mod cursors;
 mod encoding;
 mod error;
 mod extract;
+mod message_pages;
 mod ndjson;
 #[cfg(feature = "openapi")]
 mod openapi;
@@ -44,7 +48,9 @@ use axum::response::{IntoResponse, Response};
 
 use super::ServerStatus;
 use context::ApiContext;
+pub(super) use cursors::CursorTable;
 use error::{ApiResult, HttpError};
+pub(super) use message_pages::MessagePages;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
 #[cfg(feature = "openapi")]

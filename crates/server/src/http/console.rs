@@ -7,7 +7,7 @@
 use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -19,6 +19,10 @@ use super::{ServerStatus, api};
 
 /// The URL path and the compressed content of each file.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/console_files.rs"));
+
+/// What is computed at most once for each of [`FILES`], because anyone can request them.
+static CACHE: LazyLock<Vec<CachedFile>> =
+    LazyLock::new(|| FILES.iter().map(|_| CachedFile::default()).collect());
 
 /// The page that handles all client-side routes.
 const INDEX: &str = "/index.html";
@@ -42,10 +46,18 @@ const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
+#[derive(Default)]
+struct CachedFile {
+    hash: OnceLock<u64>,
+    plain: OnceLock<io::Result<Bytes>>,
+}
+
 /// The content of a file.
 struct Content {
     bytes: Bytes,
-    is_compressed: bool,
+    hash: u64,
+    /// The cache for the decompressed content, if `bytes` is compressed.
+    plain: Option<&'static OnceLock<io::Result<Bytes>>>,
 }
 
 /// Responds to every path that no other endpoint has.
@@ -71,12 +83,27 @@ pub(super) async fn serve(
 
 async fn find(directory: Option<&Path>, path: &str) -> Option<Content> {
     let Some(directory) = directory else {
-        let (_, bytes) = FILES.iter().find(|(name, _)| *name == path)?;
-        return Some(Content { bytes: Bytes::from_static(bytes), is_compressed: true });
+        let ((_, bytes), cached) =
+            FILES.iter().zip(&*CACHE).find(|((name, _), _)| *name == path)?;
+        let hash = *cached.hash.get_or_init(|| hash_of(bytes));
+        return Some(Content {
+            bytes: Bytes::from_static(bytes),
+            hash,
+            plain: Some(&cached.plain),
+        });
     };
     let file = directory.join(relative_path(path)?);
-    let bytes = tokio::task::spawn_blocking(move || std::fs::read(file)).await.ok()?.ok()?;
-    Some(Content { bytes: bytes.into(), is_compressed: false })
+    let read = move || {
+        let bytes = std::fs::read(file).ok()?;
+        Some(Content { hash: hash_of(&bytes), bytes: bytes.into(), plain: None })
+    };
+    tokio::task::spawn_blocking(read).await.ok()?
+}
+
+fn hash_of(bytes: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(bytes);
+    hasher.finish()
 }
 
 /// Converts a URL path to a path that stays inside a directory and names no hidden file.
@@ -86,10 +113,8 @@ fn relative_path(path: &str) -> Option<&str> {
 }
 
 fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) -> Response {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(&content.bytes);
     // The tag is weak because both encodings share it.
-    let tag = format!("W/\"{:016x}\"", hasher.finish());
+    let tag = format!("W/\"{:016x}\"", content.hash);
     let caching = if is_asset { "public, max-age=31536000, immutable" } else { "no-cache" };
     let common = [
         (header::ETAG, tag.as_str()),
@@ -100,11 +125,11 @@ fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) ->
         return (StatusCode::NOT_MODIFIED, SECURITY_HEADERS, common).into_response();
     }
     let kind = [(header::CONTENT_TYPE, content_type(path))];
-    let body = match (content.is_compressed, accepts_gzip(request)) {
-        (false, _) => content.bytes.into_response(),
-        (true, true) => ([(header::CONTENT_ENCODING, "gzip")], content.bytes).into_response(),
-        (true, false) => match decompress(&content.bytes) {
-            Ok(plain) => plain.into_response(),
+    let body = match (content.plain, accepts_gzip(request)) {
+        (None, _) => content.bytes.into_response(),
+        (Some(_), true) => ([(header::CONTENT_ENCODING, "gzip")], content.bytes).into_response(),
+        (Some(plain), false) => match plain.get_or_init(|| decompress(&content.bytes)) {
+            Ok(plain) => plain.clone().into_response(),
             Err(error) => {
                 tracing::error!(%error, path, "failed to decompress an embedded console file");
                 return StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -114,10 +139,10 @@ fn respond(path: &str, content: Content, is_asset: bool, request: &HeaderMap) ->
     (SECURITY_HEADERS, common, kind, body).into_response()
 }
 
-fn decompress(compressed: &[u8]) -> io::Result<Vec<u8>> {
+fn decompress(compressed: &[u8]) -> io::Result<Bytes> {
     let mut plain = Vec::new();
     GzDecoder::new(compressed).read_to_end(&mut plain)?;
-    Ok(plain)
+    Ok(plain.into())
 }
 
 /// Returns the items of a comma-separated header.

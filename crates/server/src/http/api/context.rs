@@ -27,6 +27,7 @@ use security::{Action, Grant, Identity};
 use websocket::is_loopback_host;
 
 use super::audit_hook::{self, AuditedAction};
+use super::message_pages::PagePermit;
 use super::{ApiResult, HttpError, ServerStatus, browser};
 use crate::http::login_sessions::LoginSession;
 use crate::http::{Peer, Services};
@@ -164,13 +165,27 @@ impl ApiContext {
         if name.is_empty() {
             return Ok(());
         }
-        self.broker = tenant_broker(self.services()?, name)?;
-        self.admin_client = Some(connect_client(self.services()?, self.peer, &self.identity)?);
-        let select = Request::SelectTenant(Bytes::copy_from_slice(name.as_bytes()));
-        self.client.request(select).await.map(drop).map_err(|error| {
+        let rejected = |error: CallError| {
             let hint = "this requires the grant `allow describe admin tenants.NAME`";
             HttpError::from(error).for_resource("tenant", name).hint(hint)
-        })
+        };
+        // Only a caller who could select the tenant learns that it does not exist.
+        self.broker = tenant_broker(self.services()?, name).map_err(|not_found| {
+            if self.broker.tenant().is_empty() && self.can_describe(&format!("tenants.{name}")) {
+                not_found
+            } else {
+                rejected(CallError::Rejected(RequestError::PermissionDenied))
+            }
+        })?;
+        self.admin_client = Some(connect_client(self.services()?, self.peer, &self.identity)?);
+        let select = Request::SelectTenant(Bytes::copy_from_slice(name.as_bytes()));
+        self.client.request(select).await.map(drop).map_err(rejected)
+    }
+
+    /// Waits for the permit that a handler needs before it reads a page of messages.
+    pub(super) async fn page_permit(&self) -> ApiResult<PagePermit> {
+        let budget = self.services()?.budget.clone();
+        Ok(self.status.message_pages.permit(budget).await)
     }
 
     /// Ends the login sessions that a change of the policy has made invalid, so that they stay

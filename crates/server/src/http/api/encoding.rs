@@ -21,12 +21,19 @@ pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Encodes bytes as text if they are UTF-8, and otherwise as base64.
+/// Encodes bytes as text if they are UTF-8, and otherwise as base64. Text that consists largely of
+/// control characters is also encoded as base64, because JSON needs six bytes for each of them.
 pub(super) fn to_content(bytes: &Bytes) -> Content {
     match std::str::from_utf8(bytes) {
-        Ok(text) => Content::Text(text.to_owned()),
-        Err(_) => Content::Base64(STANDARD.encode(bytes)),
+        Ok(text) if !expands_in_json(bytes) => Content::Text(text.to_owned()),
+        Ok(_) | Err(_) => Content::Base64(STANDARD.encode(bytes)),
     }
+}
+
+/// Returns `true` if more than 8 bytes plus one in 16 need a `\u` escape (RFC 8259 §7).
+fn expands_in_json(text: &[u8]) -> bool {
+    let is_escaped = |byte: &&u8| **byte < b' ' && !matches!(**byte, b'\t' | b'\n' | b'\r');
+    text.iter().filter(is_escaped).count() > 8 + text.len() / 16
 }
 
 /// Decodes text or base64 content.

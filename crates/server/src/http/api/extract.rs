@@ -1,5 +1,7 @@
 //! Extractors for request bodies and query strings that report errors in the API's error format.
 
+use std::sync::Arc;
+
 use admin_api::{Code, PageQuery};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -8,7 +10,8 @@ use axum::http::request::Parts;
 use axum::{Json, RequestExt};
 use serde::de::DeserializeOwned;
 
-use super::HttpError;
+use super::pagination::PageRequest;
+use super::{HttpError, ServerStatus};
 
 /// A JSON body.
 #[derive(Debug)]
@@ -35,7 +38,7 @@ impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
 /// The query of a list request: pagination and resource-specific filters.
 #[derive(Debug)]
 pub(super) struct ListQuery<F> {
-    pub(super) page: PageQuery,
+    pub(super) page: PageRequest,
     pub(super) filter: F,
 }
 
@@ -44,16 +47,21 @@ pub(super) struct ListQuery<F> {
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFilter {}
 
-impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for ListQuery<F> {
+impl<F: DeserializeOwned> FromRequestParts<Arc<ServerStatus>> for ListQuery<F> {
     type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        status: &Arc<ServerStatus>,
+    ) -> Result<Self, HttpError> {
         // Both structures reject unknown parameters, so each is given only its own.
         let query =
             parts.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let (page, filter): (Vec<&str>, Vec<&str>) = query
             .partition(|pair| matches!(pair.split('=').next(), Some("after" | "limit" | "match")));
-        Ok(Self { page: parse(&page)?, filter: parse(&filter)? })
+        let query: PageQuery = parse(&page)?;
+        let (path, cursors) = (parts.uri.path().to_owned(), status.cursors.clone());
+        Ok(Self { page: PageRequest { query, path, cursors }, filter: parse(&filter)? })
     }
 }
 

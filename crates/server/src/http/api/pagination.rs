@@ -7,6 +7,7 @@ use broker::Page as BrokerPage;
 use bytes::Bytes;
 
 use super::HttpError;
+use super::cursors::CursorTable;
 use super::encoding::RESPONSE_BYTES_MAX;
 
 /// Maximum length of a `match` pattern in bytes.
@@ -34,6 +35,14 @@ impl ScanBudget {
     }
 }
 
+/// The pagination parameters of a request for the list at `path`.
+#[derive(Debug)]
+pub(super) struct PageRequest {
+    pub(super) query: PageQuery,
+    pub(super) path: String,
+    pub(super) cursors: CursorTable,
+}
+
 /// The validated pagination parameters of a list request.
 #[derive(Debug)]
 pub(super) struct Paginator {
@@ -42,13 +51,15 @@ pub(super) struct Paginator {
     /// Maximum number of items.
     pub(super) limit: usize,
     pattern: Option<String>,
+    path: String,
+    cursors: CursorTable,
 }
 
 impl Paginator {
     /// Number of objects that are scanned while the broker's lock is held.
     const SCAN_BATCH: usize = 1_000;
 
-    pub(super) fn of(query: PageQuery) -> Result<Self, HttpError> {
+    pub(super) fn of(PageRequest { query, path, cursors }: PageRequest) -> Result<Self, HttpError> {
         let limit = query.limit.unwrap_or(LIMIT);
         if !(1..=LIMIT_MAX).contains(&limit) {
             return Err(HttpError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
@@ -58,8 +69,13 @@ impl Paginator {
                 "match must not be longer than {PATTERN_MAX} bytes"
             )));
         }
-        let after = query.after.unwrap_or_default();
-        Ok(Self { after, limit: limit as usize, pattern: query.pattern })
+        let after = cursors.resolve(&path, query.after.unwrap_or_default())?;
+        Ok(Self { after, limit: limit as usize, pattern: query.pattern, path, cursors })
+    }
+
+    /// Returns an opaque cursor for a scanned key, which the caller may not be allowed to see.
+    pub(super) fn opaque(&self, key: String) -> String {
+        self.cursors.insert(&self.path, key)
     }
 
     /// Starts the budget for scanning this page.
@@ -148,7 +164,8 @@ impl Paginator {
             let Some(next) = part.next else { return Page { items, next: None } };
             after = next;
             if budget.spend(Self::SCAN_BATCH) {
-                return Page { items, next: Some(String::from_utf8_lossy(&after).into_owned()) };
+                let next = self.opaque(String::from_utf8_lossy(&after).into_owned());
+                return Page { items, next: Some(next) };
             }
             tokio::task::yield_now().await;
         }
@@ -191,7 +208,14 @@ mod tests {
     use super::*;
 
     fn window(after: &str, limit: usize, pattern: Option<&str>) -> Paginator {
-        Paginator { after: after.to_owned(), limit, pattern: pattern.map(str::to_owned) }
+        let (path, cursors) = Default::default();
+        Paginator {
+            after: after.to_owned(),
+            limit,
+            pattern: pattern.map(str::to_owned),
+            path,
+            cursors,
+        }
     }
 
     #[test]

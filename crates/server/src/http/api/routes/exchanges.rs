@@ -115,7 +115,7 @@ async fn bindings(
         }
         tokio::task::yield_now().await;
     }
-    Ok(Json(Page { items, next: after.as_ref().map(id) }))
+    Ok(Json(Page { items, next: after.as_ref().map(|after| paginator.opaque(id(after))) }))
 }
 
 /// Binds a queue to a filter. The queue then receives the matching messages of all protocols.

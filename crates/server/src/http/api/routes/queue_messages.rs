@@ -9,9 +9,13 @@ use std::time::{Duration, Instant};
 use admin_api::{Code, Death, PeekQuery, QueueMessage, QueueMessages, Republish, Republished};
 use axum::Json;
 use axum::extract::Path;
+use axum::response::Response;
 use bytes::Bytes;
 use model::record::{Address, DeadLetterReason, Record};
-use protocol::{AckLevel, Delivery, DeliveryTag, Pull, Reply, Request, Settle, Settlement};
+use protocol::{
+    AckLevel, Delivery, DeliveryTag, Overflow, Pull, Reply, Request, RequestError, Settle,
+    Settlement,
+};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::api::encoding::{
@@ -132,8 +136,9 @@ async fn peek(
     cx: ApiContext,
     Path(name): Path<String>,
     PlainQuery(request): PlainQuery<PeekQuery>,
-) -> ApiResult<Json<QueueMessages>> {
+) -> ApiResult<Response> {
     let limit = checked_limit(request.limit.unwrap_or(PEEK_DEFAULT))?;
+    let permit = cx.page_permit().await?;
     let (mut pulled, mut items, mut size) = (PulledMessages::new(&cx, &name), Vec::new(), 0);
     while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
         let Some(delivery) = pulled.pull().await? else { break };
@@ -142,7 +147,7 @@ async fn peek(
     }
     let remaining = pulled.remaining;
     pulled.release().await?;
-    Ok(Json(QueueMessages { items, remaining }))
+    permit.respond(&QueueMessages { items, remaining })
 }
 
 /// Moves dead letters back to the queues in which they died, or moves messages to another queue. A
@@ -174,6 +179,7 @@ async fn republish(
     pulled.release().await?;
     moved.map_err(|error| match result.republished {
         0 => error,
+        1 => error.hint("1 message was republished before this error"),
         count => error.hint(format!("{count} messages were republished before this error")),
     })?;
     Ok(Json(result))
@@ -202,6 +208,17 @@ async fn move_messages(
         }
         let record = &delivery.message.record;
         let origin = deaths_of(record).first().map(|death| &death.queue);
+        // The copy is addressed to its queue, so only a death can preserve the subject for denies.
+        if to_queue.is_some() && origin.is_none() && delivery.message.subject().is_some() {
+            let text = format!(
+                "cannot move message {} of queue {:?}: it is not a dead letter, so its copy would \
+                 lose the subject that permissions apply to",
+                id_of(&delivery),
+                pulled.queue
+            );
+            let hint = "select other messages with ids, or consume this one and publish it again";
+            return Err(HttpError::new(Code::Conflict, text).hint(hint));
+        }
         let is_moved = match to_queue.as_ref().or(origin) {
             Some(queue) => publish(pulled.cx, queue, record).await?,
             None => false,
@@ -218,8 +235,26 @@ async fn move_messages(
     Ok(())
 }
 
+/// Returns `true` if the queue would discard its oldest message to store the record. Publishing
+/// reports the errors of a queue that cannot be described.
+async fn would_discard(cx: &ApiContext, queue: &Bytes, record: &Record) -> bool {
+    let Ok(Reply::Queue(status)) = cx.request(Request::DescribeQueue(queue.clone())).await else {
+        return false;
+    };
+    let options = status.declaration.options();
+    let ready_bytes = cx.with_handle(|handle, _| handle.ready_bytes(queue));
+    let bytes = ready_bytes + record.payload().len() as u64;
+    options.overflow == Overflow::DropHead
+        && (options.max_messages.is_some_and(|max| status.ready >= max)
+            || options.max_bytes.is_some_and(|max| bytes > max))
+}
+
 /// Stores a copy of a record in a queue. Returns `false` if the queue does not exist.
 async fn publish(cx: &ApiContext, queue: &Bytes, record: &Record) -> ApiResult<bool> {
+    if would_discard(cx, queue, record).await {
+        let full = HttpError::from(RequestError::Limit("messages per queue"));
+        return Err(full.for_resource("queue", &text(queue)));
+    }
     let mut record = record.clone();
     record.retain = false;
     if let Some(properties) = &mut record.properties {

@@ -1,8 +1,8 @@
 //! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
 use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
-use axum::Json;
 use axum::extract::Path;
+use axum::response::Response;
 use protocol::{Position, Read, ReadItem, Reply, Request};
 
 use super::streams::{named, partition_error};
@@ -31,7 +31,7 @@ async fn list(
     cx: ApiContext,
     Path(name): Path<String>,
     PlainQuery(request): PlainQuery<RecordQuery>,
-) -> ApiResult<Json<Records>> {
+) -> ApiResult<Response> {
     let (stream, partition) = (named(&name), request.partition.unwrap_or(0));
     if [request.offset.is_some(), request.time.is_some(), request.last.is_some()]
         .iter()
@@ -69,17 +69,18 @@ async fn list(
     let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
     let reader = reader.ok_or_else(|| here(protocol::RequestError::NotFound.into()))?;
     let is_last = request.offset.is_none() && request.time.is_none();
-    // The read can block on the disk.
+    let permit = cx.page_permit().await?;
+    // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
         let found = if is_last { reader.last(count) } else { reader.read(from, count) };
-        (reader.bounds(), found)
+        (reader.bounds(), found, permit)
     });
-    let ((start_offset, end_offset), found) =
+    let ((start_offset, end_offset), found, permit) =
         read.await.map_err(|_| HttpError::unexpected_reply())?;
     let (found, next) = found.map_err(|error| here(error.into()))?;
-    let items = found.iter().map(|(offset, message)| record(*offset, message));
-    Ok(Json(Records { items: items.collect(), next, start_offset, end_offset }))
+    let items = found.into_iter().map(|(offset, message)| record(offset, &message));
+    permit.respond(&Records { items: items.collect(), next, start_offset, end_offset })
 }
 
 /// Returns the offset of a position, or the end offset if no record is there.

@@ -5,6 +5,7 @@ use admin_api::{
     LIMIT, SubjectDetail, SubjectName, SubjectQuery, SubjectRecordQuery, SubjectRecords,
 };
 use axum::Json;
+use axum::response::Response;
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::RequestError;
@@ -96,7 +97,7 @@ async fn show(
 async fn records(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubjectRecordQuery>,
-) -> ApiResult<Json<SubjectRecords>> {
+) -> ApiResult<Response> {
     let positions = [request.offset.is_some(), request.time.is_some(), request.before.is_some()];
     if positions.iter().filter(|given| **given).count() > 1 {
         return Err(HttpError::invalid("specify at most one of offset, time and before"));
@@ -104,7 +105,8 @@ async fn records(
     if request.limit.is_some_and(|limit| !(1..=RECORDS_MAX).contains(&limit)) {
         return Err(HttpError::invalid(format!("limit must be between 1 and {RECORDS_MAX}")));
     }
-    run_blocking(cx, move |cx| read(cx, &request)).await.map(Json)
+    let permit = cx.page_permit().await?;
+    run_blocking(cx, move |cx| permit.respond(&read(cx, &request)?)).await
 }
 
 fn read(cx: &ApiContext, request: &SubjectRecordQuery) -> ApiResult<SubjectRecords> {

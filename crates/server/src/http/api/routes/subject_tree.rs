@@ -117,7 +117,10 @@ impl<'a> TreeListing<'a> {
                 break;
             }
         }
-        Ok(Page { items, next: self.scan.peek().map(|_| format!("/{}", self.position)) })
+        let is_listed = items.last().is_some_and(|last| last.level == self.position);
+        let key = self.scan.peek().map(|_| format!("/{}", self.position));
+        let next = key.map(|key| if is_listed { key } else { self.paginator.opaque(key) });
+        Ok(Page { items, next })
     }
 
     /// Returns the part of a subject below the parent.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use admin_api::{Message, Page, PageQuery, Subject, SubjectFilter};
 use axum::Json;
+use axum::response::Response;
 use broker::Page as BrokerPage;
 use bytes::Bytes;
 use driver::read_clocks;
@@ -83,7 +84,8 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
             }
         }
         if budget.spend(1) {
-            return Ok(Page { items, next: cursor(u64::MAX, &name) });
+            let next = cursor(u64::MAX, &name).map(|key| paginator.opaque(key));
+            return Ok(Page { items, next });
         }
     }
 }
@@ -113,10 +115,7 @@ async fn subjects(
     params(PageQuery, SubjectFilter),
     responses((status = 200, body = Page<Message>))
 )]
-async fn retained(
-    cx: ApiContext,
-    request: ListQuery<SubjectFilter>,
-) -> ApiResult<Json<Page<Message>>> {
+async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResult<Response> {
     let paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;
     if !paginator.after.is_empty() {
@@ -131,6 +130,8 @@ async fn retained(
         BrokerPage { items: part.items, next: part.next.map(|next| spelled(&next).into()) }
     };
     let key = |found: &Arc<protocol::Message>| found.subject().map(spelled).unwrap_or_default();
+    let permit = cx.page_permit().await?;
     let page = paginator.collect_with_size(look, key, |found| found.record.size()).await;
-    Ok(Json(page.map(|found| message(&found, true))))
+    let page: Page<Message> = page.map(|found| message(&found, true));
+    permit.respond(&page)
 }
