@@ -30,6 +30,7 @@ use crate::auth::authorizer::{Authorizer, PermissionCache};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::restore_policy;
 use crate::connections::PausedConnections;
+use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::sink::NullSink;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking};
@@ -112,6 +113,7 @@ impl Broker {
 
             retained: RetainedStore::new(budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
+            batches: Arc::new(BatchCache::new(budget.clone())),
             counters: Counters::default(),
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),

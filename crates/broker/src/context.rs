@@ -5,6 +5,7 @@
 //! its own enum `E`. Neither trait gives access to another component. `RequestContext` is the only
 //! implementation, so all calls are resolved at compile time.
 
+pub(crate) mod batch_cache;
 pub(crate) mod durable_timers;
 pub(crate) mod ids;
 pub(crate) mod lazy_map;
@@ -19,6 +20,7 @@ use model::budget::MemoryAccount;
 use protocol::{ConnId, Message, Now, Reply, RequestError};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
+use self::batch_cache::BatchCache;
 use self::ids::SessionId;
 use self::metrics::Counters;
 use self::sink::ConnectionSink;
@@ -40,6 +42,9 @@ pub(crate) trait Context {
 
     /// Returns the storage engine, for reads.
     fn engine(&self) -> &dyn Engine;
+
+    /// Returns the decoder of stored batches.
+    fn batches(&self) -> &BatchCache;
 
     /// Returns the broker's counters.
     fn counters(&self) -> &Counters;

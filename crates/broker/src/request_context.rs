@@ -13,6 +13,7 @@ use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
+use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::Counters;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
@@ -153,6 +154,10 @@ impl Context for RequestContext<'_> {
 
     fn engine(&self) -> &dyn Engine {
         &*self.shared.engine
+    }
+
+    fn batches(&self) -> &BatchCache {
+        &self.shared.batches
     }
 
     fn counters(&self) -> &Counters {

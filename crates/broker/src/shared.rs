@@ -14,6 +14,7 @@ use crate::auth::audit::AuditLog;
 use crate::auth::authenticator::Authenticator;
 use crate::auth::authorizer::{AffectedConnections, Authorizer};
 use crate::connections::PausedConnections;
+use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::Counters;
 use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::limits::LimitEvent;
@@ -29,6 +30,7 @@ use crate::routing::target::TargetStream;
 #[derive(Debug)]
 pub(crate) struct SharedState {
     pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) batches: Arc<BatchCache>,
     pub(crate) events: Arc<dyn EventSender>,
     pub(crate) node: CurrentNode,
     pub(crate) router: SharedRouter,

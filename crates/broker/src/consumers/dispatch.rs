@@ -13,8 +13,8 @@ use super::{
     SharedConsumers, consumer_cursor_name,
 };
 use crate::connections::ConnectionStates;
+use crate::context::batch_cache::StepLimits;
 use crate::context::ids::ConsumerId;
-use crate::context::message::messages_of_batch;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
@@ -432,20 +432,20 @@ impl SharedConsumer {
             Err(ReadError::OutOfRange { .. } | ReadError::NoLog) => return Ok(false),
             Err(ReadError::Unreadable(_)) => return Err(()),
         };
-        for batch in &batches {
-            for (offset, message) in messages_of_batch(batch, from) {
-                let wanted = match (&self.policy.filter, message.subject()) {
-                    (None, _) => true,
-                    (Some(filter), Some(subject)) => filter.matches(subject),
-                    (Some(_), None) => false,
-                };
-                if wanted && !message.record.is_expired(cx.now().unix_ms) {
-                    self.read_ahead_bytes += message.record.size();
-                    self.read_ahead.push_back((offset, message));
-                }
+        let limits = StepLimits { records: usize::MAX, bytes: READ_BYTES };
+        let step = cx.batches().decode(&batches, from, limits);
+        for (offset, message) in step.messages {
+            let wanted = match (&self.policy.filter, message.subject()) {
+                (None, _) => true,
+                (Some(filter), Some(subject)) => filter.matches(subject),
+                (Some(_), None) => false,
+            };
+            if wanted && !message.record.is_expired(cx.now().unix_ms) {
+                self.read_ahead_bytes += message.record.size();
+                self.read_ahead.push_back((offset, message));
             }
-            self.read_to = self.read_to.max(batch.last + 1);
         }
+        self.read_to = self.read_to.max(step.next.unwrap_or(0));
         Ok(!batches.is_empty())
     }
 

@@ -45,7 +45,20 @@ pub(crate) fn record_of(subject: &Subject, timestamp_ms: i64, tail: Bytes) -> Op
     Some(storage::record::decode(subject, &view, true).1)
 }
 
-/// Decodes the messages of a batch with offsets from `from` on. An undecodable batch yields none.
+/// Builds the message of the record at `index` in a batch. `trusted` says whether the broker built
+/// the batch.
+pub(super) fn message_of(
+    stored: &StoredBatch,
+    index: usize,
+    view: &batch::RecordView,
+    trusted: bool,
+) -> Option<Arc<Message>> {
+    let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, trusted);
+    Some(Arc::new(Message::new(address, record, None)))
+}
+
+/// Decodes all messages of a batch with offsets from `from` on. An undecodable batch yields none.
+/// Readers that deliver to clients use [`BatchCache`](super::batch_cache::BatchCache) instead.
 pub(crate) fn messages_of_batch(stored: &StoredBatch, from: u64) -> Vec<(u64, Arc<Message>)> {
     let trusted = batch::is_broker_built(&stored.bytes);
     let Ok(records) = batch::records(&stored.bytes) else { return Vec::new() };
@@ -53,10 +66,6 @@ pub(crate) fn messages_of_batch(stored: &StoredBatch, from: u64) -> Vec<(u64, Ar
         .iter()
         .enumerate()
         .filter(|(_, view)| view.offset >= from)
-        .filter_map(|(index, view)| {
-            let subject = stored.subjects.of(index)?;
-            let (address, record) = storage::record::decode(subject, view, trusted);
-            Some((view.offset, Arc::new(Message::new(address, record, None))))
-        })
+        .filter_map(|(index, view)| Some((view.offset, message_of(stored, index, view, trusted)?)))
         .collect()
 }

@@ -27,8 +27,9 @@ use super::{Session, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
+use crate::context::batch_cache::StepLimits;
 use crate::context::ids::SessionId;
-use crate::context::message::{matched_in, messages_of_batch};
+use crate::context::message::matched_in;
 use crate::routing::router::{SharedRouter, matched};
 use crate::streams::commits::CommitOffsets;
 
@@ -62,14 +63,11 @@ impl CatchUpRead {
         let end = engine.bounds(self.log).map_or(self.from, |bounds| bounds.end);
         let from = self.search.as_ref().map_or(self.from, |s| s.start(engine, self.log, self.from));
         let batches = engine.read(self.log, from, limits).ok()?;
-        let messages = batches.iter().flat_map(|batch| messages_of_batch(batch, from)).collect();
+        let limits = StepLimits { records: usize::MAX, bytes: self.max_bytes };
+        let step = cx.batches().decode(&batches, from, limits);
         // An empty read means that no record is left below the end offset seen before the read.
-        let next = batches.last().map_or(end.max(from), |batch| batch.last + 1);
-        Some(CatchUpBatch {
-            messages,
-            next,
-            bytes: batches.iter().map(|batch| batch.bytes.len()).sum(),
-        })
+        let next = step.next.unwrap_or(end.max(from));
+        Some(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
     }
 }
 

@@ -10,23 +10,30 @@ use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, Subjects};
 use super::offset_lookup::find_position;
 use super::source::{PartitionSource, read_available, read_error};
 use crate::context::Context;
-use crate::context::message::messages_of_batch;
+use crate::context::batch_cache::{BatchCache, StepLimits};
 
 /// Bytes per storage read.
 const STEP_BYTES: usize = 256 * 1024;
 /// Maximum number of bytes that one call scans, however few records it finds.
 const SCAN_BYTES_MAX: usize = 16 << 20;
+/// Limits of the messages that are decoded together with a single loaded record.
+const LOAD_LIMITS: StepLimits = StepLimits { records: 256, bytes: STEP_BYTES };
 
 /// A reader of one stream partition or view.
 #[derive(Clone, Debug)]
 pub struct PartitionReader {
     engine: Arc<dyn Engine>,
+    cache: Arc<BatchCache>,
     source: PartitionSource,
 }
 
 impl PartitionReader {
-    pub(crate) fn new(engine: Arc<dyn Engine>, source: PartitionSource) -> Self {
-        Self { engine, source }
+    pub(crate) fn new(
+        engine: Arc<dyn Engine>,
+        cache: Arc<BatchCache>,
+        source: PartitionSource,
+    ) -> Self {
+        Self { engine, cache, source }
     }
 
     /// Returns the start offset and the end offset.
@@ -52,18 +59,12 @@ impl PartitionReader {
         let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
         while from < end && found.len() < limit && bytes < bytes_max {
             let batches = self.batches(from)?;
-            let Some(last) = batches.last().map(|batch| batch.last) else {
-                return Ok((found, end));
-            };
-            for batch in &batches {
-                bytes += batch.bytes.len();
-                found.extend(messages_of_batch(batch, from));
-            }
-            from = last + 1;
-        }
-        if found.len() > limit {
-            from = found[limit].0;
-            found.truncate(limit);
+            let limits = StepLimits { records: limit - found.len(), bytes: bytes_max - bytes };
+            let step = self.cache.decode(&batches, from, limits);
+            let Some(next) = step.next else { return Ok((found, end)) };
+            found.extend(step.messages);
+            bytes += step.bytes;
+            from = next;
         }
         Ok((found, from))
     }
@@ -190,7 +191,7 @@ pub type OffsetMessages = Vec<(u64, Arc<Message>)>;
 
 /// The result of loading the message of a queue entry.
 pub(crate) enum LoadResult {
-    /// The message, and the messages of its batch if one was read.
+    /// The message, and the next messages of its batch if one was read.
     Found(Arc<Message>, Vec<(u64, Arc<Message>)>),
     /// The record no longer exists or cannot be decoded.
     Missing,
@@ -212,7 +213,8 @@ pub(crate) fn load_at(
         Err(ReadError::Unreadable(_)) => return LoadResult::Unreadable,
     };
     let batch = batches.iter().find(|batch| batch.base <= offset && offset <= batch.last);
-    let batch = batch.map(|batch| messages_of_batch(batch, offset)).unwrap_or_default();
+    let batch =
+        cx.batches().decode(batch.map_or(&[], std::slice::from_ref), offset, LOAD_LIMITS).messages;
     match batch.first() {
         Some((at, message)) if *at == offset => LoadResult::Found(message.clone(), batch),
         Some(_) | None => LoadResult::Missing,

@@ -27,6 +27,7 @@ mod durable_timers;
 mod exactly_once;
 mod exclusive;
 mod impersonation;
+mod large_batches;
 mod listing;
 mod order;
 mod pin_limit;

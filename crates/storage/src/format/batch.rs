@@ -28,7 +28,10 @@ mod iter;
 
 pub use build::{build, build_into, without};
 pub(crate) use iter::varint_length;
-pub use iter::{RecordView, put_varint, put_varlong, record, records, records_within};
+pub use iter::{
+    IndexedRecords, RecordView, is_compressed, put_varint, put_varlong, record, records,
+    records_within,
+};
 
 /// The size of the batch header in bytes.
 pub const HEADER_BYTES: usize = 61;

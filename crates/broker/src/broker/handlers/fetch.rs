@@ -51,7 +51,8 @@ impl BrokerHandle {
     /// the access with a [`protocol::Request::Read`].
     pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
         let source = self.broker.lock().partition_source(&self.broker.shared, stream, partition)?;
-        Some(PartitionReader::new(self.broker.shared.engine.clone(), source))
+        let shared = &self.broker.shared;
+        Some(PartitionReader::new(shared.engine.clone(), shared.batches.clone(), source))
     }
 
     /// Returns the name of a stream or view, or `None` if the id is unknown.

@@ -136,6 +136,7 @@ impl BrokerState {
         self.timers.schedule(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
         self.check_resources(cx);
         cx.shared.audit.flush(cx);
+        cx.shared.batches.sweep();
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }

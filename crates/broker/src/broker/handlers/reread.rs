@@ -6,7 +6,8 @@ use storage::{LogId, ReadLimits};
 use super::publish::deliver::live_delivery;
 use crate::broker::handle::BrokerHandle;
 use crate::context::EventContext;
-use crate::context::message::{detached, matched_in, messages_of_batch};
+use crate::context::batch_cache::StepLimits;
+use crate::context::message::{detached, matched_in};
 use crate::context::sink::ReplyTo;
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
@@ -49,7 +50,10 @@ impl BrokerHandle {
         let max_bytes = if is_dense { rest.len() * MESSAGE_BYTES } else { 1 };
         let limits = ReadLimits { max_bytes, include_pinned: true };
         let stored = cx.shared.engine.read(LogId(reread.source), from, limits).ok()?;
-        for (offset, message) in stored.iter().flat_map(|stored| messages_of_batch(stored, from)) {
+        let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
+        let step =
+            cx.shared.batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
+        for (offset, message) in step.messages {
             if reread.offsets.get(batch.covered) != Some(&offset) {
                 continue;
             }
@@ -64,6 +68,6 @@ impl BrokerHandle {
                 batch.deliveries.push(Delivery { settled: true, ..delivery });
             }
         }
-        (batch.covered > before).then(|| stored.iter().map(|stored| stored.bytes.len()).sum())
+        (batch.covered > before).then_some(step.bytes)
     }
 }

@@ -53,6 +53,64 @@ pub fn records_within(batch: &Bytes, limits: DecodeLimits) -> Result<Vec<RecordV
     if rest.is_empty() { Ok(records) } else { Err(BatchError::Count) }
 }
 
+/// Returns `true` if the header of a batch is valid and names a compression codec.
+pub fn is_compressed(batch: &Bytes) -> bool {
+    BatchHeader::decode(batch).is_ok_and(|header| header.codec().is_ok_and(|c| c != Codec::None))
+}
+
+/// Number of records per entry in the index of [`IndexedRecords`].
+const INDEX_INTERVAL: usize = 64;
+
+/// The decompressed records of a batch, with a sparse index for decoding from any offset.
+#[derive(Debug)]
+pub struct IndexedRecords {
+    header: BatchHeader,
+    block: Bytes,
+    /// The offset and byte position of the first record of each interval after the first.
+    index: Vec<(u64, usize)>,
+}
+
+impl IndexedRecords {
+    /// Decompresses and indexes a stored batch with the default decompression limits.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BatchError`] if the batch is malformed or exceeds the limits.
+    pub fn new(batch: &Bytes) -> Result<Self, BatchError> {
+        let header = BatchHeader::decode(batch)?;
+        let block = block(batch, &header, DecodeLimits::default())?;
+        let (mut rest, mut index) = (&block[..], Vec::new());
+        for number in 0..header.count as usize {
+            let position = block.len() - rest.len();
+            let record = RawRecord::read(&mut rest, &header)?;
+            if number > 0 && number.is_multiple_of(INDEX_INTERVAL) {
+                index.push((record.offset, position));
+            }
+        }
+        if rest.is_empty() { Ok(Self { header, block, index }) } else { Err(BatchError::Count) }
+    }
+
+    /// Returns the size of the records and the index in bytes.
+    pub fn memory(&self) -> usize {
+        self.block.len() + size_of_val(&self.index[..])
+    }
+
+    /// Lazily decodes the records with offsets from `from` on, each with its number in the batch.
+    /// A record whose key, value or headers are malformed is skipped.
+    pub fn starting_at(&self, from: u64) -> impl Iterator<Item = (usize, RecordView)> {
+        let intervals = self.index.partition_point(|(offset, _)| *offset <= from);
+        let position = self.index[..intervals].last().map_or(0, |(_, position)| *position);
+        let mut rest = &self.block[position..];
+        (intervals * INDEX_INTERVAL..self.header.count as usize)
+            .map_while(move |number| Some((number, RawRecord::read(&mut rest, &self.header).ok()?)))
+            .filter(move |(_, record)| record.offset >= from)
+            .filter_map(|(number, RawRecord { offset, timestamp_ms, tail })| {
+                let view = RawTail::read(tail).ok()?.view(offset, timestamp_ms, &self.block);
+                Some((number, view.ok()?))
+            })
+    }
+}
+
 /// Decodes a record from its tail (key, value and headers), as passed to [`build`](super::build()).
 ///
 /// # Errors
