@@ -1,6 +1,7 @@
 """Message sizes, the memory that connections hold, and backpressure on publishers."""
 
 import contextlib
+import resource
 import socket
 import struct
 import threading
@@ -216,6 +217,48 @@ def test_connections_that_hold_memory_do_not_lock_out_others(start, hold):
             assert not newcomer.publish("plant/temp", b"21.5", 1).is_failure
         assert not bystander.publish("plant/temp", b"21.6", 1).is_failure
         assert server.rss_bytes(peak=True) < 1.5 * BUDGET
+
+
+def test_small_incomplete_frames_do_not_lock_out_others(tmp_path):
+    with contextlib.ExitStack() as peers:
+        server = peers.enter_context(contextlib.closing(Server(tmp_path, 2, '[memory]\nbudget = "16MiB"\n')))
+        idle = peers.enter_context(mqtt.Client(server.address("mqtt")))
+        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        for _ in range(2000):
+            with contextlib.suppress(ConnectionError):
+                peer = peers.enter_context(socket.create_connection(server.address("kafka"), TIMEOUT))
+                peer.sendall(struct.pack(">i", 8100) + bytes(8000))
+        wait_for_log(server, "it did not complete a frame when memory.budget")
+        assert evicted(server) > 0
+        wait_until(lambda: not idle.publish("plant/temp", b"21.5", 1).is_failure, "publishes are accepted")
+        # Paho uses select(), which does not support the file descriptors above 1,023.
+        peers.enter_context(mqtt.RawClient(server.address("mqtt"))).connect()
+
+
+def is_live(server):
+    with contextlib.suppress(OSError):
+        return server.http("/health/live")[0] == 200
+    return False
+
+
+LOGIN_HEADERS = (
+    b"POST /api/v1/login HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n"
+)
+
+
+@pytest.mark.parametrize("part", [b"G", LOGIN_HEADERS], ids=["headers", "body"])
+def test_incomplete_http_requests_do_not_lock_out_their_address(start, part):
+    server = start()
+    with contextlib.ExitStack() as peers:
+        for _ in range(64):
+            peers.enter_context(socket.create_connection(server.address("http"), TIMEOUT)).sendall(part)
+        # The server must read the bytes first, because it would otherwise evict a connection as idle.
+        time.sleep(0.5)
+        assert is_live(server) == (part == b"G"), "only a body gets time to arrive"
+        wait_until(lambda: is_live(server), "the health check succeeds")
+        wait_for_log(server, "HTTP connection closed" if part == b"G" else "HTTP connection rejected")
+        assert "robust_http_connections_evicted_total 1\n" in server.http("/metrics")[1]
 
 
 def test_tenant_over_its_memory_quota_loses_only_its_own_connections(start):

@@ -244,6 +244,16 @@ impl Connection {
             + self.backlog()
     }
 
+    /// Returns the bytes of buffered input that only the peer can complete. The result is 0 while
+    /// the server has input left to read or parse.
+    pub(crate) fn incomplete_bytes(&self) -> usize {
+        if self.readable || self.paused || self.has_unparsed {
+            return 0;
+        }
+        self.tls.as_ref().map_or(0, |tls| tls.variable_bytes())
+            + self.buffered.as_ref().map_or(0, |buffered| buffered.capacity())
+    }
+
     /// Returns the bytes that wait for the peer, in the write buffer and in the session's send
     /// queue.
     pub(crate) fn backlog(&self) -> usize {

@@ -49,7 +49,7 @@ use crate::net::tls::CertificateStore;
 use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
-use listener::{LimitedListener, Peer};
+use listener::{DroppedConnections, LimitedListener, Peer};
 use login_sessions::LoginSessions;
 use metrics::Registries;
 #[cfg(test)]
@@ -128,6 +128,7 @@ pub struct ServerStatus {
     logins: LoginSessions,
     cursors: api::CursorTable,
     message_pages: api::MessagePages,
+    dropped: Arc<DroppedConnections>,
 }
 
 impl ServerStatus {
@@ -146,6 +147,7 @@ impl ServerStatus {
             logins,
             cursors,
             message_pages,
+            dropped: Arc::default(),
         })
     }
 
@@ -204,6 +206,7 @@ pub fn serve(
             listeners.push(LimitedListener::new(
                 tokio::net::TcpListener::from_std(socket)?,
                 certificates,
+                status.dropped.clone(),
             ));
         }
     }
@@ -213,7 +216,9 @@ pub fn serve(
         runtime.block_on(async move {
             let mut tasks = tokio::task::JoinSet::new();
             for listener in listeners {
-                let service = router.clone().into_make_service_with_connect_info::<Peer>();
+                let service = listener
+                    .track_requests(router.clone())
+                    .into_make_service_with_connect_info::<Peer>();
                 tasks.spawn(async move { axum::serve(listener, service).await });
             }
             status.started.notified().await;

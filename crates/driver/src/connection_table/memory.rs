@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use model::budget::{MemoryAccount, MemoryClass};
 use protocol::ConnId;
 
 use crate::connection::deferred::DeferredRequests;
 use crate::connection_table::ConnectionTable;
+use crate::limits::incomplete::IncompleteFrames;
 use crate::limits::memory::{FrameCharges, LARGE_BYTES, MemoryLimit};
 
 /// The accounts and sizes with which the connections of one worker are currently charged.
@@ -19,6 +21,7 @@ pub(crate) struct MemoryLedger {
     /// The ranked sizes of the large connections, by slot.
     large: HashMap<u32, usize>,
     frames: FrameCharges,
+    incomplete: IncompleteFrames,
     /// The accounts in which a large connection has grown since the last check.
     grown: Vec<Arc<MemoryAccount>>,
 }
@@ -31,6 +34,7 @@ impl MemoryLedger {
             accounts,
             large,
             frames: FrameCharges::default(),
+            incomplete: IncompleteFrames::default(),
             grown: Vec::new(),
         }
     }
@@ -54,7 +58,8 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn account(&mut self, slot: u32) {
         let conn = self.id(slot);
         let Some(connection) = self.slab.get(slot) else { return };
-        let MemoryLedger { default_account, accounts, large, frames, grown } = &mut self.memory;
+        let MemoryLedger { default_account, accounts, large, frames, incomplete, grown } =
+            &mut self.memory;
         let account = accounts.get(&slot).unwrap_or(default_account);
         let shared = connection.write_buffer.as_mut().map_or(0, |output| {
             output.charge_frames(|end| frames.get(end, account));
@@ -68,6 +73,8 @@ impl<C> ConnectionTable<C> {
             account.adjust(MemoryClass::Connections, before.into(), own.into());
         }
         let size = held / LARGE_BYTES * LARGE_BYTES;
+        let small_input = if size == 0 { connection.incomplete_bytes() } else { 0 };
+        incomplete.set(slot, small_input, self.now.instant);
         let ranked = large.get(&slot).copied().unwrap_or(0);
         if size == ranked {
             return;
@@ -91,9 +98,29 @@ impl<C> ConnectionTable<C> {
         let account = own.as_ref().unwrap_or(&self.memory.default_account);
         let before = std::mem::take(&mut connection.accounted_bytes);
         account.adjust(MemoryClass::Connections, before.into(), 0);
+        self.memory.incomplete.remove(slot);
         if self.memory.large.remove(&slot).is_some() {
             self.shared.large.set(conn, account, 0);
         }
+    }
+
+    /// Records that a session has consumed input, so that the remaining input is a new frame.
+    pub(crate) fn on_input_consumed(&mut self, slot: u32) {
+        self.memory.incomplete.remove(slot);
+    }
+
+    /// Returns the time after which [`Self::next_incomplete_eviction`] must be called, if any.
+    pub(crate) fn incomplete_check_interval(&self) -> Option<Duration> {
+        self.memory
+            .incomplete
+            .check_interval(&self.shared.settings.budget, self.shared.loads.workers())
+    }
+
+    /// Returns the next connection of this worker that must be closed for its incomplete frame.
+    pub(crate) fn next_incomplete_eviction(&mut self) -> Option<ConnId> {
+        let (budget, workers) = (&self.shared.settings.budget, self.shared.loads.workers());
+        let slot = self.memory.incomplete.select(budget, workers, self.now.instant)?;
+        Some(self.id(slot))
     }
 
     /// Returns `true` if a large connection has grown since [`Self::next_eviction`] last returned

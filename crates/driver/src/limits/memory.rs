@@ -37,6 +37,8 @@ const CRITICAL_BYTES: u64 = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemoryLimit {
     Budget,
+    /// The share of the budget that small incomplete frames can hold under pressure.
+    IncompleteFrames,
     TenantQuota,
 }
 
@@ -74,8 +76,7 @@ impl Ranking {
     fn select(&self, used: u64, limit: u64) -> Option<ConnId> {
         let &(largest, conn) = self.by_size.last()?;
         let used = used.saturating_sub(self.closing_bytes);
-        let is_cause =
-            reaches(used, PRESSURE_PERCENT, limit) && reaches(self.bytes, LARGE_PERCENT, limit);
+        let is_cause = reaches(used, PRESSURE_PERCENT, limit) && is_large_share(self.bytes, limit);
         let is_critical = reaches(used, CRITICAL_PERCENT, limit) && largest >= CRITICAL_BYTES;
         (is_cause || is_critical).then_some(conn)
     }
@@ -162,7 +163,7 @@ impl LargeConnections {
     pub(crate) fn can_end_pressure(&self, budget: &MemoryBudget) -> bool {
         let rankings = self.lock();
         let bytes = rankings.all.bytes + rankings.all.closing_bytes;
-        reaches(bytes, LARGE_PERCENT, budget.limit())
+        is_large_share(bytes, budget.limit())
             && !is_tight(budget.used().saturating_sub(bytes), budget.limit())
     }
 
@@ -186,7 +187,13 @@ impl LargeConnections {
     }
 }
 
-fn is_tight(used: u64, limit: u64) -> bool {
+/// Returns `true` if connections that hold `bytes` together count as the cause of the pressure.
+pub(super) fn is_large_share(bytes: u64, limit: u64) -> bool {
+    reaches(bytes, LARGE_PERCENT, limit)
+}
+
+/// Returns `true` if memory is so low that connections can be closed.
+pub(super) fn is_tight(used: u64, limit: u64) -> bool {
     reaches(used, PRESSURE_PERCENT, limit)
 }
 

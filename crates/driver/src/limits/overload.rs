@@ -99,6 +99,10 @@ impl WorkerLoads {
         Self((0..workers).map(|_| AtomicU8::new(0)).collect())
     }
 
+    pub(crate) fn workers(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn set(&self, worker: u16, load: OverloadLevel) {
         if let Some(slot) = self.0.get(usize::from(worker)) {
             slot.store(load as u8, Ordering::Relaxed);

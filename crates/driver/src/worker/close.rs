@@ -40,6 +40,17 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
+    /// Closes the connections with the oldest small incomplete frames while these frames cause
+    /// memory pressure. No connection may be in processing.
+    pub(super) fn shed_incomplete(&mut self) {
+        while let Some(conn) = self.table.next_incomplete_eviction() {
+            // The rest of the frame may have arrived while the worker was busy.
+            if self.table.slab.find(conn).is_some_and(|connection| !connection.readable) {
+                self.evict(conn, MemoryLimit::IncompleteFrames);
+            }
+        }
+    }
+
     /// Closes a connection of this worker and frees its memory at once.
     pub(super) fn evict(&mut self, conn: ConnId, limit: MemoryLimit) {
         let Some(connection) = self.table.slab.find(conn) else { return };
@@ -188,6 +199,9 @@ impl<R: BrokerApi> Worker<R> {
             CloseReason::Stalled => (true, "slow consumer: it has stopped reading"),
             CloseReason::Memory(MemoryLimit::Budget) => {
                 (true, "it held the most memory when memory.budget was nearly used up")
+            }
+            CloseReason::Memory(MemoryLimit::IncompleteFrames) => {
+                (true, "it did not complete a frame when memory.budget was nearly used up")
             }
             CloseReason::Memory(MemoryLimit::TenantQuota) => (
                 true,

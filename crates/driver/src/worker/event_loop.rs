@@ -79,6 +79,7 @@ impl<R: BrokerApi> Worker<R> {
             for event in &events {
                 self.on_event(event);
             }
+            self.shed_incomplete();
             self.accept();
             self.receive();
             self.expire();
@@ -126,8 +127,14 @@ impl<R: BrokerApi> Worker<R> {
         }
         let accept = self.acceptor.as_ref().and_then(Acceptor::retry_at);
         let table = &self.table;
-        let next =
-            [table.timers.next(), table.rate_limiters.next(), self.broker.deadline(), accept];
+        let frames = table.incomplete_check_interval().map(|interval| self.now.instant + interval);
+        let next = [
+            table.timers.next(),
+            table.rate_limiters.next(),
+            self.broker.deadline(),
+            accept,
+            frames,
+        ];
         let next = next.into_iter().flatten().min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }

@@ -344,6 +344,9 @@ impl<R: BrokerApi> Worker<R> {
             let mut input = self.read_buffer.take(front + count);
             drop(buffered);
             self.feed(slot, Input::Bytes(&mut input), out)?;
+            if input.len() < front + count {
+                self.table.on_input_consumed(slot);
+            }
             self.keep_unparsed(slot, BytesMut::from(input.as_ref()));
         } else {
             let mut buffered = buffered.unwrap_or_default();
@@ -364,6 +367,7 @@ impl<R: BrokerApi> Worker<R> {
         self.feed(slot, Input::Bytes(&mut buffered), out)?;
         let paused = self.table.slab.get(slot).is_some_and(|connection| connection.paused);
         if !paused && buffered.len() < before {
+            self.table.on_input_consumed(slot);
             // Release the capacity that the consumed packet needed.
             buffered = BytesMut::from(buffered.as_ref());
         }

@@ -2,8 +2,8 @@
 //!
 //! A connection is closed if it exceeds the byte or time limit since its last response. When all
 //! slots are in use, the peer with the most connections loses one to the new connection, so that
-//! one peer cannot lock out others. A request in progress is never evicted for a connection of the
-//! same peer, which would only retry it.
+//! one peer cannot lock out others. A request in progress is evicted for a connection of the same
+//! peer only if it has stalled, because the peer would otherwise only retry it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,12 +11,19 @@ use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::Router;
+use axum::body::{Body, Bytes};
 use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::middleware::map_request_with_state;
 use axum::serve::{IncomingStream, Listener};
+use http_body::{Frame, SizeHint};
+use model::log_throttle::LogThrottle;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
@@ -33,6 +40,9 @@ const REQUEST_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum time between two responses.
 const REQUEST_TIME: Duration = Duration::from_secs(30);
 
+/// The time after which a request whose body is incomplete counts as stalled.
+const BODY_GRACE: Duration = Duration::from_secs(2);
+
 /// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -42,6 +52,40 @@ pub(super) struct LimitedListener {
     listener: TcpListener,
     certificates: Option<Arc<CertificateStore>>,
     slots: Arc<ConnectionSlots>,
+    dropped: Arc<DroppedConnections>,
+    log: LogThrottle,
+}
+
+/// The numbers of connections that all listeners have dropped because their slots were in use.
+#[derive(Debug, Default)]
+pub(super) struct DroppedConnections {
+    pub(super) evicted: AtomicU64,
+    pub(super) rejected: AtomicU64,
+}
+
+/// The progress of a connection's current request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// No bytes have arrived since the last response.
+    Idle,
+    /// The headers are incomplete.
+    Headers,
+    /// The handler waits for the body, which it began to read at this time.
+    Body(Instant),
+    /// The handler runs.
+    Executing,
+}
+
+impl Phase {
+    /// Returns `true` if the peer withholds a part of the request. Clients send their headers at
+    /// once, but a body can take time.
+    fn is_stalled(self, now: Instant) -> bool {
+        match self {
+            Self::Headers => true,
+            Self::Body(since) => now >= since + BODY_GRACE,
+            Self::Idle | Self::Executing => false,
+        }
+    }
 }
 
 /// The slots of the open connections.
@@ -59,8 +103,7 @@ struct Slot<Socket = std::net::TcpStream> {
     peer: IpAddr,
     /// The time of the last response, or of the connect.
     last_response: Instant,
-    /// Whether request bytes have arrived since then.
-    is_busy: bool,
+    phase: Phase,
     /// A duplicate of the socket, with which the connection is evicted.
     socket: Socket,
 }
@@ -70,11 +113,22 @@ impl ConnectionSlots {
         self.0.lock().expect("no panic under this lock")
     }
 
-    /// Acquires a slot, evicting another connection if necessary. Fails if no connection can be
-    /// evicted.
-    fn acquire(self: &Arc<Self>, stream: &TcpStream, peer: IpAddr) -> io::Result<SlotPermit> {
+    fn set_phase(&self, number: u64, phase: Phase) {
+        if let Some(slot) = self.lock().by_number.get_mut(&number) {
+            slot.phase = phase;
+        }
+    }
+
+    /// Acquires a slot, evicting another connection if necessary, whose peer it also returns. Fails
+    /// if no connection can be evicted.
+    fn acquire(
+        self: &Arc<Self>,
+        stream: &TcpStream,
+        peer: IpAddr,
+    ) -> io::Result<(SlotPermit, Option<IpAddr>)> {
         let socket = stream.as_fd().try_clone_to_owned()?.into();
         let mut table = self.lock();
+        let mut evicted = None;
         if table.by_number.len() >= CONNECTIONS {
             let slot = eviction_candidate(&table.by_number, peer)
                 .and_then(|number| table.by_number.remove(&number))
@@ -83,23 +137,69 @@ impl ConnectionSlots {
                 })?;
             // Shutdown fails only if the connection is already closed.
             let _ = slot.socket.shutdown(Shutdown::Both);
+            evicted = Some(slot.peer);
         }
         let number = table.next;
         table.next += 1;
-        let slot = Slot { peer, last_response: Instant::now(), is_busy: false, socket };
+        let slot = Slot { peer, last_response: Instant::now(), phase: Phase::Idle, socket };
         table.by_number.insert(number, slot);
-        Ok(SlotPermit { number, slots: self.clone() })
+        Ok((SlotPermit { number, slots: self.clone() }, evicted))
     }
 }
 
 /// Selects the connection to evict for `newcomer`: one of the peer with the most connections,
-/// preferably idle, with the oldest last response.
+/// preferably stalled or else idle, with the oldest last response.
 fn eviction_candidate<T>(slots: &BTreeMap<u64, Slot<T>>, newcomer: IpAddr) -> Option<u64> {
+    let now = Instant::now();
     let of = |peer| slots.values().filter(|slot| slot.peer == peer).count();
-    let (number, candidate) = slots
-        .iter()
-        .max_by_key(|(_, slot)| (of(slot.peer), !slot.is_busy, Reverse(slot.last_response)))?;
-    (!candidate.is_busy || candidate.peer != newcomer).then_some(*number)
+    let (number, Slot { peer, phase, .. }) = slots.iter().max_by_key(|(_, slot)| {
+        let is_idle = slot.phase == Phase::Idle;
+        (of(slot.peer), slot.phase.is_stalled(now), is_idle, Reverse(slot.last_response))
+    })?;
+    (phase.is_stalled(now) || *phase == Phase::Idle || *peer != newcomer).then_some(*number)
+}
+
+/// Records that the headers of a request are complete, and tracks its body.
+async fn track_request(
+    State(slots): State<Arc<ConnectionSlots>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    request: Request,
+) -> Request {
+    slots.set_phase(peer.slot, Phase::Executing);
+    request.map(|body| Body::new(TrackedBody { body, slots, slot: peer.slot, since: None }))
+}
+
+/// A request body that records in the connection's slot whether the handler waits for it.
+struct TrackedBody {
+    body: Body,
+    slots: Arc<ConnectionSlots>,
+    slot: u64,
+    /// The time of the first read.
+    since: Option<Instant>,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let since = *self.since.get_or_insert_with(Instant::now);
+        let outcome = Pin::new(&mut self.body).poll_frame(context);
+        let phase = if outcome.is_pending() { Phase::Body(since) } else { Phase::Executing };
+        self.slots.set_phase(self.slot, phase);
+        outcome
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 /// The slot of one connection, which is released on drop.
@@ -110,15 +210,17 @@ struct SlotPermit {
 
 impl SlotPermit {
     fn on_request(&self) {
-        if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number) {
-            slot.is_busy = true;
+        if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number)
+            && slot.phase == Phase::Idle
+        {
+            slot.phase = Phase::Headers;
         }
     }
 
     fn on_response(&self, now: Instant) {
         if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number) {
             slot.last_response = now;
-            slot.is_busy = false;
+            slot.phase = Phase::Idle;
         }
     }
 }
@@ -130,8 +232,25 @@ impl Drop for SlotPermit {
 }
 
 impl LimitedListener {
-    pub(super) fn new(listener: TcpListener, certificates: Option<Arc<CertificateStore>>) -> Self {
-        Self { listener, certificates, slots: Arc::default() }
+    pub(super) fn new(
+        listener: TcpListener,
+        certificates: Option<Arc<CertificateStore>>,
+        dropped: Arc<DroppedConnections>,
+    ) -> Self {
+        Self { listener, certificates, slots: Arc::default(), dropped, log: LogThrottle::new(1) }
+    }
+
+    /// Makes the router report the progress of its requests to this listener.
+    pub(super) fn track_requests(&self, router: Router) -> Router {
+        router.layer(map_request_with_state(self.slots.clone(), track_request))
+    }
+
+    /// Counts and logs a connection that was evicted or rejected.
+    fn report(&self, counter: &AtomicU64, peer: IpAddr, event: impl std::fmt::Display) {
+        counter.fetch_add(1, Ordering::Relaxed);
+        if let Some(suppressed) = self.log.admit(driver::read_clocks().unix_ms) {
+            tracing::warn!(%peer, suppressed, limit = CONNECTIONS, "HTTP connection {event}");
+        }
     }
 }
 
@@ -143,11 +262,21 @@ impl Listener for LimitedListener {
         loop {
             match self.listener.accept().await {
                 Ok((stream, peer)) => match self.slots.acquire(&stream, peer.ip().to_canonical()) {
-                    Ok(permit) => {
+                    Ok((permit, evicted)) => {
+                        if let Some(evicted) = evicted {
+                            let event = "closed: a new connection needed its slot";
+                            self.report(&self.dropped.evicted, evicted, event);
+                        }
                         let stream = HttpStream::new(stream, self.certificates.as_ref());
                         return (LimitedStream::new(stream, permit), peer);
                     }
-                    Err(error) => tracing::debug!(%error, "rejected HTTP connection"),
+                    Err(error) => {
+                        self.report(
+                            &self.dropped.rejected,
+                            peer.ip(),
+                            format_args!("rejected: {error}"),
+                        );
+                    }
                 },
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept HTTP connection; retrying");
@@ -167,12 +296,14 @@ impl Listener for LimitedListener {
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
     pub(super) encrypted: bool,
+    /// The number of the connection's slot.
+    pub(super) slot: u64,
 }
 
 impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         let encrypted = stream.io().stream.is_encrypted();
-        Self { address: *stream.remote_addr(), encrypted }
+        Self { address: *stream.remote_addr(), encrypted, slot: stream.io().permit.number }
     }
 }
 
@@ -255,7 +386,7 @@ mod tests {
         let slot = |&(peer, seconds, is_busy): &(&str, _, _)| Slot {
             peer: address(peer),
             last_response: began + Duration::from_secs(seconds),
-            is_busy,
+            phase: if is_busy { Phase::Executing } else { Phase::Idle },
             socket: (),
         };
         (0..).zip(all.iter().map(slot)).collect()

@@ -91,6 +91,12 @@ impl Collector for ServerCollector {
         let help = "1 if the server serves clients and accepts publishes.";
         out.gauge("ready", help, status.readiness().is_ok())?;
         process_usage(out)?;
+        let help = "HTTP connections that were closed to free a slot for a new connection.";
+        let evicted = status.dropped.evicted.load(Ordering::Relaxed);
+        out.counter("http_connections_evicted_total", help, evicted)?;
+        let help = "HTTP connections that were rejected because no slot was available.";
+        let rejected = status.dropped.rejected.load(Ordering::Relaxed);
+        out.counter("http_connections_rejected_total", help, rejected)?;
         let Some(services) = status.services() else { return Ok(()) };
         certificates(out, services)?;
         protocols(out, services)?;

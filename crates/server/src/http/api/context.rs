@@ -128,7 +128,7 @@ fn connect_client(
     peer: Peer,
     identity: &Identity,
 ) -> ApiResult<driver::LocalClient> {
-    let Peer { address, encrypted } = peer;
+    let Peer { address, encrypted, .. } = peer;
     let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
     let client = services.local_clients.connect(origin, identity.clone());
     client.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
@@ -536,7 +536,7 @@ mod tests {
     fn request_through_local_proxy_is_not_local() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
-            Peer { address, encrypted: false }
+            Peer { address, encrypted: false, slot: 0 }
         };
         assert!(is_local(peer("127.0.0.1:5"), &HeaderMap::new()));
         assert!(!is_local(peer("10.0.0.1:5"), &HeaderMap::new()));
