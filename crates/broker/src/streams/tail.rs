@@ -116,8 +116,9 @@ impl TailReaders {
         readers.map(|(_, reader)| reader.memory()).sum()
     }
 
-    pub(crate) fn insert(&mut self, key: TailKey, reader: TailReader) {
+    pub(crate) fn insert(&mut self, key: TailKey, mut reader: TailReader) {
         self.take(key);
+        reader.partitions.shrink_to_fit();
         self.memory += reader.memory();
         self.by_log.extend(reader.logs().map(|log| (log, key)));
         self.map.insert(key, Arc::new(reader));
