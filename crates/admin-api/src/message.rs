@@ -5,7 +5,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::Header;
 
-/// Message bytes: text if they are valid UTF-8, otherwise base64.
+/// Message bytes: text if they are valid UTF-8 with few control characters, otherwise base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
