@@ -4,6 +4,7 @@ Each protocol must reject or block publishes in its own way, and the server must
 """
 
 import contextlib
+import socket
 import os
 import shutil
 import signal
@@ -15,7 +16,6 @@ import pika
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness import mqtt
 from harness.amqp import connect
 from harness.ctl import Ctl
 from harness.mqtt import V5, V311, Client
@@ -353,10 +353,19 @@ def test_transient_messages_stay_within_memory_budget(low_memory):
     connection.close()
 
 
+def is_accepted(peer):
+    """Returns whether the server completes the NATS handshake on a new connection."""
+    with contextlib.suppress(ConnectionError), peer.makefile("rb") as lines:
+        peer.sendall(b'CONNECT {"verbose":false}\r\nPING\r\n')
+        return b"PONG\r\n" in lines
+    return False
+
+
 def test_memory_alarm_clears_when_memory_is_freed(tmp_path):
     server = Server(tmp_path, more='\n[memory]\nbudget = "1MiB"\n')
     with contextlib.closing(server), contextlib.ExitStack() as clients:
-        # Each incomplete message is too small for the server to close its connection.
-        for sender in [clients.enter_context(mqtt.RawClient(server.address("mqtt")).connect()) for _ in range(150)]:
-            sender.send(mqtt.publish_packet("a", bytes(7_000))[:-1])
+        # The server never closes an idle connection for memory. It rejects new ones from 95 % of the budget on.
+        for _ in range(2_000):
+            if not is_accepted(clients.enter_context(socket.create_connection(server.address("nats"), TIMEOUT))):
+                break
         assert_alarm_clears(server, "memory", clients.close)
