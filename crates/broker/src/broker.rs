@@ -110,7 +110,7 @@ impl Broker {
             events,
             node: options.node,
             router: SharedRouter::new(),
-
+            partitions: Arc::default(),
             retained: RetainedStore::new(budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
             batches: Arc::new(BatchCache::new(budget.clone())),
@@ -135,7 +135,8 @@ impl Broker {
         let coordinators = Coordinators::new(options.coordinators);
         let queues = Queues::new(budget, options.seed.short_value(2));
         let random = (random, SecureRandom::new(options.seed.derive(3)));
-        let mut state = BrokerState::new(catalog, queues, coordinators, owners, random);
+        let mut state =
+            BrokerState::new(catalog, queues, coordinators, owners, random, &shared.partitions);
         state.restore(&shared, options.builtins, options.now)?;
         let mut sink = NullSink;
         let cx = RequestContext::new(options.now, &mut sink, &shared, 0);

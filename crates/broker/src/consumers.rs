@@ -38,6 +38,7 @@ use crate::connections::ConnectionStates;
 use crate::context::ids::ConsumerId;
 use crate::context::tables::table;
 use crate::context::timers::{TimerId, add_ms};
+use crate::partitions::Partitions;
 
 /// Maximum number of shared consumers.
 const SHARED_CONSUMERS_MAX: usize = 1_000_000;
@@ -166,7 +167,7 @@ impl SharedConsumer {
 pub(crate) struct SharedConsumers {
     by_name: HashMap<Bytes, ConsumerId>,
     map: HashMap<ConsumerId, SharedConsumer>,
-    by_log: HashMap<LogId, Vec<ConsumerId>>,
+    partitions: Arc<Partitions>,
     dirty: BTreeSet<ConsumerId>,
     /// For each connection, the consumer that it has joined under each number.
     by_connection: HashMap<ConnId, HashMap<u32, ConsumerId>>,
@@ -176,6 +177,10 @@ pub(crate) struct SharedConsumers {
 }
 
 impl SharedConsumers {
+    pub(crate) fn new(partitions: Arc<Partitions>) -> Self {
+        Self { partitions, ..Self::default() }
+    }
+
     /// Returns `true` if this delivery-tag source is a shared consumer.
     pub(crate) fn contains(&self, id: ConsumerId) -> bool {
         self.map.contains_key(&id)
@@ -211,7 +216,7 @@ impl SharedConsumers {
     fn insert(&mut self, id: ConsumerId, consumer: SharedConsumer) {
         self.memory += consumer_memory(&consumer.name, &consumer.policy);
         self.by_name.insert(consumer.name.clone(), id);
-        self.by_log.entry(consumer.log).or_default().push(id);
+        self.partitions.update(consumer.log, |state| state.consumers.insert(id));
         self.map.insert(id, consumer);
     }
 
@@ -220,12 +225,7 @@ impl SharedConsumers {
         self.memory = self.memory.saturating_sub(consumer_memory(&consumer.name, &consumer.policy));
         self.by_name.remove(&consumer.name);
         self.dirty.remove(&id);
-        if let Some(ids) = self.by_log.get_mut(&consumer.log) {
-            ids.retain(|other| *other != id);
-            if ids.is_empty() {
-                self.by_log.remove(&consumer.log);
-            }
-        }
+        self.partitions.update(consumer.log, |state| state.consumers.remove(&id));
         Some(consumer)
     }
 

@@ -38,6 +38,7 @@ mod fan_out;
 mod limits;
 mod log_owners;
 mod node;
+mod partitions;
 mod pending;
 mod pins;
 mod publish_order;

@@ -19,6 +19,7 @@ use crate::context::metrics::Counters;
 use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::limits::LimitEvent;
 use crate::limits::resources::ResourceMonitor;
+use crate::partitions::Partitions;
 use crate::retained::store::RetainedStore;
 use crate::routing::groups::SharedSubscriptionConfig;
 use crate::routing::member_limits::MemberLimits;
@@ -34,6 +35,7 @@ pub(crate) struct SharedState {
     pub(crate) events: Arc<dyn EventSender>,
     pub(crate) node: CurrentNode,
     pub(crate) router: SharedRouter,
+    pub(crate) partitions: Arc<Partitions>,
     pub(crate) retained: RetainedStore,
     pub(crate) aliases: ReplyAliases,
     pub(crate) counters: Counters,

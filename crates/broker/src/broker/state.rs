@@ -4,7 +4,10 @@
 //! pass them to each other as arguments.
 //!
 //! Locks are taken in this order: state, router, retained store, authorizer, audit log. A publish
-//! that stores nothing takes only the router's read lock, and only if its route is not cached.
+//! that stores nothing takes only the router's read lock, and only if its route is not cached. No
+//! lock is taken while that of a partition's state is held.
+
+use std::sync::Arc;
 
 use meta::Catalog;
 use protocol::{ConnId, SecureRandom};
@@ -26,6 +29,7 @@ use crate::limits::blocked::BlockedPublishes;
 use crate::limits::connect_rate::ConnectRateLimiter;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::MemoryUsage;
+use crate::partitions::Partitions;
 use crate::pending::PendingPublish;
 use crate::pins::PinLimiter;
 use crate::queues::Queues;
@@ -90,13 +94,14 @@ impl BrokerState {
         coordinators: Coordinators,
         owners: ResourceOwners,
         (random, secrets): (u64, SecureRandom),
+        partitions: &Arc<Partitions>,
     ) -> Self {
         Self {
             catalog,
             connections: ConnectionStates::default(),
             sessions: Sessions::default(),
             queues,
-            consumers: SharedConsumers::default(),
+            consumers: SharedConsumers::new(partitions.clone()),
             retained: RetainedDeliveries::default(),
             delayed: DelayedMessages::default(),
             coordinators,
@@ -105,8 +110,8 @@ impl BrokerState {
             bindings: BindingIds::default(),
             exclusive: ExclusiveFilters::default(),
             commits: CommitOffsets::default(),
-            fetches: DelayedFetches::default(),
-            tail_readers: TailReaders::default(),
+            fetches: DelayedFetches::new(partitions.clone()),
+            tail_readers: TailReaders::new(partitions.clone()),
             producers: ProducerIds::default(),
             retention: AgeRetention::default(),
             compactor: Compactor::default(),

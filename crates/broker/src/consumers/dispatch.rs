@@ -103,7 +103,7 @@ impl SharedConsumers {
         ops: &mut Vec<Op>,
     ) {
         for log in logs {
-            for id in self.by_log.get(&LogId(*log)).cloned().unwrap_or_default() {
+            for id in self.partitions.consumers(LogId(*log)) {
                 self.delete(cx, timers, id, ops);
             }
         }
@@ -230,8 +230,7 @@ impl SharedConsumers {
         connections: &ConnectionStates,
         log: LogId,
     ) {
-        let Some(ids) = self.by_log.get(&log) else { return };
-        for id in ids.clone() {
+        for id in self.partitions.consumers(log) {
             self.dispatch(cx, timers, connections, id);
         }
     }

@@ -1,6 +1,7 @@
 //! Long-polling fetches that wait for records, and offset lookups that wait for their next step.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use hashbrown::HashMap;
@@ -14,6 +15,7 @@ use super::source::PartitionSource;
 use crate::context::Context;
 use crate::context::message::{detach_stream, stream_ref_memory};
 use crate::context::timers::{TimerId, Timers};
+use crate::partitions::{MissingBytes, Partitions};
 
 /// A fetch that is waiting for data.
 #[derive(Debug)]
@@ -24,7 +26,7 @@ pub(crate) struct DelayedFetch {
     pub(crate) min_bytes: usize,
     /// The bytes that must still be appended before the fetch is retried. For a view, records of
     /// other subjects count too.
-    missing: usize,
+    missing: MissingBytes,
     pub(crate) max_bytes: usize,
     timer: TimerId,
 }
@@ -35,25 +37,24 @@ impl DelayedFetch {
         let sources = self.items.iter().filter_map(|(_, source)| source.as_ref().ok());
         sources.map(PartitionSource::log).collect()
     }
-
-    fn is_due_after(&mut self, bytes: usize) -> bool {
-        self.missing = self.missing.saturating_sub(bytes);
-        self.missing == 0
-    }
 }
 
-/// The delayed fetches, indexed by log, and the offset lookups that continue in a later iteration.
+/// The delayed fetches, and the offset lookups that continue in a later iteration.
 #[derive(Debug, Default)]
 pub(crate) struct DelayedFetches {
     next: u64,
     map: HashMap<u64, DelayedFetch>,
-    by_log: HashMap<LogId, Vec<u64>>,
+    partitions: Arc<Partitions>,
     lookups: HashMap<u64, OffsetLookup>,
     /// The estimated memory of the fetches in bytes.
     memory: usize,
 }
 
 impl DelayedFetches {
+    pub(crate) fn new(partitions: Arc<Partitions>) -> Self {
+        Self { partitions, ..Self::default() }
+    }
+
     /// Estimates the memory of all delayed fetches in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.memory
@@ -63,7 +64,7 @@ impl DelayedFetches {
         fetch.items.iter_mut().for_each(|(item, _)| detach_stream(&mut item.stream));
         self.memory += fetch_memory(&fetch.items);
         for log in fetch.logs() {
-            self.by_log.entry(log).or_default().push(id);
+            self.partitions.update(log, |state| state.fetches.insert(id, fetch.missing.clone()));
         }
         self.map.insert(id, fetch);
     }
@@ -77,22 +78,9 @@ impl DelayedFetches {
         self.memory -= fetch_memory(&fetch.items);
         timers.cancel(fetch.timer);
         for log in fetch.logs() {
-            if let Some(ids) = self.by_log.get_mut(&log) {
-                ids.retain(|other| *other != id);
-                if ids.is_empty() {
-                    self.by_log.remove(&log);
-                }
-            }
+            self.partitions.update(log, |state| state.fetches.remove(&id));
         }
         Some(fetch)
-    }
-
-    /// Accounts for bytes appended to a log, and returns the fetches that may now have enough data.
-    pub(crate) fn on_log_grown(&mut self, log: LogId, bytes: usize) -> Vec<u64> {
-        let Self { map, by_log, .. } = self;
-        let mut due = by_log.get(&log).cloned().unwrap_or_default();
-        due.retain(|id| map.get_mut(id).is_some_and(|fetch| fetch.is_due_after(bytes)));
-        due
     }
 
     /// Saves an offset lookup for a later iteration and returns its id.
@@ -140,7 +128,7 @@ impl DelayedFetches {
         let id = self.next;
         self.next += 1;
         let timer = timers.schedule(cx, until, StreamTimer::Fetch(id));
-        let missing = min_bytes;
+        let missing = MissingBytes::new(min_bytes);
         self.insert(
             id,
             DelayedFetch { conn, request_id, items, min_bytes, missing, max_bytes, timer },
@@ -160,22 +148,22 @@ impl DelayedFetches {
     /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted
     /// anew.
     pub(crate) fn begin_attempt(&mut self, id: u64) -> Option<&DelayedFetch> {
-        let fetch = self.map.get_mut(&id)?;
-        fetch.missing = fetch.min_bytes;
+        let fetch = self.map.get(&id)?;
+        fetch.missing.set(fetch.min_bytes);
         Some(fetch)
     }
 
     /// Ends an attempt that found only `bytes`. Returns `true` if enough was committed in the
     /// meantime to justify another attempt.
     pub(crate) fn end_attempt(&mut self, id: u64, bytes: usize) -> bool {
-        self.map.get_mut(&id).is_some_and(|fetch| fetch.is_due_after(bytes))
+        self.map.get(&id).is_some_and(|fetch| fetch.missing.subtract(bytes))
     }
 }
 
 /// Estimates the memory of a delayed fetch of these partitions in bytes.
 pub(crate) fn fetch_memory(items: &[(ReadItem, Result<PartitionSource, RequestError>)]) -> usize {
-    /// The memory of a partition's entry in the index by log.
-    const BY_LOG: usize = 96;
+    /// The memory of the fetch's entry in the state of a partition that has no other reader.
+    const BY_LOG: usize = 384;
     let names: usize = items.iter().map(|(item, _)| stream_ref_memory(&item.stream)).sum();
     slot_bytes::<(u64, DelayedFetch)>() + size_of_val(items) + items.len() * BY_LOG + names
 }
@@ -197,13 +185,13 @@ mod tests {
             request_id: RequestId(0),
             items: vec![(item, Ok(PartitionSource::Log(log))); 3],
             min_bytes: 5,
-            missing: 5,
+            missing: MissingBytes::new(5),
             max_bytes: 5,
             timer: (Instant::now(), 0),
         };
         let mut fetches = DelayedFetches::default();
         fetches.insert(7, fetch);
-        assert!(fetches.on_log_grown(log, 4).is_empty(), "each byte counts once");
-        assert_eq!(fetches.on_log_grown(log, 4), [7]);
+        assert!(fetches.partitions.on_commit(log, 4).fetches.is_empty(), "each byte counts once");
+        assert_eq!(fetches.partitions.on_commit(log, 4).fetches, [7]);
     }
 }

@@ -4,7 +4,7 @@
 //! when its connection is no longer paused. A slow reader therefore costs only one offset per
 //! partition. No state is kept between two requests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::budget::slot_bytes;
@@ -20,13 +20,12 @@ use crate::auth::permissions::resource_of;
 use crate::context::Context;
 use crate::context::message::stream_ref_memory;
 use crate::context::metrics::add;
+use crate::partitions::Partitions;
+pub(crate) use crate::partitions::TailKey;
 
 /// Maximum number of messages, and approximate maximum bytes, in one reply.
 const MESSAGES_MAX: usize = 256;
 const REPLY_BYTES: usize = 256 * 1024;
-
-/// Identifies a tail reader by its connection and the number that the connection chose.
-pub(crate) type TailKey = (ConnId, u32);
 
 /// A tail request that is waiting for messages.
 #[derive(Clone, Debug)]
@@ -40,7 +39,9 @@ pub(crate) struct TailReader {
 impl TailReader {
     /// Estimates the memory of the reader in bytes, including its index entries.
     pub(crate) fn memory(&self) -> usize {
-        let by_log = self.partitions.len() * slot_bytes::<(LogId, TailKey)>();
+        /// The memory of the reader's entry in the state of a partition that has no other reader.
+        const BY_LOG: usize = 384;
+        let by_log = self.partitions.len() * BY_LOG;
         slot_bytes::<(TailKey, Self)>()
             + stream_ref_memory(&self.stream)
             + self.filter.memory()
@@ -99,12 +100,16 @@ impl TailReader {
 #[derive(Debug, Default)]
 pub(crate) struct TailReaders {
     map: BTreeMap<TailKey, Arc<TailReader>>,
-    by_log: BTreeSet<(LogId, TailKey)>,
+    partitions: Arc<Partitions>,
     /// The estimated memory of the readers in bytes.
     memory: usize,
 }
 
 impl TailReaders {
+    pub(crate) fn new(partitions: Arc<Partitions>) -> Self {
+        Self { partitions, ..Self::default() }
+    }
+
     /// Estimates the memory of all readers in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.memory
@@ -120,7 +125,9 @@ impl TailReaders {
         self.take(key);
         reader.partitions.shrink_to_fit();
         self.memory += reader.memory();
-        self.by_log.extend(reader.logs().map(|log| (log, key)));
+        for log in reader.logs() {
+            self.partitions.update(log, |state| state.tail_readers.insert(key));
+        }
         self.map.insert(key, Arc::new(reader));
     }
 
@@ -128,7 +135,7 @@ impl TailReaders {
         let reader = self.map.remove(&key)?;
         self.memory -= reader.memory();
         for log in reader.logs() {
-            self.by_log.remove(&(log, key));
+            self.partitions.update(log, |state| state.tail_readers.remove(&key));
         }
         Some(reader)
     }
@@ -136,13 +143,6 @@ impl TailReaders {
     /// Returns the tail readers of a connection.
     pub(crate) fn of_connection(&self, conn: ConnId) -> Vec<TailKey> {
         self.map.range((conn, 0)..=(conn, u32::MAX)).map(|(key, _)| *key).collect()
-    }
-
-    /// Returns the tail readers that wait on a log.
-    pub(crate) fn on_log(&self, log: LogId) -> Vec<TailKey> {
-        let first = ConnId { worker: 0, slot: 0, generation: 0 };
-        let from = self.by_log.range((log, (first, 0))..);
-        from.take_while(|(of, _)| *of == log).map(|(_, key)| *key).collect()
     }
 
     /// Removes the tail readers of a closed connection.
@@ -166,7 +166,7 @@ impl TailReaders {
         log: LogId,
         filters: &[Filter],
     ) {
-        for key in self.on_log(log) {
+        for key in self.partitions.tail_readers(log) {
             let Some(reader) = self.map.get(&key) else { continue };
             if reader.partitions.iter().any(|(log_reader, _)| log_reader.is_within(filters)) {
                 let positions = reader.partitions.iter().map(|(_, position)| *position).collect();
@@ -179,7 +179,11 @@ impl TailReaders {
 
     /// Fails the tail readers of a deleted stream.
     pub(crate) fn end_on_logs(&mut self, cx: &mut impl Context, logs: &[u64]) {
-        for key in logs.iter().flat_map(|log| self.on_log(LogId(*log))).collect::<Vec<_>>() {
+        for key in logs
+            .iter()
+            .flat_map(|log| self.partitions.tail_readers(LogId(*log)))
+            .collect::<Vec<_>>()
+        {
             self.end(cx, key, Reply::Error(RequestError::NotFound));
         }
     }

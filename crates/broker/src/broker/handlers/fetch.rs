@@ -17,6 +17,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
+use crate::partitions::WokenReaders;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 use crate::streams::delayed_fetch::fetch_memory;
@@ -94,11 +95,12 @@ impl BrokerHandle {
     /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
     /// bytes.
     pub(crate) fn wake_readers(&mut self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
-        let (tail_readers, fetches) = {
+        let WokenReaders { fetches, tail_readers, has_consumers } =
+            cx.shared.partitions.on_commit(log, bytes + RECORD_BYTES);
+        if has_consumers {
             let state = &mut *self.broker.lock();
             state.consumers.on_log_grown(cx, &mut state.timers, &state.connections, log);
-            (state.tail_readers.on_log(log), state.fetches.on_log_grown(log, bytes + RECORD_BYTES))
-        };
+        }
         for key in tail_readers {
             self.poll_tail_reader(cx, key);
         }
