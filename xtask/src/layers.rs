@@ -11,6 +11,7 @@ use toml::{Table, Value};
 pub(crate) const LAYERS: &[&[&str]] = &[
     &["model", "security", "mqtt-codec", "kafka-codec", "nats-codec", "amqp-codec", "websocket"],
     &["protocol", "storage", "admin-api"],
+    &["jetstream"],
     &["mqtt", "kafka", "nats", "amqp", "storage-journal"],
     &["meta"],
     &["broker"],
@@ -20,6 +21,9 @@ pub(crate) const LAYERS: &[&[&str]] = &[
 
 /// A codec may be used only by the crate of its own protocol, and by [`CLIENTS`].
 const CODEC_SUFFIX: &str = "-codec";
+
+/// Crates that implement a part of a protocol, each with the name of that protocol.
+const PROTOCOL_PARTS: &[(&str, &str)] = &[("jetstream", "nats")];
 
 /// Crates that are clients of every protocol.
 const CLIENTS: &[&str] = &["cli"];
@@ -71,6 +75,7 @@ fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
             found.push(format!("{name} must not depend on {dependency}"));
         } else if let Some(protocol) = dependency.strip_suffix(CODEC_SUFFIX)
             && protocol != name
+            && !PROTOCOL_PARTS.contains(&(name, protocol))
             && !CLIENTS.contains(&name)
         {
             found.push(format!("{name} must not depend on {dependency}: only {protocol} does"));

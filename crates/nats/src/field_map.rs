@@ -113,6 +113,12 @@ pub(crate) fn block(message: &protocol::Message, unix_ms: i64) -> Bytes {
     message.frames.get(FORM, || build(record, unix_ms))
 }
 
+/// Returns the header block of a stored record, which is empty if it has no headers.
+#[cfg(feature = "jetstream")]
+pub(crate) fn record_block(record: &Record, unix_ms: i64) -> Bytes {
+    native(record).cloned().unwrap_or_else(|| build(record, unix_ms))
+}
+
 /// Returns the original header block of a message from a NATS publisher.
 fn native(record: &Record) -> Option<&Bytes> {
     let native = record.properties.as_ref()?.raw.as_ref()?;

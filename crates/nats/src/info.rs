@@ -27,6 +27,10 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         host: peer.local.ip().to_string(),
         port: peer.local.port(),
         headers: true,
+        #[cfg(feature = "jetstream")]
+        jetstream: true,
+        #[cfg(feature = "jetstream")]
+        api_lvl: Some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
         nonce: Some(auth::nonce(peer)),

@@ -10,9 +10,9 @@
 //! auth           extracts the credentials from CONNECT
 //! ```
 //!
-//! This crate implements the core client protocol, without accounts, NATS user JWTs and JetStream.
-//! The broker does the routing. Core NATS messages are transient unless a stream captures their
-//! subject.
+//! This crate implements the core client protocol, without accounts and NATS user JWTs. The broker
+//! does the routing. Core NATS messages are transient unless a stream captures their subject. With
+//! the feature `jetstream`, a session also serves the JetStream API through the crate of that name.
 
 mod auth;
 mod deliver;

@@ -9,9 +9,14 @@
 //! that they caused on this connection have been written. A PING that follows in-flight requests
 //! therefore pauses reading until their replies arrive.
 
+#[cfg(feature = "jetstream")]
+mod jetstream;
+
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "jetstream")]
+use ::jetstream::JetStream;
 use bytes::{Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Exchange};
@@ -60,6 +65,9 @@ pub(crate) struct NatsSession {
     /// Whether an operation arrived in the current ping interval.
     active: bool,
     pings_out: u8,
+    /// The state of the JetStream API, once the client has used it.
+    #[cfg(feature = "jetstream")]
+    jetstream: Option<Box<JetStream>>,
 }
 
 /// The options from CONNECT, or their defaults.
@@ -132,6 +140,8 @@ impl NatsSession {
             deadline: now.instant + timeout,
             active: false,
             pings_out: 0,
+            #[cfg(feature = "jetstream")]
+            jetstream: None,
         }
     }
 
@@ -238,6 +248,10 @@ impl NatsSession {
 
     /// Returns `true` while reading is paused for a broker reply.
     fn is_blocked(&self) -> bool {
+        #[cfg(feature = "jetstream")]
+        if self.jetstream.as_ref().is_some_and(|jetstream| jetstream.is_busy()) {
+            return true;
+        }
         self.pong_due || self.authenticating
     }
 
@@ -249,6 +263,12 @@ impl NatsSession {
     ) -> Result<(), Close> {
         if op.headers.is_some() && !self.options.headers {
             return Err(close_with_error("message headers not supported", out));
+        }
+        #[cfg(feature = "jetstream")]
+        if JetStream::handles_subject(&op.subject) {
+            self.ok(out);
+            self.with_jetstream(now, out, |api, connection| api.on_request(connection, &op));
+            return Ok(());
         }
         let mut subject = self.subjects.read(&op.subject);
         // As in nats-server, `*` and `>` are ordinary tokens unless the publisher is pedantic.
@@ -346,7 +366,9 @@ impl NatsSession {
 
     /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
-        if let Some((token @ None, request)) = out.requests.last_mut() {
+        // JetStream calls can wait for long, so a PONG does not wait for them.
+        let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_jetstream));
+        if let Some((token @ None, request)) = last {
             let barrier = RequestId(self.next_token);
             self.next_token += 1;
             *token = Some(barrier);
@@ -554,6 +576,10 @@ impl Session for NatsSession {
         match input {
             Input::Opened => encode::info(out.buffer(), &info::initial(&self.peer)),
             Input::Bytes(buffer) => self.bytes(now, buffer, out)?,
+            #[cfg(feature = "jetstream")]
+            Input::Reply(id, reply) if is_jetstream(id) => {
+                self.with_jetstream(now, out, |api, cx| api.on_reply(cx, id, reply));
+            }
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
             Input::Deliveries(deliveries) => {
                 let receiver = Receiver { private: &self.private, headers: self.options.headers };
@@ -574,7 +600,11 @@ impl Session for NatsSession {
     }
 
     fn memory(&self) -> usize {
-        self.subscriptions.memory()
+        #[cfg(feature = "jetstream")]
+        let api = self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory());
+        #[cfg(not(feature = "jetstream"))]
+        let api = 0;
+        api + self.subscriptions.memory()
             + self.pending.capacity() * size_of::<(RequestId, PendingReply)>()
     }
 }
@@ -582,6 +612,17 @@ impl Session for NatsSession {
 fn close_with_error(text: &str, out: &mut Outbox) -> Close {
     encode::err(out.buffer(), text);
     Close::Violation(text.to_owned())
+}
+
+/// Returns `true` if a request belongs to a call of the JetStream API.
+#[cfg(feature = "jetstream")]
+fn is_jetstream(id: RequestId) -> bool {
+    JetStream::handles_reply(id)
+}
+
+#[cfg(not(feature = "jetstream"))]
+fn is_jetstream(_: RequestId) -> bool {
+    false
 }
 
 fn is_denied(reply: &Reply) -> bool {

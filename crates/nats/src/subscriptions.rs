@@ -186,6 +186,14 @@ impl Subscriptions {
         self.by_number.get_mut(&(number & !1))
     }
 
+    /// Returns the IDs of the subscriptions without a queue group that match `subject`.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn matching(&self, subject: &Subject) -> Vec<u32> {
+        let mut numbers = Vec::new();
+        self.by_filter.matches(subject, |number| numbers.push(*number));
+        numbers
+    }
+
     /// Returns the sid of the oldest subscription without a queue group that matches `reply`.
     pub(crate) fn for_reply(&self, reply: &Subject) -> Option<Bytes> {
         let mut oldest: Option<u32> = None;

@@ -1,0 +1,198 @@
+//! Dispatches the requests of one connection by subject, and tracks its calls in flight.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use nats_codec::Publish;
+use nats_codec::headers::Headers;
+use protocol::{Reply, RequestId};
+use serde_json::{Value, json};
+
+use crate::call::{ApiRequest, Connection, Context, Next};
+use crate::consumers::{self, Consumers};
+use crate::error::{ApiError, ErrorCode};
+use crate::{API_LEVEL, account};
+
+/// The bit that distinguishes the ids of this crate's broker requests from those of the session.
+const ID_BIT: u64 = 1 << 63;
+/// The number of stream calls in flight at which the session stops reading. It bounds the memory
+/// of their replies.
+const STREAM_CALLS_MAX: usize = 64;
+/// Maximum number of calls in flight. Consumer calls can wait for long, so further ones fail.
+const CALLS_MAX: usize = 65_536;
+/// Maximum number of headers of a request that are examined.
+const HEADERS_MAX: usize = 64;
+
+/// The JetStream state of one NATS connection. It allocates nothing until the API is used.
+#[derive(Debug, Default)]
+pub struct JetStream {
+    /// The calls that wait for the broker, by the id of their request.
+    calls: BTreeMap<RequestId, (Call, Step)>,
+    /// The number of `calls` that are not consumer calls.
+    stream_calls: usize,
+    /// The total length of the reply subjects in `calls`.
+    reply_bytes: usize,
+    next_id: u64,
+    consumers: Consumers,
+}
+
+/// The destination and type of a response.
+#[derive(Debug)]
+struct Call {
+    reply_to: Option<Bytes>,
+    /// The name of the response's schema, without the common prefix and suffix.
+    schema: &'static str,
+}
+
+impl Call {
+    fn memory(&self) -> usize {
+        self.reply_to.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The handler of a call in flight, and its state.
+#[derive(Debug)]
+enum Step {
+    Account,
+    Consumer(consumers::Step),
+}
+
+impl JetStream {
+    /// Returns `true` if messages to this subject are for [`JetStream::on_request`].
+    pub fn handles_subject(subject: &[u8]) -> bool {
+        subject.strip_prefix(b"$JS.").is_some_and(|rest| {
+            rest.starts_with(b"API.") || rest.starts_with(b"ACK.") || rest.starts_with(b"FC.")
+        })
+    }
+
+    /// Returns `true` if the reply to this request is for [`JetStream::on_reply`].
+    pub fn handles_reply(id: RequestId) -> bool {
+        id.0 & ID_BIT != 0
+    }
+
+    /// Returns `true` if the session must stop reading until a call has completed.
+    pub fn is_busy(&self) -> bool {
+        self.stream_calls >= STREAM_CALLS_MAX
+    }
+
+    /// Returns the approximate memory of the calls in flight, in bytes.
+    pub fn memory(&self) -> usize {
+        self.calls.len() * 2 * size_of::<(Call, Step)>() + self.reply_bytes
+    }
+
+    /// Starts the call that a message asks for.
+    pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
+        let subject = String::from_utf8_lossy(&message.subject);
+        let tokens: Vec<&str> = subject.split('.').skip(1).collect();
+        let request = ApiRequest { tokens: &tokens, payload: &message.payload };
+        let reply_to = message.reply.as_deref().map(Bytes::copy_from_slice);
+        let call = Call { reply_to, schema: schema(&tokens) };
+        let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
+        let next =
+            check_api_level(message.headers.as_ref()).and_then(|()| self.start(cx, &request));
+        self.advance(connection, call, next);
+    }
+
+    /// Continues the call that waits for this reply.
+    pub fn on_reply(&mut self, connection: &mut Connection<'_>, id: RequestId, reply: Reply) {
+        let Some((call, step)) = self.calls.remove(&id) else { return };
+        self.stream_calls -= usize::from(!matches!(step, Step::Consumer(_)));
+        self.reply_bytes -= call.memory();
+        let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
+        let next = match step {
+            Step::Account => account::resume(reply).map(|next| next.map(|()| Step::Account)),
+            Step::Consumer(step) => {
+                self.consumers.resume(cx, step, reply).map(|next| next.map(Step::Consumer))
+            }
+        };
+        self.advance(connection, call, next);
+    }
+
+    fn start(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        request: &ApiRequest<'_>,
+    ) -> Result<Next<Step>, ApiError> {
+        if self.calls.len() >= CALLS_MAX {
+            return Err(ErrorCode::INSUFFICIENT_RESOURCES
+                .with("the connection has too many JetStream requests in flight; retry later"));
+        }
+        match request.tokens {
+            ["API", "INFO"] => Ok(account::start(request)?.map(|()| Step::Account)),
+            ["API", "CONSUMER", ..] | ["ACK" | "FC", ..] => {
+                Ok(self.consumers.start(cx, request)?.map(Step::Consumer))
+            }
+            tokens => {
+                Err(ErrorCode::BAD_REQUEST.unsupported(format_args!("$JS.{}", tokens.join("."))))
+            }
+        }
+    }
+
+    /// Performs the action that a handler has returned.
+    fn advance(
+        &mut self,
+        connection: &mut Connection<'_>,
+        call: Call,
+        next: Result<Next<Step>, ApiError>,
+    ) {
+        let mut body = match next {
+            Ok(Next::Request(request, step)) => {
+                let id = RequestId(ID_BIT | self.next_id);
+                self.next_id += 1;
+                self.stream_calls += usize::from(!matches!(step, Step::Consumer(_)));
+                self.reply_bytes += call.memory();
+                self.calls.insert(id, (call, step));
+                return connection.out.send_request(id, request);
+            }
+            Ok(Next::Done) => return,
+            Ok(Next::Json(body)) => body,
+            Err(error) => json!({ "error": error }),
+        };
+        if let Value::Object(fields) = &mut body {
+            let schema = format!("io.nats.jetstream.api.v1.{}_response", call.schema);
+            fields.insert("type".to_owned(), schema.into());
+        }
+        let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
+        cx.respond(Bytes::new(), body.to_string().into());
+    }
+}
+
+/// Checks the header with which a client demands an API level (NATS ADR-44).
+fn check_api_level(headers: Option<&Bytes>) -> Result<(), ApiError> {
+    let headers = headers.and_then(|block| Headers::parse_first(block, HEADERS_MAX).ok());
+    let Some(level) = headers.as_ref().and_then(|headers| headers.get("Nats-Required-Api-Level"))
+    else {
+        return Ok(());
+    };
+    match String::from_utf8_lossy(level).parse::<u32>() {
+        Ok(level) if level <= API_LEVEL => Ok(()),
+        Ok(_) | Err(_) => Err(ErrorCode::REQUIRED_API_LEVEL.into()),
+    }
+}
+
+/// Returns the name of the response's schema for the tokens of a request.
+fn schema(tokens: &[&str]) -> &'static str {
+    match tokens.get(1..).unwrap_or_default() {
+        ["INFO"] => "account_info",
+        ["STREAM", "CREATE", ..] => "stream_create",
+        ["STREAM", "UPDATE", ..] => "stream_update",
+        ["STREAM", "INFO", ..] => "stream_info",
+        ["STREAM", "NAMES"] => "stream_names",
+        ["STREAM", "LIST"] => "stream_list",
+        ["STREAM", "DELETE", ..] => "stream_delete",
+        ["STREAM", "PURGE", ..] => "stream_purge",
+        ["STREAM", "MSG", "GET", ..] => "stream_msg_get",
+        ["STREAM", "MSG", "DELETE", ..] => "stream_msg_delete",
+        ["STREAM", "SNAPSHOT", ..] => "stream_snapshot",
+        ["STREAM", "RESTORE", ..] => "stream_restore",
+        ["CONSUMER", "CREATE" | "DURABLE", ..] => "consumer_create",
+        ["CONSUMER", "INFO", ..] => "consumer_info",
+        ["CONSUMER", "NAMES", ..] => "consumer_names",
+        ["CONSUMER", "LIST", ..] => "consumer_list",
+        ["CONSUMER", "DELETE", ..] => "consumer_delete",
+        ["CONSUMER", "PAUSE", ..] => "consumer_pause",
+        ["CONSUMER", "UNPIN", ..] => "consumer_unpin",
+        ["CONSUMER", "RESET", ..] => "consumer_reset",
+        _ => "system",
+    }
+}

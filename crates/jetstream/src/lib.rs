@@ -1,0 +1,32 @@
+//! The JetStream API of NATS, as a translation to the broker API (ADR 51).
+//!
+//! A NATS session passes the messages for `$JS.API`, `$JS.ACK` and `$JS.FC` to its [`JetStream`].
+//! A handler turns each one into broker requests, which the broker authorizes with the permissions
+//! of the connection, and turns the replies into a response. This crate stores nothing.
+//!
+//! ```text
+//! api        dispatches requests by subject, and tracks the calls in flight
+//! account    $JS.API.INFO
+//! consumers  $JS.API.CONSUMER, $JS.ACK and $JS.FC
+//! call       the input and output of a handler
+//! name       stream names and sequence numbers
+//! json       request parsing, times and durations
+//! error      nats-server's error codes
+//! ```
+
+mod account;
+mod api;
+mod call;
+mod consumers;
+mod error;
+mod json;
+mod name;
+
+pub use api::JetStream;
+pub use call::{Connection, Response};
+pub use error::{ApiError, ErrorCode};
+pub use json::{Timestamp, nanos_to_ms, parse_filter};
+pub use name::{StreamName, offset, sequence};
+
+/// The level of the JetStream API that is reported to clients (NATS ADR-44).
+pub const API_LEVEL: u32 = 1;

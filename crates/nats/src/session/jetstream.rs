@@ -1,0 +1,62 @@
+//! Connects a session to the JetStream API, and sends the API's responses.
+
+use bytes::Bytes;
+use jetstream::{Connection, JetStream, Response};
+use model::record::Address;
+use model::render;
+use nats_codec::encode;
+use protocol::{Now, Outbox, Publish, Request};
+
+use super::NatsSession;
+use crate::deliver::unsubscribe;
+use crate::{field_map, publish};
+
+impl NatsSession {
+    /// Runs a step of the JetStream API and sends its responses.
+    pub(super) fn with_jetstream(
+        &mut self,
+        now: Now,
+        out: &mut Outbox,
+        step: impl FnOnce(&mut JetStream, &mut Connection<'_>),
+    ) {
+        let mut responses = Vec::new();
+        let mut connection = Connection {
+            now,
+            peer: &self.peer,
+            private: &self.private,
+            header_block: field_map::record_block,
+            out,
+            responses: &mut responses,
+        };
+        step(self.jetstream.get_or_insert_default(), &mut connection);
+        for response in responses {
+            self.respond(now, response, out);
+        }
+    }
+
+    /// Sends a response. If this connection subscribes to its subject, it is written directly.
+    /// Otherwise it is published with the connection's permissions, so that a reply subject cannot
+    /// make the server publish where the client could not.
+    pub(super) fn respond(&mut self, now: Now, response: Response, out: &mut Outbox) {
+        let Response { to, reply, headers, payload } = response;
+        let Ok(subject) = render::nats::parse(&to) else { return };
+        let numbers = self.subscriptions.matching(&subject);
+        if numbers.is_empty() {
+            let reply = reply.and_then(|name| publish::reply_address(&name, &self.private));
+            let limits = &self.peer.node.limits;
+            let record = publish::record(Some(&headers), payload, reply, limits, now);
+            let to = Address::Subject(publish::exchange_of(&subject, &self.private), subject);
+            return out.send_oneway(Request::Publish(Publish::new(to, record)));
+        }
+        let headers = if self.options.headers { headers } else { Bytes::new() };
+        for number in numbers {
+            let Some(subscription) = self.subscriptions.get_mut(number) else { continue };
+            let is_last = subscription.count();
+            let sid = subscription.sid();
+            encode::message(out.buffer(), &to, sid, reply.as_deref(), &headers, &payload);
+            if is_last && let Some(ids) = self.subscriptions.remove(number) {
+                unsubscribe(ids, out);
+            }
+        }
+    }
+}
