@@ -1,5 +1,6 @@
 """The meaning of AMQP confirms and of the redelivered flag, across retention, restarts and special names."""
 
+import contextlib
 import json
 import struct
 
@@ -60,6 +61,34 @@ def test_quorum_queue_keeps_transient_message_across_kill_9(own_server, token):
     channel.basic_publish("", token, b"x")
     own_server.kill_and_restart()
     assert drain(confirming_channel(own_server), token) == [b"x"]
+
+
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_durable_queue_keeps_message_of_memory_stream_across_kill_9(tmp_path, kind):
+    stream = '[[stream]]\nname = "cache"\nfilters = ["cache/#"]\ndurability = "memory"\n'
+    with contextlib.closing(Server(tmp_path, 1, stream)) as server:
+        channel = confirming_channel(server)
+        channel.queue_declare("audit", durable=True, arguments={"x-queue-type": kind})
+        channel.queue_bind("audit", "amq.topic", "cache.#")
+        channel.basic_publish("amq.topic", "cache.a", b"x", PERSISTENT if kind == "classic" else None)
+        assert len(json.loads(server.http("/api/v1/streams/cache/records")[1])["items"]) == 1
+        server.kill_and_restart()
+        method, _, body = confirming_channel(server).basic_get("audit", auto_ack=True)
+        assert (method.exchange, method.routing_key, body) == ("amq.topic", "cache.a", b"x")
+
+
+def test_message_that_one_queue_has_no_memory_for_is_not_confirmed(tmp_path):
+    with contextlib.closing(Server(tmp_path, 1, '[memory]\nbudget = "16MiB"\n')) as server:
+        channel, confirmed = confirming_channel(server), 0
+        for queue in ("stuck", "served"):
+            channel.queue_declare(queue)
+            channel.queue_bind(queue, "amq.fanout")
+        with pytest.raises(pika.exceptions.NackError):
+            for _ in range(100):
+                channel.basic_publish("amq.fanout", "", bytes(100_000))
+                confirmed += 1
+                assert len(drain(channel, "served")) == 1
+        assert len(drain(channel, "stuck")) == confirmed
 
 
 def test_get_sees_unconfirmed_transient_publish_to_quorum_queue(channel, token):

@@ -180,6 +180,7 @@ impl OpenConnection {
             routing_headers,
             ack_level,
             block_when_full,
+            report_queue_drops: channel.confirms.is_some(),
             ..Publish::new(method.address, record)
         });
         let confirm = channel.confirms.as_mut().map(|last| {

@@ -51,9 +51,13 @@ pub(crate) struct PendingPublish {
     pub(crate) dead_lettered: Vec<QueueId>,
     /// At least one full queue rejected the message.
     pub(crate) rejected: bool,
+    /// See [`Publish::report_queue_drops`].
+    pub(crate) report_queue_drops: bool,
     /// The original, if this message is a dead letter.
     pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
     pub(crate) log: LogId,
+    /// The spool that holds a second copy for the durable queues, if `log` is not on disk.
+    pub(crate) spool: Option<LogId>,
     /// The publish order among retained messages (0 if it is not retained), and the publisher.
     pub(crate) retained_order: u64,
     pub(crate) principal: Option<Arc<Principal>>,
@@ -86,8 +90,10 @@ impl PendingPublish {
             transient: Vec::new(),
             dead_lettered: Vec::new(),
             rejected: false,
+            report_queue_drops: false,
             dead_letter: None,
             log: LogId(0),
+            spool: None,
             retained_order: 0,
             principal: None,
             reorder_slot: None,
@@ -112,6 +118,14 @@ impl PendingPublish {
         self.result.as_ref().ok()?.appended.first()
     }
 
+    /// Returns the log and the position of the record that the durable queues reference.
+    pub(crate) fn queued_record(&self) -> Option<(LogId, &storage::Appended)> {
+        match self.spool {
+            Some(spool) => Some((spool, self.result.as_ref().ok()?.appended.get(1)?)),
+            None => Some((self.log, self.appended()?)),
+        }
+    }
+
     /// Returns the memory size in bytes, including the message.
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>() + self.message.record.size()
@@ -131,6 +145,7 @@ pub(crate) struct PublishOptions {
     pub(crate) ack_level: AckLevel,
     pub(crate) session_state: Option<(Bytes, Bytes)>,
     pub(crate) block_when_full: bool,
+    pub(crate) report_queue_drops: bool,
     /// The sequence number among publishes that can block.
     pub(crate) sequence: u64,
     /// The publish was blocked and is being retried.
@@ -161,6 +176,7 @@ impl PublishOptions {
             ack_level: self.ack_level,
             session_state: self.session_state,
             block_when_full: self.block_when_full,
+            report_queue_drops: self.report_queue_drops,
             ..Publish::new(message.address.clone(), record)
         }
     }

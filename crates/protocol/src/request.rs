@@ -149,6 +149,9 @@ pub struct Publish {
     /// exhausted, the publish and its reply wait instead of failing, up to the connection's limit
     /// for blocked publishes.
     pub block_when_full: bool,
+    /// If `true`, the publish fails when any matching queue has no memory for the message. Otherwise
+    /// it fails only if nothing else received the message.
+    pub report_queue_drops: bool,
 }
 
 impl Publish {
@@ -163,6 +166,7 @@ impl Publish {
             delay_ms: 0,
             mandatory: false,
             block_when_full: false,
+            report_queue_drops: false,
         }
     }
 }

@@ -6,7 +6,7 @@ use meta::catalog::PredecessorLog;
 use model::filter::Filter;
 use model::render;
 use model::subject::Subject;
-use protocol::ConnId;
+use protocol::{ConnId, Durability};
 use storage::{LogId, WriteMode};
 
 /// The durability that adds nothing to the log's own, so that an append waits only as the log
@@ -22,6 +22,8 @@ pub(crate) struct TargetStream {
     /// The stream captures a single subject, so it is partitioned by key or publisher. Other
     /// streams are partitioned by subject, so that each view reads one log.
     pub(crate) single_subject: bool,
+    /// The stream keeps its records only in memory.
+    pub(crate) is_volatile: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
@@ -83,6 +85,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         filters: stream.filters.clone(),
         logs: stream.logs.iter().map(|log| LogId(*log)).collect(),
         single_subject: stream.single_subject().is_some(),
+        is_volatile: stream.durability == Durability::Memory,
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
         promoted: stream.predecessor,
     }

@@ -7,7 +7,8 @@ use model::budget::MemoryBudget;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    Consume, Overflow, QueueDeclaration, QueueOptions, Reply, Request, RequestError, Settlement,
+    Consume, Overflow, Publish, QueueDeclaration, QueueOptions, Reply, Request, RequestError,
+    Settlement,
 };
 
 use crate::harness::queues::{
@@ -312,6 +313,23 @@ fn publish_succeeds_when_one_target_queue_is_out_of_memory() {
     }
     assert_eq!(broker.take(conn(2)).len(), 100);
     assert!(ready(&mut broker, "stuck").is_some_and(|ready| ready < 60));
+}
+
+#[test]
+fn publisher_that_asks_is_told_when_one_target_queue_is_out_of_memory() {
+    let mut broker = with_small_budget();
+    declare(&mut broker, 1, queue("stuck", false));
+    let all = Filter::everything(WildcardScope::All);
+    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "stuck", all)));
+    broker.subscribe(conn(2), 1, "a", false);
+    let large = || message("a", &"x".repeat(10_000), AtMostOnce);
+    let confirmed = (0..100).filter(|_| {
+        let publish = Publish { report_queue_drops: true, ..large() };
+        matches!(broker.request(conn(3), Request::Publish(publish)), Some(Reply::Published(_)))
+    });
+    let confirmed = confirmed.count() as u64;
+    assert!(confirmed < 60, "{confirmed}");
+    assert_eq!(ready(&mut broker, "stuck"), Some(confirmed));
 }
 
 #[test]

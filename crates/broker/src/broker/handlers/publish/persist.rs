@@ -65,6 +65,8 @@ impl BrokerHandle {
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
         }
+        let spool = log.filter(|_| persistent && !durable.is_empty() && is_volatile(cx, shared));
+        let spool = spool.map(|_| spool_log(cx, &message));
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
         // A dead letter or a will has no publisher that could try again.
         if conn.is_some()
@@ -75,10 +77,7 @@ impl BrokerHandle {
         if persistent && !durable.is_empty() {
             mode = WriteMode::Durable;
         }
-        let mut ops = Vec::with_capacity(1);
-        if let Some(log) = log {
-            ops.push(append_op(log, &message, &durable));
-        }
+        let mut ops = append_ops(log, spool, &message, &durable);
         if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
             ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
@@ -131,8 +130,10 @@ impl BrokerHandle {
             transient,
             dead_lettered: targets.dead_lettered,
             rejected: targets.rejected,
+            report_queue_drops: options.report_queue_drops,
             dead_letter,
             log: log.unwrap_or(LogId(0)),
+            spool,
             retained_order,
             principal,
             reorder_slot: slot,
@@ -261,6 +262,27 @@ pub(crate) fn spool_log(cx: &RequestContext<'_>, message: &Message) -> LogId {
     };
     #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
     spools[(seed % spools.len() as u64) as usize]
+}
+
+/// Returns `true` if the target stream of a route loses its records at a restart.
+fn is_volatile(cx: &RequestContext<'_>, route: &Route) -> bool {
+    route.stream.as_ref().unwrap_or(&cx.shared.default_stream).is_volatile
+}
+
+/// Returns the appends of a message. With a `spool`, the queues reference a second copy in it.
+fn append_ops(
+    log: Option<LogId>,
+    spool: Option<LogId>,
+    message: &Message,
+    queues: &[QueueTarget],
+) -> Vec<Op> {
+    match (log, spool) {
+        (None, _) => Vec::new(),
+        (Some(log), None) => vec![append_op(log, message, queues)],
+        (Some(log), Some(spool)) => {
+            vec![append_op(log, message, &[]), append_op(spool, message, queues)]
+        }
+    }
 }
 
 fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {

@@ -61,7 +61,8 @@ impl BrokerState {
 
     fn fill_queues(&mut self, cx: &mut RequestContext<'_>, pending: &mut PendingPublish) {
         let message = pending.message.clone();
-        let stored = pending.appended().map(|appended| (pending.log, appended.base));
+        let record = pending.queued_record();
+        let stored = record.map(|(log, appended)| (log, appended.base));
         let (mut taken, mut rejected, mut full) = (false, false, false);
         let mut note = |pushed| match pushed {
             PushResult::Accepted => taken = true,
@@ -71,7 +72,7 @@ impl BrokerState {
         let is_admitted = pending.dead_letter.as_deref().is_some_and(DeadLetterSource::is_kept);
         for (index, target) in pending.durable.iter().enumerate() {
             let queue_offset =
-                pending.appended().and_then(|a| a.queue_offsets.get(index).copied()?);
+                record.and_then(|(_, appended)| appended.queue_offsets.get(index).copied()?);
             note(
                 self.push(
                     cx,
@@ -96,10 +97,10 @@ impl BrokerState {
                 QueueEntry::transient(message.clone(), 0),
             );
         }
-        // One full queue must not make the publisher resend a message that other receivers have.
+        // A publisher that does not address queues must not fail because one of them is full.
         let elsewhere = taken
             || stored.is_some()
             || count_receivers(&pending.route, &pending.chained_routes, 0) > 0;
-        pending.rejected |= rejected || (full && !elsewhere);
+        pending.rejected |= rejected || (full && (pending.report_queue_drops || !elsewhere));
     }
 }

@@ -132,6 +132,7 @@ impl BrokerHandle {
                 ack_level,
                 session_state,
                 block_when_full,
+                report_queue_drops: publish.report_queue_drops,
                 ..options
             },
         )
