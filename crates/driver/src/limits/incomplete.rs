@@ -8,13 +8,18 @@ use std::time::{Duration, Instant};
 
 use model::budget::MemoryBudget;
 
-use crate::limits::memory::{is_large_share, is_tight};
+use crate::limits::memory::{is_large_share, is_tight, reaches};
 
 /// The time for which a frame can be incomplete before its connection can be closed.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// The shorter time that applies from [`CRITICAL_PERCENT`] of the budget, shortly before publishes
+/// are rejected. A peer could otherwise keep the budget full by replacing its connections.
+const CRITICAL_GRACE: Duration = Duration::from_millis(20);
+const CRITICAL_PERCENT: u64 = 84;
+
 /// The interval at which an idle worker checks the budget while it has too many incomplete frames.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = CRITICAL_GRACE;
 
 /// The small incomplete frames of one worker.
 #[derive(Debug, Default)]
@@ -66,7 +71,8 @@ impl IncompleteFrames {
         now: Instant,
     ) -> Option<u32> {
         let &(since, slot) = self.by_age.first()?;
-        let must_close = now >= since + GRACE
+        let is_critical = reaches(budget.used(), CRITICAL_PERCENT, budget.limit());
+        let must_close = now >= since + if is_critical { CRITICAL_GRACE } else { GRACE }
             && self.is_excessive(budget, workers)
             && is_tight(budget.used(), budget.limit());
         must_close.then(|| {
@@ -97,5 +103,16 @@ mod tests {
         frames.set(0, 4000, later);
         frames.set(1, 4001, later);
         assert_eq!([(); 2].map(|()| frames.select(&budget, 1, later)), [Some(1), None]);
+    }
+
+    #[test]
+    fn recent_frames_are_selected_before_publishes_are_rejected() {
+        let (budget, start) = (MemoryBudget::new(100_000), Instant::now());
+        let (mut frames, later) = (IncompleteFrames::default(), start + CRITICAL_GRACE);
+        frames.set(0, 20_000, start);
+        budget.set(MemoryClass::Connections, 83_000);
+        assert_eq!(frames.select(&budget, 1, later), None);
+        budget.set(MemoryClass::Connections, 84_000);
+        assert_eq!([start, later].map(|now| frames.select(&budget, 1, now)), [None, Some(0)]);
     }
 }

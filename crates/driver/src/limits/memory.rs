@@ -82,7 +82,8 @@ impl Ranking {
     }
 }
 
-fn reaches(bytes: u64, percent: u64, limit: u64) -> bool {
+/// Returns `true` if `bytes` are at least `percent` of `limit`.
+pub(super) fn reaches(bytes: u64, percent: u64, limit: u64) -> bool {
     u128::from(bytes) * 100 >= u128::from(limit) * u128::from(percent)
 }
 
