@@ -215,19 +215,30 @@ def test_republish_does_not_remove_the_subject_of_a_message(api, token):
     assert [api.get(f"queues/{name}")["ready"] for name in (token, f"{token}-other")] == [1, 0]
 
 
-def test_unread_pages_are_limited(tmp_path):
+def test_page_size_follows_the_budget(tmp_path):
     with contextlib.closing(Server(tmp_path, more='[memory]\nbudget = "64MiB"\n')) as server:
-        api, path = Api(server), "subject/records?subject=big"
-        for _ in range(40):
+        api = Api(server)
+        for _ in range(12):
             publish(api, "big", "x" * 250_000)
+        assert len(api.get("subject/records?subject=big")["items"]) == 9
+        assert len(api.get("streams/_default/records?offset=0")["items"]) == 9
         publish(api, "control", "\x01" * 300)
+        assert api.get("subject/records?subject=control")["items"][0]["value"] == {"base64": "AQEB" * 100}
+
+
+def test_unread_pages_are_limited(tmp_path):
+    with contextlib.closing(Server(tmp_path, more='[memory]\nbudget = "128MiB"\n')) as server:
+        api, path = Api(server), "subject/records?subject=big"
+        with mqtt.Client(server.address("mqtt")) as client:
+            assert not client.publish("big", b"x" * 10_000_000, 1).is_failure
+        publish(api, "small", "x")
         with contextlib.closing(http.client.HTTPConnection(*server.address("http"), timeout=30)) as slow:
             slow.request("GET", f"/api/v1/{path}")
             unread = slow.getresponse()
             assert (unread.status, api.request("GET", path)[0]) == (200, 503)
-            assert api.get("subject/records?subject=control")["items"][0]["value"] == {"base64": "AQEB" * 100}
+            assert len(api.get("subject/records?subject=small")["items"]) == 1
             unread.read()
-        assert len(api.get(path)["items"]) == 40
+        assert len(api.get(path)["items"]) == 1
 
 
 def test_cursors_do_not_reveal_denied_subjects(tmp_path):

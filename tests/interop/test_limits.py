@@ -236,6 +236,37 @@ def test_small_incomplete_frames_do_not_lock_out_others(tmp_path):
         peers.enter_context(mqtt.RawClient(server.address("mqtt"))).connect()
 
 
+@pytest.mark.performance
+def test_reconnecting_peer_with_incomplete_frames_does_not_block_publishes(tmp_path):
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(contextlib.closing(Server(tmp_path, 2, '[memory]\nbudget = "16MiB"\n')))
+        bystander, peers = stack.enter_context(mqtt.Client(server.address("mqtt"))), []
+        stack.callback(lambda: [peer.close() for peer in peers])
+        for number in range(10_000):
+            with contextlib.suppress(ConnectionError):
+                peers.append(socket.create_connection(server.address("kafka"), TIMEOUT))
+                peers[-1].sendall(struct.pack(">i", 8100) + bytes(8000))
+            if len(peers) > 2500:
+                peers.pop(0).close()
+            if number % 100 == 0:
+                assert not bystander.publish("plant/temp", b"21.5", 1).is_failure, number
+        assert evicted(server) > 0
+
+
+def test_large_http_requests_are_closed_beyond_their_share(tmp_path):
+    with contextlib.ExitStack() as peers:
+        server = peers.enter_context(contextlib.closing(Server(tmp_path, 1, '[memory]\nbudget = "64MiB"\n')))
+        for _ in range(40):
+            peer = peers.enter_context(socket.create_connection(server.address("http"), TIMEOUT))
+            send_until_closed(peer, b"GET / HTTP/1.1\r\nCookie: " + b"x" * 350_000)
+        wait_for_log(server, "large requests use their whole share of memory.budget")
+        assert 5 * MIB < total(server, "robust_memory_used_bytes", "connections") < 7 * MIB
+        message = {"subject": "big", "value": {"text": "x" * 900_000}}
+        assert Api(server).request("POST", "messages", message)[0] == 200
+
+
 def is_live(server):
     with contextlib.suppress(OSError):
         return server.http("/health/live")[0] == 200

@@ -46,6 +46,7 @@ use tokio::sync::Notify;
 use crate::auth::AuthService;
 use crate::monitor::HealthMonitor;
 use crate::net::tls::CertificateStore;
+use crate::os::memory_pool::MemoryPool;
 use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
@@ -127,17 +128,18 @@ pub struct ServerStatus {
     started_ms: i64,
     logins: LoginSessions,
     cursors: api::CursorTable,
-    message_pages: api::MessagePages,
+    responses: Arc<api::ResponseMemory>,
+    /// The memory of the requests of all listeners.
+    requests: Arc<MemoryPool>,
     dropped: Arc<DroppedConnections>,
 }
 
 impl ServerStatus {
     /// Creates the status of a server that is starting.
-    pub fn new(version: &'static str) -> Arc<Self> {
+    pub fn new(version: &'static str, budget: &Arc<MemoryBudget>) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let (services, started) = (OnceLock::new(), Notify::new());
         let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
-        let (cursors, message_pages) = Default::default();
         Arc::new(Self {
             version,
             stage,
@@ -145,8 +147,9 @@ impl ServerStatus {
             started,
             started_ms,
             logins,
-            cursors,
-            message_pages,
+            cursors: api::CursorTable::default(),
+            responses: api::ResponseMemory::new(budget),
+            requests: MemoryPool::new(budget, listener::REQUESTS_PERCENT),
             dropped: Arc::default(),
         })
     }
@@ -207,6 +210,7 @@ pub fn serve(
                 tokio::net::TcpListener::from_std(socket)?,
                 certificates,
                 status.dropped.clone(),
+                status.requests.clone(),
             ));
         }
     }
@@ -248,7 +252,7 @@ fn router(status: Arc<ServerStatus>) -> Router {
         .route("/health/ready", get(health::ready))
         .route("/health/startup", get(health::startup))
         .route("/metrics", get(serve_metrics).layer(Extension(registries)))
-        .merge(api::router())
+        .merge(api::router(status.responses.clone()))
         .fallback(fallback)
         .method_not_allowed_fallback(api::method_not_allowed)
         .with_state(status)

@@ -3,6 +3,7 @@
 pub mod allocator;
 pub(crate) mod code_pages;
 pub mod logging;
+pub(crate) mod memory_pool;
 pub mod process;
 pub mod systemd;
 

@@ -112,7 +112,8 @@ pub fn run(
         .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
     let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
-    let status = ServerStatus::new(VERSION);
+    let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
+    let status = ServerStatus::new(VERSION, &budget);
     let certificates = open_certificates(&loaded.config.tls)?;
     let config = &loaded.config;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
@@ -121,7 +122,6 @@ pub fn run(
     let http_runtime = serve_http(&status, http_sockets)?;
 
     let engine = open_engine(config)?;
-    let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(config)));
     loaded.fit_to_budget(&mut validated.limits, budget.limit());
     let (polls, mailboxes) =
         driver::mailboxes(validated.workers).map_err(system("failed to create the event loops"))?;
@@ -162,7 +162,7 @@ pub fn run(
     let local_clients = LocalClients::new(&tenants, mailboxes.clone());
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
-    serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector())?;
+    serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector(), &budget)?;
     let monitor = start_monitor(config, &engine, &tenants, &budget, certificates.clone())?;
     let targets = ReloadTargets {
         tenants: tenants.clone(),
@@ -473,6 +473,7 @@ fn serve_quic(
     protocols: &[Box<dyn Protocol>],
     certificates: Option<&Arc<CertificateStore>>,
     workers: &Arc<dyn InjectConnection>,
+    budget: &Arc<MemoryBudget>,
 ) -> Result<(), StartError> {
     let Some(certificates) = certificates else { return Ok(()) };
     let mut listeners = Vec::new();
@@ -481,7 +482,7 @@ fn serve_quic(
         let socket = socket.listen()?.into();
         listeners.push(quic::QuicListener { socket, info, alpn: alpn.unwrap_or_default() });
     }
-    quic::serve(listeners, certificates, workers)
+    quic::serve(listeners, certificates, workers, budget)
         .map_err(system("failed to start the QUIC listeners"))
 }
 
@@ -492,6 +493,7 @@ fn serve_quic(
     _: &[Box<dyn Protocol>],
     _: Option<&Arc<CertificateStore>>,
     _: &Arc<dyn InjectConnection>,
+    _: &Arc<MemoryBudget>,
 ) -> Result<(), StartError> {
     Ok(())
 }

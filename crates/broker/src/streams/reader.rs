@@ -25,6 +25,7 @@ pub struct PartitionReader {
     engine: Arc<dyn Engine>,
     cache: Arc<BatchCache>,
     source: PartitionSource,
+    max_bytes: usize,
 }
 
 impl PartitionReader {
@@ -33,7 +34,13 @@ impl PartitionReader {
         cache: Arc<BatchCache>,
         source: PartitionSource,
     ) -> Self {
-        Self { engine, cache, source }
+        Self { engine, cache, source, max_bytes: SCAN_BYTES_MAX }
+    }
+
+    /// Sets the total message size in bytes at which a read ends. A read returns at least one record.
+    #[must_use]
+    pub fn with_max_bytes(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
     }
 
     /// Returns the start offset and the end offset.
@@ -47,7 +54,7 @@ impl PartitionReader {
     ///
     /// Fails if the log was deleted or cannot be read.
     pub fn read(&self, from: u64, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
-        self.read_some(from, (limit, SCAN_BYTES_MAX))
+        self.read_some(from, (limit, self.max_bytes))
     }
 
     fn read_some(

@@ -27,6 +27,7 @@ pub struct SubjectReader {
     log: LogId,
     filter: Filter,
     span: SubjectSpan,
+    max_bytes: usize,
 }
 
 /// Consecutive records of a subject.
@@ -44,7 +45,13 @@ pub struct SubjectPage {
 impl SubjectReader {
     /// Creates a reader for the records of `subject` within `span`.
     pub fn new(engine: Arc<dyn Engine>, log: LogId, subject: &Subject, span: SubjectSpan) -> Self {
-        Self { engine, log, filter: Filter::literal(subject), span }
+        Self { engine, log, filter: Filter::literal(subject), span, max_bytes: READ_BYTES_MAX }
+    }
+
+    /// Sets the total message size in bytes at which a read ends. A read returns at least one record.
+    #[must_use]
+    pub fn with_max_bytes(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
     }
 
     /// Counts the records, up to `limit`.
@@ -111,7 +118,7 @@ impl SubjectReader {
         found.map_err(|error| read_error(&error))
     }
 
-    /// Loads records in the given order until [`READ_BYTES_MAX`] is reached. Also returns the last
+    /// Loads records in the given order until the size limit is reached. Also returns the last
     /// offset that was handled. A record that was deleted meanwhile is left out.
     fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
         let (mut messages, mut reached, mut bytes) = (Vec::new(), None, 0);
@@ -121,7 +128,7 @@ impl SubjectReader {
         };
         for &offset in offsets {
             if position(&batch, offset).is_none() {
-                if bytes >= READ_BYTES_MAX {
+                if bytes >= self.max_bytes {
                     break;
                 }
                 let limits = ReadLimits { max_bytes: 1, include_pinned: false };

@@ -1,19 +1,19 @@
 //! The admin API under `/api/v1`. The request and response types are in the crate `admin-api`.
 //!
 //! ```text
-//! routes        the handlers, one module per resource
-//! context       authenticates a request and gives access to the broker
-//! browser       the session cookie, CSRF protection and response headers
-//! extract       extractors for bodies and query strings
-//! pagination    pages of lists
-//! cursors       opaque cursors that hide scanned keys
-//! message_pages limits the memory of pages of messages
-//! subject_scan  an ordered scan over stored and retained subjects
-//! ndjson        streaming responses
-//! encoding      bytes, subjects and headers in JSON
-//! audit_hook    records changes in the audit log
-//! error         error responses
-//! openapi       the OpenAPI document, generated from the routes; small builds omit it
+//! routes           the handlers, one module per resource
+//! context          authenticates a request and gives access to the broker
+//! browser          the session cookie, CSRF protection and response headers
+//! extract          extractors for bodies and query strings
+//! pagination       pages of lists
+//! cursors          opaque cursors that hide scanned keys
+//! response_memory  limits the memory of large responses
+//! subject_scan     an ordered scan over stored and retained subjects
+//! ndjson           streaming responses
+//! encoding         bytes, subjects and headers in JSON
+//! audit_hook       records changes in the audit log
+//! error            error responses
+//! openapi          the OpenAPI document, generated from the routes; small builds omit it
 //! ```
 //!
 //! A handler sends broker requests on behalf of the caller with `ApiContext::request`, so that the
@@ -27,13 +27,13 @@ mod cursors;
 mod encoding;
 mod error;
 mod extract;
-mod message_pages;
 mod ndjson;
 #[cfg(feature = "openapi")]
 mod openapi;
 #[cfg(not(feature = "openapi"))]
 mod openapi_disabled;
 mod pagination;
+mod response_memory;
 mod routes;
 mod subject_scan;
 
@@ -44,27 +44,30 @@ use axum::Router;
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
+use axum::middleware::{from_fn, map_response_with_state};
 use axum::response::{IntoResponse, Response};
 
 use super::ServerStatus;
 use context::ApiContext;
 pub(super) use cursors::CursorTable;
 use error::{ApiResult, HttpError};
-pub(super) use message_pages::MessagePages;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
 #[cfg(feature = "openapi")]
 use openapi::serve;
 #[cfg(not(feature = "openapi"))]
 use openapi_disabled::serve;
+pub(super) use response_memory::ResponseMemory;
 use routes::resources;
 
 /// The prefix of all paths.
 const ROOT: &str = "/api/v1";
 
 /// Returns the router of the admin API.
-pub(super) fn router() -> Router<Arc<ServerStatus>> {
-    serve(resources()).layer(axum::middleware::from_fn(browser::response_headers))
+pub(super) fn router(memory: Arc<ResponseMemory>) -> Router<Arc<ServerStatus>> {
+    serve(resources())
+        .layer(map_response_with_state(memory, response_memory::charge_response))
+        .layer(from_fn(browser::response_headers))
 }
 
 /// Returns a 400 response with this message.

@@ -4,6 +4,9 @@
 //! slots are in use, the peer with the most connections loses one to the new connection, so that
 //! one peer cannot lock out others. A request in progress is evicted for a connection of the same
 //! peer only if it has stalled, because the peer would otherwise only retry it.
+//!
+//! Requests count against the memory budget. When they exceed their share, a connection with a large
+//! request is closed, preferably one that is stalled or idle.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,12 +33,22 @@ use tokio::time::{Instant, Sleep};
 
 use super::stream::HttpStream;
 use crate::net::tls::CertificateStore;
+use crate::os::memory_pool::{MemoryPool, PoolCharge};
 
 /// Maximum number of connections per listen address.
 const CONNECTIONS: usize = 64;
 
 /// Maximum size of a request, including headers. A message of 1 MiB fits as base64.
 const REQUEST_BYTES: usize = 2 * 1024 * 1024;
+
+/// The percentage of the memory budget for the requests of all listeners.
+pub(super) const REQUESTS_PERCENT: u64 = 10;
+
+/// The size up to which a request is never closed for its memory.
+const SMALL_REQUEST_BYTES: usize = 32 * 1024;
+
+/// The size up to which the HTTP library keeps a connection's read buffer between requests.
+const READ_BUFFER_BYTES: usize = 512 * 1024;
 
 /// Maximum time between two responses.
 const REQUEST_TIME: Duration = Duration::from_secs(30);
@@ -52,11 +65,10 @@ pub(super) struct LimitedListener {
     listener: TcpListener,
     certificates: Option<Arc<CertificateStore>>,
     slots: Arc<ConnectionSlots>,
-    dropped: Arc<DroppedConnections>,
-    log: LogThrottle,
 }
 
-/// The numbers of connections that all listeners have dropped because their slots were in use.
+/// The numbers of connections that all listeners have dropped because their slots or their memory
+/// were in use.
 #[derive(Debug, Default)]
 pub(super) struct DroppedConnections {
     pub(super) evicted: AtomicU64,
@@ -89,8 +101,13 @@ impl Phase {
 }
 
 /// The slots of the open connections.
-#[derive(Debug, Default)]
-struct ConnectionSlots(Mutex<SlotTable>);
+#[derive(Debug)]
+struct ConnectionSlots {
+    table: Mutex<SlotTable>,
+    requests: Arc<MemoryPool>,
+    dropped: Arc<DroppedConnections>,
+    log: LogThrottle,
+}
 
 #[derive(Debug, Default)]
 struct SlotTable {
@@ -104,19 +121,48 @@ struct Slot<Socket = std::net::TcpStream> {
     /// The time of the last response, or of the connect.
     last_response: Instant,
     phase: Phase,
+    /// The memory of the current request, or of the read buffer that earlier requests left.
+    memory: PoolCharge,
     /// A duplicate of the socket, with which the connection is evicted.
     socket: Socket,
 }
 
 impl ConnectionSlots {
     fn lock(&self) -> MutexGuard<'_, SlotTable> {
-        self.0.lock().expect("no panic under this lock")
+        self.table.lock().expect("no panic under this lock")
     }
 
     fn set_phase(&self, number: u64, phase: Phase) {
         if let Some(slot) = self.lock().by_number.get_mut(&number) {
             slot.phase = phase;
         }
+    }
+
+    /// Counts and logs a connection that was evicted or rejected.
+    fn report(&self, counter: &AtomicU64, peer: IpAddr, event: impl std::fmt::Display) {
+        counter.fetch_add(1, Ordering::Relaxed);
+        if let Some(suppressed) = self.log.admit(driver::read_clocks().unix_ms) {
+            tracing::warn!(%peer, suppressed, limit = CONNECTIONS, "HTTP connection {event}");
+        }
+    }
+
+    /// Charges the bytes that a connection's request has reached, and closes connections while the
+    /// requests exceed their share. A single request can exceed it. Returns `false` if the connection
+    /// has been evicted.
+    fn charge_request(&self, number: u64, bytes: usize) -> bool {
+        let slots = &mut self.lock().by_number;
+        if let Some(slot) = slots.get_mut(&number) {
+            slot.memory.set(bytes.max(slot.memory.bytes()));
+        }
+        while !self.requests.has_room(0)
+            && let Some(slot) = largest_request(slots).and_then(|number| slots.remove(&number))
+        {
+            // Shutdown fails only if the connection is already closed.
+            let _ = slot.socket.shutdown(Shutdown::Both);
+            let event = "closed: large requests use their whole share of memory.budget";
+            self.report(&self.dropped.evicted, slot.peer, event);
+        }
+        slots.contains_key(&number)
     }
 
     /// Acquires a slot, evicting another connection if necessary, whose peer it also returns. Fails
@@ -141,7 +187,8 @@ impl ConnectionSlots {
         }
         let number = table.next;
         table.next += 1;
-        let slot = Slot { peer, last_response: Instant::now(), phase: Phase::Idle, socket };
+        let (last_response, memory) = (Instant::now(), self.requests.charge(0));
+        let slot = Slot { peer, last_response, phase: Phase::Idle, memory, socket };
         table.by_number.insert(number, slot);
         Ok((SlotPermit { number, slots: self.clone() }, evicted))
     }
@@ -157,6 +204,16 @@ fn eviction_candidate<T>(slots: &BTreeMap<u64, Slot<T>>, newcomer: IpAddr) -> Op
         (of(slot.peer), slot.phase.is_stalled(now), is_idle, Reverse(slot.last_response))
     })?;
     (phase.is_stalled(now) || *phase == Phase::Idle || *peer != newcomer).then_some(*number)
+}
+
+/// Selects the connection to close for its memory, if at least two have a large request.
+fn largest_request<T>(slots: &BTreeMap<u64, Slot<T>>) -> Option<u64> {
+    let now = Instant::now();
+    let large = || slots.iter().filter(|(_, slot)| slot.memory.bytes() > SMALL_REQUEST_BYTES);
+    let largest = large().max_by_key(|(_, Slot { phase, memory, .. })| {
+        (phase.is_stalled(now) || *phase == Phase::Idle, memory.bytes())
+    });
+    largest.map(|(number, _)| *number).filter(|_| large().count() > 1)
 }
 
 /// Records that the headers of a request are complete, and tracks its body.
@@ -221,6 +278,7 @@ impl SlotPermit {
         if let Some(slot) = self.slots.lock().by_number.get_mut(&self.number) {
             slot.last_response = now;
             slot.phase = Phase::Idle;
+            slot.memory.set(slot.memory.bytes().min(READ_BUFFER_BYTES));
         }
     }
 }
@@ -236,21 +294,19 @@ impl LimitedListener {
         listener: TcpListener,
         certificates: Option<Arc<CertificateStore>>,
         dropped: Arc<DroppedConnections>,
+        requests: Arc<MemoryPool>,
     ) -> Self {
-        Self { listener, certificates, slots: Arc::default(), dropped, log: LogThrottle::new(1) }
+        let (table, log) = (Mutex::default(), LogThrottle::new(1));
+        Self {
+            listener,
+            certificates,
+            slots: Arc::new(ConnectionSlots { table, requests, dropped, log }),
+        }
     }
 
     /// Makes the router report the progress of its requests to this listener.
     pub(super) fn track_requests(&self, router: Router) -> Router {
         router.layer(map_request_with_state(self.slots.clone(), track_request))
-    }
-
-    /// Counts and logs a connection that was evicted or rejected.
-    fn report(&self, counter: &AtomicU64, peer: IpAddr, event: impl std::fmt::Display) {
-        counter.fetch_add(1, Ordering::Relaxed);
-        if let Some(suppressed) = self.log.admit(driver::read_clocks().unix_ms) {
-            tracing::warn!(%peer, suppressed, limit = CONNECTIONS, "HTTP connection {event}");
-        }
     }
 }
 
@@ -265,14 +321,14 @@ impl Listener for LimitedListener {
                     Ok((permit, evicted)) => {
                         if let Some(evicted) = evicted {
                             let event = "closed: a new connection needed its slot";
-                            self.report(&self.dropped.evicted, evicted, event);
+                            self.slots.report(&self.slots.dropped.evicted, evicted, event);
                         }
                         let stream = HttpStream::new(stream, self.certificates.as_ref());
                         return (LimitedStream::new(stream, permit), peer);
                     }
                     Err(error) => {
-                        self.report(
-                            &self.dropped.rejected,
+                        self.slots.report(
+                            &self.slots.dropped.rejected,
                             peer.ip(),
                             format_args!("rejected: {error}"),
                         );
@@ -338,6 +394,10 @@ impl AsyncRead for LimitedStream {
             self.permit.on_request();
         }
         self.request_bytes += read;
+        if read > 0 && !self.permit.slots.charge_request(self.permit.number, self.request_bytes) {
+            buffer.set_filled(before);
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         if outcome.is_pending() && self.deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -387,6 +447,7 @@ mod tests {
             peer: address(peer),
             last_response: began + Duration::from_secs(seconds),
             phase: if is_busy { Phase::Executing } else { Phase::Idle },
+            memory: MemoryPool::new(&Arc::default(), 100).charge(0),
             socket: (),
         };
         (0..).zip(all.iter().map(slot)).collect()
@@ -400,6 +461,18 @@ mod tests {
         let crowd = [probe, (browser, 5, false), (browser, 3, false)];
         assert_eq!(eviction_candidate(&slots(&crowd), newcomer), Some(2));
         assert_eq!(eviction_candidate::<()>(&BTreeMap::new(), newcomer), None);
+    }
+
+    #[test]
+    fn idle_connection_is_closed_for_memory_before_a_larger_busy_one() {
+        let mut all =
+            slots(&[("10.0.0.1", 0, true), ("10.0.0.1", 0, false), ("10.0.0.1", 0, false)]);
+        for (slot, bytes) in all.values_mut().zip([900_000, 400_000, 100]) {
+            slot.memory.set(bytes);
+        }
+        assert_eq!(largest_request(&all), Some(1));
+        all.remove(&1);
+        assert_eq!(largest_request(&all), None, "a single large request is served");
     }
 
     #[test]

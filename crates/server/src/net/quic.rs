@@ -9,16 +9,20 @@
 //! start once the server has responded on the first stream, and their sessions receive that
 //! stream's first bytes ([`protocol::Protocol::open_stream`]).
 
+mod window;
+
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use driver::{BridgedPeer, InjectConnection, ListenerInfo, STALLED_MAX};
+use model::budget::MemoryBudget;
+use model::log_throttle::LogThrottle;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, Endpoint, EndpointConfig, IdleTimeout, Incoming, RecvStream, SendStream,
@@ -32,6 +36,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::window::{INITIAL_WINDOW, QuicMemory, WINDOW_MAX, Window};
 use crate::net::tls::CertificateStore;
 
 /// Time after which a connection without a stream is closed.
@@ -49,14 +54,9 @@ const IDLE: Duration = Duration::from_secs(900);
 /// Maximum number of concurrent streams per connection.
 const STREAMS: u32 = 64;
 
-/// Bytes that a client can send ahead on all streams until the server has responded on the first.
-const INITIAL_WINDOW: u32 = 128 * 1024;
-
-/// Bytes that a connection buffers in each direction afterwards, on all streams together.
-const WINDOW: u32 = 2 * 1024 * 1024;
-
-/// Bytes that a client can send ahead on one stream, so that one stream cannot block the others.
-const STREAM_WINDOW: u32 = WINDOW / 4;
+/// Bytes that a client can send ahead on one stream, so that one stream cannot block the others
+/// on a busy connection.
+const STREAM_WINDOW: u32 = WINDOW_MAX / 4;
 
 /// Number of connections without a stream from which new clients must validate their address.
 const RETRY_THRESHOLD: usize = 64;
@@ -90,18 +90,19 @@ pub fn serve(
     listeners: Vec<QuicListener>,
     certificates: &Arc<CertificateStore>,
     workers: &Arc<dyn InjectConnection>,
+    budget: &Arc<MemoryBudget>,
 ) -> io::Result<()> {
     if listeners.is_empty() {
         return Ok(());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
-    let mut endpoints = Vec::new();
+    let (mut endpoints, memory) = (Vec::new(), QuicMemory::new(budget));
     for QuicListener { socket, info, alpn } in listeners {
         let local = socket.local_addr()?;
         let (certificates, workers) = (certificates.clone(), workers.clone());
-        let listener =
-            QuicEndpoint { certificates, workers, info, alpn, local, pending: Arc::default() };
+        let (memory, pending) = (memory.clone(), Arc::default());
+        let listener = QuicEndpoint { certificates, workers, info, alpn, local, memory, pending };
         let (own, runtime) = (EndpointConfig::default(), Arc::new(TokioRuntime));
         endpoints.push((
             Endpoint::new(own, Some((*listener.config()?).clone()), socket, runtime)?,
@@ -129,8 +130,30 @@ struct QuicEndpoint {
     info: ListenerInfo,
     alpn: &'static str,
     local: SocketAddr,
+    memory: QuicMemory,
     /// Number of connections that have no stream yet.
     pending: Arc<AtomicUsize>,
+}
+
+/// The windows of one connection, which grow with the bytes that its streams relay.
+struct FlowControl {
+    connection: Connection,
+    receive: Window,
+    send: Window,
+}
+
+impl FlowControl {
+    fn on_received(&self, bytes: usize) {
+        if let Some(size) = self.receive.on_relayed(Instant::now(), bytes) {
+            self.connection.set_receive_window(size.into());
+        }
+    }
+
+    fn on_sent(&self, bytes: usize) {
+        if let Some(size) = self.send.on_relayed(Instant::now(), bytes) {
+            self.connection.set_send_window(size.into());
+        }
+    }
 }
 
 impl QuicEndpoint {
@@ -142,7 +165,7 @@ impl QuicEndpoint {
             } else if waiting >= RETRY_THRESHOLD && incoming.may_retry() {
                 // A client with a spoofed address never receives the Retry packet.
                 let _ = incoming.retry();
-            } else {
+            } else if let Some(charge) = self.memory.admit() {
                 self.pending.fetch_add(1, Ordering::Relaxed);
                 let listener = self.clone();
                 tokio::spawn(async move {
@@ -156,7 +179,11 @@ impl QuicEndpoint {
                             tracing::debug!("QUIC connection timed out before opening a stream")
                         }
                     }
+                    drop(charge);
                 });
+            } else {
+                log_no_memory(incoming.remote_address());
+                incoming.refuse();
             }
         }
     }
@@ -183,7 +210,7 @@ impl QuicEndpoint {
             .max_concurrent_uni_streams(VarInt::from_u32(0))
             .receive_window(INITIAL_WINDOW.into())
             .stream_receive_window(STREAM_WINDOW.into())
-            .send_window(WINDOW.into())
+            .send_window(INITIAL_WINDOW.into())
             .datagram_receive_buffer_size(None)
             .keep_alive_interval(Some(KEEPALIVE))
             .max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
@@ -203,25 +230,29 @@ impl QuicEndpoint {
             certificate,
             first_stream_prefix: None,
         };
+        let flow = Arc::new(FlowControl {
+            connection: connection.clone(),
+            receive: self.memory.window(Instant::now()),
+            send: self.memory.window(Instant::now()),
+        });
         let (answered, preamble) = watch::channel(None);
         let carried = async {
             let (send, mut receive) = first;
             let mut worker = self.inject(client.clone())?;
             answered.send_replace(Some(relay_preamble(&mut worker, &mut receive).await?));
-            connection.set_receive_window(WINDOW.into());
-            relay(worker, send, receive).await
+            relay(worker, send, receive, &flow).await
         };
         let others = async {
             let mut streams = JoinSet::new();
             while let Ok((send, receive)) = connection.accept_bi().await {
                 while streams.try_join_next().is_some() {}
-                let (listener, client, mut preamble) =
-                    (self.clone(), client.clone(), preamble.clone());
+                let (listener, client, mut preamble, flow) =
+                    (self.clone(), client.clone(), preamble.clone(), flow.clone());
                 streams.spawn(async move {
                     let first = preamble.wait_for(Option::is_some).await;
                     let first_stream_prefix = first.map_err(io::Error::other)?.clone();
                     let worker = listener.inject(BridgedPeer { first_stream_prefix, ..client })?;
-                    relay(worker, send, receive).await
+                    relay(worker, send, receive, &flow).await
                 });
             }
             // The end of the first stream ends the `select!` below.
@@ -251,6 +282,18 @@ impl QuicEndpoint {
     }
 }
 
+fn log_no_memory(peer: SocketAddr) {
+    static THROTTLE: LogThrottle = LogThrottle::new(10);
+    if let Some(suppressed) = THROTTLE.admit(driver::read_clocks().unix_ms) {
+        tracing::warn!(
+            %peer,
+            suppressed,
+            "QUIC connection rejected: QUIC connections use their whole share of memory.budget; \
+             raise the budget"
+        );
+    }
+}
+
 /// Relays the first bytes of a stream until the worker responds, and returns those bytes.
 async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io::Result<Bytes> {
     let mut first = BytesMut::new();
@@ -268,9 +311,14 @@ async fn relay_preamble(worker: &mut UnixStream, receive: &mut RecvStream) -> io
 }
 
 /// Relays bytes in both directions until the worker closes its end.
-async fn relay(worker: UnixStream, send: SendStream, receive: RecvStream) -> io::Result<()> {
+async fn relay(
+    worker: UnixStream,
+    send: SendStream,
+    receive: RecvStream,
+    flow: &FlowControl,
+) -> io::Result<()> {
     let (from, to) = worker.into_split();
-    let (inwards, outwards) = (relay_inbound(receive, to), relay_outbound(from, send));
+    let (inwards, outwards) = (relay_inbound(receive, to, flow), relay_outbound(from, send, flow));
     tokio::pin!(inwards, outwards);
     // When the client stops sending, the worker sees the end of input and closes the other
     // direction.
@@ -280,22 +328,33 @@ async fn relay(worker: UnixStream, send: SendStream, receive: RecvStream) -> io:
     }
 }
 
-async fn relay_inbound(mut receive: RecvStream, mut to: OwnedWriteHalf) -> io::Result<()> {
+async fn relay_inbound(
+    mut receive: RecvStream,
+    mut to: OwnedWriteHalf,
+    flow: &FlowControl,
+) -> io::Result<()> {
     while let Some(chunk) = receive.read_chunk(READ, true).await? {
+        flow.on_received(chunk.bytes.len());
         to.write_all(&chunk.bytes).await?;
     }
     to.shutdown().await
 }
 
-async fn relay_outbound(from: OwnedReadHalf, mut send: SendStream) -> io::Result<()> {
+async fn relay_outbound(
+    from: OwnedReadHalf,
+    mut send: SendStream,
+    flow: &FlowControl,
+) -> io::Result<()> {
     loop {
         from.readable().await?;
         let mut buffer = BytesMut::with_capacity(READ);
         match from.try_read_buf(&mut buffer) {
             Ok(0) => break,
-            Ok(_) => {
-                let taken = timeout(STALLED_MAX, send.write_chunk(buffer.freeze())).await;
+            Ok(length) => {
+                // The library would keep the whole buffer of a chunk, so it gets an exact copy.
+                let taken = timeout(STALLED_MAX, send.write_all(&buffer)).await;
                 taken.map_err(|_| io::Error::other("timed out writing to the client"))??;
+                flow.on_sent(length);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),

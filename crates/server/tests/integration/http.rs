@@ -10,7 +10,7 @@ use server::http::{self, ServerStatus, Stage};
 fn serve() -> (SocketAddr, Arc<ServerStatus>) {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
-    let status = ServerStatus::new("1.2.3");
+    let status = ServerStatus::new("1.2.3", &Arc::default());
     http::serve(status.clone(), vec![(socket, None)]).unwrap();
     (address, status)
 }

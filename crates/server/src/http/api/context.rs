@@ -27,7 +27,7 @@ use security::{Action, Grant, Identity};
 use websocket::is_loopback_host;
 
 use super::audit_hook::{self, AuditedAction};
-use super::message_pages::PagePermit;
+use super::response_memory::PagePermit;
 use super::{ApiResult, HttpError, ServerStatus, browser};
 use crate::http::login_sessions::LoginSession;
 use crate::http::{Peer, Services};
@@ -183,9 +183,8 @@ impl ApiContext {
     }
 
     /// Waits for the permit that a handler needs before it reads a page of messages.
-    pub(super) async fn page_permit(&self) -> ApiResult<PagePermit> {
-        let budget = self.services()?.budget.clone();
-        Ok(self.status.message_pages.permit(budget).await)
+    pub(super) async fn page_permit(&self) -> PagePermit {
+        self.status.responses.clone().page_permit().await
     }
 
     /// Ends the login sessions that a change of the policy has made invalid, so that they stay

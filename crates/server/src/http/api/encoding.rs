@@ -13,9 +13,6 @@ use model::subject::Subject;
 use super::{ApiResult, HttpError};
 use crate::spelling;
 
-/// Total message size at which a response ends, regardless of the requested count.
-pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
 /// Converts a resource name to text, replacing invalid UTF-8.
 pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()

@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use super::HttpError;
 use super::cursors::CursorTable;
-use super::encoding::RESPONSE_BYTES_MAX;
 
 /// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
@@ -138,15 +137,16 @@ impl Paginator {
         scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
         key: impl Fn(&T) -> String,
     ) -> Page<T> {
-        self.collect_with_size(scan, key, |_| 0).await
+        self.collect_with_size(scan, key, |_| 0, usize::MAX).await
     }
 
-    /// Like [`Self::collect`], but also ends the page after [`RESPONSE_BYTES_MAX`] bytes.
+    /// Like [`Self::collect`], but also ends the page after `max_bytes`.
     pub(super) async fn collect_with_size<T>(
         &self,
         mut scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
         key: impl Fn(&T) -> String,
         size: impl Fn(&T) -> usize,
+        max_bytes: usize,
     ) -> Page<T> {
         let (mut items, mut bytes) = (Vec::new(), 0);
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
@@ -154,7 +154,7 @@ impl Paginator {
         loop {
             let part = scan(&after, Self::SCAN_BATCH);
             for item in part.items.into_iter().filter(|item| self.matches(&key(item))) {
-                if items.len() == self.limit || bytes >= RESPONSE_BYTES_MAX {
+                if items.len() == self.limit || bytes >= max_bytes {
                     let next = items.last().map(&key);
                     return Page { items, next };
                 }

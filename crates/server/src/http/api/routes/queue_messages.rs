@@ -18,9 +18,7 @@ use protocol::{
 };
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::http::api::encoding::{
-    RESPONSE_BYTES_MAX, content_type_of, headers_of, spelled, text, to_content,
-};
+use crate::http::api::encoding::{content_type_of, headers_of, spelled, text, to_content};
 use crate::http::api::extract::{Body, PlainQuery};
 
 /// The default number of messages that a peek returns.
@@ -138,9 +136,9 @@ async fn peek(
     PlainQuery(request): PlainQuery<PeekQuery>,
 ) -> ApiResult<Response> {
     let limit = checked_limit(request.limit.unwrap_or(PEEK_DEFAULT))?;
-    let permit = cx.page_permit().await?;
+    let permit = cx.page_permit().await;
     let (mut pulled, mut items, mut size) = (PulledMessages::new(&cx, &name), Vec::new(), 0);
-    while items.len() < limit as usize && size < RESPONSE_BYTES_MAX {
+    while items.len() < limit as usize && size < permit.max_bytes() {
         let Some(delivery) = pulled.pull().await? else { break };
         size += delivery.message.record.size();
         items.push(view(&delivery));

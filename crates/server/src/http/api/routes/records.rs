@@ -69,7 +69,8 @@ async fn list(
     let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
     let reader = reader.ok_or_else(|| here(protocol::RequestError::NotFound.into()))?;
     let is_last = request.offset.is_none() && request.time.is_none();
-    let permit = cx.page_permit().await?;
+    let permit = cx.page_permit().await;
+    let reader = reader.with_max_bytes(permit.max_bytes());
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;

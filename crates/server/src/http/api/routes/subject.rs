@@ -105,11 +105,16 @@ async fn records(
     if request.limit.is_some_and(|limit| !(1..=RECORDS_MAX).contains(&limit)) {
         return Err(HttpError::invalid(format!("limit must be between 1 and {RECORDS_MAX}")));
     }
-    let permit = cx.page_permit().await?;
-    run_blocking(cx, move |cx| permit.respond(&read(cx, &request)?)).await
+    let permit = cx.page_permit().await;
+    let max_bytes = permit.max_bytes();
+    run_blocking(cx, move |cx| permit.respond(&read(cx, &request, max_bytes)?)).await
 }
 
-fn read(cx: &ApiContext, request: &SubjectRecordQuery) -> ApiResult<SubjectRecords> {
+fn read(
+    cx: &ApiContext,
+    request: &SubjectRecordQuery,
+    max_bytes: usize,
+) -> ApiResult<SubjectRecords> {
     let subject = subject(&request.subject)?;
     let (scan, data) = find(cx, &subject)?;
     let is_selected = |stored: &&StoredSubject| {
@@ -124,7 +129,7 @@ fn read(cx: &ApiContext, request: &SubjectRecordQuery) -> ApiResult<SubjectRecor
     let Some((_, stored)) = candidates.into_iter().max_by_key(|(time_ms, _)| *time_ms) else {
         return Ok(SubjectRecords::default());
     };
-    let reader = scan.reader(&subject, stored);
+    let reader = scan.reader(&subject, stored).with_max_bytes(max_bytes);
     let limit = request.limit.unwrap_or(LIMIT) as usize;
     let page = match (request.offset, request.time) {
         (Some(offset), _) => reader.read_from(offset, limit)?,

@@ -130,8 +130,10 @@ async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResul
         BrokerPage { items: part.items, next: part.next.map(|next| spelled(&next).into()) }
     };
     let key = |found: &Arc<protocol::Message>| found.subject().map(spelled).unwrap_or_default();
-    let permit = cx.page_permit().await?;
-    let page = paginator.collect_with_size(look, key, |found| found.record.size()).await;
+    let permit = cx.page_permit().await;
+    let page = paginator
+        .collect_with_size(look, key, |found| found.record.size(), permit.max_bytes())
+        .await;
     let page: Page<Message> = page.map(|found| message(&found, true));
     permit.respond(&page)
 }
