@@ -18,6 +18,7 @@ PLAYWRIGHT_ARGS ?=
 # Most interoperability tests wait for clients or timers, so there are more workers than cores.
 PYTEST_WORKERS ?= 4
 PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
+BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
@@ -125,8 +126,8 @@ release-check: clients ## before a release: build all packages and install them 
 	scripts/test-release.sh
 	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
 
-bench: build ## compare with other servers (installs them)
-	bench/compare.py
+bench: ## compare with other brokers in about ten minutes (installs them; BENCH_ARGS=--help)
+	bench/compare.py $(BENCH_ARGS)
 
 toolchain:
 	@scripts/install-toolchain.sh

@@ -1,15 +1,12 @@
 #!/usr/bin/env python3
-"""Compares MQTT with mosquitto: rates, connections, storms, retained messages, offline clients and overload.
+"""Measures MQTT at scale: idle connections, storms, retained messages, offline clients and overload.
 
-    bench/mqtt.py [--rounds 7] [--seconds 10] [--only rates connections storms retained offline overload]
-                  [--overload-minutes 1] [--server BINARY --bench BINARY] [--keep RESULTS] [--print]
+    bench/mqtt.py [--rounds 3] [--only connections storms retained offline overload]
+                  [--overload-minutes 1] [--server BINARY] [--print]
 
-Parts that are not selected keep the results of an earlier run of the same commit on the same day, or those in the
-file given with --keep.
-
-Both servers run on loopback and are measured alternately. `robust-bench` generates the load, except for the
-workloads that it does not support, which this program sends as prebuilt packets. The program writes the section
-"MQTT compared with mosquitto" of docs/benchmarks.md and bench/results/<date>-<commit>-mqtt.json.
+Parts that are not selected keep their stored results. `robust-bench` generates the load, except for the workloads that
+it does not support, which this program sends as prebuilt packets. The program writes the section "MQTT at scale" of
+docs/benchmarks.md and bench/results/<date>-<commit>-mqtt.json.
 """
 
 import argparse
@@ -28,47 +25,39 @@ import threading
 import time
 import types
 
-import compare
-from compare import log_progress
-from environment import ROOT, commit, machine
-from section import put_section, results_path, save_results
+from environment import (
+    ROOT,
+    build,
+    commit,
+    log_progress,
+    machine,
+    raise_descriptor_limit,
+    release_directory,
+    require_program,
+    run,
+)
+from figures import MEGABYTE, spread, values, verdict
+from loads import robust_bench
+from section import load_results, put_section, save_results
+from servers import free_ports, start_robust
 
 sys.path.insert(0, str(ROOT / "tests/interop"))
 from harness.api import Api  # noqa: E402
 from harness.mqtt_packets import packet, split, text  # noqa: E402
 
 
-SECTION = "MQTT compared with mosquitto"
+SECTION = "MQTT at scale"
 
 ABOUT = """\
-Written by `bench/mqtt.py`. Payloads are 64 bytes. Both servers run on loopback and are measured alternately. Values
-are the median of all rounds (lowest to highest). Ratios are computed per round, and rate ratios use messages per CPU
-second of the server. mosquitto runs without persistence. *async* means `default_stream.durability = "async"`, which
-acknowledges a message after the write, without waiting for fsync. The TLS case opens only 5,000 idle connections to
-mosquitto."""
-
-ASYNC = {"ROBUST_SERVER_DEFAULT_STREAM_DURABILITY": "async"}
-
-# Each case is (name, title, robust-bench arguments, robust-server settings, minimum ratio to mosquitto).
-RATES = [
-    ("fan-out", "QoS 0, 1 to 1,000", "fan-out --subscribers 1000 --window 20", {}, 3),
-    ("fan-in", "QoS 0, 1,000 to 1", "fan-in --publishers 1000 --window 10", {}, 2),
-    ("pairs", "QoS 0, 500 pairs", "pairs --publishers 500 --window 10", {}, 2),
-    ("fan-in-1-async", "QoS 1, 1,000 to 1, async", "fan-in --publishers 1000 --window 1 --qos 1", ASYNC, 1.5),
-    ("pairs-1-async", "QoS 1, 500 pairs, async", "pairs --publishers 500 --window 10 --qos 1", ASYNC, 1.5),
-    ("fan-in-1", "QoS 1, 1,000 to 1", "fan-in --publishers 1000 --window 1 --qos 1", {}, 1),
-    ("pairs-1", "QoS 1, 500 pairs", "pairs --publishers 500 --window 10 --qos 1", {}, 1),
-]
-LATENCY = ("latency", "QoS 0, 10 pairs at 10,000/s", "pairs --publishers 10 --rate 10000", {}, None)
+Written by `bench/mqtt.py`. Payloads are 64 bytes. Values are the median of all rounds (lowest to highest). The
+figures of commits up to 88b54f1 come from a build with PGO."""
 
 # The title and the maximum bytes per connection for each kind of idle connection.
 IDLE = {
     "plain": ("bytes", 1_000),
     "tls": ("bytes, TLS", 12_000),
-    "user": ("bytes, authenticated", compare.CONNECTION_MAX),
+    "user": ("bytes, authenticated", 3_000),
 }
-# More connections give the same result, but each mosquitto round then takes minutes.
-MOSQUITTO_TLS = 5_000
 GRANTS = ["allow publish,consume subject bench/**", "allow publish,consume subject devices/${client}/**"]
 # robust-bench opens this many connections before it starts to measure.
 BASE = 1_000
@@ -138,124 +127,81 @@ class Client:
 
 
 @contextlib.contextmanager
-def start_both(options, scratch, ours=None, theirs=()):
-    """Starts a new robust-server and a new mosquitto, and stops them afterwards."""
-    directory = pathlib.Path(tempfile.mkdtemp(prefix="mqtt-", dir=scratch))
-    with contextlib.ExitStack() as stack:
-        servers = []
-        for start in (
-            lambda: compare.start_robust(options.server, "mqtt", directory, ours),
-            lambda: compare.start_mosquitto(directory, theirs),
-        ):
-            servers.append(start())
-            stack.callback(servers[-1].stop)
-        yield servers
-
-
-def alternate(options, servers, measure):
-    """Returns the results of all rounds by server name. The order of the servers is reversed in every other round."""
-    found = {server.name: [] for server in servers}
-    for number in range(options.rounds):
-        for server in servers if number % 2 == 0 else servers[::-1]:
-            found[server.name].append(measure(server))
-    return found
-
-
-def rates(options, scratch):
-    """Measures throughput in closed loops at saturation, and latency in an open loop."""
-    cases = []
-    for name, title, arguments, settings, minimum in [*RATES, LATENCY]:
-        with start_both(options, scratch, settings) as servers:
-
-            def measure(server, name=name, arguments=arguments):
-                result = compare.bench(options.bench, "mqtt", arguments, server, options)
-                log_progress(f"  {name} {server.name}: {compare.brief(result)}")
-                return result
-
-            runs = alternate(options, servers, measure)
-        cases.append({"name": name, "title": title, "arguments": arguments, "least": minimum, "runs": runs})
-    return cases
+def running(options, scratch, settings=None):
+    """Starts a new robust-server and stops it afterwards."""
+    server = start_robust(options.server, "mqtt", scratch, settings)
+    try:
+        yield server
+    finally:
+        server.stop()
 
 
 def connections(options, scratch):
     """Measures the memory of idle connections with one subscription each: plain, over TLS and authenticated."""
     found = {}
     for kind, start in (("plain", with_anonymous), ("tls", with_tls), ("user", with_user)):
-        runs = found[kind] = {"robust-server": [], "mosquitto": []}
+        runs = found[kind] = []
         for _ in range(options.rounds):
-            # Start new servers, because reused memory would not show in the RSS.
-            with start(options, pathlib.Path(tempfile.mkdtemp(prefix="idle-", dir=scratch))) as (servers, more):
+            # Start a new server, because reused memory would not show in the RSS.
+            with start(options, pathlib.Path(tempfile.mkdtemp(prefix="idle-", dir=scratch))) as (server, more):
                 # Wait until the server has released its startup memory and its periodic tasks have paged their code
                 # back in (ADR 7). Neither change is caused by connections.
                 time.sleep(12)
-                for server in servers:
-                    count = MOSQUITTO_TLS if (kind, server.name) == ("tls", "mosquitto") else options.connections
-                    # The listen backlog of mosquitto is 100, and it resets some of the connections beyond that.
-                    arguments = f"connections --connections {count} --connecting 64 {more}"
-                    result = compare.bench(options.bench, "mqtt", arguments, server, options)
-                    each = result.get("connections", {}).get("bytes_per_connection")
-                    log_progress(f"  {kind} {server.name}: {each or result.get('error')} bytes per connection")
-                    runs[server.name].append(result)
+                arguments = f"connections --connections {options.connections} --connecting 64 {more}"
+                result = robust_bench(options.bench, "mqtt", arguments, server, options)
+                each = result.get("connections", {}).get("bytes_per_connection")
+                log_progress(f"  {kind}: {each or result.get('error')} bytes per connection")
+                runs.append(result)
     return found
 
 
 @contextlib.contextmanager
 def with_anonymous(options, directory):
-    """Yields both servers with anonymous access, and the additional robust-bench arguments."""
-    with start_both(options, directory) as servers:
-        yield servers, ""
+    """Yields a server with anonymous access, and the additional robust-bench arguments."""
+    with running(options, directory) as server:
+        yield server, ""
 
 
 @contextlib.contextmanager
 def with_tls(options, directory):
     """Like `with_anonymous`, but over TLS."""
-    compare.run(options.server.with_name("robust-ctl"), "cert", "dev", "--out", directory, stdout=subprocess.DEVNULL)
+    run(options.server.with_name("robust-ctl"), "cert", "dev", "--out", directory, stdout=subprocess.DEVNULL)
     ca, certificate, key = (str(directory / name) for name in ("ca.pem", "server.pem", "server.key"))
-    (port,) = compare.free_ports(1)
-    ours = {
+    (port,) = free_ports(1)
+    settings = {
         "ROBUST_SERVER_MQTT_TLS_LISTEN": f"127.0.0.1:{port}",
         "ROBUST_SERVER_TLS_CERTIFICATES": certificate,
         "ROBUST_SERVER_TLS_KEYS": key,
     }
-    with start_both(options, directory, ours, [f"certfile {certificate}", f"keyfile {key}"]) as servers:
-        servers[0].port = port
-        yield servers, f"--tls-ca {ca}"
+    with running(options, directory, settings) as server:
+        server.port = port
+        yield server, f"--tls-ca {ca}"
 
 
 @contextlib.contextmanager
 def with_user(options, directory):
-    """Like `with_anonymous`, but with password authentication. In robust-server the user has narrow permissions."""
-    compare.run(options.server, "init", "--data-dir", directory / "data", stdout=subprocess.DEVNULL)
+    """Like `with_anonymous`, but with password authentication and narrow permissions."""
+    run(options.server, "init", "--data-dir", directory / "data", stdout=subprocess.DEVNULL)
     secret = directory / "data" / "initial-admin"
     password = secret.read_text().strip()
-    (directory / "passwords").write_text(f"ada:{password}\n")
-    compare.run(compare.require_program("mosquitto_passwd", "mosquitto"), "-U", directory / "passwords")
-    ours = {"ROBUST_SERVER_DATA_DIR": str(directory / "data"), "ROBUST_SERVER_SECURITY_ANONYMOUS": "never"}
-    with start_both(options, directory, ours, [f"password_file {directory}/passwords"]) as servers:
-        admin = Api(types.SimpleNamespace(ports={"http": servers[0].admin}), "admin", password)
+    settings = {"ROBUST_SERVER_DATA_DIR": str(directory / "data"), "ROBUST_SERVER_SECURITY_ANONYMOUS": "never"}
+    with running(options, directory, settings) as server:
+        admin = Api(types.SimpleNamespace(ports={"http": server.admin}), "admin", password)
         for path, body in (("users/ada", {"grants": GRANTS}), ("users/ada/password", {"password": password})):
             status, answer = admin.request("PUT", path, body)
             if status >= 300:
                 raise RuntimeError(f"{path}: {answer}")
-        yield servers, f"--user ada --password-file {secret}"
+        yield server, f"--user ada --password-file {secret}"
 
 
 def storms(options, scratch):
     """Measures a connect storm and a subscription storm."""
     arguments = f"connections --connections {BASE + STORM} --connecting {STORM}"
-    with start_both(options, scratch) as servers:
-
-        def connect(server):
-            result = compare.bench(options.bench, "mqtt", arguments, server, options)
-            rate = result.get("connections", {}).get("connects_per_second")
-            log_progress(f"  connect storm {server.name}: {rate or result.get('error')} per second")
-            return result
-
-        found = {"connect": alternate(options, servers, connect)}
-    with start_both(options, scratch) as servers:
-        found["filters"] = {server.name: subscribe_all(server) for server in servers}
-    found["growth"] = growth()
-    return found
+    with running(options, scratch) as server:
+        runs = [robust_bench(options.bench, "mqtt", arguments, server, options) for _ in range(options.rounds)]
+    with running(options, scratch) as server:
+        filters = subscribe_all(server)
+    return {"connect": runs, "filters": filters, "growth": growth()}
 
 
 def subscribe_all(server):
@@ -273,16 +219,16 @@ def subscribe_all(server):
     found = {"seconds": seconds, "bytes_per_filter": (server.rss() - before) / FILTERS}
     for client in clients:
         client.close()
-    log_progress(f"  {FILTERS:,} filters {server.name}: {seconds:.1f} s, {found['bytes_per_filter']:.0f} bytes each")
+    log_progress(f"  {FILTERS:,} filters: {seconds:.1f} s, {found['bytes_per_filter']:.0f} bytes each")
     return found
 
 
 def growth():
     """Measures the instructions and time of one match among a thousand and among a million filters."""
-    compare.require_program("valgrind", "valgrind")
+    require_program("valgrind", "valgrind")
     command = ["cargo", "build", "--release", "--locked", "-p", "model", "--example", "matching"]
-    compare.run(*command, cwd=ROOT, stdout=sys.stderr)
-    binary = compare.release_directory() / "examples" / "matching"
+    run(*command, cwd=ROOT, stdout=sys.stderr)
+    binary = release_directory() / "examples" / "matching"
     found = {}
     for filters in (1_000, FILTERS):
         # A run without matches gives the cost of building the index, which is subtracted.
@@ -296,7 +242,7 @@ def growth():
 
 def instructions_of(*command):
     """Returns the number of instructions that a command executes under Callgrind."""
-    done = compare.run(
+    done = run(
         "valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null", *command, capture_output=True, text=True
     )
     return collected(done.stderr)
@@ -305,7 +251,7 @@ def instructions_of(*command):
 def nanoseconds_of(*command):
     """Returns the run time of a command in nanoseconds."""
     began = time.monotonic_ns()
-    compare.run(*command)
+    run(*command)
     return time.monotonic_ns() - began
 
 
@@ -319,38 +265,25 @@ def collected(report):
 
 def retained(options, scratch):
     """Measures writing a million retained messages, wildcard subscriptions to them, and a restart."""
-    found = {}
-    directory = pathlib.Path(tempfile.mkdtemp(prefix="retained-", dir=scratch))
-    persistence = ["persistence true", f"persistence_location {directory}/", "autosave_interval 0"]
-    with start_both(options, scratch, theirs=persistence) as servers:
-        for server in servers:
-            before, began = server.rss(), time.monotonic()
-            client = Client(server.port, "writer")
-            payload = b"x" * 64
-            for group in range(RETAINED // 1000):
-                batch = (publish(f"retained/{group}/{at}", payload, retain=True) for at in range(1000))
-                client.socket.sendall(b"".join(batch))
-            client.flush()
-            seconds = time.monotonic() - began
-            one = found[server.name] = {
-                "seconds": seconds,
-                "bytes_each": (server.rss() - before) / RETAINED,
-                "first_ms": [],
-                "all_ms": [],
-            }
-            client.close()
-            for number in range(20):
-                first, last = time_retained_delivery(server, f"retained/{number * 37}/+")
-                one["first_ms"].append(first)
-                one["all_ms"].append(last)
-            log_progress(
-                f"  retained {server.name}: written in {seconds:.1f} s, first of a thousand after "
-                f"{statistics.median(one['first_ms']):.2f} ms"
-            )
-    for server in servers:
-        found[server.name]["restart_ms"] = statistics.median(restart(server) for _ in range(3))
-        log_progress(f"  restart {server.name}: {found[server.name]['restart_ms']:,.0f} ms")
+    with running(options, scratch) as server:
+        before, began = server.rss(), time.monotonic()
+        write_retained(server, RETAINED)
+        found = {"seconds": time.monotonic() - began, "bytes_each": (server.rss() - before) / RETAINED}
+        times = [time_retained_delivery(server, f"retained/{number * 37}/+") for number in range(20)]
+        found["first_ms"], found["all_ms"] = zip(*times)
+        found["restart_ms"] = statistics.median(restart(server) for _ in range(3))
+    log_progress(f"  retained: written in {found['seconds']:.1f} s, restart in {found['restart_ms']:,.0f} ms")
     return found
+
+
+def write_retained(server, count):
+    """Publishes retained messages to `retained/GROUP/NUMBER`, in groups of a thousand."""
+    client = Client(server.port, "writer")
+    for group in range(count // 1000):
+        batch = (publish(f"retained/{group}/{at}", b"x" * 64, retain=True) for at in range(1000))
+        client.socket.sendall(b"".join(batch))
+    client.flush()
+    client.close()
 
 
 def time_retained_delivery(server, pattern):
@@ -379,11 +312,8 @@ def restart(server):
 
 
 def offline(options, scratch):
-    """Publishes one message to a million offline subscribers.
-
-    Only robust-server is measured, because mosquitto takes hours to create that many sessions.
-    """
-    with start_both(options, scratch) as (server, _):
+    """Publishes one message to a million offline subscribers."""
+    with running(options, scratch) as server:
         before, began = server.rss(), time.monotonic()
         for first in range(0, OFFLINE, 500):
             create_sessions(server.port, range(first, first + 500))
@@ -492,9 +422,9 @@ class StalledSubscriber:
 def overload(options, scratch):
     """Measures memory and the latency of another client at twice the server's capacity, with stalled subscribers."""
     seconds = options.overload_minutes * 60
-    with start_both(options, scratch) as (server, _):
+    with running(options, scratch) as server:
         workload = "pairs --publishers 50"
-        saturated = compare.bench(options.bench, "mqtt", f"{workload} --window 50", server, options)
+        saturated = robust_bench(options.bench, "mqtt", f"{workload} --window 50", server, options)
         rate = saturated["traffic"]["published_per_second"]
         probe = Probe(server.port)
         probe.start()
@@ -554,83 +484,45 @@ def overload(options, scratch):
 # Reporting.
 
 
-def both_cells(runs, pick, form="{:,.0f}"):
-    """Formats the results of both servers as two table cells."""
-    return " | ".join(compare.spread(compare.values(runs[name], pick), form) for name in runs)
-
-
 def report(found):
     """Returns the text of the section."""
-    others = [f"{part} {commit}" for part, commit in found["commits"].items() if commit != found["commit"]]
-    commits = f"{found['commit']} ({', '.join(others)})" if others else found["commit"]
-    lines = [
-        ABOUT,
-        "",
-        f"- {found['date']}, commit {commits}, {found['rounds']} rounds of {found['seconds']:g} s",
-        f"- {found['mosquitto']}",
-    ]
+    lines = [ABOUT, ""]
+    lines += [f"- {part}: commit {found['commits'][part]}" for part in PARTS if part in found]
     verdicts = []
 
     def add_verdict(reached, description):
-        verdicts.append(f"- {compare.verdict(reached, description)}")
-
-    if "rates" in found:
-        lines += ["", "| case | robust-server /s | mosquitto /s | ratio per CPU second |", "|---|---|---|---|"]
-        for case in found["rates"]:
-            ours, theirs = case["runs"].values()
-            ratios = compare.ratios(ours, theirs, compare.per_cpu)
-            lines.append(
-                f"| {case['title']} | {both_cells(case['runs'], compare.rate)} | {compare.spread(ratios, '{:.2f}')} |"
-            )
-            if case["least"]:
-                median = statistics.median(ratios) if ratios else 0
-                add_verdict(
-                    median >= case["least"], f"{case['title']}: {median:.2f} times mosquitto (at least {case['least']})"
-                )
-            else:
-                for key, maximum in (("p50_us", 1), ("p999_us", 1.5)):
-                    pick = compare.latency(key)
-                    median = statistics.median(compare.ratios(ours, theirs, pick) or [float("inf")])
-                    lines.append(
-                        f"| {case['title']}, {key.replace('_us', '')} in µs | {both_cells(case['runs'], pick)} | |"
-                    )
-                    add_verdict(
-                        median <= maximum,
-                        f"{case['title']}, {key.replace('_us', '')}: {median:.2f} times mosquitto's (at most {maximum})",
-                    )
+        verdicts.append(f"- {verdict(reached, description)}")
 
     def each(run):
         return run["connections"]["bytes_per_connection"]
 
     if "connections" in found:
-        lines += ["", "| idle connection with one subscription | robust-server | mosquitto |", "|---|---|---|"]
+        lines += ["", "| idle connection with one subscription | robust-server |", "|---|---|"]
         for kind, runs in found["connections"].items():
             title, maximum = IDLE[kind]
-            lines.append(f"| {title} | {both_cells(runs, each)} |")
-            sizes = compare.values(runs["robust-server"], each)
+            sizes = values(runs, each)
+            lines.append(f"| {title} | {spread(sizes)} |")
             median = statistics.median(sizes or [float("inf")])
-            count = min(compare.values(runs["robust-server"], lambda one: one["connections"]["full"]), default=0)
+            count = min(values(runs, lambda one: one["connections"]["full"]), default=0)
             add_verdict(
                 median <= maximum,
                 f"idle connection, {title}: {median:,.0f} in {len(sizes)} rounds with {count:,} (at most {maximum:,})",
             )
     if "storms" in found:
-        storms, speed = found["storms"], lambda one: one["connections"]["connects_per_second"]
+        storms = found["storms"]
+        speeds = values(storms["connect"], lambda one: one["connections"]["connects_per_second"])
         lines += [
             "",
-            "| storm | robust-server | mosquitto |",
-            "|---|---|---|",
-            f"| {STORM:,} clients at once, connects/s | {both_cells(storms['connect'], speed)} |",
+            "| storm | robust-server |",
+            "|---|---|",
+            f"| {STORM:,} clients at once, connects/s | {spread(speeds)} |",
+            f"| {FILTERS:,} filters, seconds | {storms['filters']['seconds']:.1f} |",
+            f"| {FILTERS:,} filters, bytes each | {storms['filters']['bytes_per_filter']:,.0f} |",
         ]
-        for key, title, form in (("seconds", "seconds", "{:.1f}"), ("bytes_per_filter", "bytes each", "{:,.0f}")):
-            cells = " | ".join(form.format(one[key]) for one in storms["filters"].values())
-            lines.append(f"| {FILTERS:,} filters, {title} | {cells} |")
-        ratio = statistics.median(compare.ratios(*storms["connect"].values(), speed) or [0])
-        failed = sum("error" in one for one in storms["connect"]["robust-server"])
+        failed = len(storms["connect"]) - len(speeds)
         add_verdict(
-            ratio >= 1 and not failed,
-            f"{STORM:,} connects at once, with {BASE:,} clients already connected: {ratio:.2f} times mosquitto's rate (at least 1),"
-            f" {failed} rounds with failed connects",
+            not failed,
+            f"{STORM:,} connects at once, with {BASE:,} clients already connected: {failed} rounds with failed connects",
         )
         few, many = storms["growth"].values()
         times = many["instructions"] / few["instructions"]
@@ -641,20 +533,17 @@ def report(found):
             f" {times:.2f} times the instructions (at most {GROWTH_MAX})",
         )
     if "retained" in found:
-        by_server = found["retained"]
-        lines += ["", f"| {RETAINED:,} retained messages | robust-server | mosquitto |", "|---|---|---|"]
-        for title, pick in (
-            ("seconds to write them", lambda one: f"{one['seconds']:.1f}"),
-            ("bytes of memory each", lambda one: f"{one['bytes_each']:,.0f}"),
-            (
-                "ms to the first of 1,000 for a wildcard subscription",
-                lambda one: compare.spread(one["first_ms"], "{:.2f}"),
-            ),
-            ("ms to the last", lambda one: compare.spread(one["all_ms"], "{:.2f}")),
-            ("ms from start to the first message", lambda one: f"{one['restart_ms']:,.0f}"),
-        ):
-            lines.append(f"| {title} | {' | '.join(pick(one) for one in by_server.values())} |")
-        ours = by_server["robust-server"]
+        ours = found["retained"]
+        lines += [
+            "",
+            f"| {RETAINED:,} retained messages | robust-server |",
+            "|---|---|",
+            f"| seconds to write them | {ours['seconds']:.1f} |",
+            f"| bytes of memory each | {ours['bytes_each']:,.0f} |",
+            f"| ms to the first of 1,000 for a wildcard subscription | {spread(ours['first_ms'], '{:.2f}')} |",
+            f"| ms to the last | {spread(ours['all_ms'], '{:.2f}')} |",
+            f"| ms from start to the first message | {ours['restart_ms']:,.0f} |",
+        ]
         first = statistics.median(ours["first_ms"])
         add_verdict(first <= FIRST_MAX_MS, f"first retained message after {first:.2f} ms (at most {FIRST_MAX_MS})")
         add_verdict(
@@ -701,7 +590,7 @@ def report(found):
             ),
             (
                 "peak memory in each minute, MB",
-                " ".join(f"{maximum / compare.MEGABYTE:.0f}" for maximum in one["bytes_by_minute"]),
+                " ".join(f"{maximum / MEGABYTE:.0f}" for maximum in one["bytes_by_minute"]),
             ),
         ):
             lines.append(f"| {title} | {cell} |")
@@ -722,7 +611,6 @@ def report(found):
 
 
 PARTS = {
-    "rates": rates,
     "connections": connections,
     "storms": storms,
     "retained": retained,
@@ -733,7 +621,7 @@ PARTS = {
 
 def parse():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--threads", type=int, default=1, help="threads of the load generator")
     parser.add_argument("--connections", type=int, default=20_000)
@@ -741,11 +629,10 @@ def parse():
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--server", help="a robust-server binary, instead of building one")
     parser.add_argument("--bench", help="a robust-bench binary, instead of building one")
-    parser.add_argument("--keep", help="an earlier results file that supplies the parts that are not measured")
     parser.add_argument("--print", action="store_true", help="print the section, write no files")
     options = parser.parse_args()
-    compare.build(options)
-    compare.raise_descriptor_limit(options)
+    build(options)
+    options.connections = raise_descriptor_limit(options.connections)
     return options
 
 
@@ -756,15 +643,8 @@ def main():
         "date": now.strftime("%Y-%m-%d"),
         "commit": commit(),
         "machine": machine(),
-        "rounds": options.rounds,
-        "seconds": options.seconds,
-        "mosquitto": compare.versions(options.server)["mosquitto"],
     }
-    results = results_path(found, "mqtt")
-    earlier = {}
-    if results.exists() or options.keep:
-        earlier = json.loads((results if results.exists() else pathlib.Path(options.keep)).read_text())
-        earlier.setdefault("commits", {part: earlier["commit"] for part in PARTS if part in earlier})
+    earlier = {} if options.print else load_results("mqtt") or {}
     found = {"commits": {}, **earlier, **found}
     scratch = pathlib.Path(tempfile.mkdtemp(prefix="robustmq-bench-"))
     try:

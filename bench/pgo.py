@@ -18,8 +18,10 @@ import re
 import tempfile
 import time
 
-import compare
 import mqtt
+from environment import build, log_progress, output_of, require_program, run
+from loads import robust_bench
+from servers import start_robust
 
 ASYNC = {"ROBUST_SERVER_DEFAULT_STREAM_DURABILITY": "async"}
 KEY = "signing key for the training tokens"
@@ -59,13 +61,8 @@ def token():
 
 def train_recovery(binary, scratch, settings):
     """Writes 200,000 retained messages and restarts the server twice, to train recovery."""
-    server = compare.start_robust(binary, "mqtt", scratch, settings)
-    writer = mqtt.Client(server.port, "writer")
-    for group in range(200):
-        batch = (mqtt.publish(f"retained/{group}/{at}", b"x" * 64, retain=True) for at in range(1000))
-        writer.socket.sendall(b"".join(batch))
-    writer.flush()
-    writer.close()
+    server = start_robust(binary, "mqtt", scratch, settings)
+    mqtt.write_retained(server, 200_000)
     for _ in range(2):
         server.stop()
         server.start()
@@ -75,8 +72,8 @@ def train_recovery(binary, scratch, settings):
 
 def llvm_profdata():
     """Returns the llvm-profdata that matches the LLVM version of rustc."""
-    version = re.search(r"LLVM version: (\d+)", compare.output_of("rustc", "-vV")).group(1)
-    return compare.require_program(f"llvm-profdata-{version}", f"llvm-{version}")
+    version = re.search(r"LLVM version: (\d+)", output_of("rustc", "-vV")).group(1)
+    return require_program(f"llvm-profdata-{version}", f"llvm-{version}")
 
 
 def main():
@@ -88,24 +85,24 @@ def main():
     parser.add_argument("--output", required=True, type=pathlib.Path, help="the profile to write")
     options = parser.parse_args()
     tool = llvm_profdata()
-    compare.build(options)
+    build(options)
     os.environ["ROBUST_PASSWORD"] = token()
     # The load generator may be instrumented too. Its counts must not enter the profile.
     os.environ["LLVM_PROFILE_FILE"] = os.devnull
     with tempfile.TemporaryDirectory(prefix="profile-") as directory:
         scratch = pathlib.Path(directory)
         for protocol, arguments, settings in LOADS:
-            compare.log_progress(f"{protocol}: {arguments}")
+            log_progress(f"{protocol}: {arguments}")
             settings = dict(settings, LLVM_PROFILE_FILE=scratch / "%p.profraw")
-            server = compare.start_robust(options.server, protocol, scratch, settings)
-            result = compare.bench(options.bench, protocol, arguments, server, options)
+            server = start_robust(options.server, protocol, scratch, settings)
+            result = robust_bench(options.bench, protocol, arguments, server, options)
             server.stop()
             if "error" in result:
                 raise SystemExit(result["error"])
-        compare.log_progress("recovery of retained messages")
+        log_progress("recovery of retained messages")
         train_recovery(options.server, scratch, {"LLVM_PROFILE_FILE": scratch / "%p.profraw"})
-        compare.run(tool, "merge", "--sparse", "-o", options.output, *scratch.glob("*.profraw"))
-    compare.log_progress(f"wrote {options.output}: {options.output.stat().st_size / 1e6:.1f} MB")
+        run(tool, "merge", "--sparse", "-o", options.output, *scratch.glob("*.profraw"))
+    log_progress(f"wrote {options.output}: {options.output.stat().st_size / 1e6:.1f} MB")
 
 
 if __name__ == "__main__":

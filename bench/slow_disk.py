@@ -20,9 +20,11 @@ import subprocess
 import sys
 import tempfile
 
-import compare
-from environment import commit, machine, output_of
+from environment import build, commit, log_progress, machine, output_of, run
+from figures import brief, latency, per_cpu, rate, ratios, spread, values
+from loads import robust_bench
 from section import put_section, save_results
+from servers import start_robust
 
 SECTION = "Slow disks"
 
@@ -85,7 +87,7 @@ def build_shim(directory):
     source, library = directory / "slow.c", directory / "slow.so"
     source.write_text(SHIM)
     compiler = shutil.which("cc") or shutil.which("gcc") or sys.exit("no C compiler found: install cc or gcc")
-    compare.run(compiler, "-O2", "-Wall", "-shared", "-fPIC", "-o", library, source, "-ldl", "-pthread")
+    run(compiler, "-O2", "-Wall", "-shared", "-fPIC", "-o", library, source, "-ldl", "-pthread")
     return library
 
 
@@ -114,8 +116,7 @@ def measure(servers, options, shim, scratch):
                 for name, binary in order:
                     result = run_case(binary, case, delay, shim, options, scratch)
                     found[case[1]][name][str(delay)].append(result)
-                    brief = compare.brief(result)
-                    compare.log_progress(f"  round {number + 1} {case[1]} {delay:g} ms {name}: {brief}")
+                    log_progress(f"  round {number + 1} {case[1]} {delay:g} ms {name}: {brief(result)}")
     return found
 
 
@@ -125,10 +126,10 @@ def run_case(binary, case, delay, shim, options, scratch):
     directory = pathlib.Path(tempfile.mkdtemp(prefix="slow-", dir=scratch))
     slow = {"LD_PRELOAD": str(shim), "SLOW_DISK_US": str(int(delay * 1000))} if delay else {}
     with with_variables(**slow):
-        server = compare.start_robust(binary, protocol, directory)
+        server = start_robust(binary, protocol, directory)
     try:
         with contextlib.suppress(subprocess.TimeoutExpired):
-            result = compare.bench(options.bench, protocol, arguments, server, options)
+            result = robust_bench(options.bench, protocol, arguments, server, options)
             check_delay(result, case, delay)
             return result
         return {"error": "robust-bench timed out"}
@@ -162,34 +163,28 @@ def report(found, servers, options):
         "| case | fsync, ms | server | messages/s | messages per CPU s | p50 us | p99 us | lost |",
         "|---|---|---|---|---|---|---|---|",
     ]
-    ratios = []
+    ratio_rows = []
     for case in options.cases:
         runs_of = found["runs"][case[1]]
         for delay in options.delays:
             for name, _ in servers:
                 runs = runs_of[name][str(delay)]
-                columns = [
-                    compare.spread(compare.values(runs, pick))
-                    for pick in (compare.rate, compare.per_cpu, compare.latency("p50_us"), compare.latency("p99_us"))
-                ]
-                lost = sum(compare.values(runs, lambda one: one["traffic"]["lost"]))
+                columns = [spread(values(runs, pick)) for pick in (rate, per_cpu, latency("p50_us"), latency("p99_us"))]
+                lost = sum(values(runs, lambda one: one["traffic"]["lost"]))
                 cells = " | ".join(columns)
                 lines.append(f"| {case[2]} | {delay:g} | {name} | {cells} | {lost:,} |")
             if len(servers) == 2:
                 now, before = (runs_of[name][str(delay)] for name, _ in servers)
-                cells = " | ".join(
-                    compare.spread(compare.ratios(now, before, pick), "{:.2f}")
-                    for pick in (compare.rate, compare.per_cpu)
-                )
-                ratios.append(f"| {case[2]} | {delay:g} | {cells} |")
-    if ratios:
+                cells = " | ".join(spread(ratios(now, before, pick), "{:.2f}") for pick in (rate, per_cpu))
+                ratio_rows.append(f"| {case[2]} | {delay:g} | {cells} |")
+    if ratio_rows:
         lines += [
             "",
             "Ratio of *now* to *before*, computed per round:",
             "",
             "| case | fsync, ms | rate | per CPU second |",
             "|---|---|---|---|",
-            *ratios,
+            *ratio_rows,
         ]
     errors = sorted(
         {
@@ -224,7 +219,7 @@ def parse():
     options.cases = [case for case in CASES if case[0] in selected or case[1] in selected]
     if options.rounds < 1 or options.seconds <= 0 or not options.cases:
         parser.error("--rounds must be at least 1, --seconds must be above 0, and --only must name a case")
-    compare.build(options)
+    build(options)
     return options
 
 
@@ -252,7 +247,7 @@ def main():
     print(page)
     if not options.print:
         put_section(SECTION, page)
-        compare.log_progress(f"wrote docs/benchmarks.md and {save_results(found, 'slow-disk')}")
+        log_progress(f"wrote docs/benchmarks.md and {save_results(found, 'slow-disk')}")
     sys.exit(0 if succeeded else 1)
 
 

@@ -17,8 +17,7 @@ import subprocess
 import sys
 import tempfile
 
-from compare import log_progress
-from environment import ROOT, commit, machine
+from environment import ROOT, commit, log_progress, machine
 from section import put_section, save_results
 
 SECTION = "Storage engine"

@@ -69,17 +69,9 @@ if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
     stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
 fi
 
-# Go 1.21 and later download the toolchain that go.mod requires.
-go=go
-if [ "$(go env GOVERSION | sed -E 's/^go1\.([0-9]+).*/\1/')" -lt 21 ]; then
-    release=go$(sed -n 's/^go //p' "$clients/go/go.mod")
-    go="$CACHE/bin/$release"
-    if [ ! -x "$go" ]; then
-        GOBIN="$CACHE/bin" go install "golang.org/dl/$release@latest"
-        "$go" download >/dev/null 2>&1
-    fi
-fi
+scripts/install-peers.sh nats
 
+go=$(go_command)
 if ! stamped go "$clients"/go/go.mod "$clients"/go/go.sum "$clients"/go/*.go; then
     say "building the Go client"
     mkdir -p "$CACHE/bin"

@@ -53,3 +53,19 @@ stamp() {
     shift
     cat "$@" | sha256sum >"$CACHE/$name.stamp"
 }
+
+# go_command prints a go command that can build current modules. Go 1.21 and later download the
+# toolchain that a module requires.
+go_command() {
+    local release
+    if [ "$(go env GOVERSION | sed -E 's/^go1\.([0-9]+).*/\1/')" -ge 21 ]; then
+        echo go
+        return
+    fi
+    release=go$(sed -n 's/^go //p' tests/interop/clients/go/go.mod)
+    if [ ! -x "$CACHE/bin/$release" ]; then
+        GOBIN="$CACHE/bin" go install "golang.org/dl/$release@latest"
+        "$CACHE/bin/$release" download >/dev/null 2>&1
+    fi
+    echo "$CACHE/bin/$release"
+}

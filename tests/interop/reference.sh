@@ -7,16 +7,8 @@ set -euo pipefail
 cd "$(dirname "$0")"
 ../../scripts/install-clients.sh
 CACHE=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
-export PATH=$PATH:/usr/sbin:/usr/lib/rabbitmq/bin
-
-for package in mosquitto rabbitmq-server; do
-    command -v "$package" >/dev/null || {
-        echo "missing: $package (a Debian package)" >&2
-        exit 1
-    }
-done
-[ -x "$CACHE/bin/nats-server" ] ||
-    GOBIN=$CACHE/bin go install github.com/nats-io/nats-server/v2@v2.15.2
+../../scripts/install-peers.sh mosquitto nats-server rabbitmq
+conda=$CACHE/peers/conda
 
 scratch=$(mktemp -d)
 started=()
@@ -47,7 +39,7 @@ listener 18830 127.0.0.1
 allow_anonymous true
 max_queued_messages 0
 EOF
-background mosquitto mosquitto -c "$scratch/mosquitto.conf"
+background mosquitto "$conda/sbin/mosquitto" -c "$scratch/mosquitto.conf"
 
 background nats "$CACHE/bin/nats-server" -a 127.0.0.1 -p 14222
 
@@ -55,11 +47,10 @@ mkdir -p "$scratch/rabbit"
 cat >"$scratch/rabbitmq.conf" <<EOF
 listeners.tcp.1 = 127.0.0.1:15672
 EOF
-server=$(printf "%s\n" /usr/lib/rabbitmq/lib/rabbitmq_server-*/sbin/rabbitmq-server | tail -n 1)
-background rabbitmq env RABBITMQ_NODENAME=reference@localhost RABBITMQ_DIST_PORT=25699 \
-    ERL_EPMD_PORT=24369 RABBITMQ_CONFIG_FILE="$scratch/rabbitmq" HOME="$scratch/rabbit" \
-    RABBITMQ_MNESIA_BASE="$scratch/rabbit" RABBITMQ_LOG_BASE="$scratch/rabbit" \
-    RABBITMQ_ENABLED_PLUGINS_FILE="$scratch/rabbit/plugins" "$server"
+background rabbitmq env PATH="$conda/bin:$PATH" RABBITMQ_NODENAME=reference@localhost \
+    RABBITMQ_DIST_PORT=25699 ERL_EPMD_PORT=24369 RABBITMQ_CONFIG_FILE="$scratch/rabbitmq" \
+    HOME="$scratch/rabbit" RABBITMQ_MNESIA_BASE="$scratch/rabbit" RABBITMQ_LOG_BASE="$scratch/rabbit" \
+    RABBITMQ_ENABLED_PLUGINS_FILE="$scratch/rabbit/plugins" "$conda/lib/rabbitmq/sbin/rabbitmq-server"
 
 cat >"$scratch/kafka.properties" <<EOF
 process.roles=broker,controller

@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# Installs other brokers and their load generators into $ROBUSTMQ_CACHE, for benchmarks and reference runs.
+#
+#   install-peers.sh NAME...
+#
+#   nats-server, nats     bin/nats-server and the CLI bin/nats, from their Go modules
+#   kafka, perftest       jars in peers/kafka and peers/perftest, from Maven Central
+#   mosquitto, rabbitmq   peers/conda, from conda-forge (needs micromamba, mamba or conda)
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/packages.sh
+CACHE=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
+mkdir -p "$CACHE/bin" "$CACHE/peers"
+exec 9>"$CACHE/peers.lock"
+flock 9
+
+# from_go NAME PACKAGE@VERSION
+from_go() {
+    if stamped "$1" <(echo "$2") && [ -x "$CACHE/bin/$1" ]; then return; fi
+    say "building $2"
+    packages_for go:golang-go
+    GOBIN=$CACHE/bin "$(go_command)" install "$2" </dev/null
+    stamp "$1" <(echo "$2")
+}
+
+# from_maven NAME POM
+from_maven() {
+    packages_for java:default-jre-headless
+    if stamped "$1" "$2"; then return; fi
+    say "installing $1"
+    packages_for mvn:maven
+    rm -rf "$CACHE/peers/$1"
+    mvn -B -q -Dstyle.color=never -f "$2" dependency:copy-dependencies \
+        -DincludeScope=runtime -DoutputDirectory="$CACHE/peers/$1" </dev/null >&2
+    stamp "$1" "$2"
+}
+
+# from_conda PACKAGE=VERSION... Debian's packages of these brokers are several releases old.
+from_conda() {
+    local conda
+    if stamped conda <(echo "$@"); then return; fi
+    conda=$(command -v micromamba mamba conda | head -n 1) || true
+    if [ -z "$conda" ]; then
+        say "cannot install $*: install micromamba, mamba or conda, and run this command again"
+        return 1
+    fi
+    say "installing $*"
+    rm -rf "$CACHE/peers/conda"
+    "$conda" create -q -y -p "$CACHE/peers/conda" --override-channels -c conda-forge "$@" </dev/null >&2
+    stamp conda <(echo "$@")
+}
+
+for name in "$@"; do
+    case $name in
+    nats-server) from_go nats-server github.com/nats-io/nats-server/v2@v2.15.2 ;;
+    nats) from_go nats github.com/nats-io/natscli/nats@v0.5.1 ;;
+    kafka) from_maven kafka tests/interop/clients/java/pom.xml ;;
+    perftest) from_maven perftest bench/perftest/pom.xml ;;
+    mosquitto | rabbitmq) from_conda mosquitto=2.0.20 rabbitmq-server=4.2.5 ;;
+    *)
+        say "unknown program $name: see the comment at the top of $0"
+        exit 2
+        ;;
+    esac
+done
