@@ -22,7 +22,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
-FULL_STEPS := lint-full interop-auth build interop-release crash-test site fuzz packages edge
+FULL_STEPS := lint-full interop-auth build interop-release natsgo crash-test site fuzz packages edge
 
 .PHONY: help run test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -89,6 +89,10 @@ interop-auth: test-build clients ## the protocol tests with authenticated client
 
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
+
+natsgo: build ## run the test suites of nats.go (PYTEST_ARGS="-k jetstream")
+	@scripts/install-clients.sh natsgo
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/natsgo -n $(PYTEST_WORKERS) $(PYTEST_ARGS)
 
 console-test: test-build clients ## test the console in Chromium (PLAYWRIGHT_ARGS="-g login")
 	$(WITH_TEST_BUILD) scripts/console.sh browser test -- $(PLAYWRIGHT_ARGS)

@@ -4,6 +4,7 @@
 #   install-clients.sh try     the mosquitto and Python clients that the README uses
 #   install-clients.sh         also the clients and linters of `make test`
 #   install-clients.sh docs    also mdBook and the Go dependencies of the documentation's examples
+#   install-clients.sh natsgo  also the test suites of nats.go
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -88,6 +89,22 @@ if ! stamped rust "$clients"/rust/Cargo.* "$clients"/rust/src/*; then
     mkdir -p "$CACHE/bin"
     cp "$CACHE/rust-client/debug/mqtt-rust-client" "$CACHE/bin/"
     stamp rust "$clients"/rust/Cargo.* "$clients"/rust/src/*
+fi
+
+if [ "$only" = natsgo ] && ! stamped natsgo tests/natsgo/tester/*; then
+    say "building the test suites of nats.go"
+    mkdir -p "$CACHE/natsgo"
+    (
+        cd tests/natsgo/tester
+        module=github.com/nats-io/nats.go
+        "$go" build -o "$CACHE/natsgo/tester" .
+        for suite in core:test micro:micro/test jetstream:jetstream/test; do
+            "$go" test -c -vet=off -o "$CACHE/natsgo/${suite%:*}" "$module/${suite#*:}"
+        done
+        # The tests read their certificates and other files from the source directory.
+        ln -sfn "$("$go" list -m -f '{{.Dir}}' "$module")" "$CACHE/natsgo/source"
+    ) </dev/null
+    stamp natsgo tests/natsgo/tester/*
 fi
 
 [ "$only" = docs ] || exit 0

@@ -1,0 +1,6 @@
+"""Command-line options."""
+
+
+def pytest_addoption(parser):
+    parser.addoption("--reference", action="store_true", help="test nats-server instead, and expect no failures")
+    parser.addoption("--seconds", type=int, default=120, help="time limit of each Go test")
