@@ -11,7 +11,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::context::Context;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::context::ids::SessionId;
-use crate::will::Will;
+use crate::will::{Will, WillRow};
 
 /// Maximum total size of delayed messages, in bytes and as a percentage of the memory budget. They
 /// are table rows, which the engine keeps in memory.
@@ -46,7 +46,7 @@ impl DelayedMessages {
         id: SessionId,
         will: &Will,
     ) -> Result<(Op, Deadline), RequestError> {
-        let row = will.row(id, true, authorizer).ok_or(RequestError::InvalidName)?;
+        let row = will.delayed_row(id, authorizer).ok_or(RequestError::InvalidName)?;
         let Op::Put { value, .. } = &row else { return Err(RequestError::InvalidName) };
         let limit = cx.budget().share(SHARE, BYTES_MAX);
         if self.bytes + value.len() > limit {
@@ -61,8 +61,10 @@ impl DelayedMessages {
     pub(crate) fn take_due(&mut self, engine: &dyn Engine, due: Deadline) -> Option<Will> {
         let row = Will::find(engine, SessionId(due.object))?;
         let length = row.len();
-        let (will, is_delayed) = Will::read(row)?;
-        if !is_delayed || will.at_ms != due.at_ms || !self.fired.insert(SessionId(due.object)) {
+        let WillRow::DelayedMessage(will) = WillRow::read(SessionId(due.object), row)? else {
+            return None;
+        };
+        if will.at_ms != due.at_ms || !self.fired.insert(SessionId(due.object)) {
             return None;
         }
         self.bytes = self.bytes.saturating_sub(length);

@@ -20,6 +20,7 @@ use crate::publish_order::WriteTicket;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::{Route, count_receivers};
+use crate::will::WillClient;
 
 /// A write of cursors and settlements that is in flight.
 #[derive(Debug)]
@@ -150,8 +151,9 @@ pub(crate) struct PublishOptions {
     pub(crate) sequence: u64,
     /// The publish was blocked and is being retried.
     pub(crate) was_blocked: bool,
-    /// The session whose will this is. The will's row is removed in the same write.
+    /// The id of the row of this will or delayed message. It is removed in the same write.
     pub(crate) will_of: Option<SessionId>,
+    pub(crate) will_client: Option<WillClient>,
     /// The principal of a will.
     pub(crate) principal: Option<Arc<Principal>>,
 }

@@ -47,7 +47,7 @@ use crate::context::tables::session_cursor_name;
 use crate::context::timers::add_ms;
 use crate::routing::router::matched;
 use crate::streams::commits::CommitOffsets;
-use crate::will::{DueWill, Will};
+use crate::will::{DueWill, SessionWill};
 
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -69,8 +69,8 @@ pub(crate) struct Session {
     handover: Option<Box<(u64, Handover)>>,
     /// The engine time at which the session expires unless a client attaches first.
     expires_ms: Option<NonZero<i64>>,
-    /// The will that is published unless a client attaches first.
-    will: Option<Box<Will>>,
+    /// The will of the current or the previous connection.
+    will: Option<Box<SessionWill>>,
     /// The session has been durable at some point, so it can have rows.
     persisted: bool,
     /// An administrator deleted the session. It ends when its connection detaches, regardless of
@@ -104,6 +104,11 @@ impl Session {
         self.window
     }
 
+    /// Returns `true` if the connection has received its attach reply.
+    pub(crate) fn is_attached(&self) -> bool {
+        self.attached
+    }
+
     /// Starts the expiry interval when the connection detaches.
     pub(crate) fn start_expiry(&mut self, clock_ms: i64) {
         self.expires_ms = match self.expiry {
@@ -126,7 +131,7 @@ impl Session {
     pub(crate) fn deadlines(&self, id: SessionId) -> impl Iterator<Item = Deadline> {
         let of = move |kind| move |at_ms| Deadline { at_ms, kind, object: id.0 };
         let end = self.expires_ms().map(of(DeadlineKind::SessionEnd));
-        let will = self.will.as_ref().map(|will| will.at_ms).map(of(DeadlineKind::Will));
+        let will = self.will.as_deref().and_then(SessionWill::timer_ms).map(of(DeadlineKind::Will));
         end.into_iter().chain(will)
     }
 
@@ -407,7 +412,7 @@ impl Sessions {
         self.next = self.next.max(id.0);
     }
 
-    /// Allocates a session id for a delayed message.
+    /// Allocates an id for a session, a will or a delayed message.
     pub(crate) fn allocate_id(&mut self) -> SessionId {
         self.next += 1;
         SessionId(self.next)

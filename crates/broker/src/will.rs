@@ -1,20 +1,26 @@
-//! The row format of wills and delayed messages. The will of an offline session is stored, so that
-//! the will and its delay survive a crash.
+//! Wills and delayed messages, and their row format. A will is stored when its client connects, so
+//! that it survives a crash (ADR 47).
 //!
 //! ```text
-//! key = [session: u64 BE]
+//! key = [id: u64 BE]
 //! row = [due time: number, ms of the engine's clock][flags: retain, delayed message]
 //!       [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
-//!       [optional publish delay after the due time: number, ms]
+//! then, for a will:
+//!       [publish delay after the due time: number, ms][session id: number][session name]
+//!       [will delay: optional number, ms; present until the due time is known]
 //! ```
 //!
-//! The row is written together with the session's row and is removed in the write that stores the
-//! message, so a crash neither loses nor repeats the will. A message that is not stored is
-//! delivered before its row is removed.
+//! Each will has an id of its own, so the will of a session's next connection does not replace one
+//! that is being published. In the rows of older versions, the id is that of the session and the
+//! fields after the publish delay are missing.
+//!
+//! The row is removed in the write that stores the message, so a crash neither loses nor repeats the
+//! will. A message that is not stored is delivered before its row is removed.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meta::row::{Reader, Writer};
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::Publish;
@@ -25,6 +31,7 @@ use crate::auth::principal::Principal;
 use crate::context::ids::SessionId;
 use crate::context::message::record_of;
 use crate::context::tables::{session_cursor_name, table};
+use crate::context::timers::add_ms;
 
 /// A will that is due.
 #[derive(Debug)]
@@ -32,11 +39,119 @@ pub(crate) struct DueWill {
     pub(crate) publish: Publish,
     /// The principal of the client that set the will.
     pub(crate) principal: Option<Arc<Principal>>,
-    /// The session id of the will's row, which is removed when the will is published.
-    pub(crate) session: Option<SessionId>,
+    /// The id of the will's row, which is removed when the will is published.
+    pub(crate) row: Option<SessionId>,
+    /// `None` for a delayed message.
+    pub(crate) client: Option<WillClient>,
 }
 
-/// A will that is not yet due.
+/// The client of a will. The will is routed like one of its own messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WillClient {
+    pub(crate) session: SessionId,
+    /// The hash of the session name, which selects a partition.
+    pub(crate) hash: u64,
+}
+
+/// The will of a session.
+#[derive(Debug)]
+pub(crate) struct SessionWill {
+    /// The message. Its `at_ms` is the time of its timer, which after a crash can be later than
+    /// the due time.
+    pub(crate) will: Will,
+    /// The id of the row, or `None` if the will is only in memory.
+    pub(crate) row: Option<SessionId>,
+    pub(crate) state: WillState,
+}
+
+/// Whether the due time of a will is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WillState {
+    /// The client is connected. The expiry of the message is still relative.
+    Connected { delay_ms: u64 },
+    /// The connection has ended. From `due_ms` on the engine's clock, the will cannot be cancelled.
+    Scheduled { due_ms: i64 },
+}
+
+impl SessionWill {
+    /// Estimates the memory of the will in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let publish = &self.will.publish;
+        size_of::<Self>() + publish.to.memory() + publish.record.memory()
+    }
+
+    /// Returns the time of the will's timer, or `None` while its client is connected.
+    pub(crate) fn timer_ms(&self) -> Option<i64> {
+        matches!(self.state, WillState::Scheduled { .. }).then_some(self.will.at_ms)
+    }
+
+    /// Returns the will delay in milliseconds while the client is connected.
+    pub(crate) fn delay_ms(&self) -> Option<u64> {
+        match self.state {
+            WillState::Connected { delay_ms } => Some(delay_ms),
+            WillState::Scheduled { .. } => None,
+        }
+    }
+
+    /// Makes the will due in `delay_ms`, and sets its timer to fire in `timer_ms`.
+    pub(crate) fn schedule(
+        &mut self,
+        (clock_ms, unix_ms): (i64, i64),
+        delay_ms: u64,
+        timer_ms: u64,
+    ) {
+        self.state = WillState::Scheduled { due_ms: add_ms(clock_ms, delay_ms) };
+        self.will.at_ms = add_ms(clock_ms, timer_ms);
+        let properties = self.will.publish.record.properties.as_mut();
+        if let Some(expiry) = properties.and_then(|all| all.expires_at_ms.as_mut()) {
+            *expiry = expiry.saturating_add(add_ms(unix_ms, timer_ms));
+        }
+    }
+
+    /// Returns the operation that stores the will, if it has a row.
+    pub(crate) fn put_op(
+        &self,
+        (session, name): (SessionId, &[u8]),
+        authorizer: &Authorizer,
+    ) -> Option<Op> {
+        let key = session_cursor_name(self.row?);
+        let row = self.will.encode(false, authorizer)?.number(self.will.publish.delay_ms);
+        let value = row.number(session.0).bytes(name).optional_number(self.delay_ms()).finish();
+        Some(Op::Put { table: table::WILLS, key, value })
+    }
+}
+
+/// A decoded row of the table of wills.
+#[derive(Debug)]
+pub(crate) enum WillRow {
+    DelayedMessage(Will),
+    Will { will: SessionWill, session: SessionId, name: Option<Bytes> },
+}
+
+impl WillRow {
+    /// Decodes the row with this id.
+    pub(crate) fn read(id: SessionId, value: Bytes) -> Option<Self> {
+        let mut row = Reader::new(value).ok()?;
+        let (mut will, is_delayed) = Will::decode(&mut row)?;
+        if is_delayed {
+            return Some(Self::DelayedMessage(will));
+        }
+        if !row.is_done() {
+            will.publish.delay_ms = row.number().ok()?;
+        }
+        let (mut session, mut name, mut delay_ms) = (id, None, None);
+        if !row.is_done() {
+            session = SessionId(row.number().ok()?);
+            name = Some(row.bytes().ok()?);
+            delay_ms = row.optional_number().ok()?;
+        }
+        let scheduled = WillState::Scheduled { due_ms: will.at_ms };
+        let state = delay_ms.map_or(scheduled, |delay_ms| WillState::Connected { delay_ms });
+        Some(Self::Will { will: SessionWill { will, row: Some(id), state }, session, name })
+    }
+}
+
+/// A will or delayed message that is not yet due.
 #[derive(Debug)]
 pub(crate) struct Will {
     pub(crate) publish: Publish,
@@ -46,23 +161,17 @@ pub(crate) struct Will {
 }
 
 impl Will {
-    /// Estimates the memory of the will in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>() + self.publish.to.memory() + self.publish.record.memory()
+    /// Returns the operation that stores a delayed message. Its due time includes its delay.
+    pub(crate) fn delayed_row(&self, id: SessionId, authorizer: &Authorizer) -> Option<Op> {
+        let value = self.encode(true, authorizer)?.finish();
+        Some(Op::Put { table: table::WILLS, key: session_cursor_name(id), value })
     }
 
-    /// Returns the operation that stores the will. The flag marks a delayed message, which has no
-    /// session.
-    pub(crate) fn row(
-        &self,
-        id: SessionId,
-        is_delayed: bool,
-        authorizer: &Authorizer,
-    ) -> Option<Op> {
+    fn encode(&self, is_delayed: bool, authorizer: &Authorizer) -> Option<Writer> {
         let Self { publish: will, principal, at_ms } = self;
         // Only subject addresses can be stored.
         let Address::Subject(exchange, subject) = &will.to else { return None };
-        let mut row = meta::row::Writer::default()
+        let row = Writer::default()
             .number(at_ms.cast_unsigned())
             .flags(&[will.record.retain, is_delayed])
             .bytes(exchange.name().unwrap_or_default().as_bytes())
@@ -70,11 +179,7 @@ impl Will {
             .number(will.record.timestamp_ms.cast_unsigned())
             .bytes(&storage::record::encode(&will.to, &will.record))
             .bytes(&authorizer.encode_principal(principal));
-        // The due time of a delayed message already includes its delay.
-        if !is_delayed && will.delay_ms > 0 {
-            row = row.number(will.delay_ms);
-        }
-        Some(Op::Put { table: table::WILLS, key: session_cursor_name(id), value: row.finish() })
+        Some(row)
     }
 
     /// Reads the row with this id.
@@ -82,9 +187,8 @@ impl Will {
         engine.get(table::WILLS, &session_cursor_name(id))
     }
 
-    /// Decodes a row. The flag is `true` for a delayed message.
-    pub(crate) fn read(value: Bytes) -> Option<(Self, bool)> {
-        let mut row = meta::row::Reader::new(value).ok()?;
+    /// Decodes the fields that all rows have. The flag is `true` for a delayed message.
+    fn decode(row: &mut Reader) -> Option<(Self, bool)> {
         let at_ms = row.number().ok()?.cast_signed();
         let [retain, is_delayed] = row.flags().ok()?;
         let exchange = row.bytes().ok()?;
@@ -101,14 +205,12 @@ impl Will {
             true => None,
             false => Some(Arc::new(Principal::decode(encoded)?)),
         };
-        let delay_ms = if row.is_done() { 0 } else { row.number().ok()? };
-        let publish =
-            Publish { delay_ms, ..Publish::new(Address::Subject(exchange, subject), record) };
+        let publish = Publish::new(Address::Subject(exchange, subject), record);
         Some((Self { publish, principal, at_ms }, is_delayed))
     }
 }
 
 /// Returns the operation that removes the row of a will.
-pub(crate) fn remove_will_op(session: SessionId) -> Op {
-    Op::Remove { table: table::WILLS, key: session_cursor_name(session) }
+pub(crate) fn remove_will_op(row: SessionId) -> Op {
+    Op::Remove { table: table::WILLS, key: session_cursor_name(row) }
 }

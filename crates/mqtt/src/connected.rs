@@ -23,7 +23,9 @@ use crate::stream_subscription::{
 };
 use crate::subscribe::{self, PendingSubAcks, SubscribeContext};
 use crate::subscriptions::{DeliveryOptions, GrantedOptions, ParsedFilter, Subscriptions};
-use crate::will::Will;
+
+/// The id of the request that detaches the session and discards the will.
+pub(crate) const DETACH_REQUEST: RequestId = RequestKind::Attach.request_id(1);
 
 const STATE_WRITE_FAILED: &str = "failed to persist session state";
 
@@ -33,7 +35,7 @@ pub(crate) struct Connected {
     writer: PacketWriter,
     pub(crate) keep_alive: KeepAlive,
     expiry: Expiry,
-    will: Option<Box<Will>>,
+    will: WillState,
     subscriptions: Subscriptions,
     /// Present while a SUBACK or UNSUBACK is pending.
     pending_subacks: Option<Box<PendingSubAcks>>,
@@ -48,13 +50,22 @@ pub(crate) struct Connected {
     streams: StreamSubscriptions,
 }
 
+/// The state of the will that the broker keeps for a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WillState {
+    Absent,
+    Present,
+    /// The client has sent a normal DISCONNECT.
+    Discarded,
+}
+
 /// The settings negotiated by CONNECT.
 #[derive(Debug)]
 pub(crate) struct Negotiated {
     pub(crate) writer: PacketWriter,
     pub(crate) keep_alive_secs: u16,
     pub(crate) expiry: Expiry,
-    pub(crate) will: Option<Box<Will>>,
+    pub(crate) will: WillState,
     /// Maximum number of QoS 1 and 2 messages in flight to the client.
     pub(crate) window: u16,
     /// The client's Topic Alias Maximum.
@@ -286,8 +297,8 @@ impl Connected {
             }
             self.expiry = expiry_of(secs);
         }
-        if disconnect.code == ReasonCode::Success {
-            self.will = None;
+        if disconnect.code == ReasonCode::Success && self.will == WillState::Present {
+            self.will = WillState::Discarded;
         }
         Err(DisconnectCause::Close(Close::Done))
     }
@@ -530,11 +541,10 @@ impl Connected {
         }
     }
 
-    /// Returns the approximate size in bytes of the will, the topic aliases and the messages in
-    /// flight. The broker accounts for the subscriptions.
+    /// Returns the approximate size in bytes of the topic aliases and the messages in flight. The
+    /// broker accounts for the subscriptions and the will.
     pub(crate) fn memory(&self) -> usize {
-        self.will.as_ref().map_or(0, |will| will.memory())
-            + self.inbound.as_ref().map_or(0, |inbound| inbound.memory())
+        self.inbound.as_ref().map_or(0, |inbound| inbound.memory())
             + self.outbound.as_ref().map_or(0, |outbound| outbound.memory())
     }
 
@@ -560,26 +570,14 @@ impl Connected {
         Err(DisconnectCause::Close(Close::Timeout))
     }
 
-    /// Publishes or schedules the will, and detaches the session with the state for its next
-    /// connection.
+    /// Returns `true` if the client has discarded its will with a normal DISCONNECT.
+    pub(crate) fn has_discarded_will(&self) -> bool {
+        self.will == WillState::Discarded
+    }
+
+    /// Detaches the session with the state for its next connection. If the will is discarded, the
+    /// broker replies to [`DETACH_REQUEST`].
     pub(crate) fn end(&mut self, cx: &mut Context<'_>) {
-        let unix_ms = cx.now.unix_ms;
-        let mut delayed_will = None;
-        if let Some(will) = self.will.take() {
-            let delay_ms = will.delay_ms();
-            if delay_ms == 0 || !self.durable() {
-                cx.out.send_oneway(Request::Publish(will.publish(0, unix_ms)));
-            } else {
-                // The will is published when the session expires, if that is earlier
-                // [MQTT-3.1.2-8].
-                let delay_ms = match self.expiry {
-                    Expiry::After(expiry_ms) => delay_ms.min(expiry_ms),
-                    Expiry::Never => delay_ms,
-                };
-                let publish = will.publish(delay_ms, unix_ms);
-                delayed_will = Some(Box::new(protocol::Will { delay_ms, publish }));
-            }
-        }
         if let Some(outbound) = &self.outbound {
             outbound.forget_unsent(cx);
         }
@@ -594,12 +592,13 @@ impl Connected {
             let bytes = state.memory();
             Handover(Box::new(state), bytes)
         });
-        cx.out.send_oneway(Request::DetachSession(DetachSession {
-            expiry: Some(self.expiry),
-            will: delayed_will,
-            handover,
-            keep,
-        }));
+        let (expiry, discard_will) = (Some(self.expiry), self.has_discarded_will());
+        let detach = Request::DetachSession(DetachSession { expiry, discard_will, handover, keep });
+        if discard_will {
+            cx.out.send_request(DETACH_REQUEST, detach);
+        } else {
+            cx.out.send_oneway(detach);
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use protocol::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RequestKind {
-    /// Authenticates the client or attaches the session.
+    /// Authenticates the client, or attaches or detaches the session.
     Attach = 1,
     /// An inbound PUBLISH: its sequence number in the acknowledgement queue.
     Publish = 2,

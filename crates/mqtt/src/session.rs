@@ -6,6 +6,8 @@
 //!   |                           '-----------'                                       |
 //!   '------------------- rejected, malformed or timed out --------------------------'
 //! ```
+//!
+//! A DISCONNECT that discards a will leads to `Detaching` first.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,11 +21,11 @@ use mqtt_codec::{
 };
 use protocol::{
     AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox,
-    Peer, Reply, Request, Secret, Seed,
+    Peer, Reply, Request, Secret, Seed, Will,
 };
 
 use crate::client_events::ClientHooks;
-use crate::connected::{Connected, Negotiated, expiry_of};
+use crate::connected::{Connected, DETACH_REQUEST, Negotiated, WillState, expiry_of};
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
 use crate::error::{ErrorClass, auth_failure};
@@ -31,10 +33,13 @@ use crate::inbound::{RECEIVE_MAXIMUM, TOPIC_ALIAS_MAXIMUM};
 use crate::outbound::WINDOW_MAX;
 use crate::rewrite::RewriteRules;
 use crate::subscribe;
-use crate::will::Will;
+use crate::will;
 
 /// Maximum time from the accept until the session is attached.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum time from a DISCONNECT until the server closes the connection.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Allowance for the topic and properties on top of the maximum payload size.
 const HEAD_BYTES_MAX: usize = 64 * 1024 + 4096;
@@ -61,6 +66,9 @@ enum State {
     /// Authenticating or attaching the session, which may wait for a previous connection to detach.
     Attaching(Box<Attaching>),
     Connected(Box<Connected>),
+    /// The connection stays open until the removal of its will is durable, or until the deadline. A
+    /// client that sees it close therefore knows that a crash cannot publish the will.
+    Detaching(Box<Instant>),
     Ended,
 }
 
@@ -78,6 +86,8 @@ struct AwaitingConnect {
 struct Attaching {
     deadline: Instant,
     negotiated: Negotiated,
+    /// The will, until it is sent to the broker.
+    will: Option<Box<Will>>,
     clean: bool,
     /// The session's name: the client identifier.
     name: Bytes,
@@ -152,7 +162,10 @@ impl Session {
             Input::Reply(token, reply) => match &mut self.state {
                 State::Attaching(_) => self.on_handshake_reply(reply, cx),
                 State::Connected(connected) => connected.reply(token, reply, &self.node.limits, cx),
-                State::AwaitingConnect(_) | State::Ended => Ok(()),
+                State::Detaching(_) if token == DETACH_REQUEST => {
+                    Err(DisconnectCause::Close(Close::Done))
+                }
+                State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => Ok(()),
             },
             Input::Deliveries(deliveries) => {
                 if let State::Connected(connected) = &mut self.state {
@@ -178,6 +191,9 @@ impl Session {
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
         let wire = self.wire_limits();
+        if let State::Detaching(_) = self.state {
+            buffer.clear();
+        }
         if let State::AwaitingConnect(awaiting) = &self.state {
             let awaiting = **awaiting;
             let level = level_of(buffer);
@@ -241,7 +257,7 @@ impl Session {
             let reason = "client identifier is required";
             return Err(reject(writer, ReasonCode::ClientIdentifierNotValid, reason, cx));
         }
-        let will = match connect.will.as_deref().map(Will::new).transpose() {
+        let will = match connect.will.as_deref().map(will::convert).transpose() {
             Ok(will) => will.flatten().map(Box::new),
             Err((code, reason)) => return Err(reject(writer, code, reason, cx)),
         };
@@ -273,7 +289,7 @@ impl Session {
             writer,
             keep_alive_secs,
             expiry: expiry_at(connect, props),
-            will,
+            will: if will.is_some() { WillState::Present } else { WillState::Absent },
             window: props.receive_maximum.map_or(WINDOW_MAX, |max| max.get().min(WINDOW_MAX)),
             topic_alias_maximum: props.topic_alias_maximum.unwrap_or(0),
             enhanced_auth,
@@ -282,6 +298,7 @@ impl Session {
         let mut attaching = Box::new(Attaching {
             deadline,
             negotiated,
+            will,
             clean,
             name,
             user: Bytes::new(),
@@ -426,7 +443,7 @@ impl Session {
             State::Attaching(attaching) => {
                 reject(attaching.negotiated.writer, ReasonCode::ServerUnavailable, reason, cx);
             }
-            State::AwaitingConnect(_) | State::Ended => {}
+            State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => {}
         }
         self.end(cx);
         Err(DisconnectCause::Close(close))
@@ -444,7 +461,13 @@ impl Session {
                 Err(reject(writer, ReasonCode::ServerUnavailable, reason, cx))
             }
             State::Connected(connected) => connected.timeout(cx),
-            State::AwaitingConnect(_) | State::Attaching(_) | State::Ended => Ok(()),
+            State::Detaching(deadline) if now >= **deadline => {
+                Err(DisconnectCause::Close(Close::Done))
+            }
+            State::AwaitingConnect(_)
+            | State::Attaching(_)
+            | State::Detaching(_)
+            | State::Ended => Ok(()),
         }
     }
 
@@ -465,7 +488,7 @@ impl Session {
                 let code = if is_valid { code } else { ReasonCode::ProtocolError };
                 reject(attaching.negotiated.writer, code, reason, cx);
             }
-            State::AwaitingConnect(_) | State::Ended => {}
+            State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => {}
         };
         match cause {
             DisconnectCause::Close(close) => close,
@@ -560,7 +583,8 @@ impl Attaching {
         self.step = HandshakeStep::Attach;
         let Negotiated { expiry, window, .. } = self.negotiated;
         let name = self.name.clone();
-        let attach = AttachSession { name, clean: self.clean, expiry, window: u32::from(window) };
+        let (clean, will) = (self.clean, self.will.take());
+        let attach = AttachSession { name, clean, expiry, window: u32::from(window), will };
         cx.out.send_request(RequestKind::Attach.request_id(0), Request::AttachSession(attach));
     }
 }
@@ -638,6 +662,11 @@ impl protocol::Session for Session {
         if let (Err(close), Some(hooks)) = (&result, &mut self.hooks) {
             hooks.set_close_reason(close);
         }
+        if matches!(&self.state, State::Connected(connected) if connected.has_discarded_will()) {
+            self.end(&mut cx);
+            self.state = State::Detaching(Box::new(now.instant + DETACH_TIMEOUT));
+            result = Ok(());
+        }
         cx.finish();
         if matches!(&self.state, State::Attaching(attaching) if !attaching.waits_for_client()) {
             out.pause();
@@ -653,6 +682,7 @@ impl protocol::Session for Session {
             State::AwaitingConnect(awaiting) => Some(awaiting.deadline),
             State::Attaching(attaching) => Some(attaching.deadline),
             State::Connected(connected) => connected.keep_alive.deadline(),
+            State::Detaching(deadline) => Some(**deadline),
             State::Ended => None,
         }
     }
@@ -660,11 +690,10 @@ impl protocol::Session for Session {
     fn memory(&self) -> usize {
         match &self.state {
             State::Attaching(attaching) => {
-                attaching.name.len()
-                    + attaching.negotiated.will.as_ref().map_or(0, |will| will.memory())
+                attaching.name.len() + attaching.will.as_deref().map_or(0, will::memory)
             }
             State::Connected(connected) => connected.memory(),
-            State::AwaitingConnect(_) | State::Ended => 0,
+            State::AwaitingConnect(_) | State::Detaching(_) | State::Ended => 0,
         }
     }
 

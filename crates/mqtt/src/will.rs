@@ -1,85 +1,43 @@
 //! The will: a message that the server publishes when a client disconnects abnormally (MQTT 5.0
-//! §3.1.2.5).
+//! §3.1.2.5). The broker keeps and publishes it.
 
-use bytes::Bytes;
 use model::record::Address;
-use mqtt_codec::{MessageProperties, Qos, ReasonCode};
-use protocol::Publish;
+use mqtt_codec::ReasonCode;
+use protocol::{Publish, Will};
 
 use crate::fields;
 use crate::inbound::delayed;
 
-/// A will. It owns its bytes, so that it does not pin the read buffer for the life of the
-/// connection.
-#[derive(Debug)]
-pub(crate) struct Will {
-    to: Address,
-    payload: Bytes,
-    qos: Qos,
-    retain: bool,
-    delay_secs: u32,
-    /// The additional delay from a `$delayed/SECONDS/TOPIC` topic.
-    postponed_ms: u64,
-    properties: Option<Box<MessageProperties>>,
-    /// The approximate size of the topic, the payload and the user properties in bytes.
-    memory: usize,
+/// Converts the will of a CONNECT. The result owns its bytes, so that it does not pin the read
+/// buffer. Returns `None` for a reserved topic: such a will is dropped instead of being rejected,
+/// like a publish to that topic.
+///
+/// # Errors
+///
+/// Returns the CONNACK reason code and text if the topic or payload is invalid.
+pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCode, &'static str)> {
+    let to = fields::address(&will.topic.detached().into_bytes());
+    let (to, postponed_ms) =
+        to.ok().and_then(delayed).ok_or((ReasonCode::TopicNameInvalid, "invalid will topic"))?;
+    if !will.payload_is_as_indicated() {
+        let reason = "will payload does not match its payload format indicator";
+        return Err((ReasonCode::PayloadFormatInvalid, reason));
+    }
+    if is_reserved(&to) {
+        return Ok(None);
+    }
+    let properties = will.properties.as_ref().map(|properties| properties.detached());
+    let payload = will.payload.detached().into_bytes();
+    // The message expiry starts after any `$delayed/` delay.
+    let start_ms = postponed_ms.cast_signed();
+    let record = fields::record(payload, will.qos, will.retain, properties.as_ref(), start_ms);
+    let publish = Publish { delay_ms: postponed_ms, ..Publish::new(to, record) };
+    Ok(Some(Will { delay_ms: u64::from(will.delay_secs) * 1000, publish }))
 }
 
-impl Will {
-    /// Extracts the will from a CONNECT. Returns `None` for a reserved topic: such a will is
-    /// dropped instead of being rejected, like a publish to that topic.
-    ///
-    /// # Errors
-    ///
-    /// Returns the CONNACK reason code and text if the topic or payload is invalid.
-    pub(crate) fn new(will: &mqtt_codec::Will) -> Result<Option<Self>, (ReasonCode, &'static str)> {
-        let to = fields::address(&will.topic.detached().into_bytes());
-        let (to, postponed_ms) = to
-            .ok()
-            .and_then(delayed)
-            .ok_or((ReasonCode::TopicNameInvalid, "invalid will topic"))?;
-        if !will.payload_is_as_indicated() {
-            let reason = "will payload does not match its payload format indicator";
-            return Err((ReasonCode::PayloadFormatInvalid, reason));
-        }
-        if is_reserved(&to) {
-            return Ok(None);
-        }
-        let user_properties = will.properties.iter().flat_map(|all| &all.user_properties);
-        let property_bytes: usize = user_properties
-            .map(|(name, value)| name.as_bytes().len() + value.as_bytes().len())
-            .sum();
-        Ok(Some(Self {
-            memory: will.topic.as_bytes().len() + will.payload.as_bytes().len() + property_bytes,
-            to,
-            payload: will.payload.detached().into_bytes(),
-            qos: will.qos,
-            retain: will.retain,
-            delay_secs: will.delay_secs,
-            postponed_ms,
-            properties: will.properties.as_ref().map(|properties| Box::new(properties.detached())),
-        }))
-    }
-
-    /// Returns the approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.memory
-    }
-
-    /// Returns the Will Delay Interval in milliseconds.
-    pub(crate) fn delay_ms(&self) -> u64 {
-        u64::from(self.delay_secs) * 1000
-    }
-
-    /// Builds the publish request as if it were sent `after_ms` after `unix_ms`. The message expiry
-    /// starts after any `$delayed/` delay.
-    pub(crate) fn publish(self, after_ms: u64, unix_ms: i64) -> Publish {
-        let delay_ms = self.postponed_ms;
-        let at = unix_ms.saturating_add_unsigned(after_ms + delay_ms);
-        let properties = self.properties.as_deref();
-        let record = fields::record(self.payload, self.qos, self.retain, properties, at);
-        Publish { delay_ms, ..Publish::new(self.to, record) }
-    }
+/// Returns the approximate memory use of a will in bytes.
+pub(crate) fn memory(will: &Will) -> usize {
+    will.publish.to.memory() + will.publish.record.memory()
 }
 
 /// Returns `true` for `$SYS` topics, to which only the server publishes. The exception is

@@ -313,6 +313,8 @@ pub struct AttachSession {
     pub expiry: Expiry,
     /// Maximum number of unsettled deliveries (MQTT Receive Maximum).
     pub window: u32,
+    /// The will of this connection. It is stored before the reply, unless storage rejects writes.
+    pub will: Option<Box<Will>>,
 }
 
 /// A request to detach from the attached session.
@@ -320,8 +322,8 @@ pub struct AttachSession {
 pub struct DetachSession {
     /// A new expiry, if it changed.
     pub expiry: Option<Expiry>,
-    /// The will, which is published unless a connection attaches again in time.
-    pub will: Option<Box<Will>>,
+    /// `true` to discard the connection's will. The reply is then sent when that is durable.
+    pub discard_will: bool,
     /// In-memory state for the next connection. It does not survive a restart.
     pub handover: Option<Handover>,
     /// Queue deliveries that the client may already have received and that must not go to another
@@ -329,12 +331,14 @@ pub struct DetachSession {
     pub keep: Vec<DeliveryTag>,
 }
 
-/// A message that is published after a delay unless the session is attached again.
+/// A message that the broker publishes when a connection ends without discarding it, also if the
+/// server has crashed (ADR 47). Attaching the session again within the delay cancels it.
 #[derive(Debug)]
 pub struct Will {
     /// The will delay in milliseconds. The will is published earlier if the session expires first.
     pub delay_ms: u64,
-    /// The message. Its own `delay_ms` starts after the will delay.
+    /// The message. Its own `delay_ms` starts after the will delay, and its `expires_at_ms` counts
+    /// from the end of the will delay instead of from the Unix epoch.
     pub publish: Publish,
 }
 

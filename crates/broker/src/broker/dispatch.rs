@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use protocol::{
-    ConnId, ExchangeStatus, Notice, Now, Published, Reply, Request, RequestError, RequestId,
+    ConnId, DetachSession, ExchangeStatus, Notice, Now, Published, Reply, Request, RequestError,
+    RequestId,
 };
 
 use super::handle::BrokerHandle;
@@ -206,7 +207,16 @@ impl BrokerHandle {
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        broker.lock().on_disconnect(&mut cx, conn);
+        let mut state = broker.lock();
+        if state.has_will(conn) {
+            // The will keeps its place among the client's messages, as after a detach request.
+            drop(state);
+            let detach = Request::DetachSession(DetachSession::default());
+            self.attach_or_detach(&mut cx, ReplyTo::silent(conn), detach);
+            state = broker.lock();
+        }
+        state.on_disconnect(&mut cx, conn);
+        drop(state);
         self.clear_auth(conn);
         self.run_deferred(&mut cx);
     }

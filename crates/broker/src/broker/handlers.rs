@@ -25,6 +25,7 @@ pub(crate) mod reread;
 pub(crate) mod retained;
 pub(crate) mod rollback;
 pub(crate) mod session;
+pub(crate) mod session_will;
 pub(crate) mod settle;
 pub(crate) mod shared_consumer;
 pub(crate) mod shared_subscription;

@@ -10,6 +10,7 @@ use storage::{Engine, LogId, Op, WriteMode};
 use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::DefaultStream;
 use super::state::BrokerState;
+use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
 use crate::context::random::next_random;
@@ -78,7 +79,7 @@ impl BrokerState {
         let mut orphans = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(router);
-            self.restore_sessions_and_consumers(shared, router, &mut orphans)
+            self.restore_sessions_and_consumers(cx, router, &mut orphans)
         })?;
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&**engine, ops.to_vec())?;
@@ -181,14 +182,20 @@ impl BrokerState {
     /// `orphans` receives the removal of rows that belong to no session.
     fn restore_sessions_and_consumers(
         &mut self,
-        shared: &SharedState,
+        cx: &RequestContext<'_>,
         router: &mut Router,
         orphans: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
+        let shared = cx.shared;
         let engine = &*shared.engine;
         let Self { sessions, consumers, queues, deadlines, delayed, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
-        sessions.restore_wills(engine, deadlines, |row| delayed.restore(row))?;
+        let mut rows = Vec::new();
+        let on_delayed = |row: &Bytes| delayed.restore(row);
+        sessions.restore_wills(cx, (deadlines, &shared.authorizer), &mut rows, on_delayed)?;
+        // If a write fails, the delay of these wills starts again after the next crash.
+        rows.chunks(SCAN_PAGE_ROWS)
+            .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));
         sessions.restore_subscriptions(engine, router, exclusive, groups, orphans)?;
         each_row(engine, table::CURSORS, |name, row| consumers.restore(name, row))?;
         sessions

@@ -72,9 +72,4 @@ impl Sessions {
             None => cx.post(conn.worker, event),
         }
     }
-
-    /// Returns `true` if the named session has a will that waits for its delay.
-    pub(crate) fn has_will(&self, name: &[u8]) -> bool {
-        self.id_of(name).and_then(|id| self.get(id)).is_some_and(|session| session.will.is_some())
-    }
 }

@@ -70,9 +70,6 @@ impl Sessions {
         session.owner = Some(conn);
         session.attached = false;
         session.take_deadlines(id, ops);
-        let before = session.attachment_memory();
-        session.drop_will(id, ops);
-        self.memory.adjust(before, session.attachment_memory());
         session.outstanding = 0;
         if session.persisted && !keeps_row {
             ops.push(session_row(id, session, None));

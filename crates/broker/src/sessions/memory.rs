@@ -7,7 +7,7 @@ use protocol::SubscriptionGroup;
 use super::cursor::SessionCursor;
 use super::subscription::StoredSubscription;
 use super::{Session, Sessions};
-use crate::will::Will;
+use crate::will::SessionWill;
 
 /// The memory of a cursor, including its share of the map that holds it.
 pub(crate) const CURSOR_BYTES: usize = size_of::<SessionCursor>() + 96;
@@ -58,7 +58,7 @@ pub(crate) fn subscription_memory(
 impl Session {
     /// Estimates the memory of the session's cursors, will and handover.
     pub(super) fn attachment_memory(&self) -> usize {
-        let will = self.will.as_deref().map_or(0, Will::memory);
+        let will = self.will.as_deref().map_or(0, SessionWill::memory);
         let handover = self.handover.as_ref().map_or(0, |left| left.1.1);
         self.cursors.len() * CURSOR_BYTES + will + handover
     }

@@ -74,7 +74,7 @@ cases! {
     Request::LimitSubscription { .. } => limit_subscription_is_accounted: [limit_subscription];
     Request::Tail(_) => tail_is_accounted: [tail_readers];
     Request::Reread(_) => reread_is_accounted: [reread];
-    Request::AttachSession(_) => attach_session_is_accounted: [offline_sessions];
+    Request::AttachSession(_) => attach_session_is_accounted: [offline_sessions, connected_wills];
     Request::DetachSession(_) => detach_session_is_accounted: [wills, handovers];
     Request::PutSessionState(_) => put_session_state_is_accounted: [session_rows];
     Request::Settle(_) => settle_is_accounted: [delayed_requeues];
@@ -187,8 +187,13 @@ fn stored_bytes(broker: &TestBroker) -> isize {
 /// Returns `true` if a new client can attach, subscribe and publish a persistent message.
 fn serves_others(broker: &mut TestBroker) -> bool {
     let client = ConnId { generation: u32::MAX, ..conn(5_000) };
-    let attach =
-        AttachSession { name: "other".into(), clean: true, expiry: Expiry::After(0), window: 1 };
+    let attach = AttachSession {
+        name: "other".into(),
+        clean: true,
+        expiry: Expiry::After(0),
+        window: 1,
+        will: None,
+    };
     let publish = harness::message(requests::STREAM, "x", DeliveryGuarantee::AtLeastOnce);
     let requests = [
         Request::AttachSession(attach),

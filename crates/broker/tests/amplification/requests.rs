@@ -364,14 +364,15 @@ pub fn reread(step: &mut Step<'_>) -> Sent {
 
 pub fn offline_sessions(step: &mut Step<'_>) -> Sent {
     let name = step.name(STRING);
-    let attach = AttachSession { name, clean: false, expiry: Expiry::After(1 << 30), window: 1 };
+    let attach =
+        AttachSession { name, clean: false, expiry: Expiry::After(1 << 30), window: 1, will: None };
     (step.next_client(), Request::AttachSession(attach))
 }
 
 /// Attaches a new client to a session with a short name, and detaches it.
-fn detach(step: &mut Step<'_>, detach: DetachSession) -> Sent {
+fn detach(step: &mut Step<'_>, will: Option<Box<Will>>, detach: DetachSession) -> Sent {
     let (client, name) = (step.next_client(), wire(step.number.to_string()));
-    let attach = AttachSession { name, clean: false, expiry: Expiry::Never, window: 1 };
+    let attach = AttachSession { name, clean: false, expiry: Expiry::Never, window: 1, will };
     step.limit = step.pick(u32::MAX, 200);
     step.prepare((client, Request::AttachSession(attach)));
     (client, Request::DetachSession(detach))
@@ -379,13 +380,28 @@ fn detach(step: &mut Step<'_>, detach: DetachSession) -> Sent {
 
 pub fn wills(step: &mut Step<'_>) -> Sent {
     let will = Will { delay_ms: 1 << 30, publish: step.rich_message("will", AtLeastOnce) };
-    detach(step, DetachSession { will: Some(Box::new(will)), ..DetachSession::default() })
+    detach(step, Some(Box::new(will)), DetachSession::default())
+}
+
+pub fn connected_wills(step: &mut Step<'_>) -> Sent {
+    let will =
+        Some(Box::new(Will { delay_ms: 0, publish: step.rich_message("will", AtLeastOnce) }));
+    let attach = AttachSession {
+        name: step.name(16),
+        clean: true,
+        expiry: Expiry::After(0),
+        window: 1,
+        will,
+    };
+    // Each connection has a guaranteed amount of memory, so the number of connections is limited.
+    step.limit = 2_000;
+    (step.next_client(), Request::AttachSession(attach))
 }
 
 pub fn handovers(step: &mut Step<'_>) -> Sent {
     let bytes = step.pick(64, 256 * 1024);
     let handover = Some(Handover(Box::new(vec![0_u8; bytes]), bytes));
-    detach(step, DetachSession { handover, ..DetachSession::default() })
+    detach(step, None, DetachSession { handover, ..DetachSession::default() })
 }
 
 pub fn session_rows(step: &mut Step<'_>) -> Sent {

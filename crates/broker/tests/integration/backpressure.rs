@@ -7,9 +7,9 @@ use bytes::Bytes;
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::DeliveryGuarantee;
 use protocol::{
-    AckLevel, Append, AttachSession, Declare, DetachSession, Expiry, Notice, Position, Publish,
-    Published, PutSessionState, Reply, Request, RequestError, Retention, Settle, Settlement,
-    StreamRef, Subscribe, SubscriptionGroup, Will,
+    AckLevel, Append, AttachSession, Declare, Expiry, Notice, Position, Publish, Published,
+    PutSessionState, Reply, Request, RequestError, Retention, Settle, Settlement, StreamRef,
+    Subscribe, SubscriptionGroup,
 };
 use storage::Engine;
 
@@ -140,8 +140,13 @@ fn full_disk_rejects_new_session_until_space_is_free() {
     let (engine, mut broker) = setup();
     engine.set_full(true);
     broker.advance(TICK);
-    let attach =
-        |expiry| AttachSession { name: Bytes::from_static(b"s"), clean: false, expiry, window: 10 };
+    let attach = |expiry| AttachSession {
+        name: Bytes::from_static(b"s"),
+        clean: false,
+        expiry,
+        window: 10,
+        will: None,
+    };
     for number in 1..4 {
         let reply =
             broker.request(conn(number), Request::AttachSession(attach(Expiry::Never))).unwrap();
@@ -360,13 +365,9 @@ fn memory_usage_is_accounted_by_class() {
 
 /// Detaches session `s` with a will that is due after one second.
 fn leave_will(broker: &mut TestBroker, body: &str) {
-    broker.attach(conn(1), "s", false, 10);
     let publish = message("will", body, AtLeastOnce);
-    let will = Some(Box::new(Will { delay_ms: 1_000, publish }));
-    broker.request(
-        conn(1),
-        Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-    );
+    broker.attach_with_will(conn(1), ("s", Expiry::Never), 1_000, publish);
+    broker.detach(conn(1));
 }
 
 #[test]

@@ -42,7 +42,13 @@ fn client_ban_rejects_sessions_and_logins_of_any_user() {
         let (name, expiry) = (bytes("pump-7"), Expiry::Never);
         broker.request(
             conn,
-            Request::AttachSession(AttachSession { name, clean: true, expiry, window: 1 }),
+            Request::AttachSession(AttachSession {
+                name,
+                clean: true,
+                expiry,
+                window: 1,
+                will: None,
+            }),
         )
     };
     assert!(matches!(attach(&mut broker, conn(1)), Some(Reply::SessionAttached(_))));

@@ -7,33 +7,31 @@ use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, conn, message};
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
-use protocol::{AttachSession, DetachSession, Expiry, Reply, Request, Will};
+use protocol::{AttachSession, Expiry, Reply, Request, Will};
 use storage::{Op, WriteBatch, WriteMode};
 
 const YEAR_MS: u64 = 365 * 86_400_000;
 
-fn attach(broker: &mut TestBroker, number: u32, name: &str, expiry_ms: u64) -> bool {
+/// Attaches a session, with a will that has a delay of `will_ms`. Returns whether it was present.
+fn attach(
+    broker: &mut TestBroker,
+    number: u32,
+    name: &str,
+    expiry_ms: u64,
+    will_ms: Option<u64>,
+) -> bool {
+    let publish = message("will", "goodbye", DeliveryGuarantee::AtMostOnce);
     let attach = AttachSession {
         name: Bytes::copy_from_slice(name.as_bytes()),
         clean: false,
         expiry: Expiry::After(expiry_ms),
         window: 10,
+        will: will_ms.map(|delay_ms| Box::new(Will { delay_ms, publish })),
     };
     match broker.request(conn(number), Request::AttachSession(attach)) {
         Some(Reply::SessionAttached(attached)) => attached.present,
         other => panic!("{other:?}"),
     }
-}
-
-fn detach(broker: &mut TestBroker, number: u32, will_ms: Option<u64>) {
-    let will = will_ms.map(|delay_ms| {
-        let publish = message("will", "goodbye", DeliveryGuarantee::AtMostOnce);
-        Box::new(Will { delay_ms, publish })
-    });
-    broker.request(
-        conn(number),
-        Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-    );
 }
 
 fn rows(broker: &TestBroker) -> Vec<Bytes> {
@@ -55,8 +53,8 @@ fn session_expiry_timers_share_one_in_memory_timer() {
     broker.advance(soon);
     let before = broker.stats().timers;
     for n in 0..3000 {
-        attach(&mut broker, 1, &format!("s{n}"), YEAR_MS);
-        detach(&mut broker, 1, Some(YEAR_MS / 2));
+        attach(&mut broker, 1, &format!("s{n}"), YEAR_MS, Some(YEAR_MS / 2));
+        broker.detach(conn(1));
     }
     broker.advance(soon);
     assert_eq!((rows(&broker).len(), broker.stats().timers), (6000, before + 1));
@@ -69,8 +67,8 @@ fn session_expiry_timers_share_one_in_memory_timer() {
 fn sessions_expiring_together_all_end_and_leave_no_rows() {
     let mut broker = TestBroker::new();
     for n in 0..2500 {
-        attach(&mut broker, 1, &format!("s{n}"), 5_000);
-        detach(&mut broker, 1, None);
+        attach(&mut broker, 1, &format!("s{n}"), 5_000, None);
+        broker.detach(conn(1));
     }
     broker.advance(Duration::from_millis(4_999));
     assert_eq!(broker.stats().sessions, 2500);
@@ -84,10 +82,10 @@ fn session_timers_are_cancelled_on_attach_and_reset_on_detach() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
     for _ in 0..50 {
-        attach(&mut broker, 1, "s", 5_000);
+        attach(&mut broker, 1, "s", 5_000, Some(4_000));
         assert!(rows(&broker).is_empty(), "an attached session has no timers");
         broker.advance(Duration::from_secs(1));
-        detach(&mut broker, 1, Some(4_000));
+        broker.detach(conn(1));
         assert_eq!(rows(&broker).len(), 2);
         broker.advance(Duration::from_millis(3_999));
     }
@@ -103,9 +101,9 @@ fn session_timers_are_cancelled_on_attach_and_reset_on_detach() {
 #[test]
 fn session_expiry_counts_from_detach_across_restarts() {
     let mut broker = TestBroker::new();
-    attach(&mut broker, 1, "left", 5_000);
-    detach(&mut broker, 1, None);
-    attach(&mut broker, 1, "owned", 5_000);
+    attach(&mut broker, 1, "left", 5_000, None);
+    broker.detach(conn(1));
+    attach(&mut broker, 1, "owned", 5_000, None);
     broker.advance(Duration::from_secs(3));
     let mut broker = broker.restarted();
     broker.advance(Duration::from_millis(1_999));
@@ -124,17 +122,17 @@ fn session_expiry_counts_from_detach_across_restarts() {
 fn stale_timer_row_has_no_effect() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
-    attach(&mut broker, 1, "s", 5_000);
-    detach(&mut broker, 1, Some(1_000));
+    attach(&mut broker, 1, "s", 5_000, Some(1_000));
+    broker.detach(conn(1));
     let due = rows(&broker);
     broker.advance(Duration::from_millis(1_000));
     assert_eq!(broker.take(conn(9)), ["goodbye"]);
     // Simulate a crash between the timer's effect and the removal of its row.
     restore_rows(&broker, &due);
-    attach(&mut broker, 2, "s", 5_000);
+    attach(&mut broker, 2, "s", 5_000, None);
     let mut broker = broker.restarted();
     broker.subscribe(conn(9), 1, "will", false);
-    assert!(attach(&mut broker, 2, "s", 5_000), "the session is still present");
+    assert!(attach(&mut broker, 2, "s", 5_000, None), "the session is still present");
     broker.advance(Duration::from_secs(60));
     assert!(broker.take(conn(9)).is_empty());
     assert_eq!((broker.stats().sessions, rows(&broker).len()), (1, 0), "the stale row was removed");
@@ -143,8 +141,8 @@ fn stale_timer_row_has_no_effect() {
 #[test]
 fn session_expiry_ignores_wall_clock_jumps() {
     let mut broker = TestBroker::new();
-    attach(&mut broker, 1, "s", 5_000);
-    detach(&mut broker, 1, None);
+    attach(&mut broker, 1, "s", 5_000, None);
+    broker.detach(conn(1));
     broker.now.unix_ms += 10 * YEAR_MS.cast_signed();
     let mut broker = broker.restarted();
     broker.advance(Duration::from_millis(4_999));
@@ -169,14 +167,10 @@ fn restarted(broker: TestBroker) -> TestBroker {
 fn will_survives_restarts_and_is_published_once() {
     for guarantee in [DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce] {
         let mut broker = TestBroker::new();
-        attach(&mut broker, 1, "s", 60_000);
         let mut publish = message("will", "goodbye", guarantee);
         publish.record.retain = true;
-        let will = Some(Box::new(Will { delay_ms: 5_000, publish }));
-        broker.request(
-            conn(1),
-            Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-        );
+        broker.attach_with_will(conn(1), ("s", Expiry::After(60_000)), 5_000, publish);
+        broker.detach(conn(1));
         assert_eq!(wills(&broker), 1);
         broker.advance(Duration::from_secs(2));
         let mut broker = restarted(restarted(broker));
@@ -195,15 +189,14 @@ fn will_survives_restarts_and_is_published_once() {
 #[test]
 fn will_of_ended_session_is_published_after_restart() {
     let mut broker = TestBroker::new();
-    attach(&mut broker, 1, "s", 60_000);
-    detach(&mut broker, 1, Some(60_000));
-    attach(&mut broker, 2, "brief", 1_000);
-    detach(&mut broker, 2, Some(60_000));
+    attach(&mut broker, 1, "s", 60_000, Some(60_000));
+    broker.detach(conn(1));
+    attach(&mut broker, 2, "brief", 1_000, Some(60_000));
+    broker.detach(conn(2));
+    let (key, value) = broker.engine.scan("wills", &[], 9).pop().unwrap();
     broker.advance(Duration::from_millis(1_000));
     // Simulate a crash after a session ended and before its will was published.
-    let row = broker.engine.get("wills", &1_u64.to_be_bytes()).unwrap();
-    let key = Bytes::copy_from_slice(&77_u64.to_be_bytes());
-    let ops = vec![Op::Put { table: "wills", key, value: row }];
+    let ops = vec![Op::Put { table: "wills", key, value }];
     broker
         .engine
         .submit(WriteBatch { ops, mode: WriteMode::Durable }, Box::new(|done| drop(done.unwrap())));
@@ -219,13 +212,9 @@ fn will_of_ended_session_is_published_after_restart() {
 fn will_due_on_full_disk_is_published_after_restart() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::on(engine.clone());
-    attach(&mut broker, 1, "s", 60_000);
     let publish = message("will", "goodbye", DeliveryGuarantee::AtLeastOnce);
-    let will = Some(Box::new(Will { delay_ms: 5_000, publish }));
-    broker.request(
-        conn(1),
-        Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-    );
+    broker.attach_with_will(conn(1), ("s", Expiry::After(60_000)), 5_000, publish);
+    broker.detach(conn(1));
     engine.set_full(true);
     broker.advance(Duration::from_secs(5));
     engine.set_full(false);
@@ -238,10 +227,10 @@ fn will_due_on_full_disk_is_published_after_restart() {
 #[test]
 fn will_is_cancelled_by_attach_after_restart() {
     let mut broker = TestBroker::new();
-    attach(&mut broker, 1, "s", 60_000);
-    detach(&mut broker, 1, Some(5_000));
+    attach(&mut broker, 1, "s", 60_000, Some(5_000));
+    broker.detach(conn(1));
     let mut broker = restarted(broker);
-    assert!(attach(&mut broker, 2, "s", 60_000));
+    assert!(attach(&mut broker, 2, "s", 60_000, None));
     assert_eq!((wills(&broker), rows(&broker).len()), (0, 0));
     let mut broker = restarted(broker);
     broker.advance(Duration::from_secs(60));

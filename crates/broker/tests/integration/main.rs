@@ -50,3 +50,4 @@ mod stream_permissions;
 mod tail;
 mod tenants;
 mod views;
+mod wills;

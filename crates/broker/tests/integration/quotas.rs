@@ -7,7 +7,7 @@ use broker::{Change, Quota};
 use model::record::DeliveryGuarantee;
 use protocol::{
     AckLevel, Append, AttachSession, ConnId, Declare, Delete, DetachSession, Expiry, Notice,
-    Publish, Reply, Request, RequestError, StreamRef, Will,
+    Publish, Reply, Request, RequestError, StreamRef,
 };
 use security::{Grantee, User};
 use storage::memory::MemoryEngine;
@@ -31,17 +31,15 @@ fn attach(broker: &mut TestBroker, conn: ConnId, name: &'static str) -> Option<R
     let (name, expiry) = (bytes(name), Expiry::Never);
     broker.request(
         conn,
-        Request::AttachSession(AttachSession { name, clean: false, expiry, window: 1 }),
+        Request::AttachSession(AttachSession { name, clean: false, expiry, window: 1, will: None }),
     )
 }
 
 /// Attaches and detaches a session, leaving a will that is due after one second.
 fn leave_will(broker: &mut TestBroker, conn: ConnId, to: &str) {
-    assert!(matches!(attach(broker, conn, "meter"), Some(Reply::SessionAttached(_))));
     let publish = message(to, "goodbye", DeliveryGuarantee::AtLeastOnce);
-    let will = Some(Box::new(Will { delay_ms: 1_000, publish }));
-    broker
-        .request(conn, Request::DetachSession(DetachSession { will, ..DetachSession::default() }));
+    broker.attach_with_will(conn, ("meter", Expiry::Never), 1_000, publish);
+    broker.detach(conn);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
     AttachSession, BindTarget, Binding, ConnId, CursorPolicy, Declare, DetachSession, Expiry,
     Notice, OpenCursor, Position, QueueDeclaration, Read, ReadItem, Reply, Request, RequestError,
-    Subscribe, SubscriptionGroup, Will,
+    Subscribe, SubscriptionGroup,
 };
 use security::Role;
 
@@ -84,7 +84,8 @@ fn retained_publish_is_not_delivered_live_to_denied_subscriber() {
 }
 
 fn attach(broker: &mut TestBroker, conn: ConnId, clean: bool) -> Option<Reply> {
-    let attach = AttachSession { name: bytes("c"), clean, expiry: Expiry::Never, window: 10 };
+    let attach =
+        AttachSession { name: bytes("c"), clean, expiry: Expiry::Never, window: 10, will: None };
     broker.request(conn, Request::AttachSession(attach))
 }
 
@@ -237,9 +238,8 @@ fn revocation_cancels_shared_consumer_member() {
 
 fn detach_with_will(broker: &mut TestBroker, conn: ConnId, subject: &str) {
     let publish = message(subject, "goodbye", DeliveryGuarantee::AtLeastOnce);
-    let will = Some(Box::new(Will { delay_ms: 5_000, publish }));
-    broker
-        .request(conn, Request::DetachSession(DetachSession { will, ..DetachSession::default() }));
+    broker.attach_with_will(conn, (subject, Expiry::Never), 5_000, publish);
+    broker.detach(conn);
 }
 
 #[test]
@@ -251,7 +251,6 @@ fn will_is_authorized_when_it_is_published() {
         for (number, who) in [(1, "ada"), (2, "bob")] {
             put_user(&broker, who, &grant);
             log_in(&mut broker, conn(number), who, "secret");
-            broker.attach(conn(number), who, true, 10);
             detach_with_will(&mut broker, conn(number), &format!("s/{who}"));
         }
         put_user(&broker, "ada", &["allow publish subject elsewhere"]);

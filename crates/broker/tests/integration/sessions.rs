@@ -10,7 +10,7 @@ use bytes::Bytes;
 use model::record::{DeliveryGuarantee, Record};
 use protocol::{
     AttachSession, Delete, DeliveryTag, DetachSession, Expiry, Handover, Notice, PutSessionState,
-    Reply, Request, Retention, Settle, Settlement, StreamRef, Subscribe, SubscriptionGroup, Will,
+    Reply, Request, Retention, Settle, Settlement, StreamRef, Subscribe, SubscriptionGroup,
 };
 
 use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
@@ -259,6 +259,7 @@ fn session_takeover_notifies_old_connection_and_passes_handover() {
         clean: false,
         expiry: Expiry::Never,
         window: 10,
+        will: None,
     };
     let request_id = broker.start(conn(2), Request::AttachSession(attach));
     assert_eq!(broker.sink.notices.pop(), Some((conn(1), Notice::SessionTakenOver)));
@@ -288,6 +289,7 @@ fn session_handover_survives_takeover_of_unanswered_attach() {
         clean: false,
         expiry: Expiry::Never,
         window: 10,
+        will: None,
     };
     broker.start(conn(2), Request::AttachSession(attach()));
     let request_id = broker.start(conn(3), Request::AttachSession(attach()));
@@ -303,8 +305,13 @@ fn session_handover_survives_takeover_of_unanswered_attach() {
 fn session_attach_is_answered_by_worker_of_new_connection() {
     for expiry in [Expiry::Never, Expiry::After(0)] {
         let mut broker = TestBroker::new();
-        let attach =
-            || AttachSession { name: Bytes::from_static(b"s"), clean: false, expiry, window: 10 };
+        let attach = || AttachSession {
+            name: Bytes::from_static(b"s"),
+            clean: false,
+            expiry,
+            window: 10,
+            will: None,
+        };
         broker.request(conn(1), Request::AttachSession(attach()));
         broker.start(conn(2), Request::AttachSession(attach()));
         broker.request(conn(1), Request::DetachSession(DetachSession::default()));
@@ -348,19 +355,9 @@ fn session_state_is_stored_with_its_publish() {
 fn session_expiry_publishes_pending_will() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
-    let attach = AttachSession {
-        name: Bytes::from_static(b"s"),
-        clean: true,
-        expiry: Expiry::After(5_000),
-        window: 10,
-    };
-    broker.request(conn(1), Request::AttachSession(attach));
     let publish = message("will", "goodbye", AtMostOnce);
-    let will = Some(Box::new(Will { delay_ms: 60_000, publish }));
-    broker.request(
-        conn(1),
-        Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-    );
+    broker.attach_with_will(conn(1), ("s", Expiry::After(5_000)), 60_000, publish);
+    broker.detach(conn(1));
     broker.advance(Duration::from_secs(4));
     assert!(broker.take(conn(9)).is_empty());
     broker.advance(Duration::from_secs(2));
@@ -373,13 +370,9 @@ fn session_expiry_publishes_pending_will() {
 fn will_is_cancelled_when_session_is_resumed_in_time() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
-    broker.attach(conn(1), "s", true, 10);
     let publish = message("will", "goodbye", AtMostOnce);
-    let will = Some(Box::new(Will { delay_ms: 1_000, publish }));
-    broker.request(
-        conn(1),
-        Request::DetachSession(DetachSession { will, ..DetachSession::default() }),
-    );
+    broker.attach_with_will(conn(1), ("s", Expiry::Never), 1_000, publish);
+    broker.detach(conn(1));
     broker.attach(conn(2), "s", false, 10);
     broker.advance(Duration::from_secs(2));
     assert!(broker.take(conn(9)).is_empty());
@@ -505,6 +498,7 @@ fn shared_subscription_balances_between_live_and_durable_members() {
         clean: true,
         expiry: Expiry::After(0),
         window: 100,
+        will: None,
     };
     broker.request(conn(1), Request::AttachSession(attach));
     broker.request(conn(1), share(false));

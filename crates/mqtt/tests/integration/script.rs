@@ -147,6 +147,7 @@ impl Script {
             if let Request::DetachSession(release) = request {
                 output.push(format!("detach {}", show_release(&release)));
                 self.handover = release.handover;
+                self.pending.extend(token);
                 continue;
             }
             output.push(show_request(&request));
@@ -486,14 +487,7 @@ fn show_release(release: &protocol::DetachSession) -> String {
     for tag in &release.keep {
         let _ = write!(output, " keep={}", tag.offset);
     }
-    if let Some(will) = &release.will {
-        let _ = write!(
-            output,
-            " will={} after {}s",
-            show_published(&will.publish),
-            will.delay_ms / 1000
-        );
-    }
+    output += if release.discard_will { " discard will" } else { "" };
     output
 }
 
@@ -506,7 +500,11 @@ fn show_request(request: &Request) -> String {
         Request::AttachSession(claim) => {
             let name = String::from_utf8_lossy(&claim.name);
             let clean = if claim.clean { " clean" } else { "" };
-            format!("attach {name}{clean} {} window={}", show_expiry(claim.expiry), claim.window)
+            let will = claim.will.as_ref().map_or_else(String::new, |will| {
+                format!(" will={} after {}s", show_published(&will.publish), will.delay_ms / 1000)
+            });
+            let (expiry, window) = (show_expiry(claim.expiry), claim.window);
+            format!("attach {name}{clean} {expiry} window={window}{will}")
         }
         Request::Authenticate(login) => match &login.credentials {
             Credentials::Sasl { mechanism, message } => {

@@ -1,9 +1,8 @@
-//! Will messages.
+//! Will messages. The session passes the will to the broker, which publishes it unless the detach
+//! request discards it.
 
-use mqtt_codec::{
-    Binary, Disconnect, MessageProperties, Packet, Properties, Qos, ReasonCode, Version, Will,
-};
-use protocol::Notice;
+use mqtt_codec::{Binary, Disconnect, MessageProperties, Packet, Qos, ReasonCode, Version, Will};
+use protocol::{Notice, Reply};
 
 use crate::script::{Script, attached, plain_connect, text};
 use Version::{V5, V311};
@@ -19,16 +18,18 @@ pub(crate) fn will(topic: &str) -> Will {
     }
 }
 
-fn open(version: Version, will: Will, expiry: Option<u32>) -> Script {
+/// Connects, and returns the will of the attach request, which is empty if there is none.
+fn open(version: Version, will: Will) -> (Script, String) {
     let mut packet = plain_connect(version);
     packet.will = Some(Box::new(will));
-    packet.properties = expiry.map(|secs| {
-        Box::new(Properties { session_expiry_secs: Some(secs), ..Properties::default() })
-    });
     let mut script = Script::new(version);
-    script.send_packet(Packet::Connect(Box::new(packet)));
+    let request = script.send_packet(Packet::Connect(Box::new(packet)));
     assert_eq!(script.reply(attached()), "CONNACK");
-    script
+    (script, request.split_once(" will=").map(|(_, will)| will.to_owned()).unwrap_or_default())
+}
+
+fn disconnect(code: ReasonCode) -> Packet {
+    Packet::Disconnect(Disconnect::new(code))
 }
 
 // covers: [MQTT-3.1.2-7] [MQTT-3.1.2-8] [MQTT-3.1.2-10] [MQTT311-3.1.2-8] [MQTT311-3.1.2-10]
@@ -36,8 +37,9 @@ fn open(version: Version, will: Will, expiry: Option<u32>) -> Script {
 #[test]
 fn will_is_published_on_abnormal_close() {
     for version in Version::ALL {
-        let mut script = open(version, will("w/t"), None);
-        assert_eq!(script.end(), "publish w/t AtLeastOnce retain; detach 0s");
+        let (mut script, will) = open(version, will("w/t"));
+        assert_eq!(will, "w/t AtLeastOnce retain after 0s");
+        assert_eq!(script.end(), "detach 0s");
         assert_eq!(script.end(), "", "once");
     }
 }
@@ -45,67 +47,59 @@ fn will_is_published_on_abnormal_close() {
 // covers: [MQTT-3.1.2-10] [MQTT-3.14.4-3] [MQTT311-3.1.2-10] [MQTT311-3.14.4-3] [MQTT31-3.1-7]
 #[test]
 fn will_is_discarded_only_by_normal_disconnect() {
-    let disconnect = |code| Packet::Disconnect(Disconnect::new(code));
     for version in Version::ALL {
-        let mut script = open(version, will("w"), None);
-        assert_eq!(script.send_packet(disconnect(ReasonCode::Success)), "close done");
-        assert_eq!(script.end(), "detach 0s");
+        let (mut script, _) = open(version, will("w"));
+        assert_eq!(script.send_packet(disconnect(ReasonCode::Success)), "detach 0s discard will");
+        assert_eq!(script.send_packet(Packet::PingReq), "", "later packets are ignored");
+        assert_eq!(script.reply(Reply::Done), "close done");
+        assert_eq!(script.end(), "");
     }
     for code in [ReasonCode::DisconnectWithWill, ReasonCode::UnspecifiedError] {
-        let mut script = open(V5, will("w"), None);
+        let (mut script, _) = open(V5, will("w"));
         assert_eq!(script.send_packet(disconnect(code)), "close done");
-        assert_eq!(script.end(), "publish w AtLeastOnce retain; detach 0s");
+        assert_eq!(script.end(), "detach 0s");
     }
+}
+
+#[test]
+fn disconnect_closes_connection_when_will_removal_stalls() {
+    let (mut script, _) = open(V5, will("w"));
+    script.send_packet(disconnect(ReasonCode::Success));
+    assert_eq!(script.wait(5), "close done");
 }
 
 // covers: [MQTT-3.1.2-8]
 #[test]
 fn will_is_published_on_violation_timeout_and_takeover() {
-    let published = "publish w AtLeastOnce retain; detach 0s";
-    let mut script = open(V5, will("w"), None);
+    let (mut script, _) = open(V5, will("w"));
     assert_eq!(script.send(b"\x00\0"), "DISCONNECT 81; close violation");
-    assert_eq!(script.end(), published);
-    let mut script = open(V5, will("w"), None);
+    assert_eq!(script.end(), "detach 0s");
+    let (mut script, _) = open(V5, will("w"));
     assert_eq!(script.wait(15), "DISCONNECT 8d; close timeout");
-    assert_eq!(script.end(), published);
-    let mut script = open(V5, will("w"), None);
+    assert_eq!(script.end(), "detach 0s");
+    let (mut script, _) = open(V5, will("w"));
     let output = script.notice(Notice::SessionTakenOver);
-    assert_eq!(output, format!("DISCONNECT 8e; {published}; close taken over"));
+    assert_eq!(output, "DISCONNECT 8e; detach 0s; close taken over");
     assert_eq!(script.end(), "");
 }
 
-// covers: [MQTT-3.1.2-8]
 #[test]
-fn will_delay_is_capped_by_session_expiry() {
-    let delayed = Will {
+fn will_has_delay_and_relative_message_expiry() {
+    let properties = MessageProperties { message_expiry_secs: Some(5), ..Default::default() };
+    let delayed = |topic| Will {
         delay_secs: 30,
-        properties: Some(Box::new(MessageProperties {
-            message_expiry_secs: Some(5),
-            ..MessageProperties::default()
-        })),
-        ..will("w")
+        properties: Some(Box::new(properties.clone())),
+        ..will(topic)
     };
-    let mut script = open(V5, delayed.clone(), Some(60));
-    assert_eq!(
-        script.end(),
-        "detach 60s will=w AtLeastOnce retain until=1035000 after 30s",
-        "the message expiry starts when the will is published"
-    );
-    let mut script = open(V5, delayed.clone(), Some(20));
-    let output = script.end();
-    assert_eq!(output, "detach 20s will=w AtLeastOnce retain until=1025000 after 20s");
-    let mut script = open(V5, delayed, None);
-    assert_eq!(script.end(), "publish w AtLeastOnce retain until=1005000; detach 0s");
+    assert_eq!(open(V5, delayed("w")).1, "w AtLeastOnce retain until=5000 after 30s");
+    let postponed = "a/b AtLeastOnce retain until=7000 in 2000 ms after 30s";
+    assert_eq!(open(V5, delayed("$delayed/2/a/b")).1, postponed);
 }
 
 #[test]
 fn will_supports_delayed_topic() {
-    let postponed = will("$delayed/5/a/b");
-    let output = "publish a/b AtLeastOnce retain in 5000 ms; detach 0s";
-    assert_eq!(open(V311, postponed.clone(), None).end(), output);
-    let own = Will { delay_secs: 30, ..postponed };
-    let output = "detach 60s will=a/b AtLeastOnce retain in 5000 ms after 30s";
-    assert_eq!(open(V5, own, Some(60)).end(), output);
+    let (_, will) = open(V311, will("$delayed/5/a/b"));
+    assert_eq!(will, "a/b AtLeastOnce retain in 5000 ms after 0s");
 }
 
 #[test]
@@ -123,15 +117,15 @@ fn will_with_invalid_topic_is_rejected_at_connect() {
 fn will_on_sys_topic_is_dropped_and_connect_succeeds() {
     for version in Version::ALL {
         for topic in ["$SYS/broker/connection/b/c/state", "$delayed/5/$SYS/x"] {
-            assert_eq!(open(version, will(topic), None).end(), "detach 0s", "{topic}");
+            assert_eq!(open(version, will(topic)).1, "", "{topic}");
         }
     }
 }
 
 #[test]
 fn will_on_bridge_state_topic_is_published() {
-    let output = open(V311, will("$SYS/broker/connection/b/state"), None).end();
-    assert!(output.starts_with("publish mqtt:$SYS/broker/connection/b/state"), "{output}");
+    let output = open(V311, will("$SYS/broker/connection/b/state")).1;
+    assert!(output.starts_with("mqtt:$SYS/broker/connection/b/state"), "{output}");
 }
 
 #[test]
@@ -152,13 +146,13 @@ fn will_keeps_retain_flag_and_properties() {
     for version in Version::ALL {
         assert_eq!(Script::open(version).end(), "detach 0s");
         for (retain, output) in [(false, ""), (true, " retain")] {
-            let output = format!("publish w AtLeastOnce{output}; detach 0s");
-            assert_eq!(open(version, Will { retain, ..will("w") }, None).end(), output);
+            let output = format!("w AtLeastOnce{output} after 0s");
+            assert_eq!(open(version, Will { retain, ..will("w") }).1, output);
         }
     }
     let pairs = ["b", "a", "b"].map(|name| (text(name), text("")));
     let properties = MessageProperties { user_properties: pairs.into(), ..Default::default() };
     let will = Will { properties: Some(Box::new(properties)), ..will("w") };
-    let output = "publish w AtLeastOnce retain b a b; detach 0s";
-    assert_eq!(open(V5, will, None).end(), output, "user properties keep their order");
+    let output = "w AtLeastOnce retain b a b after 0s";
+    assert_eq!(open(V5, will).1, output, "user properties keep their order");
 }

@@ -12,7 +12,6 @@ use storage::LogId;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
-use crate::context::message::detach_publish;
 use crate::context::metrics::add;
 use crate::limits::memory::{self, Priority};
 use crate::request_context::RequestContext;
@@ -190,23 +189,19 @@ impl BrokerState {
         Err(RequestError::Limit("subscriptions of a connection that can match one subject"))
     }
 
-    /// Discards the will and the handover of a detaching connection if there is no memory to keep
-    /// them. A disconnect cannot be rejected.
+    /// Returns `true` if there is memory for `bytes` of a session's state whose request cannot be
+    /// rejected.
+    pub(crate) fn can_keep(&self, cx: &RequestContext<'_>, bytes: usize) -> bool {
+        let priority = if bytes > GUARANTEED_BYTES { Priority::Bulk } else { Priority::Essential };
+        self.check_memory(cx, priority, bytes).is_ok()
+    }
+
+    /// Discards the handover of a detaching connection if there is no memory to keep it.
     pub(crate) fn admit_detach(&self, cx: &RequestContext<'_>, detach: &mut DetachSession) {
-        let is_discarded = |bytes: usize| {
-            let priority =
-                if bytes > GUARANTEED_BYTES { Priority::Bulk } else { Priority::Essential };
-            let is_discarded = self.check_memory(cx, priority, bytes).is_err();
-            add(&cx.shared.counters.session_states_discarded, usize::from(is_discarded));
-            is_discarded
-        };
-        // A will also has a row.
-        detach.will.take_if(|will| {
-            is_discarded(2 * (will.publish.to.memory() + will.publish.record.memory() + ROW_BYTES))
-        });
-        detach.will.iter_mut().for_each(|will| detach_publish(&mut will.publish));
         // The admission of a session covers a small handover.
-        detach.handover.take_if(|handover| handover.1 > 2 * ROW_BYTES && is_discarded(handover.1));
+        let is_too_large = |bytes: usize| bytes > 2 * ROW_BYTES && !self.can_keep(cx, bytes);
+        let discarded = detach.handover.take_if(|handover| is_too_large(handover.1));
+        add(&cx.shared.counters.session_states_discarded, usize::from(discarded.is_some()));
     }
 
     /// Logs the requests that were rejected and the state that was discarded since the last call.

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use model::record::DeliveryGuarantee;
 use protocol::{
-    AttachSession, ConnId, DeliveryTag, DetachSession, Notice, Publish, PutSessionState, Reply,
+    AttachSession, ConnId, DeliveryTag, DetachSession, Notice, PutSessionState, Reply,
     RequestError, SessionAttached,
 };
 use storage::{Engine, LogId, Op, WriteMode};
@@ -21,7 +20,6 @@ use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, session_key, table, write_error};
-use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingCreate;
@@ -32,7 +30,6 @@ use crate::sessions::SessionEvent;
 use crate::sessions::lifecycle::{read_session_state, schedule_state_removal};
 use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
-use crate::will::Will;
 
 /// Maximum number of sessions.
 pub(crate) const SESSIONS_MAX: usize = 5_000_000;
@@ -133,7 +130,7 @@ impl BrokerState {
             (None | Some(false), true) => self.admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES),
             (None, false) => self.admit(cx, Lifetime::Connection, bytes),
         };
-        if let Err(error) = admitted {
+        if let Err(error) = admitted.and_then(|()| self.admit_will(cx, conn, &mut attach.will)) {
             return cx.reject(reply_to, error);
         }
         if let Some(id) = known
@@ -144,14 +141,14 @@ impl BrokerState {
             self.connections.entry(conn).attach(id, true);
             return;
         }
-        self.grant_session(cx, reply_to, &attach);
+        self.grant_session(cx, reply_to, attach);
     }
 
     fn grant_session(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        attach: &AttachSession,
+        attach: AttachSession,
     ) {
         let conn = reply_to.conn;
         let mut ops = Vec::new();
@@ -171,11 +168,17 @@ impl BrokerState {
         let keeps_row = resumed.is_some()
             && cx.shared.resources.storage_error().is_some()
             && cx.shared.engine.get(table::SESSIONS, &session_cursor_name(id)).is_some();
+        if resumed.is_some() {
+            self.sessions.cancel_will(id, cx.shared.engine.clock_ms(), &mut ops);
+        }
         let Some((persisted, subscriptions)) =
-            self.sessions.attach(id, conn, attach, keeps_row, &mut ops)
+            self.sessions.attach(id, conn, &attach, keeps_row, &mut ops)
         else {
             return;
         };
+        if let Some(will) = attach.will {
+            self.store_will(cx, (id, conn), (&attach.name, *will), &mut ops);
+        }
         let present = resumed.is_some();
         let attached =
             Box::new(SessionAttached { present, subscriptions, state: Vec::new(), handover: None });
@@ -290,29 +293,15 @@ impl BrokerState {
         if !self.sessions.detach(&self.commits, id, conn, handover, detach.expiry) {
             return;
         }
-        let will = detach.will.filter(|will| {
-            let Publish { to, record, .. } = &will.publish;
-            let is_stored = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
-            let within_quota = !is_stored || self.check_quotas(cx, to).is_ok();
-            add(&cx.shared.counters.publishes_rejected, usize::from(!within_quota));
-            within_quota
-        });
-
-        let clock = cx.shared.engine.clock_ms();
-        let principal = cx.shared.authorizer.principal(conn);
-        let will = will.map(|will| {
-            let at_ms = add_ms(clock, will.delay_ms);
-            Box::new(Will { publish: will.publish, principal, at_ms })
-        });
-        self.sessions.set_will(id, will);
+        let will_removal = self.release_will(cx, (id, conn), detach.discard_will);
+        cx.reply_when_stored(reply_to, will_removal.into_iter().collect(), Reply::Done);
         let waiting = self.sessions.take_waiting(id);
         if waiting.is_none() {
-            self.go_offline(cx, id, clock);
+            self.go_offline(cx, id, cx.shared.engine.clock_ms());
         }
-        cx.reply(reply_to, Reply::Done);
         if let Some(waiting) = waiting {
             let (reply_to, attach) = *waiting;
-            self.grant_session(cx, reply_to, &attach);
+            self.grant_session(cx, reply_to, attach);
         } else {
             self.timers.flush_soon(cx);
         }
@@ -339,8 +328,8 @@ impl BrokerState {
     /// Handles a session's expiry timer. It is ignored if a client has attached since.
     pub(crate) fn on_session_expiry(&mut self, cx: &mut RequestContext<'_>, due: Deadline) {
         let session = self.sessions.get(SessionId(due.object));
-        if session.is_some_and(|session| session.expires_ms() == Some(due.at_ms)) {
-            add(&cx.shared.counters.sessions_expired, 1);
+        if let Some(session) = session.filter(|session| session.expires_ms() == Some(due.at_ms)) {
+            add(&cx.shared.counters.sessions_expired, usize::from(session.is_persisted()));
             self.end_session(cx, SessionId(due.object));
         }
     }

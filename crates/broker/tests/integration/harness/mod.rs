@@ -401,7 +401,31 @@ impl TestBroker {
         window: u32,
     ) -> Box<SessionAttached> {
         let name = Bytes::copy_from_slice(name.as_bytes());
-        let attach = AttachSession { name, clean, expiry: Expiry::Never, window };
+        self.attach_with(
+            conn,
+            AttachSession { name, clean, expiry: Expiry::Never, window, will: None },
+        )
+    }
+
+    /// Attaches a session with a will that has a delay of `delay_ms`.
+    pub fn attach_with_will(
+        &mut self,
+        conn: ConnId,
+        (name, expiry): (&str, Expiry),
+        delay_ms: u64,
+        publish: Publish,
+    ) -> Box<SessionAttached> {
+        let name = Bytes::copy_from_slice(name.as_bytes());
+        let will = Some(Box::new(protocol::Will { delay_ms, publish }));
+        self.attach_with(conn, AttachSession { name, clean: false, expiry, window: 10, will })
+    }
+
+    /// Detaches the session of a connection without discarding its will.
+    pub fn detach(&mut self, conn: ConnId) {
+        self.request(conn, Request::DetachSession(protocol::DetachSession::default()));
+    }
+
+    fn attach_with(&mut self, conn: ConnId, attach: AttachSession) -> Box<SessionAttached> {
         match self.request(conn, Request::AttachSession(attach)) {
             Some(Reply::SessionAttached(attached)) => attached,
             other => panic!("{other:?}"),

@@ -40,19 +40,19 @@ impl BrokerHandle {
 
     /// Converts a due will that has a publish delay of its own into a delayed message.
     pub(crate) fn postpone_will(&self, cx: &mut RequestContext<'_>, due: DueWill) {
-        let DueWill { publish, principal, session } = due;
+        let DueWill { publish, principal, row, client } = due;
         let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
         let will = Will { publish, principal, at_ms };
         let mut state = self.broker.lock();
         match state.store_delayed(cx, &will) {
-            Ok((row, deadline)) => {
-                let rows = session.map(remove_will_op).into_iter().chain([row]).collect();
+            Ok((delayed, deadline)) => {
+                let rows = row.map(remove_will_op).into_iter().chain([delayed]).collect();
                 store_deadlines(cx, rows, vec![deadline]);
             }
             Err(error) => {
                 drop(state);
                 let Will { publish, principal, .. } = will;
-                self.reject_will(cx, DueWill { publish, principal, session }, &error);
+                self.reject_will(cx, DueWill { publish, principal, row, client }, &error);
             }
         }
     }

@@ -201,10 +201,11 @@ impl BrokerHandle {
         }
         let mut state = self.broker.lock();
         let draining: Option<Box<[u8]>> = if let Request::AttachSession(attach) = &request {
-            // A clean start publishes the will that is still waiting for its delay.
-            state.sessions.has_will(&attach.name).then(|| Box::from(&attach.name[..]))
+            // The attach can publish a will that is still waiting for its timer.
+            state.sessions.has_scheduled_will(&attach.name).then(|| Box::from(&attach.name[..]))
         } else {
-            let has_will = matches!(&request, Request::DetachSession(of) if of.will.is_some());
+            let has_will = matches!(&request, Request::DetachSession(of) if !of.discard_will)
+                && state.has_will(conn);
             let session =
                 state.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
             session.and_then(|id| state.sessions.name_of(id)).map(Box::from)

@@ -51,13 +51,17 @@ impl BrokerHandle {
         };
         let retry_options = options.block_when_full || options.will_of.is_some();
         let retry_options = retry_options.then(|| options.clone());
-        let PublishOptions { ack_level, session_state, will_of, mut principal, .. } = options;
+        let PublishOptions {
+            ack_level, session_state, will_of, will_client, mut principal, ..
+        } = options;
         let persistent = routed.is_persistent();
         let RoutedPublish { mut reply_to, message, route, targets, chained_routes, dead_letter } =
             routed;
         let conn = reply_to.map(|to| to.conn);
         let shared = shared_route(&route, &chained_routes);
-        let (log, mut mode) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn?)));
+        let publisher =
+            || will_client.map(|of| of.hash).or_else(|| Some(self.publisher_hash(conn?)));
+        let (log, mut mode) = target_log(cx, &message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
         let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let (durable, transient) = split_targets(targets.accepted, is_stored);
@@ -68,10 +72,11 @@ impl BrokerHandle {
         let spool = log.filter(|_| persistent && !durable.is_empty() && is_volatile(cx, shared));
         let spool = spool.map(|_| spool_log(cx, &message));
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
-        // A dead letter or a will has no publisher that could try again.
-        if conn.is_some()
+        // A dead letter or a delayed message replaces one that is already stored.
+        if (conn.is_some() || will_client.is_some())
             && let Err(rejection) = self.admit_stored(cx, &message, log, session_state.is_some())
         {
+            will_of.into_iter().for_each(|row| self.remove_will(cx, row));
             return reject_publish(cx, reply_to, rejection);
         }
         if persistent && !durable.is_empty() {
@@ -122,7 +127,9 @@ impl BrokerHandle {
         let early = reply_to.as_mut().filter(|_| replies_early).and_then(|to| to.request_id.take());
         let pending = Box::new(PendingPublish {
             reply_to,
-            session: self.session_of(conn.filter(|_| !route.sessions.is_empty())),
+            session: self
+                .session_of(conn.filter(|_| !route.sessions.is_empty()))
+                .or(will_client.map(|of| of.session)),
             message,
             route,
             chained_routes,

@@ -152,9 +152,10 @@ impl BrokerHandle {
         rejection: RequestError,
     ) {
         if options.will_of.is_some() {
-            let (session, principal) = (options.will_of, options.principal.clone());
+            let (row, client) = (options.will_of, options.will_client);
+            let principal = options.principal.clone();
             let publish = options.into_publish(message);
-            return self.reject_will(cx, DueWill { publish, principal, session }, &rejection);
+            return self.reject_will(cx, DueWill { publish, principal, row, client }, &rejection);
         }
         let sequence = options.sequence;
         let is_blocked = options.block_when_full

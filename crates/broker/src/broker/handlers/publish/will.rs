@@ -29,7 +29,7 @@ impl BrokerHandle {
         if will.publish.delay_ms > 0 {
             return self.postpone_will(cx, will);
         }
-        let DueWill { mut publish, principal, session } = will;
+        let DueWill { mut publish, principal, row, client } = will;
         let permissions = cx.shared.authorizer.permissions_of(&principal);
         let allowed = match resource_of(&publish.to) {
             Some((kind, name)) if !permissions.allows(Action::Publish, kind, name) => {
@@ -46,13 +46,18 @@ impl BrokerHandle {
                 Err(RequestError::PermissionDenied)
             }
         };
-        match (admitted, session) {
+        match (admitted, row) {
             (Ok(()), will_of) => {
-                let options = PublishOptions { will_of, principal, ..PublishOptions::default() };
+                let options = PublishOptions {
+                    will_of,
+                    will_client: client,
+                    principal,
+                    ..PublishOptions::default()
+                };
                 self.publish_admitted(cx, None, options, publish);
             }
             (Err(rejection), Some(_)) => {
-                self.reject_will(cx, DueWill { publish, principal, session }, &rejection);
+                self.reject_will(cx, DueWill { publish, principal, row, client }, &rejection);
             }
             (Err(rejection), None) => reject_publish(cx, None, rejection),
         }
@@ -67,18 +72,17 @@ impl BrokerHandle {
         rejection: &RequestError,
     ) {
         add(&cx.shared.counters.publishes_rejected, 1);
-        let Some(session) = will.session else { return };
+        let Some(row) = will.row else { return };
         if *rejection == RequestError::ResourceExhausted {
             self.broker.lock().sessions.put_back_will(will);
         } else if *rejection != RequestError::StorageUnavailable {
             tracing::warn!(?rejection, "dropping will message: publish rejected");
-            self.remove_will(cx, session);
+            self.remove_will(cx, row);
         }
     }
 
     /// Removes the row of a will whose message was not stored.
-    pub(super) fn remove_will(&self, cx: &RequestContext<'_>, session: SessionId) {
-        let row = remove_will_op(session);
-        cx.submit_detached(vec![row], WriteMode::Memory);
+    pub(super) fn remove_will(&self, cx: &RequestContext<'_>, row: SessionId) {
+        cx.submit_detached(vec![remove_will_op(row)], WriteMode::Memory);
     }
 }
