@@ -227,6 +227,6 @@ def test_storage_quota_rejects_publishes_in_each_protocol(tmp_path):
     with RawClient(server.address("nats"), **{"user": "admin", "pass": password}) as wire:
         wire.send(b"SUB inbox 1\r\n").ping()
         wire.send(b"PUB full.topic inbox 1\r\nx\r\n")
-        assert b"503" in wire.message()[3], "a rejected request gets No Responders"
+        assert b"storage quota exceeded" in wire.message()[4], "the publish acknowledgement has the error"
     assert server.is_ready(), "the quota does not affect other users"
     server.close()

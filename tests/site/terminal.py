@@ -60,7 +60,8 @@ class Terminal:
             if name in LISTEN
         }
         # Debian installs mosquitto in /usr/sbin, which is only on the PATH of root.
-        path = os.pathsep.join([str(binary().resolve().parent), str(python.parent), os.environ["PATH"], "/usr/sbin"])
+        programs = [binary().resolve().parent, python.parent, python.parents[2] / "bin"]
+        path = os.pathsep.join([*map(str, programs), os.environ["PATH"], "/usr/sbin"])
         self.shell = subprocess.Popen(
             ["bash", "--norc"],
             cwd=home,

@@ -204,7 +204,7 @@ impl Resource<'_> {
             RequestError::InvalidName => {
                 precondition(format!("invalid name of {}", self.description()))
             }
-            RequestError::Limit(_) | RequestError::OverQuota => {
+            RequestError::Limit(_) | RequestError::OverQuota | RequestError::Stream(_) => {
                 precondition(format!("{}: {rejection}", self.description()))
             }
             RequestError::TooLarge(limit) => too_large(None, *limit),

@@ -82,6 +82,8 @@ pub(crate) enum EventKind {
     Cleanup(CleanupEvent),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
+    /// The subjects of a publish's condition were looked up, so it can be submitted again.
+    RetryPublish(Box<PendingPublish>),
     /// The append of a record batch has completed.
     Appended(Box<PendingAppend>),
     /// The next slice of a batch of this log can be delivered.

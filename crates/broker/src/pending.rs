@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::record::DeadLetterReason;
 use model::subject::Subject;
-use protocol::{AckLevel, ConnId, Message, Publish, RequestId};
+use protocol::{AckLevel, ConnId, Message, Publish, RequestId, StreamWrite};
 use storage::{Committed, LogId, Op, SubmitError};
 
 use crate::auth::principal::Principal;
@@ -69,6 +69,8 @@ pub(crate) struct PendingPublish {
     pub(crate) ticket: Option<WriteTicket>,
     /// The message was delivered before the commit, so only the log's readers remain to be woken.
     pub(crate) delivered: bool,
+    /// The publisher is told the position of the record.
+    pub(crate) reports_position: bool,
     /// The publish options, kept if the publish can be retried after a failed write.
     pub(crate) options: Option<PublishOptions>,
     pub(crate) result: Result<Committed, SubmitError>,
@@ -100,6 +102,7 @@ impl PendingPublish {
             reorder_slot: None,
             ticket: None,
             delivered: true,
+            reports_position: false,
             options: None,
             result: Ok(Committed::default()),
         }
@@ -147,6 +150,9 @@ pub(crate) struct PublishOptions {
     pub(crate) session_state: Option<(Bytes, Bytes)>,
     pub(crate) block_when_full: bool,
     pub(crate) report_queue_drops: bool,
+    pub(crate) stream_write: Option<Box<StreamWrite>>,
+    /// The number of times that the publish was submitted again for its condition.
+    pub(crate) retries: u8,
     /// The sequence number among publishes that can block.
     pub(crate) sequence: u64,
     /// The publish was blocked and is being retried.
@@ -179,6 +185,7 @@ impl PublishOptions {
             session_state: self.session_state,
             block_when_full: self.block_when_full,
             report_queue_drops: self.report_queue_drops,
+            stream_write: self.stream_write,
             ..Publish::new(message.address.clone(), record)
         }
     }

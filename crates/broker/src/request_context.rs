@@ -125,6 +125,28 @@ impl RequestContext<'_> {
             .is_none_or(|permissions| can_access_stream(catalog, permissions, action, name))
     }
 
+    /// Runs a read that can take long, and handles its event on this worker.
+    pub(crate) fn load_event(
+        &self,
+        _bytes: usize,
+        read: impl FnOnce(&dyn Engine, &BatchCache) -> EventKind + Send + 'static,
+    ) {
+        self.shared.post(self.worker, read(self.engine(), self.batches()));
+    }
+
+    /// Replies with the result of a read that can take long. The reply has about `bytes` bytes.
+    pub(crate) fn load_reply(
+        &mut self,
+        reply_to: ReplyTo,
+        bytes: usize,
+        read: impl FnOnce(&dyn Engine, &BatchCache) -> Reply + Send + 'static,
+    ) {
+        self.load_event(bytes, move |engine, batches| EventKind::Reply {
+            reply_to,
+            reply: read(engine, batches),
+        });
+    }
+
     /// Replies once `ops` are durable, or immediately if there are none.
     pub(crate) fn reply_when_stored(&mut self, reply_to: ReplyTo, ops: Vec<Op>, reply: Reply) {
         if ops.is_empty() {

@@ -2,17 +2,20 @@
 
 pub(crate) mod commits;
 pub(crate) mod compaction;
+pub(crate) mod contents;
 pub(crate) mod delayed_fetch;
 pub(crate) mod offset_lookup;
 pub(crate) mod producer_ids;
 pub(crate) mod purge;
 pub(crate) mod reader;
+pub(crate) mod records;
 pub(crate) mod registry;
 pub(crate) mod retention;
 pub(crate) mod source;
 pub(crate) mod subject_reader;
 pub(crate) mod tail;
 pub(crate) mod views;
+pub(crate) mod write_rules;
 
 use bytes::Bytes;
 use storage::LogId;

@@ -1,29 +1,31 @@
 //! `$JS.API.INFO`: the usage and limits of the account, which is the tenant of the connection.
 
-use protocol::{Reply, Request};
+use protocol::{InspectStreams, Reply, Request, StreamDetail, StreamSelector};
 use serde_json::json;
 
 use crate::API_LEVEL;
-use crate::call::{ApiRequest, Next};
+use crate::call::Next;
 use crate::error::{ApiError, ErrorCode};
-use crate::json::parse;
 
 /// Starts the call.
-pub(crate) fn start(request: &ApiRequest<'_>) -> Result<Next<()>, ApiError> {
-    parse::<serde_json::Value>(request.payload)?;
-    Ok(Next::Request(Request::DescribeStreams { streams: None, create: false }, ()))
+pub(crate) fn start() -> Next<()> {
+    let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
+    let inspect = InspectStreams { selector, detail: StreamDetail::Usage };
+    Next::Request(Request::InspectStreams(inspect), ())
 }
 
 /// Builds the response.
 pub(crate) fn resume(reply: Reply) -> Result<Next<()>, ApiError> {
-    let Reply::Streams(streams) = reply else { return Err(ErrorCode::BAD_REQUEST.into()) };
+    let Reply::StreamDetails(page) = reply else {
+        return Err(ErrorCode::INSUFFICIENT_RESOURCES.into());
+    };
     Ok(Next::Json(json!({
-        "memory": 0,
-        "storage": 0,
+        "memory": page.usage.memory_bytes,
+        "storage": page.usage.disk_bytes,
         "reserved_memory": 0,
         "reserved_storage": 0,
-        "streams": streams.iter().filter(|stream| !stream.internal).count(),
-        "consumers": 0,
+        "streams": page.total,
+        "consumers": page.usage.consumers,
         "limits": {
             "max_memory": -1,
             "max_storage": -1,

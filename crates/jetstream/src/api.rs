@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::call::{ApiRequest, Connection, Context, Next};
 use crate::consumers::{self, Consumers};
 use crate::error::{ApiError, ErrorCode};
-use crate::{API_LEVEL, account};
+use crate::{API_LEVEL, account, messages, streams};
 
 /// The bit that distinguishes the ids of this crate's broker requests from those of the session.
 const ID_BIT: u64 = 1 << 63;
@@ -54,6 +54,8 @@ impl Call {
 #[derive(Debug)]
 enum Step {
     Account,
+    Stream(streams::Step),
+    Message(messages::Step),
     Consumer(consumers::Step),
 }
 
@@ -101,6 +103,12 @@ impl JetStream {
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
             Step::Account => account::resume(reply).map(|next| next.map(|()| Step::Account)),
+            Step::Stream(step) => {
+                streams::resume(cx, step, reply).map(|next| next.map(Step::Stream))
+            }
+            Step::Message(step) => {
+                messages::resume(cx, step, reply).map(|next| next.map(Step::Message))
+            }
             Step::Consumer(step) => {
                 self.consumers.resume(cx, step, reply).map(|next| next.map(Step::Consumer))
             }
@@ -118,13 +126,15 @@ impl JetStream {
                 .with("the connection has too many JetStream requests in flight; retry later"));
         }
         match request.tokens {
-            ["API", "INFO"] => Ok(account::start(request)?.map(|()| Step::Account)),
+            ["API", "INFO"] => Ok(account::start().map(|()| Step::Account)),
             ["API", "CONSUMER", ..] | ["ACK" | "FC", ..] => {
                 Ok(self.consumers.start(cx, request)?.map(Step::Consumer))
             }
-            tokens => {
-                Err(ErrorCode::BAD_REQUEST.unsupported(format_args!("$JS.{}", tokens.join("."))))
+            ["API", "STREAM", "MSG", ..] | ["API", "DIRECT", ..] => {
+                Ok(messages::start(cx, request)?.map(Step::Message))
             }
+            ["API", "STREAM", ..] => Ok(streams::start(cx, request)?.map(Step::Stream)),
+            _ => Err(request.unsupported()),
         }
     }
 

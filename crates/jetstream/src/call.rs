@@ -8,6 +8,8 @@ use model::record::{Exchange, Record};
 use protocol::{Now, Outbox, Peer, Request};
 use serde_json::Value;
 
+use crate::error::{ApiError, ErrorCode};
+
 /// The parts of a NATS session that handlers use.
 #[derive(Debug)]
 pub struct Connection<'a> {
@@ -62,6 +64,13 @@ pub(crate) struct ApiRequest<'a> {
     /// The tokens of the subject after `$JS`.
     pub(crate) tokens: &'a [&'a str],
     pub(crate) payload: &'a Bytes,
+}
+
+impl ApiRequest<'_> {
+    /// Returns the error for a subject that no handler implements.
+    pub(crate) fn unsupported(&self) -> ApiError {
+        ErrorCode::BAD_REQUEST.unsupported(format_args!("$JS.{}", self.tokens.join(".")))
+    }
 }
 
 /// The next action of a handler whose states are `S`.

@@ -5,6 +5,7 @@ use std::fmt;
 use model::filter::Filter;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -24,10 +25,18 @@ pub(crate) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Api
     if body.trim_ascii().is_empty() {
         return Ok(T::default());
     }
-    match serde_json::from_slice::<Option<T>>(body) {
-        Ok(request) => Ok(request.unwrap_or_default()),
-        Err(error) => Err(ErrorCode::INVALID_JSON.with(format_args!("invalid JSON: {error}"))),
-    }
+    let invalid = |error| ErrorCode::INVALID_JSON.with(format_args!("invalid JSON: {error}"));
+    // As in Go, `null` stands for the default, for the whole request and for each field.
+    let mut fields = serde_json::from_slice::<Option<Map<String, Value>>>(body)
+        .map_err(invalid)?
+        .unwrap_or_default();
+    fields.retain(|_, value| !value.is_null());
+    serde_json::from_value(fields.into()).map_err(invalid)
+}
+
+/// Returns `true` for a value that a response omits.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Converts a duration to milliseconds, rounding up. Returns `None` unless it is positive.

@@ -7,6 +7,9 @@
 //! ```text
 //! api        dispatches requests by subject, and tracks the calls in flight
 //! account    $JS.API.INFO
+//! streams    $JS.API.STREAM
+//! messages   $JS.API.STREAM.MSG and $JS.API.DIRECT.GET
+//! publish    the headers and the acknowledgement of a published message
 //! consumers  $JS.API.CONSUMER, $JS.ACK and $JS.FC
 //! call       the input and output of a handler
 //! name       stream names and sequence numbers
@@ -20,13 +23,17 @@ mod call;
 mod consumers;
 mod error;
 mod json;
+mod messages;
 mod name;
+mod publish;
+mod streams;
 
 pub use api::JetStream;
 pub use call::{Connection, Response};
 pub use error::{ApiError, ErrorCode};
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
 pub use name::{StreamName, offset, sequence};
+pub use publish::{PublishAck, PublishHeaders};
 
 /// The level of the JetStream API that is reported to clients (NATS ADR-44).
 pub const API_LEVEL: u32 = 1;

@@ -11,7 +11,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use protocol::StreamRef;
+use protocol::{StreamDetails, StreamRef};
 
 /// Returns the sequence number of the record at an offset.
 pub fn sequence(offset: u64) -> u64 {
@@ -44,8 +44,14 @@ impl StreamName {
     }
 
     /// Returns the name of one partition of a stream with `partitions` partitions.
-    pub fn of_partition(stream: Bytes, partition: u32, partitions: usize) -> Self {
+    pub fn of_partition(stream: Bytes, partition: u32, partitions: u32) -> Self {
         Self { stream, suffix: (partitions > 1).then_some(partition) }
+    }
+
+    /// Returns the name of a partition that the broker has described.
+    pub fn of(details: &StreamDetails) -> Self {
+        let declaration = &details.declaration;
+        Self::of_partition(declaration.name.clone(), details.partition, declaration.partitions)
     }
 
     /// Returns the reference to the stream in broker requests.

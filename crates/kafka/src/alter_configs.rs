@@ -205,7 +205,13 @@ impl PendingAlterConfigs {
             match changed {
                 Ok(retention) => {
                     let index = u32::try_from(at).unwrap_or(u32::MAX);
-                    let alter = Alter { stream: name, retention, dry_run: self.dry_run };
+                    let alter = Alter {
+                        stream: name,
+                        retention,
+                        filters: None,
+                        options: None,
+                        dry_run: self.dry_run,
+                    };
                     cx.submit(index, Request::Alter(alter));
                     self.remaining += 1;
                 }

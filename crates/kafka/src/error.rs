@@ -38,6 +38,7 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
         | RequestError::Reserved
         | RequestError::Limit(_)
         | RequestError::OverQuota
+        | RequestError::Stream(_)
         | RequestError::Unmatched => ErrorCode::PolicyViolation,
     }
 }
@@ -96,6 +97,7 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
         | RequestError::InvalidNumber
         | RequestError::StorageUnavailable
         | RequestError::PermissionDenied
+        | RequestError::Stream(_)
         | RequestError::Unmatched => None,
     }
 }

@@ -95,6 +95,7 @@ fn declaration(
         partitions,
         retention: Retention::default(),
         durability: Durability::default(),
+        options: protocol::StreamOptions::default(),
         dry_run,
     };
     for config in &topic.configs {

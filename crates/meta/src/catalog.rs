@@ -12,12 +12,14 @@ use model::subject::Subject;
 use model::tree::SubjectTree;
 use protocol::{
     BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, HeaderMatch,
-    HeaderMatchMode, RequestError, Retention, StreamDeclaration,
+    HeaderMatchMode, RequestError, Retention, STREAM_METADATA_BYTES_MAX, StreamDeclaration,
+    StreamOptions,
 };
 
 use crate::memory::{binding_memory, exchange_memory, stream_memory, view_memory};
 use crate::queue::{Queue, read_queue, write_queue};
 use crate::row::{DecodeError, Reader, Writer};
+use crate::stream_options::{Extension, read_extension, write_extension};
 
 /// Maximum number of partitions per stream.
 pub const PARTITIONS_MAX: u32 = 1024;
@@ -25,6 +27,8 @@ pub const PARTITIONS_MAX: u32 = 1024;
 pub const STREAMS_MAX: usize = 100_000;
 /// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
+/// The highest first offset of a stream. Kafka's offsets are signed.
+const FIRST_OFFSET_MAX: u64 = 1 << 62;
 
 /// A named, partitioned log that stores the messages of the subjects it captures.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,9 +51,21 @@ pub struct Stream {
     /// The log that stored the stream's subjects before the stream was created, if they were read
     /// through views. Those records are below the stream's first offset.
     pub predecessor: Option<PredecessorLog>,
+    /// The other settings.
+    pub options: StreamOptions,
+    /// The Unix time of the creation in milliseconds, or 0 if it is unknown.
+    pub created_ms: i64,
+    /// The filters that the stream had earlier. It can still hold records of their subjects.
+    pub former_filters: Vec<Filter>,
 }
 
 impl Stream {
+    /// Estimates the memory of the stream in bytes.
+    pub fn memory(&self) -> usize {
+        let former: usize = self.former_filters.iter().map(|f| size_of_val(f) + f.memory()).sum();
+        stream_memory(&self.filters, self.logs.len()) + former + self.options.metadata.len()
+    }
+
     /// Returns the captured subject if the stream has exactly one filter and it has no wildcard.
     pub fn single_subject(&self) -> Option<Subject> {
         match &self.filters[..] {
@@ -168,7 +184,7 @@ impl Catalog {
 
     fn insert_stream(&mut self, stream: Stream) {
         self.take_stream(&stream.name);
-        self.memory += stream_memory(&stream.filters, stream.logs.len());
+        self.memory += stream.memory();
         self.by_id.insert(stream.id, stream.name.clone());
         if stream.filters.iter().all(Filter::is_literal) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
@@ -182,7 +198,7 @@ impl Catalog {
 
     fn take_stream(&mut self, name: &[u8]) -> Option<Stream> {
         let stream = self.streams.remove(name)?;
-        self.memory -= stream_memory(&stream.filters, stream.logs.len());
+        self.memory -= stream.memory();
         self.by_id.remove(&stream.id);
         if !self.wildcard_streams.remove(name) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
@@ -318,16 +334,30 @@ impl Catalog {
         if self.streams.len() >= STREAMS_MAX {
             return Err(RequestError::Limit("streams"));
         }
-        let filters = if declaration.filters.is_empty() {
+        check_options(&declaration.options)?;
+        self.check_filters(name, &declaration.filters)
+    }
+
+    /// Returns the filters that the named stream would capture with these declared filters.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a filter overlaps that of another stream.
+    pub fn check_filters(
+        &self,
+        name: &Bytes,
+        filters: &[Filter],
+    ) -> Result<Vec<Filter>, RequestError> {
+        let filters = if filters.is_empty() {
             let subject =
                 render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?;
             vec![Filter::literal(&subject)]
         } else {
-            declaration.filters.clone()
+            filters.to_vec()
         };
         for filter in &filters {
-            if let Some(stream) = self.streams_overlapping(filter).first() {
-                return Err(RequestError::Overlap(stream.name.clone()));
+            if let Some(other) = self.streams_overlapping(filter).iter().find(|s| s.name != name) {
+                return Err(RequestError::Overlap(other.name.clone()));
             }
         }
         Ok(filters)
@@ -502,6 +532,18 @@ impl Catalog {
     }
 }
 
+/// Validates the options of a stream.
+///
+/// # Errors
+///
+/// Fails if the metadata is too large or the first offset is out of range.
+pub fn check_options(options: &StreamOptions) -> Result<(), RequestError> {
+    if options.metadata.len() > STREAM_METADATA_BYTES_MAX {
+        return Err(RequestError::Limit("metadata bytes per stream"));
+    }
+    if options.first_offset > FIRST_OFFSET_MAX { Err(RequestError::InvalidNumber) } else { Ok(()) }
+}
+
 /// Returns the values whose keys sort after `after`.
 fn values_after<'a, T>(all: &'a BTreeMap<Bytes, T>, after: &[u8]) -> impl Iterator<Item = &'a T> {
     all.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded)).map(|(_, object)| object)
@@ -555,7 +597,8 @@ fn write_stream(stream: &Stream) -> Bytes {
     let mut row = Writer::default()
         .bytes(&stream.name)
         .bytes(&stream.id)
-        .flags(&[stream.internal, true, asynchronous, volatile])
+        .flags(&[stream.internal, true, asynchronous, volatile, true])
+        .bytes(&write_extension(&stream.options, stream.created_ms, &stream.former_filters))
         .optional_number(stream.retention.max_age_ms)
         .optional_number(stream.retention.max_bytes)
         .bytes(&write_retention(&stream.retention))
@@ -575,7 +618,9 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     let name = row.bytes()?;
     let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
     // Older rows lack the second flag and have only the age and size limits.
-    let [internal, has_extended_retention, asynchronous, volatile] = row.flags()?;
+    let [internal, has_extended_retention, asynchronous, volatile, is_extended] = row.flags()?;
+    let Extension { options, created_ms, former_filters } =
+        if is_extended { read_extension(row.bytes()?)? } else { Extension::default() };
     let durability = match (asynchronous, volatile) {
         (false, false) => Durability::Durable,
         (true, false) => Durability::Async,
@@ -594,7 +639,19 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     while !row.is_done() {
         filters.push(Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?);
     }
-    Ok(Stream { name, id, filters, logs, internal, retention, durability, predecessor })
+    Ok(Stream {
+        name,
+        id,
+        filters,
+        logs,
+        internal,
+        retention,
+        durability,
+        predecessor,
+        options,
+        created_ms,
+        former_filters,
+    })
 }
 
 /// Encodes the retention settings except age and size, which are earlier fields of the row.
@@ -749,11 +806,36 @@ mod tests {
             retention,
             durability: Durability::Durable,
             predecessor: None,
+            options: StreamOptions::default(),
+            created_ms: 0,
+            former_filters: Vec::new(),
         }
     }
 
     fn read(row: Bytes) -> Result<Stream, DecodeError> {
         read_stream(&mut Reader::new(row)?)
+    }
+
+    #[test]
+    fn stream_row_round_trips_all_options() {
+        let options = StreamOptions {
+            consumption: protocol::Consumption::WorkQueue,
+            max_consumers: Some(1),
+            dedup_window_ms: 2,
+            discard_new_per_subject: true,
+            allow_direct: true,
+            deny_delete: true,
+            no_ack: true,
+            message_ttl: protocol::MessageTtl::Reject,
+            first_offset: 3,
+            private_exchange: Some(Exchange::named("private")),
+            metadata: Bytes::from_static(b"{}"),
+            ..StreamOptions::default()
+        };
+        let plain = stream(Retention::default());
+        let written =
+            Stream { options, created_ms: 4, former_filters: plain.filters.clone(), ..plain };
+        assert_eq!(read(write_stream(&written)), Ok(written));
     }
 
     #[test]

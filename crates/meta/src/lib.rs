@@ -14,6 +14,7 @@ pub mod catalog;
 pub mod memory;
 mod queue;
 pub mod row;
+mod stream_options;
 
 pub use catalog::{Catalog, RowChange, Stream, View};
 pub use queue::{Queue, read_destination, write_destination};

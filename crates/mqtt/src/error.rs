@@ -47,6 +47,7 @@ impl ErrorClass {
             | RequestError::UnsupportedFormat
             | RequestError::OutOfOrder
             | RequestError::Fenced
+            | RequestError::Stream(_)
             | RequestError::InvalidNumber => Self::Other,
         }
     }

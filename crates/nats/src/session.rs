@@ -116,6 +116,10 @@ enum PendingReply {
     Authenticate,
     /// A publish with a reply subject, which gets a 503 status if it has no responders.
     Request { subject: Bytes, reply: Bytes },
+    /// Like `Request`, and a stream that captures the message acknowledges it. `invalid` is the
+    /// error of the acknowledgement if the message's headers are not valid for a stream.
+    #[cfg(feature = "jetstream")]
+    Capturable { subject: Bytes, reply: Bytes, invalid: Option<&'static ::jetstream::ErrorCode> },
     /// A subscription, which the broker can reject.
     Subscribe { number: u32, subject: Bytes, queue: Option<Bytes> },
     /// The removal of a subscription.
@@ -293,7 +297,13 @@ impl NatsSession {
             record.properties_mut().unescaped_wildcards = true;
         }
         let exchange = publish::exchange_of(&subject, &self.private);
-        let request = Request::Publish(Publish::new(Address::Subject(exchange, subject), record));
+        let publish = Publish::new(Address::Subject(exchange, subject), record);
+        #[cfg(feature = "jetstream")]
+        if op.reply.is_some() || op.headers.is_some() {
+            self.publish_capturable(publish, op.subject, op.reply, op.headers.as_ref(), out);
+            return Ok(());
+        }
+        let request = Request::Publish(publish);
         match op.reply {
             Some(reply) if self.options.no_responders => {
                 self.submit(PendingReply::Request { subject: op.subject, reply }, request, out);
@@ -441,6 +451,10 @@ impl NatsSession {
             }
             PendingReply::Request { subject, reply: to } => {
                 self.on_request_routed(&subject, &to, reply, out);
+            }
+            #[cfg(feature = "jetstream")]
+            PendingReply::Capturable { subject, reply: to, invalid } => {
+                self.acknowledge(now, (&subject, to), reply, invalid, out);
             }
             PendingReply::Unsubscribe { number } => {
                 self.subscriptions.remove(number);

@@ -22,6 +22,7 @@ mod reply;
 mod request;
 mod retention;
 mod session;
+mod stream;
 mod tail;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
@@ -50,5 +51,11 @@ pub use retention::{
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Handover, Input, Node, Notice, Now, Peer, Protocol,
     RequestId, Scope, Session, SlowReceiver,
+};
+pub use stream::{
+    Consumption, FoundRecord, FoundRecords, GetRecords, InspectStreams, LAST_PER_SUBJECT_MAX,
+    LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordSelector, Rollup,
+    STREAM_METADATA_BYTES_MAX, Stored, StreamDetail, StreamDetails, StreamOptions, StreamPage,
+    StreamSelector, StreamUsage, StreamViolation, StreamWrite,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};

@@ -8,8 +8,9 @@ use model::filter::Filter;
 use security::{ChangeError, Policy};
 
 use crate::{
-    Authenticated, Delivery, ExchangeDeclaration, Handover, QueueDeclaration, RereadBatch,
-    Retention, StreamRef, SubscriptionGroup, TailBatch,
+    Authenticated, Delivery, ExchangeDeclaration, FoundRecords, Handover, QueueDeclaration,
+    RereadBatch, Retention, Stored, StreamPage, StreamRef, StreamViolation, SubscriptionGroup,
+    TailBatch,
 };
 
 /// The reply to a [`crate::Request`].
@@ -25,6 +26,8 @@ pub enum Reply {
     Challenge(Bytes),
     /// Reply to `Publish`.
     Published(Published),
+    /// Reply to `Publish` with [`crate::AckLevel::Captured`], if a stream has captured the message.
+    Stored(Stored),
     /// Reply to `Append`.
     Appended(Appended),
     /// Reply to `Read`: one outcome per item, in request order.
@@ -45,6 +48,10 @@ pub enum Reply {
     Deleted(u64),
     /// Reply to `DescribeStreams`, in request order.
     Streams(Vec<StreamStatus>),
+    /// Reply to `InspectStreams`.
+    StreamDetails(StreamPage),
+    /// Reply to `GetRecords`.
+    Records(FoundRecords),
     /// Reply to `DescribeQueue`.
     Queue(QueueStatus),
     /// Reply to `DescribeExchange`.
@@ -123,6 +130,8 @@ pub enum RequestError {
     PermissionDenied,
     /// A mandatory publish matched no subscriber or queue.
     Unmatched,
+    /// The request violates a rule of the stream, or a condition of the write has failed.
+    Stream(StreamViolation),
 }
 
 impl fmt::Display for RequestError {
@@ -165,6 +174,7 @@ impl fmt::Display for RequestError {
                 "storage is read-only after an fsync failure; restart the server"
             }
             Self::PermissionDenied => "permission denied",
+            Self::Stream(violation) => return violation.fmt(f),
             Self::Unmatched => "no matching subscribers",
         };
         f.write_str(text)

@@ -7,6 +7,7 @@ use model::record::{Address, Exchange, Record};
 use security::Change;
 
 use crate::{Authenticate, DeliveryTag, Durability, Handover, Reread, Retention, Tail};
+use crate::{GetRecords, InspectStreams, StreamOptions, StreamWrite};
 
 /// A request from a session to the broker. If it has a request id, it receives exactly one
 /// [`crate::Reply`].
@@ -59,7 +60,7 @@ pub enum Request {
     Settle(Settle),
     /// Creates a stream, exchange or queue. Reply: `Declared` or `Error`.
     Declare(Declare),
-    /// Changes the retention of a stream. Reply: `Declared` or `Error`.
+    /// Changes the settings of a stream. Reply: `Declared` or `Error`.
     Alter(Alter),
     /// Deletes a stream, exchange or queue. Reply: `Deleted` or `Error`.
     Delete(Delete),
@@ -75,6 +76,10 @@ pub enum Request {
         /// `true` to create streams for unknown names.
         create: bool,
     },
+    /// Describes the settings and contents of partitions. Reply: `StreamDetails` or `Error`.
+    InspectStreams(InspectStreams),
+    /// Reads individual records. Reply: `Records` or `Error`.
+    GetRecords(GetRecords),
     /// Describes a queue. Reply: `Queue` or `Error`.
     DescribeQueue(Bytes),
     /// Describes an exchange. Reply: `Exchange` or `Error`.
@@ -122,6 +127,9 @@ pub enum AckLevel {
     Routed,
     /// After the record is stored with the stream's durability.
     Stored,
+    /// Like `Stored` if a stream captures the message, and the reply is then
+    /// [`crate::Reply::Stored`]. Otherwise like `Routed`.
+    Captured,
 }
 
 /// A request to publish one message to an exchange or a queue.
@@ -152,6 +160,8 @@ pub struct Publish {
     /// If `true`, the publish fails when any matching queue has no memory for the message. Otherwise
     /// it fails only if nothing else received the message.
     pub report_queue_drops: bool,
+    /// The conditions and effects of the write, if a stream captures the message.
+    pub stream_write: Option<Box<StreamWrite>>,
 }
 
 impl Publish {
@@ -167,6 +177,7 @@ impl Publish {
             mandatory: false,
             block_when_full: false,
             report_queue_drops: false,
+            stream_write: None,
         }
     }
 }
@@ -414,17 +425,23 @@ pub struct StreamDeclaration {
     pub retention: Retention,
     /// The durability of appends. It cannot be changed later.
     pub durability: Durability,
+    /// The other settings.
+    pub options: StreamOptions,
     /// `true` to validate the request without creating the stream.
     pub dry_run: bool,
 }
 
-/// A request to change the retention of a stream.
+/// A request to change the settings of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alter {
     /// The stream.
     pub stream: StreamRef,
     /// The new retention settings, which replace the old ones entirely.
     pub retention: Retention,
+    /// The new subjects to capture, or `None` to keep them. Stored records are not affected.
+    pub filters: Option<Vec<Filter>>,
+    /// The new options, or `None` to keep them.
+    pub options: Option<StreamOptions>,
     /// `true` to validate the request without applying it.
     pub dry_run: bool,
 }

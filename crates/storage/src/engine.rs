@@ -15,6 +15,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 
+use crate::conditions::{AppendRules, FailedCondition};
 use crate::ranges;
 
 /// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
@@ -155,6 +156,8 @@ pub struct Append {
     /// duplicate appends nothing and returns the original offset. Allowed only with
     /// [`Body::Record`].
     pub dedup_id: Option<u128>,
+    /// The conditions and side effects of the append.
+    pub rules: Option<Box<AppendRules>>,
 }
 
 /// A queue that receives a reference to an appended record.
@@ -330,6 +333,8 @@ pub struct Appended {
     /// `true` if the append was a duplicate. Nothing was stored, and the offsets are those of the
     /// original.
     pub duplicate: bool,
+    /// `true` if some records that the append supersedes might remain, for the caller to delete.
+    pub has_superseded: bool,
     /// The queue offset assigned to each target, in order, or `None` if the queue does not exist.
     pub queue_offsets: Vec<Option<u64>>,
 }
@@ -349,6 +354,9 @@ pub enum SubmitError {
     /// The log is at its limit and its policy is [`DiscardPolicy::New`].
     #[error("the log has reached its record or byte limit")]
     Limit(LogId),
+    /// A condition of an append has failed.
+    #[error("a condition of the append failed: {0}")]
+    Condition(FailedCondition),
     /// The write exceeds 524 MiB, or an operation is invalid or too large.
     #[error("invalid write: {0}")]
     Bound(&'static str),

@@ -15,6 +15,7 @@
 //!
 //! This crate performs no file I/O. The disk engine is the `storage-journal` crate.
 
+mod conditions;
 pub mod engine;
 mod format;
 pub mod memory;
@@ -24,6 +25,7 @@ pub mod state;
 pub mod suite;
 mod tenant;
 
+pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 pub use engine::*;
 pub use format::{batch, compression, record};
 pub use tenant::TenantEngine;

@@ -49,12 +49,14 @@ use crate::ranges;
 
 mod batch_index;
 pub mod checkpoint_rows;
+mod conditions;
 mod flush;
 mod log;
 mod log_table;
 mod memory_usage;
 pub mod mutation;
 mod offset_set;
+mod planned_subjects;
 pub mod planner;
 pub mod producers;
 pub mod query;

@@ -14,6 +14,7 @@ use std::sync::mpsc;
 use crate::engine::{Committed, Engine, SubmitError, WriteBatch};
 
 mod cases;
+mod conditions;
 mod generate;
 mod model;
 mod queues;
@@ -27,7 +28,7 @@ pub use model::Model;
 ///
 /// Panics if the engine violates a guarantee.
 pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
-    for case in cases::ALL.iter().chain(queues::ALL) {
+    for case in cases::ALL.iter().chain(queues::ALL).chain(conditions::ALL) {
         let engine = open();
         case(engine.as_ref());
         engine.close();

@@ -137,6 +137,7 @@ fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed,
         SubmitError::Limit(log) => SubmitError::Limit(TenantEngine::own_log(log)),
         SubmitError::OutOfOrder
         | SubmitError::Fenced
+        | SubmitError::Condition(_)
         | SubmitError::Bound(_)
         | SubmitError::Busy
         | SubmitError::Full

@@ -107,9 +107,10 @@ impl Captures {
     fn add(&mut self, stream: &Stream) -> bool {
         let named = render::stream_name::parse(&stream.name).ok();
         if stream.filters.is_empty() || (named.is_some() && stream.single_subject() == named) {
-            return false;
+            return self.0.remove(&stream.name).is_some();
         }
-        self.0.insert(stream.name.clone(), stream.filters.iter().map(symbols).collect()).is_none()
+        let filters: Vec<_> = stream.filters.iter().map(symbols).collect();
+        self.0.insert(stream.name.clone(), filters.clone()) != Some(filters)
     }
 }
 

@@ -94,7 +94,8 @@ impl PermissionChecks for Permissions {
         // The stream also contains the subject that producers write by its name, even if its
         // filters do not capture that subject.
         let Some(written) = subject_of_stream(name, stream) else { return false };
-        captured.iter().all(allowed)
+        let former = stream.iter().flat_map(|stream| &stream.former_filters);
+        captured.iter().chain(former).all(allowed)
             && (captured.iter().any(|filter| filter.matches(&written))
                 || allowed(&Filter::literal(&written)))
     }
@@ -123,7 +124,7 @@ pub(crate) fn contents_deny(
             deny(&Filter::everything(WildcardScope::All))
         }
         (Consume | Purge | Delete | Alter, Some(stream)) => {
-            stream.filters.iter().find_map(deny).or_else(written)
+            stream.filters.iter().chain(&stream.former_filters).find_map(deny).or_else(written)
         }
     }
 }

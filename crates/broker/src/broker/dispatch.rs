@@ -84,6 +84,8 @@ impl BrokerHandle {
             Request::Read(read) => return self.read(cx, reply_to, read),
             Request::Tail(tail) => return self.tail(cx, reply_to, tail),
             Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
+            Request::InspectStreams(inspect) => return self.inspect_streams(cx, reply_to, inspect),
+            Request::GetRecords(get) => return self.get_records(cx, reply_to, get),
             Request::ListOffset(stream, partition, position) => {
                 return self.list_offset(cx, reply_to, &stream, partition, position);
             }
@@ -134,6 +136,7 @@ impl BrokerHandle {
         match event.0 {
             EventKind::Published(pending) => self.on_log_commit(cx, LogCommit::Publish(pending)),
             EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
+            EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
@@ -414,6 +417,8 @@ impl BrokerState {
             | Request::Reread(_)
             | Request::ListOffset(..)
             | Request::PurgeStream(_)
+            | Request::InspectStreams(_)
+            | Request::GetRecords(_)
             | Request::DescribePolicy
             | Request::ChangePolicy(_) => {
                 unreachable!("these requests are handled without the broker lock")

@@ -5,6 +5,7 @@
 //! without holding it.
 
 pub(crate) mod admission;
+pub(crate) mod alter_stream;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;
@@ -15,6 +16,7 @@ pub(crate) mod connection;
 pub(crate) mod dead_letter;
 pub(crate) mod deadline;
 pub(crate) mod fetch;
+pub(crate) mod inspect;
 pub(crate) mod list_offset;
 pub(crate) mod maintenance;
 pub(crate) mod produce;

@@ -154,7 +154,7 @@ impl BrokerState {
                 return Err(fail("a retention limit is out of range".to_owned()));
             }
             check_durability(&stream, declaration.durability)?;
-            if stream.retention != declaration.retention {
+            if stream.retention != declaration.retention && !stream.options.sealed {
                 stream.retention = declaration.retention.clone();
                 store_stream(&mut self.catalog, &stream, &mut ops);
                 Self::register_capture(cx, &stream);
@@ -330,6 +330,9 @@ pub(super) fn system_stream(
             retention: Retention::default(),
             durability: wanted.durability,
             predecessor: None,
+            options: protocol::StreamOptions::default(),
+            created_ms: 0,
+            former_filters: Vec::new(),
         }
     });
     check_durability(&stream, wanted.durability)?;

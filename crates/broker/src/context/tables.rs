@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use meta::RowChange;
-use protocol::RequestError;
-use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
+use protocol::{RequestError, StreamViolation};
+use storage::{Engine, FailedCondition, Op, SubmitError, WriteBatch, WriteMode};
 use thiserror::Error;
 
 use super::ids::SessionId;
@@ -164,6 +164,13 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         SubmitError::OutOfOrder => RequestError::OutOfOrder,
         SubmitError::Fenced => RequestError::Fenced,
         SubmitError::Limit(_) => RequestError::Limit("records per stream"),
+        SubmitError::Condition(failed) => RequestError::Stream(match failed {
+            FailedCondition::Closed => StreamViolation::Sealed,
+            FailedCondition::End(end) => StreamViolation::WrongEnd(*end),
+            FailedCondition::LastId => StreamViolation::WrongLastId,
+            FailedCondition::SubjectLimit => StreamViolation::SubjectLimit,
+            FailedCondition::Unresolved => return RequestError::ResourceExhausted,
+        }),
         SubmitError::Bound(_) => RequestError::Limit("bytes per write"),
         SubmitError::Busy | SubmitError::Full => RequestError::ResourceExhausted,
         SubmitError::Poisoned => RequestError::StorageUnavailable,

@@ -163,6 +163,7 @@ impl ResourceMonitor {
             | SubmitError::OutOfOrder
             | SubmitError::Fenced
             | SubmitError::Limit(_)
+            | SubmitError::Condition(_)
             | SubmitError::Bound(_)
             | SubmitError::Busy => return false,
         };

@@ -361,8 +361,10 @@ impl Queues {
             }
             // The target stream was deleted meanwhile, so route the message again.
             SubmitError::NoLog(_) => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
-            // The target stream is full and rejects new records.
-            SubmitError::Limit(_) => self.on_dead_letter_unrouted(cx, timers, dead),
+            // The target stream is full or sealed, and rejects new records.
+            SubmitError::Limit(_) | SubmitError::Condition(_) => {
+                self.on_dead_letter_unrouted(cx, timers, dead)
+            }
             SubmitError::OutOfOrder | SubmitError::Fenced | SubmitError::Bound(_) => {
                 self.discard_dead_letter(cx, timers, &dead)
             }

@@ -331,7 +331,7 @@ impl Router {
 
     pub(crate) fn set_capture(&mut self, id: u64, stream: Arc<TargetStream>) {
         for filter in &stream.filters {
-            self.insert(&Exchange::SHARED, filter, RouteTarget::Capture(id));
+            self.insert(&stream.exchange_of(filter), filter, RouteTarget::Capture(id));
         }
         self.streams.insert(id, stream);
     }
@@ -339,7 +339,7 @@ impl Router {
     pub(crate) fn clear_capture(&mut self, id: u64) {
         if let Some(stream) = self.streams.remove(&id) {
             for filter in &stream.filters {
-                self.remove(&Exchange::SHARED, filter, &RouteTarget::Capture(id));
+                self.remove(&stream.exchange_of(filter), filter, &RouteTarget::Capture(id));
             }
         }
     }
@@ -388,6 +388,8 @@ impl Router {
         let mut route = builder.into_route(&self.random);
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
+        } else if subject.is_private() {
+            route.stream = self.target_stream(exchange, subject);
         }
         route.bound_exchanges =
             visited.iter().filter(|other| *other != exchange).cloned().collect();

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use meta::Stream;
 use meta::catalog::PredecessorLog;
-use model::filter::Filter;
+use model::filter::{Filter, FilterToken};
+use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
-use protocol::{ConnId, Durability};
-use storage::{LogId, WriteMode};
+use protocol::{ConnId, Durability, StreamOptions};
+use storage::{AppendRules, LogId, WriteMode};
 
 /// The durability that adds nothing to the log's own, so that an append waits only as the log
 /// requires.
@@ -29,9 +30,18 @@ pub(crate) struct TargetStream {
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
     /// created.
     pub(crate) promoted: Option<PredecessorLog>,
+    pub(crate) options: StreamOptions,
+    /// The rules of every append.
+    pub(crate) rules: Option<Box<AppendRules>>,
 }
 
 impl TargetStream {
+    /// Returns the exchange on which one of the stream's filters captures.
+    pub(crate) fn exchange_of(&self, filter: &Filter) -> Exchange {
+        let private = self.options.private_exchange.clone().filter(|_| is_private(filter));
+        private.unwrap_or(Exchange::SHARED)
+    }
+
     /// Returns `true` if a message with this key is partitioned by its publisher.
     pub(crate) fn partitions_by_publisher(&self, key: Option<&Bytes>) -> bool {
         self.single_subject && key.is_none() && self.logs.len() > 1
@@ -57,6 +67,25 @@ impl TargetStream {
         #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
         self.logs[(hash % count as u64) as usize]
     }
+}
+
+/// Returns `true` if a filter matches only subjects that are private to a protocol.
+pub(crate) fn is_private(filter: &Filter) -> bool {
+    matches!(filter.tokens().next(), Some(FilterToken::Literal([b'$', ..])))
+}
+
+/// Returns the rules that the settings of a stream impose on every append, if there are any.
+pub(crate) fn append_rules(stream: &Stream) -> Option<Box<AppendRules>> {
+    let (options, retention) = (&stream.options, &stream.retention);
+    // With rules, a full stream accepts a record that replaces one of the same subject.
+    let can_replace = retention.discard_new && retention.max_per_subject.is_some();
+    (options.sealed || options.discard_new_per_subject || can_replace).then(|| {
+        Box::new(AppendRules {
+            is_closed: options.sealed,
+            reject_at_subject_limit: options.discard_new_per_subject,
+            ..AppendRules::default()
+        })
+    })
 }
 
 /// Returns a hash of a connection id.
@@ -88,5 +117,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         is_volatile: stream.durability == Durability::Memory,
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
         promoted: stream.predecessor,
+        options: stream.options.clone(),
+        rules: append_rules(stream),
     }
 }

@@ -67,6 +67,17 @@ impl PendingPurge {
         Self { reply_to, then: AfterPurge::Delete(id), steps, removed: 0, failed: None }
     }
 
+    /// Creates a purge of the matching records below an offset, which ends with the given reply.
+    pub(crate) fn of_rollup(
+        log: LogId,
+        filter: Filter,
+        below: u64,
+        (reply_to, reply): (ReplyTo, Reply),
+    ) -> Self {
+        let steps = [PurgeStep::Matching { log, filter, range: 0..below, left: u64::MAX }].into();
+        Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, failed: None }
+    }
+
     /// Returns the next operation and the number of records that it deletes.
     fn next(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
         let failed = |error| read_error(&error);
@@ -151,6 +162,7 @@ impl PendingPurge {
                 AfterPurge::Delete(id) => {
                     return Some(PurgedStream { reply_to, stream: StreamRef::Id(id) });
                 }
+                AfterPurge::Send(reply) => cx.reply(reply_to, *reply),
                 AfterPurge::Reply(source) => {
                     let first = source.bounds(cx.engine()).map_or(0, |(first, _)| first);
                     let purged = StreamPurged { records: self.removed, first };
@@ -167,6 +179,8 @@ impl PendingPurge {
 enum AfterPurge {
     /// Reply with the new start offset of this partition.
     Reply(PartitionSource),
+    /// Send this reply.
+    Send(Box<Reply>),
     /// Delete the stream or view with this id.
     Delete([u8; 16]),
 }

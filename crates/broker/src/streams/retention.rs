@@ -75,7 +75,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
             false => DiscardPolicy::Old,
         },
         interest_based: retention.interest_based,
-        dedup_window_ms: 0,
+        dedup_window_ms: stream.options.dedup_window_ms,
     }
 }
 

@@ -79,7 +79,7 @@ cases! {
     Request::PutSessionState(_) => put_session_state_is_accounted: [session_rows];
     Request::Settle(_) => settle_is_accounted: [delayed_requeues];
     Request::Declare(_) => declare_is_accounted: [
-        streams, exchanges, durable_queues, exclusive_queues
+        streams, stream_metadata, exchanges, durable_queues, exclusive_queues
     ];
     Request::Alter(_) => alter_is_accounted: [alter];
     Request::Delete(_) => delete_is_accounted: [delete];
@@ -88,6 +88,8 @@ cases! {
     Request::DescribeStreams { .. } => describe_streams_is_accounted: [
         created_streams, capture_leases, views
     ];
+    Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
+    Request::GetRecords(_) => get_records_is_accounted: [get_records];
     Request::DescribeQueue(_) => describe_queue_is_accounted: [describe_queue];
     Request::DescribeExchange(_) => describe_exchange_is_accounted: [describe_exchange];
     Request::PurgeQueue(_) => purge_queue_is_accounted: [purge_queue];

@@ -73,6 +73,7 @@ fn stream_declaration(name: Bytes, partitions: u32) -> StreamDeclaration {
         partitions,
         retention,
         durability,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     }
 }
@@ -447,7 +448,13 @@ pub fn exclusive_queues(step: &mut Step<'_>) -> Sent {
 pub fn alter(step: &mut Step<'_>) -> Sent {
     let retention =
         Retention { max_age_ms: Some(u64::from(step.number) + 1), ..Retention::default() };
-    send(Request::Alter(Alter { stream: stream(), retention, dry_run: false }))
+    send(Request::Alter(Alter {
+        stream: stream(),
+        retention,
+        filters: None,
+        options: None,
+        dry_run: false,
+    }))
 }
 
 pub fn delete(step: &mut Step<'_>) -> Sent {
@@ -509,6 +516,30 @@ pub fn describe_queue(step: &mut Step<'_>) -> Sent {
 
 pub fn describe_exchange(step: &mut Step<'_>) -> Sent {
     send(Request::DescribeExchange(step.name(SHORT_STRING)))
+}
+
+pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
+    let mut declaration = stream_declaration(step.name(20), 1);
+    declaration.options.metadata = wire(step.text(protocol::STREAM_METADATA_BYTES_MAX));
+    send(Request::Declare(Declare::Stream(declaration)))
+}
+
+pub fn inspect_streams(step: &mut Step<'_>) -> Sent {
+    let subjects = Some((filter(step.text(SHORT_STRING)), 0));
+    let detail = protocol::StreamDetail::Contents { subjects, deleted: true };
+    let selector = protocol::StreamSelector::One(stream(), 0);
+    send(Request::InspectStreams(protocol::InspectStreams { selector, detail }))
+}
+
+pub fn get_records(step: &mut Step<'_>) -> Sent {
+    send(Request::GetRecords(protocol::GetRecords {
+        stream: stream(),
+        partition: 0,
+        selector: protocol::RecordSelector::Last(filter(step.text(SHORT_STRING))),
+        batch: None,
+        max_bytes: u64::MAX,
+        direct: false,
+    }))
 }
 
 pub fn purge_queue(step: &mut Step<'_>) -> Sent {

@@ -116,6 +116,7 @@ pub fn stream(name: &'static str) -> StreamDeclaration {
         partitions: 1,
         retention: Retention::default(),
         durability: Durability::default(),
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     }
 }
@@ -210,7 +211,13 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
         }),
         (&["alter stream st.a"], || {
             let retention = Retention::default();
-            Request::Alter(Alter { stream: name("st.a"), retention, dry_run: false })
+            Request::Alter(Alter {
+                stream: name("st.a"),
+                retention,
+                filters: None,
+                options: None,
+                dry_run: false,
+            })
         }),
         (&["delete stream st.a"], || Request::Delete(Delete::Stream(name("st.a")))),
         (&["purge stream st.a"], || {

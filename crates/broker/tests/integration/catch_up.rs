@@ -36,6 +36,7 @@ fn partitioned() -> TestConfig {
         partitions: 8,
         retention: Retention::default(),
         durability: Durability::Durable,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     };
     TestConfig { streams: vec![stream], ..TestConfig::default() }

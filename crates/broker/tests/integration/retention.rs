@@ -42,6 +42,7 @@ pub(crate) fn declaration(stream: &str, filter: &str, retention: Retention) -> S
         partitions: 1,
         retention,
         durability: Durability::Durable,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     }
 }
@@ -148,7 +149,13 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
     declare(&mut broker, "t", "t/#", Retention::default());
     publish_all(&mut broker, "t/a", &["1", "2", "3"]);
     let retention = Retention { max_records: Some(1), ..Retention::default() };
-    let alter = Alter { stream: name("t"), retention: retention.clone(), dry_run: false };
+    let alter = Alter {
+        stream: name("t"),
+        retention: retention.clone(),
+        filters: None,
+        options: None,
+        dry_run: false,
+    };
     match broker.request(conn(9), Request::Alter(alter)) {
         Some(Reply::Declared(Declared::Stream(status))) => assert_eq!(status.retention, retention),
         other => panic!("{other:?}"),
@@ -165,6 +172,8 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
         let alter = Alter {
             stream: StreamRef::Name(Bytes::copy_from_slice(stream.as_bytes())),
             retention: impossible.clone(),
+            filters: None,
+            options: None,
             dry_run: false,
         };
         match broker.request(conn(9), Request::Alter(alter)) {

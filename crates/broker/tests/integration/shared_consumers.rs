@@ -42,6 +42,7 @@ fn with_stream(mut broker: TestBroker) -> TestBroker {
         partitions: 1,
         retention: Retention::default(),
         durability: protocol::Durability::Durable,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     };
     let reply = broker.request(conn(9), Request::Declare(Declare::Stream(stream)));

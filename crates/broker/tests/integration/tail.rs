@@ -139,6 +139,7 @@ fn tail_reads_partitions_round_robin() {
         partitions: 3,
         retention: Retention::default(),
         durability: protocol::Durability::Durable,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     };
     broker.request(conn(9), Request::Declare(Declare::Stream(stream)));

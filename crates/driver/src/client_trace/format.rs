@@ -127,6 +127,8 @@ pub(crate) fn request(request: &Request) -> String {
             let names: Vec<_> = streams.iter().take(10).map(stream).collect();
             format!("describe streams {}", names.join(", "))
         }
+        Request::InspectStreams(_) => "inspect streams".to_owned(),
+        Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
         Request::DescribeQueue(name) => format!("describe queue {}", text(name)),
         Request::DescribeExchange(name) => format!("describe exchange {}", text(name)),
         Request::PurgeQueue(name) => format!("purge queue {}", text(name)),

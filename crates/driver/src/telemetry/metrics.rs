@@ -396,6 +396,7 @@ fn reason_label(error: &RequestError) -> ReasonLabel {
         | RequestError::InUse
         | RequestError::NotEmpty
         | RequestError::Reserved
+        | RequestError::Stream(_)
         | RequestError::Fenced => ReasonLabel::Conflict,
         RequestError::InvalidName
         | RequestError::OutOfRange

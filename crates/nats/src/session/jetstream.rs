@@ -1,17 +1,55 @@
 //! Connects a session to the JetStream API, and sends the API's responses.
 
 use bytes::Bytes;
-use jetstream::{Connection, JetStream, Response};
+use jetstream::{Connection, ErrorCode, JetStream, PublishAck, PublishHeaders, Response};
 use model::record::Address;
 use model::render;
 use nats_codec::encode;
-use protocol::{Now, Outbox, Publish, Request};
+use protocol::{AckLevel, Now, Outbox, Publish, Reply, Request};
 
-use super::NatsSession;
+use super::{NatsSession, PendingReply};
 use crate::deliver::unsubscribe;
 use crate::{field_map, publish};
 
 impl NatsSession {
+    /// Publishes a message whose headers and reply subject a capturing stream acts on.
+    pub(super) fn publish_capturable(
+        &mut self,
+        mut publish: Publish,
+        subject: Bytes,
+        reply: Option<Bytes>,
+        headers: Option<&Bytes>,
+        out: &mut Outbox,
+    ) {
+        let PublishHeaders { write, invalid } = match (headers, &publish.to) {
+            (Some(block), Address::Subject(_, to)) => PublishHeaders::parse(block, to),
+            (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
+        };
+        publish.stream_write = write;
+        let Some(reply) = reply else { return out.send_oneway(Request::Publish(publish)) };
+        publish.ack_level = AckLevel::Captured;
+        let pending = PendingReply::Capturable { subject, reply, invalid };
+        self.submit(pending, Request::Publish(publish), out);
+    }
+
+    /// Handles the broker's reply to a message for `subject` with the reply subject `to`.
+    pub(super) fn acknowledge(
+        &mut self,
+        now: Now,
+        (subject, to): (&Bytes, Bytes),
+        reply: &Reply,
+        invalid: Option<&ErrorCode>,
+        out: &mut Outbox,
+    ) {
+        match PublishAck::new(reply, invalid) {
+            PublishAck::Json(payload) => {
+                self.respond(now, Response { to, payload, ..Response::default() }, out);
+            }
+            PublishAck::Silent => {}
+            PublishAck::NotCaptured => self.on_request_routed(subject, &to, reply, out),
+        }
+    }
+
     /// Runs a step of the JetStream API and sends its responses.
     pub(super) fn with_jetstream(
         &mut self,

@@ -347,6 +347,7 @@ fn declaration(stream: &StreamConfig) -> Result<StreamDeclaration, ConfigError> 
         partitions: stream.partitions,
         retention: retention(stream).map_err(|(key, message)| invalid(key, message))?,
         durability: stream.durability,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     })
 }

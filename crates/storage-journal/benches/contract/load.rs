@@ -71,7 +71,7 @@ pub(crate) fn append(log: LogId, body: Body) -> WriteBatch {
 
 /// An append to a log, for no queue.
 pub(crate) fn append_op(log: LogId, body: Body) -> Op {
-    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
 
 pub(crate) fn subject(text: &str) -> Subject {

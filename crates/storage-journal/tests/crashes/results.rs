@@ -33,8 +33,7 @@ fn duplicate_gets_original_offset_after_crash() {
                 history.end(model);
                 history.start().expect("good");
                 let again = answer(&mut history, durable([produced(LOG, 0, sequence)]));
-                let same =
-                    Appended { base, last: base, duplicate: true, queue_offsets: Vec::new() };
+                let same = Appended { base, last: base, duplicate: true, ..Appended::default() };
                 assert_eq!(again, Ok(Committed { appended: vec![same] }));
             }
         }

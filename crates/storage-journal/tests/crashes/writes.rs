@@ -40,7 +40,7 @@ pub(crate) fn record(log: LogId, (byte, length): (u8, usize), queues: &[LogId]) 
     let record = StoredRecord { subject: subject(), timestamp_ms: 1, tail };
     let targets =
         queues.iter().map(|queue| RefTarget { record: 0, queue: *queue, priority: 0 }).collect();
-    Op::Append(Append { log, body: Body::Record(record), targets, dedup_id: None })
+    Op::Append(Append { log, body: Body::Record(record), targets, dedup_id: None, rules: None })
 }
 
 /// A batch of one record by an idempotent producer.
@@ -48,7 +48,7 @@ pub(crate) fn produced(log: LogId, epoch: i16, first_sequence: i32) -> Op {
     let bytes = batch::build([(0, 1, tail(&first_sequence.to_le_bytes()))], false);
     let producer = Some(Producer { id: 3, epoch, first_sequence, count: 1 });
     let body = Body::Batch { bytes, subject: subject(), producer };
-    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
 
 pub(crate) fn cursor(log: LogId, floor: u64) -> Op {

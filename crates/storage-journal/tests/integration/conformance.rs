@@ -180,6 +180,7 @@ fn append(log: u64, value: &[u8]) -> Op {
         body: Body::Record(record),
         targets: Vec::new(),
         dedup_id: None,
+        rules: None,
     })
 }
 

@@ -27,7 +27,7 @@ fn record(log: LogId, number: u64) -> Op {
     batch::put_varint(&mut tail, 0);
     let subject = Subject::from_canonical(Bytes::from_static(b"a")).expect("valid");
     let body = Body::Record(StoredRecord { subject, timestamp_ms: 1, tail: tail.freeze() });
-    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None })
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
 
 fn open(sim: &SimFs, seed: u128) -> JournalEngine {

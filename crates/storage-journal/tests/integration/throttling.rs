@@ -26,7 +26,7 @@ fn record(bytes: usize) -> WriteBatch {
     storage::batch::put_varint(&mut tail, 0);
     let subject = Subject::from_canonical(bytes::Bytes::from_static(b"a")).expect("valid");
     let body = Body::Record(StoredRecord { subject, timestamp_ms: 1, tail: tail.freeze() });
-    let append = Append { log: LOG, body, targets: Vec::new(), dedup_id: None };
+    let append = Append { log: LOG, body, targets: Vec::new(), dedup_id: None, rules: None };
     WriteBatch { ops: vec![Op::Append(append)], mode: WriteMode::Durable }
 }
 

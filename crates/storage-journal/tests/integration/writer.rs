@@ -121,6 +121,7 @@ fn record(value: usize, targets: &[LogId]) -> Op {
         body: Body::Record(record),
         targets: targets.collect(),
         dedup_id: None,
+        rules: None,
     })
 }
 

@@ -12,10 +12,13 @@ use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use model::subject::Subject;
 
+use super::conditions::Growth;
 use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, Payload};
+use super::planned_subjects::{PlannedBatch, PlannedSubjects};
 use super::producers::{ProducerState, SequenceCheck};
 use super::retention::{Changes, RetentionState};
 use super::{Location, State};
+use crate::conditions::Superseded;
 use crate::engine::{
     Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, PER_SUBJECT_MAX, Producer,
     RefTarget, Subjects, SubmitError, WriteBatch, WriteMode,
@@ -77,6 +80,8 @@ pub struct Planner<'a, P> {
     opened: Vec<LogId>,
     /// The queues that reference records in open batches.
     referenced_queues: HashSet<LogId>,
+    /// The uncommitted subjects of the logs for which an append of this group has needed them.
+    pub(super) planned_subjects: HashMap<LogId, PlannedSubjects>,
     plan: Plan,
 }
 
@@ -93,6 +98,8 @@ pub(super) struct PendingLog {
     pub(super) row: LogRow,
     windows: HashMap<i64, ProducerState>,
     pub(super) changes: Changes,
+    /// The closed batches in order.
+    batches: Vec<PlannedBatch>,
     /// Present only if the log has a retention policy.
     pub(super) limits: Option<Box<RetentionState>>,
     /// The cursors that were moved or removed.
@@ -102,7 +109,7 @@ pub(super) struct PendingLog {
 impl PendingLog {
     fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
         let (windows, cursors) = (HashMap::new(), HashMap::new());
-        Self { row, windows, changes: Changes::default(), limits, cursors }
+        Self { row, windows, changes: Changes::default(), batches: Vec::new(), limits, cursors }
     }
 }
 
@@ -157,6 +164,7 @@ impl<'a, P: Location> Planner<'a, P> {
             expected: HashMap::new(),
             opened: Vec::new(),
             referenced_queues: HashSet::new(),
+            planned_subjects: HashMap::new(),
             plan: Plan::default(),
         }
     }
@@ -188,13 +196,20 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Returns [`SubmitError`] if the write is rejected. None of its operations are planned in that
     /// case.
     pub fn submit(&mut self, write: WriteBatch) -> Result<Committed, SubmitError> {
+        for op in &write.ops {
+            if let Op::Append(Append { log, rules: Some(rules), .. }) = op
+                && (rules.expected_subject_end.is_some() || rules.supersedes.is_some())
+            {
+                self.index_planned_subjects(*log);
+            }
+        }
         let mode = self.check(&write)?;
         let durable = mode == WriteMode::Durable;
         self.plan.sync |= durable;
         let mut appended = Vec::with_capacity(write.ops.len().min(1));
         for op in write.ops {
             match op {
-                Op::Append(append) => appended.push(self.append(append, durable)),
+                Op::Append(append) => appended.push(self.append_with_rules(append, durable)),
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
                 Op::DropLog(log) => {
@@ -332,9 +347,11 @@ impl<'a, P: Location> Planner<'a, P> {
                 ));
             }
         }
-        if !self.can_reject(append.log) {
+        let growth = self.check_rules(append, count)?;
+        if growth == Growth::Exempt || !self.can_reject(append.log) {
             return Ok(());
         }
+        let count = if growth == Growth::Replaces { 0 } else { count };
         let added = overlay.added.entry(append.log).or_default();
         *added = (added.0 + u64::from(count), added.1 + bytes as u64);
         self.check_capacity(append.log, *added)
@@ -463,8 +480,44 @@ impl<'a, P: Location> Planner<'a, P> {
         base
     }
 
+    /// Brings the index of a log's uncommitted subjects up to date.
+    fn index_planned_subjects(&mut self, log: LogId) {
+        let index = self.planned_subjects.entry(log).or_default();
+        for group in [self.before, Some(&self.pending)].into_iter().flatten() {
+            index.add_batches(group.logs.get(&log).map_or(&[], |pending| &pending.batches));
+        }
+        if let Some(open) = self.open_batches.get(&log)
+            && let Some((base, ..)) = open.records.first()
+        {
+            index.add(*base, &open.subjects);
+        }
+    }
+
+    /// Plans an append, and the expiry of the records that it supersedes.
+    fn append_with_rules(&mut self, append: Append, durable: bool) -> Appended {
+        let Some(supersedes) = append.rules.as_ref().and_then(|rules| rules.supersedes) else {
+            return self.append(append, durable);
+        };
+        let subject = match &append.body {
+            Body::Record(record) => record.subject.clone(),
+            Body::Batch { subject, .. } => subject.clone(),
+        };
+        let log = append.log;
+        let has_uncounted = self.has_uncounted(log, &subject);
+        let mut appended = self.append(append, durable);
+        match supersedes {
+            _ if appended.duplicate => {}
+            Superseded::All => self.trim(log, appended.base),
+            Superseded::Subject => {
+                self.supersede_counted(log, &subject, appended.base);
+                appended.has_superseded = has_uncounted;
+            }
+        }
+        appended
+    }
+
     fn append(&mut self, append: Append, durable: bool) -> Appended {
-        let Append { log, body, targets, dedup_id: dedup } = append;
+        let Append { log, body, targets, dedup_id: dedup, .. } = append;
         let row = self.pending_log_mut(log).row;
         let volatile = row.mode == WriteMode::Memory;
         let durable = durable && !volatile;
@@ -473,7 +526,13 @@ impl<'a, P: Location> Planner<'a, P> {
                 let dedup = dedup.filter(|_| self.deduplicates(log));
                 if let Some(base) = dedup.and_then(|id| self.find_duplicate(log, id)) {
                     let queue_offsets = Vec::new();
-                    return Appended { base, last: base, duplicate: true, queue_offsets };
+                    return Appended {
+                        base,
+                        last: base,
+                        duplicate: true,
+                        has_superseded: false,
+                        queue_offsets,
+                    };
                 }
                 let bytes =
                     32 + record.tail.len() + record.subject.as_bytes().len() + 20 * targets.len();
@@ -504,14 +563,26 @@ impl<'a, P: Location> Planner<'a, P> {
                 open_batch
                     .targets
                     .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
-                Appended { base, last: base, duplicate: false, queue_offsets }
+                Appended {
+                    base,
+                    last: base,
+                    duplicate: false,
+                    has_superseded: false,
+                    queue_offsets,
+                }
             }
             Body::Batch { bytes, subject, producer } => {
                 if let Some(producer) = &producer
                     && let SequenceCheck::Duplicate(base, last) =
                         ProducerState::check_sequence(self.window(log, producer.id), producer)
                 {
-                    return Appended { base, last, duplicate: true, queue_offsets: Vec::new() };
+                    return Appended {
+                        base,
+                        last,
+                        duplicate: true,
+                        has_superseded: false,
+                        queue_offsets: Vec::new(),
+                    };
                 }
                 self.close_batch(log);
                 let header =
@@ -537,9 +608,10 @@ impl<'a, P: Location> Planner<'a, P> {
                     producer,
                     dedup_ids: Vec::new(),
                 };
+                self.note_batch(&meta);
                 let payload = Payload::Client(bytes);
                 self.plan.steps.push(PlanStep::Batch { meta, payload, volatile });
-                Appended { base, last, duplicate: false, queue_offsets }
+                Appended { base, last, duplicate: false, has_superseded: false, queue_offsets }
             }
         }
     }
@@ -586,6 +658,13 @@ impl<'a, P: Location> Planner<'a, P> {
         }
     }
 
+    /// Remembers the subjects of a closed batch, for the conditions of later appends.
+    fn note_batch(&mut self, meta: &BatchMeta) {
+        let batch =
+            PlannedBatch { base: meta.base, last: meta.last, subjects: meta.subjects.clone() };
+        self.pending_log_mut(meta.log).batches.push(batch);
+    }
+
     fn close_all_batches(&mut self) {
         for log in std::mem::take(&mut self.opened) {
             self.close_batch(log);
@@ -617,6 +696,7 @@ impl<'a, P: Location> Planner<'a, P> {
             producer: None,
             dedup_ids: open_batch.dedup_ids,
         };
+        self.note_batch(&meta);
         let payload = Payload::Records(open_batch.records);
         self.plan.steps.push(PlanStep::Batch { meta, payload, volatile: open_batch.volatile });
     }

@@ -16,7 +16,7 @@ use super::log::Reader;
 use super::mutation::{LogRow, Mutation};
 use super::planner::{PendingLog, Planner};
 use super::{Location, State, discards_new};
-use crate::engine::{CursorState, LogId, Offset, RetentionPolicy, SubmitError};
+use crate::engine::{CursorState, LogId, Offset, PER_SUBJECT_MAX, RetentionPolicy, SubmitError};
 use crate::ranges;
 
 /// The uncommitted retention state of a log that has a policy.
@@ -27,6 +27,8 @@ pub(super) struct RetentionState {
     counted_from: Offset,
     /// The newest offsets of each subject that this group appends to.
     newest: HashMap<Subject, VecDeque<Offset>>,
+    /// The counted records that rollups of this group replace.
+    superseded: Vec<Offset>,
     /// The deduplication ids that this group appends.
     dedup_ids: HashMap<u128, Offset>,
     /// The cursor positions set in this group, for interest retention. Entries are stale if the
@@ -52,7 +54,15 @@ impl RetentionState {
     fn new(policy: RetentionPolicy, counted_from: Offset) -> Self {
         let (newest, dedup) = (HashMap::new(), HashMap::new());
         let (readers, lowest) = (BTreeSet::new(), Reader::default());
-        Self { policy, counted_from, newest, dedup_ids: dedup, readers, lowest }
+        Self {
+            policy,
+            counted_from,
+            newest,
+            superseded: Vec::new(),
+            dedup_ids: dedup,
+            readers,
+            lowest,
+        }
     }
 
     /// Records a new cursor position.
@@ -225,6 +235,52 @@ impl<P: Location> Planner<'_, P> {
         limits.newest.insert(subject.clone(), newest);
     }
 
+    /// Returns the limit per subject of a log, and the offset from which records count toward it.
+    pub(super) fn subject_limit(&self, log: LogId) -> Option<(u32, Offset)> {
+        if let Some(limits) = self.limits(log).next() {
+            return Some((limits.policy.max_per_subject?, limits.counted_from));
+        }
+        let extra = self.state.existing(log)?.extra();
+        Some((extra.policy.max_per_subject?, extra.counted_from))
+    }
+
+    /// Returns the visible offsets of a subject that count toward its limit, after the pending
+    /// groups.
+    pub(super) fn counted_offsets(&self, log: LogId, subject: &Subject) -> VecDeque<Offset> {
+        let Some((_, counted_from)) = self.subject_limit(log) else { return VecDeque::new() };
+        let stored = self.state.existing(log);
+        let planned = self.limits(log).find_map(|limits| limits.newest.get(subject));
+        // The list of this group has no limit yet.
+        let planned = planned.map(|all| all.iter().rev().take(PER_SUBJECT_MAX as usize).copied());
+        let mut offsets: VecDeque<Offset> = planned
+            .map(Iterator::collect)
+            .or_else(|| Some(stored?.newest(subject)))
+            .unwrap_or_default();
+        let first = self.offset_bounds(log).0.max(counted_from);
+        let hidden = stored.map(|log| log.hidden(false)).unwrap_or_default();
+        offsets.retain(|offset| {
+            let deletes = |group: &PendingLog| ranges::contains(&group.changes.deleted, *offset);
+            *offset >= first && !hidden.hides(*offset) && !self.pending_logs(log).any(deletes)
+        });
+        offsets
+    }
+
+    /// Makes the counted records of a subject below `offset` expire at the end of the group.
+    pub(super) fn supersede_counted(&mut self, log: LogId, subject: &Subject, offset: Offset) {
+        let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
+        let Some(newest) = limits.newest.get_mut(subject) else { return };
+        let older = newest.partition_point(|counted| *counted < offset);
+        limits.superseded.extend(newest.drain(..older));
+    }
+
+    /// Returns `true` if an append with this id would be a duplicate.
+    pub(super) fn is_duplicate(&self, log: LogId, id: u128) -> bool {
+        let planned = self.limits(log).next().map(|limits| &limits.policy);
+        let policy = planned.or_else(|| Some(&self.state.existing(log)?.extra().policy));
+        policy.is_some_and(|policy| policy.dedup_window_ms > 0)
+            && self.find_duplicate(log, id).is_some()
+    }
+
     pub(super) fn note_delete(&mut self, log: LogId, ranges: &[Range<Offset>]) {
         let pending = self.pending_log_mut(log);
         let next = pending.row.next;
@@ -281,7 +337,8 @@ impl<P: Location> Planner<'_, P> {
         let Some(policy) = policy.or_else(stored).filter(|policy| discards_new(policy)) else {
             return Ok(());
         };
-        let over_budget = policy.max_records.is_some_and(|max| self.records(log) + records > max);
+        let over_budget =
+            records > 0 && policy.max_records.is_some_and(|max| self.records(log) + records > max);
         let too_large = policy.max_bytes.is_some_and(|max| self.bytes(log) + bytes > max);
         if over_budget || too_large { Err(SubmitError::Limit(log)) } else { Ok(()) }
     }
@@ -312,7 +369,7 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Returns the log start offset, the committed end offset and the planned end offset.
-    fn offset_bounds(&self, log: LogId) -> (Offset, Offset, Offset) {
+    pub(super) fn offset_bounds(&self, log: LogId) -> (Offset, Offset, Offset) {
         let applied = self.state.row(log).unwrap_or(LogRow::none(log));
         let row = self.pending_log(log).map_or(applied, |pending| pending.row);
         // A delete in an earlier group can have advanced the committed log start.
@@ -397,8 +454,8 @@ impl<P: Location> Planner<'_, P> {
         let Some(limits) = self.pending.logs.get_mut(&log).and_then(|d| d.limits.as_mut()) else {
             return;
         };
-        let Some(max) = limits.policy.max_per_subject else { return };
-        let mut removed = Vec::new();
+        let max = limits.policy.max_per_subject.unwrap_or(u32::MAX);
+        let mut removed = std::mem::take(&mut limits.superseded);
         for newest in limits.newest.values_mut() {
             while newest.len() > max as usize {
                 removed.extend(newest.pop_front());

@@ -48,12 +48,12 @@ pub(super) fn one(offset: u64) -> Vec<std::ops::Range<u64>> {
 pub(super) fn record(log: LogId, name: &str, value: &str) -> Append {
     let record =
         StoredRecord { subject: subject(name), timestamp_ms: 1_000, tail: tail(value.as_bytes()) };
-    Append { log, body: Body::Record(record), targets: Vec::new(), dedup_id: None }
+    Append { log, body: Body::Record(record), targets: Vec::new(), dedup_id: None, rules: None }
 }
 
 fn client(values: &[&[u8]], producer: Option<Producer>) -> Op {
     let body = Body::Batch { bytes: client_batch(values), subject: subject("k"), producer };
-    Op::Append(Append { log: LOG, body, targets: Vec::new(), dedup_id: None })
+    Op::Append(Append { log: LOG, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
 
 pub(super) fn commit_ok(engine: &dyn Engine, ops: impl Into<Vec<Op>>) -> Committed {
@@ -185,12 +185,12 @@ fn producer_duplicate_returns_original_offsets(engine: &dyn Engine) {
         commit_ok(engine, [client(&[b"x", b"y"], producer(0, sequence))]);
     }
     let repeat = commit_ok(engine, [client(&[b"x", b"y"], producer(0, 2))]);
-    let first = Appended { base: 2, last: 3, duplicate: true, queue_offsets: Vec::new() };
+    let first = Appended { base: 2, last: 3, duplicate: true, ..Appended::default() };
     assert_eq!(repeat.appended, vec![first]);
     assert_eq!(engine.bounds(LOG).map(|bounds| bounds.end), Some(6), "nothing was appended");
     let both = [client(&[b"x", b"y"], producer(0, 6)), client(&[b"x", b"y"], producer(0, 6))];
     let committed = commit_ok(engine, both);
-    let second = Appended { base: 6, last: 7, duplicate: true, queue_offsets: Vec::new() };
+    let second = Appended { base: 6, last: 7, duplicate: true, ..Appended::default() };
     assert_eq!(committed.appended, [appended(6, 7), second], "also within one write");
 }
 
@@ -279,7 +279,13 @@ fn oversized_operations_are_rejected(engine: &dyn Engine) {
     stray.targets = vec![RefTarget { record: 1, queue: LOG, priority: 0 }];
     rejected(Op::Append(stray));
     let body = Body::Batch { bytes: Bytes::new(), subject: subject("a"), producer: None };
-    rejected(Op::Append(Append { log: LOG, body, targets: Vec::new(), dedup_id: None }));
+    rejected(Op::Append(Append {
+        log: LOG,
+        body,
+        targets: Vec::new(),
+        dedup_id: None,
+        rules: None,
+    }));
     let many = (0..3).map(|_| put(0, VALUE_BYTES_MAX)).collect::<Vec<_>>();
     assert!(matches!(commit(engine, write(many)), Err(SubmitError::Bound(_))));
 }

@@ -215,6 +215,6 @@ impl Generator {
             .collect();
         let single = matches!(body, Body::Record(_));
         let dedup_id = (single && self.below(5) == 0).then(|| u128::from(self.below(6)));
-        Op::Append(Append { log, body, targets, dedup_id })
+        Op::Append(Append { log, body, targets, dedup_id, rules: None })
     }
 }

@@ -122,6 +122,13 @@ impl Model {
             Body::Record(_) => 1,
             Body::Batch { bytes, .. } => BatchHeader::decode(bytes).map_or(0, |h| h.count.into()),
         };
+        let deduplicating = self.logs.get(&append.log).filter(|log| log.policy.dedup_window_ms > 0);
+        if deduplicating
+            .zip(append.dedup_id)
+            .is_some_and(|(log, id)| log.dedup_ids.contains_key(&id))
+        {
+            return Ok(());
+        }
         let added = added.entry(append.log).or_default();
         *added += count;
         let Some(log) = self.logs.get(&append.log) else { return Ok(()) };
@@ -324,7 +331,13 @@ impl Model {
                 let dedup_id = append.dedup_id.filter(|_| log.policy.dedup_window_ms > 0);
                 if let Some(base) = dedup_id.and_then(|id| log.dedup_ids.get(&id)).copied() {
                     let queue_offsets = Vec::new();
-                    return Ok(Appended { base, last: base, duplicate: true, queue_offsets });
+                    return Ok(Appended {
+                        base,
+                        last: base,
+                        duplicate: true,
+                        has_superseded: false,
+                        queue_offsets,
+                    });
                 }
                 log.dedup_ids.extend(dedup_id.map(|id| (id, base)));
                 let one = [(base, record.timestamp_ms, &record.tail)];
@@ -342,7 +355,13 @@ impl Model {
                         }
                         SequenceCheck::Duplicate(base, last) => {
                             let queue_offsets = Vec::new();
-                            return Ok(Appended { base, last, duplicate: true, queue_offsets });
+                            return Ok(Appended {
+                                base,
+                                last,
+                                duplicate: true,
+                                has_superseded: false,
+                                queue_offsets,
+                            });
                         }
                         SequenceCheck::Fenced => return Err(SubmitError::Fenced),
                         SequenceCheck::OutOfOrder => return Err(SubmitError::OutOfOrder),
@@ -386,7 +405,7 @@ impl Model {
             queue.refs.insert(queue_offset, reference);
             queue_offsets.push(Some(queue_offset));
         }
-        Ok(Appended { base, last, duplicate: false, queue_offsets })
+        Ok(Appended { base, last, duplicate: false, has_superseded: false, queue_offsets })
     }
 
     /// Returns the ids of the existing logs.

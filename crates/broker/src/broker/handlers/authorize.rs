@@ -7,8 +7,8 @@ use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::record::Exchange;
 use protocol::{
-    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish, QueueDeclaration,
-    Request, RequestError, StreamRef, Subscribe,
+    Alter, BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish,
+    QueueDeclaration, Request, RequestError, StreamRef, Subscribe,
 };
 use security::{Action, Decision, Identity, Permissions, ResourceKind};
 
@@ -48,7 +48,11 @@ impl BrokerHandle {
             Request::PurgeStream(purge) => {
                 self.check_stream(&permissions, Action::Purge, &purge.stream)
             }
-            Request::Alter(alter) => self.check_stream(&permissions, Action::Alter, &alter.stream),
+            Request::Alter(alter) => self
+                .check_stream(&permissions, Action::Alter, &alter.stream)
+                .and_then(|()| self.check_added_captures(&permissions, alter)),
+            Request::InspectStreams(inspect) => self.check_inspect(&permissions, inspect),
+            Request::GetRecords(get) => self.check_get(&permissions, get),
             Request::OpenCursor(open) => self
                 .check_stream(&permissions, Action::Consume, &open.stream)
                 .and_then(|()| check(Action::Consume, ResourceKind::Group, &open.name))
@@ -188,7 +192,19 @@ impl BrokerHandle {
         denies::check_queue_sources(&self.broker.lock().catalog, permissions, queue)
     }
 
-    fn check_stream(
+    /// Checks the filters that a change adds to a stream.
+    fn check_added_captures(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+        let Some(mut added) = alter.filters.clone() else { return Ok(()) };
+        let catalog = &self.broker.lock().catalog;
+        if let Some(stream) =
+            stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name))
+        {
+            added.retain(|filter| !stream.filters.contains(filter));
+        }
+        check_capture(permissions, &added)
+    }
+
+    pub(crate) fn check_stream(
         &self,
         permissions: &Permissions,
         action: Action,

@@ -9,7 +9,9 @@ use model::subject::Subject;
 use protocol::{Append, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration};
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
-use storage::{Append as AppendOp, Body, Committed, LogId, Op, RefTarget, WriteMode, batch};
+use storage::{
+    Append as AppendOp, AppendRules, Body, Committed, LogId, Op, RefTarget, WriteMode, batch,
+};
 
 use super::publish::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::broker::handle::BrokerHandle;
@@ -21,7 +23,7 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingAppend;
 use crate::request_context::RequestContext;
-use crate::routing::target::{LOG_DEFAULT_MODE, hash, subject_of_stream};
+use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
 use crate::streams::registry::{StreamOrView, find_stream};
 
 /// Maximum number of queue references that one batch can create.
@@ -40,6 +42,7 @@ struct AppendRequest {
     reply_to: ReplyTo,
     log: LogId,
     subject: Subject,
+    rules: Option<Box<AppendRules>>,
 }
 
 /// The log that a batch is appended to, and the limits that apply.
@@ -52,6 +55,7 @@ struct PartitionTarget {
     max_batch_bytes: Option<usize>,
     /// Records without a key are rejected.
     requires_key: bool,
+    rules: Option<Box<AppendRules>>,
 }
 
 /// The destination of a batch.
@@ -62,14 +66,16 @@ enum Resolved {
 }
 
 impl PartitionTarget {
-    /// Creates a target in a log of a stream with the given retention settings.
-    fn new(log: LogId, subject: Subject, retention: &Retention) -> Self {
+    /// Creates a target in a log of a stream.
+    fn new(log: LogId, subject: Subject, stream: &Stream) -> Self {
+        let retention = &stream.retention;
         Self {
             log,
             subject,
             is_view: false,
             max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
             requires_key: retention.cleanup.compacts(),
+            rules: append_rules(stream),
         }
     }
 }
@@ -83,8 +89,8 @@ impl BrokerHandle {
     ) {
         match self.validate_append(cx, reply_to.conn, &append) {
             Ok((checked, partition)) => {
-                let target =
-                    AppendRequest { reply_to, log: partition.log, subject: partition.subject };
+                let PartitionTarget { log, subject, rules, .. } = partition;
+                let target = AppendRequest { reply_to, log, subject, rules };
                 let batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
                 self.append_checked(cx, target, batch, &checked);
             }
@@ -141,7 +147,7 @@ impl BrokerHandle {
         batch: Bytes,
         checked: &CheckedBatch,
     ) {
-        let AppendRequest { reply_to, log, subject } = placed;
+        let AppendRequest { reply_to, log, subject, rules } = placed;
         let route = self.subject_route(cx, &Exchange::SHARED, &subject);
         let durable = match &route.queues[..] {
             [] => Vec::new(),
@@ -167,6 +173,7 @@ impl BrokerHandle {
             },
             targets,
             dedup_id: None,
+            rules,
         });
         add(&cx.shared.counters.messages_in, checked.count as usize);
         add(&cx.shared.counters.stored, checked.count as usize);
@@ -211,7 +218,7 @@ impl BrokerState {
                 let log = capturing.log(&view.subject, None, None);
                 let stream = self.catalog.stream(&capturing.name).ok_or(RequestError::NotFound)?;
                 self.owners.check_bytes(&stream.name)?;
-                let partition = PartitionTarget::new(log, view.subject, &stream.retention);
+                let partition = PartitionTarget::new(log, view.subject, stream);
                 Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
             }
         }
@@ -238,6 +245,7 @@ impl BrokerState {
             partitions: 1,
             retention: Retention::default(),
             durability: Durability::default(),
+            options: protocol::StreamOptions::default(),
             dry_run: false,
         };
         let mut ops = Vec::new();
@@ -255,7 +263,7 @@ impl BrokerState {
         let subject =
             subject_of_stream(&stream.name, Some(stream)).ok_or(RequestError::InvalidName)?;
         self.owners.check_bytes(&stream.name)?;
-        Ok(PartitionTarget::new(LogId(*log), subject, &stream.retention))
+        Ok(PartitionTarget::new(LogId(*log), subject, stream))
     }
 }
 

@@ -14,6 +14,7 @@
 //! way to subscribers, and [`reorder`] on the way into queues. Wills, delayed messages and dead
 //! letters join the same path.
 
+pub(crate) mod conditional;
 pub(crate) mod delayed;
 pub(crate) mod deliver;
 pub(crate) mod order;
@@ -88,12 +89,15 @@ impl BrokerHandle {
     pub(crate) fn on_publish_committed(
         &mut self,
         cx: &mut RequestContext<'_>,
-        pending: Box<PendingPublish>,
+        mut pending: Box<PendingPublish>,
     ) {
+        self.delete_superseded(cx, &mut pending);
         let ticket = pending.ticket;
         let sets =
             (pending.retained_order > 0).then(|| (pending.message.clone(), !pending.delivered));
-        if pending.result.is_err() {
+        if conditional::is_not_stored(&pending) {
+            self.on_not_stored(cx, pending);
+        } else if pending.result.is_err() {
             self.on_publish_failed(cx, pending);
         } else {
             let delivered = if pending.delivered {

@@ -12,8 +12,8 @@ use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
 use protocol::{
-    Alter, Declared, Durability, PurgeStream, Reply, RequestError, Retention, StreamDeclaration,
-    StreamRef, StreamStatus,
+    Alter, Declared, Durability, PurgeSelector, PurgeStream, Reply, RequestError, Retention,
+    StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
@@ -32,7 +32,7 @@ use crate::limits::memory::{Priority, available};
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
 use crate::routing::router::{index_memory, lease_memory};
-use crate::routing::target::target_stream_of;
+use crate::routing::target::{is_private, target_stream_of};
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
@@ -88,6 +88,8 @@ impl BrokerState {
         shared: &SharedState,
         purge: &PurgeStream,
     ) -> Result<PartitionSource, RequestError> {
+        let found = find_stream(&self.catalog, &purge.stream).ok_or(RequestError::NotFound)?;
+        self.check_removal(shared, &found, &purge.selector)?;
         self.partition_source(shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
     }
 
@@ -213,6 +215,7 @@ impl BrokerState {
             partitions: 0,
             retention: Retention::default(),
             durability: Durability::default(),
+            options: StreamOptions::default(),
             dry_run: false,
         };
         self.create_stream(cx, &declaration, ops).map(StreamOrView::Stream)
@@ -270,9 +273,13 @@ impl BrokerState {
         let partitions = self.partitions(cx, declaration) as usize;
         let routes: usize = filters.iter().map(|f| index_memory(f) + f.memory()).sum();
         let cursors = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
-        self.admit(cx, Lifetime::Shared, stream_memory(&filters, partitions) + routes + cursors)?;
+        let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
+        // The metadata is in the catalog and in its row.
+        let bytes = stream_memory(&filters, partitions) + 2 * metadata.len();
+        self.admit(cx, Lifetime::Shared, bytes + routes + cursors)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
+        let first = first.max(declaration.options.first_offset);
         let (mut logs, mut create_ops) = (Vec::new(), Vec::new());
         for _ in 0..self.partitions(cx, declaration) {
             let log = self.allocate_log(&mut create_ops);
@@ -292,6 +299,9 @@ impl BrokerState {
             retention: declaration.retention.clone(),
             durability: declaration.durability,
             predecessor,
+            options: StreamOptions { metadata, ..declaration.options.clone() },
+            created_ms: cx.now.unix_ms,
+            former_filters: Vec::new(),
         };
         store_stream(&mut self.catalog, &stream, &mut create_ops);
         self.owners.record(
@@ -322,7 +332,14 @@ impl BrokerState {
     }
 
     /// Returns the durable sessions that receive messages of a stream with these filters.
-    fn sessions_overlapping(&self, cx: &RequestContext<'_>, filters: &[Filter]) -> Vec<SessionId> {
+    pub(super) fn sessions_overlapping(
+        &self,
+        cx: &RequestContext<'_>,
+        filters: &[Filter],
+    ) -> Vec<SessionId> {
+        if filters.iter().all(is_private) {
+            return Vec::new();
+        }
         if let [filter] = filters
             && let Some(subject) = filter.as_literal()
         {
@@ -337,6 +354,7 @@ impl BrokerState {
         let mut logs: BTreeSet<LogId> =
             self.catalog.views_within(filters).into_iter().map(|view| LogId(view.log)).collect();
         if let [one] = filters
+            && !is_private(one)
             && let Some(subject) = one.as_literal()
         {
             let log = shared.default_stream.log(&subject, None, None);
@@ -362,6 +380,13 @@ impl BrokerState {
                 cx.reject(reply_to, RequestError::Reserved)
             }
             Some(found) => {
+                // Deleting a view purges its records.
+                if let StreamOrView::View(_) = found
+                    && let Err(error) =
+                        self.check_removal(cx.shared, &found, &PurgeSelector::Below(None))
+                {
+                    return cx.reject(reply_to, error);
+                }
                 let job = PendingPurge::before_removal(
                     &*cx.shared.engine,
                     &cx.shared.router,
@@ -441,14 +466,14 @@ impl BrokerState {
         names
     }
 
-    /// Changes the retention settings of a stream.
+    /// Changes the settings of a stream.
     pub(crate) fn alter_stream(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         alter: Alter,
     ) {
-        let mut stream = match find_stream(&self.catalog, &alter.stream) {
+        let old = match find_stream(&self.catalog, &alter.stream) {
             None => return cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::View(_)) => {
                 return cx.reject(reply_to, RequestError::Reserved);
@@ -466,10 +491,14 @@ impl BrokerState {
         if let Some(error) = error.filter(|_| !alter.dry_run) {
             return cx.reject(reply_to, error);
         }
-        stream.retention = alter.retention;
+        let stream = match self.altered(cx, &old, &alter) {
+            Ok(stream) => stream,
+            Err(error) => return cx.reject(reply_to, error),
+        };
         let mut ops = Vec::new();
         if !alter.dry_run {
             store_stream(&mut self.catalog, &stream, &mut ops);
+            self.open_added_cursors(cx, (&old, &stream), &mut ops);
             Self::register_capture(cx, &stream);
         }
         let requested = StreamRef::Name(stream.name.clone());

@@ -314,6 +314,10 @@ impl BrokerState {
             Some(subject) => logs.push(default.log(subject, None, None)),
             None => logs.extend(&default.logs),
         }
+        // Streams capture private subjects only for protocols without durable sessions.
+        if crate::routing::target::is_private(filter) {
+            return logs;
+        }
         for stream in self.catalog.streams_overlapping(filter) {
             logs.extend(stream.logs.iter().map(|log| LogId(*log)));
         }

@@ -89,6 +89,7 @@ fn subscribers_get_the_messages_of_one_partition_in_publish_order() {
         partitions: 1,
         retention: Retention::default(),
         durability: Durability::Durable,
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     }]);
 }

@@ -126,6 +126,8 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::Declare(Declare::Exchange(_) | Declare::Queue(_))
         | Request::Bind(_)
         | Request::Unbind(_)
+        | Request::InspectStreams(_)
+        | Request::GetRecords(_)
         | Request::DescribeQueue(_)
         | Request::DescribeExchange(_)
         | Request::PurgeQueue(_)

@@ -99,6 +99,8 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Settle(_)
         | Request::Delete(Delete::ExclusiveQueues)
         | Request::DescribeStreams { .. }
+        | Request::InspectStreams(_)
+        | Request::GetRecords(_)
         | Request::DescribeQueue(_)
         | Request::DescribeExchange(_)
         | Request::Consume(_)

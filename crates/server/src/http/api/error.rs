@@ -116,6 +116,7 @@ impl From<RequestError> for HttpError {
             | RequestError::Reserved
             | RequestError::OutOfOrder
             | RequestError::Fenced
+            | RequestError::Stream(_)
             | RequestError::Unmatched => Code::Conflict,
             RequestError::InvalidName
             | RequestError::OutOfRange

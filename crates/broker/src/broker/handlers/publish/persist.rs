@@ -12,6 +12,7 @@ use protocol::{AckLevel, ConnId, Message, RequestError, RequestId};
 use security::ResourceKind;
 use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
 
+use super::conditional::can_retry;
 use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::resource_of;
@@ -25,6 +26,7 @@ use crate::request_context::RequestContext;
 use crate::retained::store::retained_op;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, connection_hash, hash};
+use crate::streams::write_rules::WriteRules;
 use crate::will::remove_will_op;
 
 /// The limits on retained messages are reached.
@@ -49,7 +51,9 @@ impl BrokerHandle {
             let rejection = RequestError::Limit("retained messages");
             return reject_publish(cx, routed.reply_to, rejection);
         };
-        let retry_options = options.block_when_full || options.will_of.is_some();
+        let retry_options = options.block_when_full
+            || options.will_of.is_some()
+            || options.stream_write.as_deref().is_some_and(can_retry);
         let retry_options = retry_options.then(|| options.clone());
         let PublishOptions {
             ack_level, session_state, will_of, will_client, mut principal, ..
@@ -63,6 +67,14 @@ impl BrokerHandle {
             || will_client.map(|of| of.hash).or_else(|| Some(self.publisher_hash(conn?)));
         let (log, mut mode) = target_log(cx, &message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
+        let rules =
+            match WriteRules::new(shared.stream.as_deref(), log, options.stream_write.as_deref()) {
+                Ok(rules) => rules,
+                Err(violation) => {
+                    return reject_publish(cx, reply_to, RequestError::Stream(violation));
+                }
+            };
+        let reports_position = captured && ack_level == AckLevel::Captured;
         let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let (durable, transient) = split_targets(targets.accepted, is_stored);
         let is_queued = !(durable.is_empty() && transient.is_empty());
@@ -83,6 +95,7 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let mut ops = append_ops(log, spool, &message, &durable);
+        rules.apply(&mut ops);
         if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
             ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
@@ -123,7 +136,8 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let is_held = needs_ordering && ops.is_empty();
-        let replies_early = ack_level == AckLevel::Routed && !is_held && !targets.must_store;
+        let waits = ack_level == AckLevel::Stored || reports_position;
+        let replies_early = !waits && !is_held && !targets.must_store;
         let early = reply_to.as_mut().filter(|_| replies_early).and_then(|to| to.request_id.take());
         let pending = Box::new(PendingPublish {
             reply_to,
@@ -146,6 +160,7 @@ impl BrokerHandle {
             reorder_slot: slot,
             ticket: None,
             delivered,
+            reports_position,
             options: retry_options,
             result: Ok(Committed::default()),
         });
@@ -233,8 +248,7 @@ pub(crate) fn target_log(
 ) -> (Option<LogId>, WriteMode) {
     let Address::Subject(_, subject) = &message.address else { return (None, WriteMode::Durable) };
     let can_be_stored = match subject.is_private() {
-        // Streams cannot capture protocol-private subjects, but persistent messages on them go to
-        // the default stream.
+        // A protocol-private subject is stored only on its protocol's own exchange.
         true => {
             !route.shared
                 && matches!(resource_of(&message.address), Some((ResourceKind::Subject, _)))
@@ -313,6 +327,7 @@ fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
             })
             .collect(),
         dedup_id: None,
+        rules: None,
     })
 }
 

@@ -2,8 +2,9 @@
 
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
-use protocol::{Published, Reply, RequestError, RequestId};
+use protocol::{Published, Reply, RequestError, RequestId, Stored};
 
+use super::route::shared_route;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -25,10 +26,28 @@ pub(super) fn reply_to_publisher(
             RequestError::Limit("messages per queue"),
         );
     }
+    if let Some(reply) = stored_reply(pending) {
+        return cx.sink.reply(conn, request_id, reply);
+    }
     let queues = pending.durable.len() + pending.transient.len();
     let matched = count_receivers(&pending.route, &pending.chained_routes, queues);
     let queues = u32::try_from(queues).unwrap_or(u32::MAX);
     cx.sink.reply(conn, request_id, Reply::Published(Published { matched, queues }));
+}
+
+/// Returns the reply with the position of a committed record, if its publisher has asked for it.
+pub(super) fn stored_reply(pending: &PendingPublish) -> Option<Reply> {
+    let appended = pending.reports_position.then(|| pending.appended())??;
+    let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_ref()?;
+    let partition = stream.logs.iter().position(|log| *log == pending.log)?;
+    Some(Reply::Stored(Stored {
+        stream: stream.name.clone(),
+        partition: u32::try_from(partition).ok()?,
+        partitions: u32::try_from(stream.logs.len()).ok()?,
+        offset: appended.base,
+        duplicate: appended.duplicate,
+        no_ack: stream.options.no_ack,
+    }))
 }
 
 /// The name of a stream's own message size limit, for the log.

@@ -133,6 +133,7 @@ impl BrokerHandle {
                 session_state,
                 block_when_full,
                 report_queue_drops: publish.report_queue_drops,
+                stream_write: publish.stream_write,
                 ..options
             },
         )

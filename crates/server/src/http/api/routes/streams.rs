@@ -148,6 +148,7 @@ async fn put(
             Durability::Async => protocol::Durability::Async,
             Durability::Memory => protocol::Durability::Memory,
         },
+        options: protocol::StreamOptions::default(),
         dry_run: false,
     };
     let created = cx.request(Request::Declare(Declare::Stream(declaration))).await;
@@ -178,8 +179,13 @@ async fn patch(
     let changed: Retention = serde_json::from_value(Value::Object(fields))
         .map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
     check_retention(&name, &changed)?;
-    let alter =
-        Alter { stream: named(&name), retention: to_broker_retention(&changed), dry_run: false };
+    let alter = Alter {
+        stream: named(&name),
+        retention: to_broker_retention(&changed),
+        filters: None,
+        options: None,
+        dry_run: false,
+    };
     let done = cx.request(Request::Alter(alter)).await;
     done.map_err(|error| error.for_resource("stream", &name))?;
     Ok(Json(view(&find(&cx, &name)?, true)))

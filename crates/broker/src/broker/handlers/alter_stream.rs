@@ -1,0 +1,128 @@
+//! Validates and applies the changes of a stream's options and filters, and checks the options
+//! that protect its records.
+
+use meta::Stream;
+use model::filter::Filter;
+use protocol::{Alter, PurgeSelector, RequestError, StreamOptions, StreamViolation};
+use storage::{LogId, Op};
+
+use super::admission::{Lifetime, ROW_BYTES};
+use crate::broker::state::BrokerState;
+use crate::request_context::RequestContext;
+use crate::routing::router::index_memory;
+use crate::sessions::memory::CURSOR_BYTES;
+use crate::shared::SharedState;
+use crate::streams::registry::StreamOrView;
+
+/// Maximum number of filters that a stream with records has stopped capturing.
+const FORMER_FILTERS_MAX: usize = 4_096;
+/// Maximum number of session cursors in the write that changes the filters. Further ones are
+/// written by the next flush.
+const CURSORS_MAX: usize = 10_000;
+
+impl BrokerState {
+    /// Returns the stream that results from a change, without applying it.
+    pub(super) fn altered(
+        &self,
+        cx: &RequestContext<'_>,
+        old: &Stream,
+        alter: &Alter,
+    ) -> Result<Stream, RequestError> {
+        let mut new = Stream { retention: alter.retention.clone(), ..old.clone() };
+        if old.internal && (alter.options.is_some() || alter.filters.is_some()) {
+            return Err(RequestError::Reserved);
+        }
+        if let Some(options) = &alter.options {
+            meta::catalog::check_options(options)?;
+            let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } =
+                old.options;
+            if options.consumption != consumption
+                || (deny_delete && !options.deny_delete)
+                || (deny_purge && !options.deny_purge)
+            {
+                return Err(RequestError::Stream(StreamViolation::PermanentOption));
+            }
+            let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
+            new.options = StreamOptions { first_offset, metadata, ..options.clone() };
+        }
+        if let Some(filters) = &alter.filters {
+            let filters = self.catalog.check_filters(&old.name, filters)?;
+            new.filters = filters.iter().map(Filter::detached).collect();
+        }
+        if old.options.sealed && new != *old {
+            return Err(RequestError::Stream(StreamViolation::Sealed));
+        }
+        let added = added_filters(old, &new);
+        if new.filters != old.filters {
+            if old.logs.len() > 1
+                || old.predecessor.is_some()
+                || !self.catalog.views_within(&added).is_empty()
+            {
+                return Err(RequestError::Stream(StreamViolation::PermanentFilters));
+            }
+            new.former_filters.extend(old.filters.iter().cloned());
+            new.former_filters.extend(old.single_subject().as_ref().map(Filter::literal));
+            new.former_filters.retain(|filter| !new.filters.contains(filter));
+            new.former_filters.sort_unstable();
+            new.former_filters.dedup();
+            if new.former_filters.len() > FORMER_FILTERS_MAX {
+                return Err(RequestError::Limit("removed subjects per stream"));
+            }
+        }
+        let routes: usize = added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
+        let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
+        let growth = new.memory().saturating_sub(old.memory()) + routes + cursors;
+        if growth > 0 {
+            self.admit(cx, Lifetime::Shared, growth)?;
+        }
+        Ok(new)
+    }
+
+    /// Gives the durable sessions that receive a stream's new subjects a cursor at its end.
+    pub(super) fn open_added_cursors(
+        &mut self,
+        cx: &RequestContext<'_>,
+        (old, new): (&Stream, &Stream),
+        ops: &mut Vec<Op>,
+    ) {
+        let sessions = self.sessions_overlapping(cx, &added_filters(old, new));
+        if let Some(log) = new.logs.first().filter(|_| !sessions.is_empty()) {
+            let end = self.commits.handled(&*cx.shared.engine, LogId(*log));
+            self.sessions.open_cursors((new, &sessions), end, CURSORS_MAX, ops);
+        }
+    }
+
+    /// Checks that the stream that holds the records of a stream or view allows their removal.
+    pub(super) fn check_removal(
+        &self,
+        shared: &SharedState,
+        found: &StreamOrView,
+        selector: &PurgeSelector,
+    ) -> Result<(), RequestError> {
+        let violation = |stream: &Stream| {
+            let is_delete = matches!(selector, PurgeSelector::Offsets(_));
+            match &stream.options {
+                options if options.sealed => Some(StreamViolation::Sealed),
+                options if is_delete => {
+                    options.deny_delete.then_some(StreamViolation::DeleteDenied)
+                }
+                options => options.deny_purge.then_some(StreamViolation::PurgeDenied),
+            }
+        };
+        let violation = match found {
+            StreamOrView::Stream(stream) => violation(stream),
+            StreamOrView::View(view) => {
+                let target = shared.router.target_stream(&view.subject).map(|of| of.name.clone());
+                let holds = |stream: &&Stream| {
+                    stream.logs.contains(&view.log) || target.as_ref() == Some(&stream.name)
+                };
+                self.catalog.streams().filter(holds).find_map(violation)
+            }
+        };
+        violation.map_or(Ok(()), |violation| Err(RequestError::Stream(violation)))
+    }
+}
+
+fn added_filters(old: &Stream, new: &Stream) -> Vec<Filter> {
+    new.filters.iter().filter(|filter| !old.filters.contains(filter)).cloned().collect()
+}

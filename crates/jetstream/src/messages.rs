@@ -1,0 +1,288 @@
+//! Reads and deletes single messages: `$JS.API.STREAM.MSG` and `$JS.API.DIRECT.GET` (NATS ADR-31).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use model::filter::{Filter, WildcardScope};
+use model::render;
+use nats_codec::headers::{HeaderBuilder, Headers};
+use protocol::{
+    FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, RecordBound, RecordSelector,
+    Reply, Request, RequestError, StreamViolation,
+};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::call::{ApiRequest, Context, Next};
+use crate::error::{ApiError, ErrorCode};
+use crate::json::{Timestamp, parse, parse_filter};
+use crate::name::{StreamName, offset, sequence};
+use crate::streams::{failure, optional_filter};
+
+/// The headers that a direct get adds. They replace a publisher's headers of the same names.
+const SERVER_HEADERS: [&str; 6] = [
+    "Nats-Stream",
+    "Nats-Subject",
+    "Nats-Sequence",
+    "Nats-Time-Stamp",
+    "Nats-Num-Pending",
+    "Nats-Last-Sequence",
+];
+/// Maximum number of a publisher's headers that a direct get returns.
+const HEADERS_MAX: usize = 16_384;
+
+/// A message call that waits for the broker.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// A message is being read for a JSON response.
+    Get { name: StreamName, no_headers: bool },
+    /// Messages are being read for a direct get.
+    Direct(DirectGet),
+    /// A message is being deleted.
+    Delete(StreamName, u64),
+}
+
+/// The form of the response to a direct get.
+#[derive(Debug)]
+pub(crate) struct DirectGet {
+    name: StreamName,
+    no_headers: bool,
+    /// The messages carry their pending counts, and an end-of-batch status follows them.
+    is_batch: bool,
+    is_multi_last: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct GetRequest {
+    seq: u64,
+    last_by_subj: String,
+    next_by_subj: String,
+    start_time: Option<Timestamp>,
+    batch: u32,
+    max_bytes: u64,
+    multi_last: Vec<String>,
+    up_to_seq: u64,
+    up_to_time: Option<Timestamp>,
+    no_hdr: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct DeleteRequest {
+    seq: u64,
+    /// Clients that cannot ask for anything else omit it, so both values are accepted.
+    #[serde(rename = "no_erase")]
+    _no_erase: bool,
+}
+
+impl GetRequest {
+    fn is_batch(&self) -> bool {
+        self.batch > 0 || !self.multi_last.is_empty()
+    }
+
+    fn selector(&self) -> Result<RecordSelector, ApiError> {
+        let (last, next) =
+            (optional_filter(&self.last_by_subj)?, optional_filter(&self.next_by_subj)?);
+        let from = match (offset(self.seq), self.start_time) {
+            (Some(_), Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
+            (Some(offset), None) => Some(RecordBound::Offset(offset)),
+            (None, time) => time.map(|time| RecordBound::Time(time.0)),
+        };
+        if !self.multi_last.is_empty() {
+            let before = match (self.up_to_seq, self.up_to_time) {
+                (0, time) => time.map(|time| RecordBound::Time(time.0.saturating_add(1))),
+                (seq, None) => Some(RecordBound::Offset(seq)),
+                (_, Some(_)) => return Err(ErrorCode::BAD_REQUEST.into()),
+            };
+            let filters: Option<_> = self.multi_last.iter().map(|s| parse_filter(s)).collect();
+            let is_alone = last.is_none() && next.is_none() && self.start_time.is_none();
+            let filters = filters.filter(|_| is_alone).ok_or(ErrorCode::BAD_REQUEST)?;
+            let from = self.seq.saturating_sub(1);
+            return Ok(RecordSelector::LastPerSubject { filters, before, from });
+        }
+        match (last, next, from) {
+            (Some(filter), None, None) if self.batch == 0 => Ok(RecordSelector::Last(filter)),
+            (None, None, Some(RecordBound::Offset(offset))) if self.batch == 0 => {
+                Ok(RecordSelector::Offset(offset))
+            }
+            (Some(_), ..) | (None, None, None) => Err(ErrorCode::BAD_REQUEST.into()),
+            (None, next, from) => Ok(RecordSelector::From(
+                next.unwrap_or_else(|| Filter::everything(WildcardScope::All)),
+                from.unwrap_or(RecordBound::Offset(0)),
+            )),
+        }
+    }
+
+    fn to_request(&self, name: &StreamName, direct: bool) -> Result<Request, ApiError> {
+        Ok(Request::GetRecords(GetRecords {
+            stream: name.stream_ref(),
+            partition: name.partition(),
+            selector: self.selector()?,
+            batch: self.is_batch().then_some(if self.batch > 0 { self.batch } else { u32::MAX }),
+            max_bytes: if self.max_bytes > 0 { self.max_bytes } else { u64::MAX },
+            direct,
+        }))
+    }
+}
+
+/// Starts a call.
+pub(crate) fn start(
+    cx: &mut Context<'_, '_>,
+    request: &ApiRequest<'_>,
+) -> Result<Next<Step>, ApiError> {
+    match request.tokens.get(1..).unwrap_or_default() {
+        ["STREAM", "MSG", "GET", token] => {
+            let (name, get) = (StreamName::parse(token), parse::<GetRequest>(request.payload)?);
+            if get.is_batch() || get.max_bytes > 0 {
+                return Err(ErrorCode::BAD_REQUEST.into());
+            }
+            Ok(Next::Request(
+                get.to_request(&name, false)?,
+                Step::Get { name, no_headers: get.no_hdr },
+            ))
+        }
+        ["STREAM", "MSG", "DELETE", token] => {
+            let (name, seq) =
+                (StreamName::parse(token), parse::<DeleteRequest>(request.payload)?.seq);
+            let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
+            let purge =
+                PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
+            Ok(Next::Request(Request::PurgeStream(purge), Step::Delete(name, seq)))
+        }
+        ["DIRECT", "GET", token, subject @ ..] => Ok(start_direct(token, subject, request.payload)
+            .unwrap_or_else(|description| {
+                respond_with_status(cx, 408, description);
+                Next::Done
+            })),
+        _ => Err(request.unsupported()),
+    }
+}
+
+/// Starts a direct get. The error is the description of a 408 status.
+fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>, &'static str> {
+    let get = match (subject.is_empty(), body.is_empty()) {
+        (true, true) => return Err("Empty Request"),
+        (true, false) => parse(body).map_err(|_| "Malformed Request")?,
+        (false, _) => {
+            let GetRequest { no_hdr, seq: 0, .. } = parse(body).map_err(|_| "Bad Request")? else {
+                return Err("Bad Request");
+            };
+            if !body.is_empty() && !no_hdr {
+                return Err("Bad Request");
+            }
+            GetRequest { last_by_subj: subject.join("."), no_hdr, ..GetRequest::default() }
+        }
+    };
+    let name = StreamName::parse(token);
+    let request = get.to_request(&name, true).map_err(|_| "Bad Request")?;
+    let (is_batch, is_multi_last) = (get.is_batch(), !get.multi_last.is_empty());
+    let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last };
+    Ok(Next::Request(request, Step::Direct(direct)))
+}
+
+/// Continues a call with the broker's reply.
+pub(crate) fn resume(
+    cx: &mut Context<'_, '_>,
+    step: Step,
+    reply: Reply,
+) -> Result<Next<Step>, ApiError> {
+    match (step, reply) {
+        (Step::Get { no_headers, .. }, Reply::Records(found)) => {
+            let found = found.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
+            let mut message = json!({
+                "subject": String::from_utf8_lossy(&render::nats::to_bytes(&found.subject)),
+                "seq": sequence(found.offset),
+                "time": Timestamp(found.record.timestamp_ms),
+            });
+            let headers = if no_headers { Bytes::new() } else { header_block(cx, found) };
+            for (key, bytes) in [("hdrs", headers), ("data", found.record.payload())] {
+                if !bytes.is_empty() {
+                    message[key] = BASE64.encode(bytes).into();
+                }
+            }
+            Ok(Next::Json(json!({ "message": message })))
+        }
+        (Step::Get { name, .. }, reply) => Err(failure(&name, &reply, ErrorCode::STREAM_GENERAL)),
+        (Step::Direct(direct), Reply::Records(found)) => {
+            direct.respond(cx, &found);
+            Ok(Next::Done)
+        }
+        (Step::Direct(direct), reply) => {
+            direct.fail(cx, &reply);
+            Ok(Next::Done)
+        }
+        (Step::Delete(_, seq), Reply::StreamPurged(purged)) if purged.records == 0 => {
+            Err(ErrorCode::SEQUENCE_NOT_FOUND.with(format_args!("sequence {seq} not found")))
+        }
+        (Step::Delete(..), Reply::StreamPurged(_)) => Ok(Next::Json(json!({ "success": true }))),
+        (Step::Delete(name, _), reply) => Err(failure(&name, &reply, ErrorCode::MESSAGE_DELETE)),
+    }
+}
+
+fn header_block(cx: &Context<'_, '_>, found: &FoundRecord) -> Bytes {
+    (cx.connection.header_block)(&found.record, cx.connection.now.unix_ms)
+}
+
+fn respond_with_status(cx: &mut Context<'_, '_>, status: u16, description: &str) {
+    cx.respond(HeaderBuilder::with_status(status, description).finish(), Bytes::new());
+}
+
+/// Adds a header. One that cannot be encoded is omitted.
+fn put(builder: &mut HeaderBuilder, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+    let _ = builder.field(name.as_ref(), value.as_ref());
+}
+
+impl DirectGet {
+    fn respond(&self, cx: &mut Context<'_, '_>, found: &FoundRecords) {
+        if found.records.is_empty() {
+            let description = if self.is_multi_last { "No Results" } else { "Message Not Found" };
+            return respond_with_status(cx, 404, description);
+        }
+        let (stream, mut previous) = (self.name.to_string(), 0);
+        let mut pending = found.remaining + found.records.len() as u64;
+        for record in &found.records {
+            pending -= 1;
+            let mut builder = HeaderBuilder::new();
+            let own = Headers::parse_first(&header_block(cx, record), HEADERS_MAX);
+            for (name, value) in own.map(|own| own.fields).unwrap_or_default() {
+                if !SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name) {
+                    put(&mut builder, name, value);
+                }
+            }
+            put(&mut builder, "Nats-Stream", &stream);
+            put(&mut builder, "Nats-Subject", render::nats::to_bytes(&record.subject));
+            put(&mut builder, "Nats-Sequence", sequence(record.offset).to_string());
+            put(&mut builder, "Nats-Time-Stamp", Timestamp(record.record.timestamp_ms).to_string());
+            if self.is_batch {
+                put(&mut builder, "Nats-Num-Pending", pending.to_string());
+                put(&mut builder, "Nats-Last-Sequence", previous.to_string());
+            }
+            let headers = if self.no_headers { Bytes::new() } else { builder.finish() };
+            cx.respond(headers, record.record.payload());
+            previous = sequence(record.offset);
+        }
+        if self.is_batch {
+            let mut builder = HeaderBuilder::with_status(204, "EOB");
+            put(&mut builder, "Nats-Num-Pending", found.remaining.to_string());
+            put(&mut builder, "Nats-Last-Sequence", previous.to_string());
+            if self.is_multi_last {
+                put(&mut builder, "Nats-UpTo-Sequence", found.end.to_string());
+            }
+            cx.respond(builder.finish(), Bytes::new());
+        }
+    }
+
+    fn fail(&self, cx: &mut Context<'_, '_>, reply: &Reply) {
+        // In nats-server, only a stream that allows direct gets subscribes to their subject.
+        let no_responder = RequestError::Stream(StreamViolation::DirectDenied);
+        if matches!(reply, Reply::Error(e) if *e == RequestError::NotFound || *e == no_responder) {
+            respond_with_status(cx, 503, "");
+        } else if matches!(reply, Reply::Error(RequestError::Limit(_))) {
+            respond_with_status(cx, 413, "Too Many Results");
+        } else {
+            let error = failure(&self.name, reply, ErrorCode::STREAM_GENERAL);
+            respond_with_status(cx, error.code, &error.description);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The headers that control how a stream stores a message, and the publish acknowledgement.
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::subject::Subject;
+use protocol::{Reply, RequestError, Rollup, StreamViolation, StreamWrite};
+use serde_json::json;
+
+use crate::error::{ApiError, ErrorCode};
+use crate::json::parse_filter;
+use crate::name::{StreamName, sequence};
+
+/// The JetStream headers of a published message.
+#[derive(Debug, Default)]
+pub struct PublishHeaders {
+    /// The conditions and effects of the write, if the message has any.
+    pub write: Option<Box<StreamWrite>>,
+    /// The error of the acknowledgement, if the write is invalid.
+    pub invalid: Option<&'static ErrorCode>,
+}
+
+impl PublishHeaders {
+    /// Reads the header block of a message to `subject`. As in nats-server, names are compared with
+    /// their case, and the first header of a name counts.
+    pub fn parse(block: &Bytes, subject: &Subject) -> Self {
+        let mut write = StreamWrite::default();
+        let (mut invalid, mut subject_end, mut filter) = (None, None, None);
+        for line in block.rsplit(|byte| *byte == b'\n') {
+            let Some(field) = line.strip_prefix(b"Nats-") else { continue };
+            let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
+            let (name, value) = (&field[..colon], field[colon + 1..].trim_ascii());
+            if value.is_empty() {
+                continue;
+            }
+            let text = || String::from_utf8_lossy(value);
+            // A malformed sequence matches no stream.
+            let number = || Some(text().parse().unwrap_or(u64::MAX));
+            match (name, value) {
+                (b"Msg-Id", _) => write.message_id = Some(block.slice_ref(value)),
+                (b"Expected-Stream", _) => {
+                    let name = StreamName::parse(&text());
+                    write.expected_stream = Some((name.stream.clone(), name.partition()));
+                }
+                (b"Expected-Last-Sequence", _) => write.expected_end = number(),
+                (b"Expected-Last-Subject-Sequence", _) => subject_end = number(),
+                (b"Expected-Last-Subject-Sequence-Subject", _) => {
+                    filter = Some(parse_filter(&text()))
+                }
+                (b"Expected-Last-Msg-Id", _) => {
+                    write.expected_last_id = Some(block.slice_ref(value))
+                }
+                (b"Rollup", b"sub") => write.rollup = Some(Rollup::Subject),
+                (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
+                (b"Rollup", _) => invalid = Some(&ErrorCode::ROLLUP_INVALID),
+                (b"TTL", _) => write.has_ttl = true,
+                (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
+                (b"Batch-Id", _) => invalid = Some(&ErrorCode::ATOMIC_DISABLED),
+                (b"Schedule", _) => invalid = Some(&ErrorCode::SCHEDULES_DISABLED),
+                _ => {}
+            }
+        }
+        match (filter, subject_end) {
+            (None, end) => {
+                write.expected_subject_end = end.map(|end| (Filter::literal(subject), end))
+            }
+            (Some(Some(filter)), Some(end)) => write.expected_subject_end = Some((filter, end)),
+            (Some(_), _) => invalid = Some(&ErrorCode::EXPECTED_SUBJECT_INVALID),
+        }
+        write.is_invalid = invalid.is_some();
+        Self { write: (write != StreamWrite::default()).then(|| Box::new(write)), invalid }
+    }
+}
+
+/// The response to a published message that has a reply subject.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PublishAck {
+    /// The acknowledgement or the error, as JSON.
+    Json(Bytes),
+    /// A stream has stored the message and sends no acknowledgement.
+    Silent,
+    /// No stream has handled the message, so it is an ordinary request.
+    NotCaptured,
+}
+
+impl PublishAck {
+    /// Converts the broker's reply to a publish. `invalid` is from [`PublishHeaders`].
+    pub fn new(reply: &Reply, invalid: Option<&ErrorCode>) -> Self {
+        if let Reply::Stored(stored) = reply {
+            if stored.no_ack {
+                return Self::Silent;
+            }
+            // A stream name has no character that JSON escapes.
+            let name = StreamName::of_partition(
+                stored.stream.clone(),
+                stored.partition,
+                stored.partitions,
+            );
+            let seq = sequence(stored.offset);
+            let duplicate = if stored.duplicate { r#","duplicate":true"# } else { "" };
+            return Self::Json(format!(r#"{{"stream":"{name}","seq":{seq}{duplicate}}}"#).into());
+        }
+        let Reply::Error(error) = reply else { return Self::NotCaptured };
+        match store_error(error, invalid) {
+            Some(error) => {
+                Self::Json(json!({ "error": error, "stream": "", "seq": 0 }).to_string().into())
+            }
+            None => Self::NotCaptured,
+        }
+    }
+}
+
+/// Converts the errors that only a stream causes. The sender of any other request could mistake
+/// JSON for the answer of a responder.
+fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiError> {
+    let failed = ErrorCode::STORE_FAILED;
+    if let RequestError::Stream(violation) = error {
+        return Some(match violation {
+            StreamViolation::Sealed => ErrorCode::STREAM_SEALED.into(),
+            StreamViolation::RollupDenied => ErrorCode::ROLLUP_INVALID.with("rollup not permitted"),
+            StreamViolation::TtlDenied => ErrorCode::TTL_DISABLED.into(),
+            StreamViolation::SubjectLimit => failed.with("maximum messages per subject exceeded"),
+            StreamViolation::InvalidWrite => invalid.copied().unwrap_or(failed).into(),
+            StreamViolation::WrongStream => ErrorCode::WRONG_STREAM.into(),
+            StreamViolation::WrongEnd(end) => {
+                ErrorCode::WRONG_LAST_SEQUENCE.with(format_args!("wrong last sequence: {end}"))
+            }
+            StreamViolation::WrongLastId => ErrorCode::WRONG_LAST_ID.into(),
+            StreamViolation::DeleteDenied
+            | StreamViolation::PurgeDenied
+            | StreamViolation::DirectDenied
+            | StreamViolation::PermanentOption
+            | StreamViolation::PermanentFilters => failed.with(violation),
+        });
+    }
+    if *error == RequestError::Limit("records per stream") {
+        Some(failed.with("maximum messages exceeded or maximum bytes exceeded"))
+    } else if let RequestError::TooLarge(_) = error {
+        Some(ErrorCode::MESSAGE_TOO_LARGE.into())
+    } else if *error == RequestError::Limit("bytes per write") {
+        Some(failed.with("the message is too large, or its condition matches over 4,096 subjects"))
+    } else {
+        (*error == RequestError::OverQuota).then(|| failed.with(error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(fields: &str) -> PublishHeaders {
+        let subject = Subject::from_tokens(["a"]).unwrap();
+        PublishHeaders::parse(&format!("NATS/1.0\r\n{fields}\r\n\r\n").into(), &subject)
+    }
+
+    #[test]
+    fn only_the_exact_header_name_sets_the_message_id() {
+        assert_eq!(parse("Orig-Nats-Msg-Id: 1\r\nnats-msg-id: 2").write, None);
+        let write = parse("Nats-Msg-Id: 1\r\nNats-Msg-Id: 2").write.unwrap();
+        assert_eq!(write.message_id.unwrap(), "1");
+    }
+
+    #[test]
+    fn unsupported_header_makes_the_write_invalid() {
+        let headers = parse("Nats-Batch-Id: b");
+        assert!(headers.write.unwrap().is_invalid);
+        assert_eq!(headers.invalid, Some(&ErrorCode::ATOMIC_DISABLED));
+    }
+}

@@ -1,0 +1,519 @@
+//! The configuration of a stream, and its translation to the broker's settings.
+//!
+//! The broker's settings are authoritative, because other protocols can change them. The remaining
+//! fields are stored as JSON in the stream's metadata.
+
+use std::collections::BTreeMap;
+
+use model::filter::{Filter, FilterToken, WildcardScope};
+use model::record::Exchange;
+use protocol::{
+    Consumption, Durability, MessageTtl, PER_SUBJECT_MAX, Retention, StreamDeclaration,
+    StreamDetails, StreamOptions,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::error::{ApiError, ErrorCode};
+use crate::json::{is_default, nanos_to_ms};
+use crate::name::StreamName;
+
+const MS: i64 = 1_000_000;
+const DEFAULT_DUPLICATE_WINDOW: i64 = 120_000 * MS;
+/// The lowest `max_age` and `duplicate_window`.
+const DURATION_MIN: i64 = 100 * MS;
+const DESCRIPTION_BYTES_MAX: usize = 4 << 10;
+const METADATA_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of subjects per stream. They are compared in pairs.
+const SUBJECTS_MAX: usize = 1_024;
+/// The prefix of the metadata keys that belong to the server (NATS ADR-44).
+const SERVER_KEYS: &str = "_nats.";
+/// The subjects of the server's own APIs, which no stream can capture.
+const RESERVED: [&str; 6] = ["$JS.API.>", "$JS.ACK.>", "$JS.FC.>", "$JSC.>", "$NRG.>", "$SYS.>"];
+
+/// The effect of acknowledgements on the messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum RetentionPolicy {
+    #[default]
+    Limits,
+    Interest,
+    WorkQueue,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Discard {
+    #[default]
+    Old,
+    New,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Storage {
+    #[default]
+    File,
+    Memory,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Compression {
+    #[default]
+    #[serde(alias = "")]
+    None,
+    S2,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum PersistMode {
+    #[default]
+    #[serde(alias = "")]
+    Default,
+    Async,
+}
+
+/// The defaults and upper bounds for the consumers of a stream. 0 means none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct ConsumerLimits {
+    /// In nanoseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) inactive_threshold: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) max_ack_pending: i64,
+}
+
+/// The configuration of a stream. Durations are nanoseconds, and -1 means no limit.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct StreamConfig {
+    pub(crate) name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    description: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) subjects: Vec<String>,
+    pub(crate) retention: RetentionPolicy,
+    pub(crate) max_consumers: i64,
+    max_msgs: i64,
+    max_bytes: i64,
+    max_age: i64,
+    max_msgs_per_subject: i64,
+    max_msg_size: i32,
+    discard: Discard,
+    storage: Storage,
+    num_replicas: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    no_ack: bool,
+    duplicate_window: i64,
+    compression: Compression,
+    #[serde(skip_serializing_if = "is_default")]
+    first_seq: u64,
+    allow_direct: bool,
+    mirror_direct: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    discard_new_per_subject: bool,
+    sealed: bool,
+    deny_delete: bool,
+    deny_purge: bool,
+    allow_rollup_hdrs: bool,
+    pub(crate) consumer_limits: ConsumerLimits,
+    allow_msg_ttl: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    subject_delete_marker_ttl: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    persist_mode: PersistMode,
+    #[serde(skip_serializing_if = "is_default")]
+    metadata: BTreeMap<String, String>,
+    /// Requests an error instead of a default.
+    #[serde(skip_serializing)]
+    pedantic: bool,
+    // The following settings are parsed only to reject them by name.
+    #[serde(skip_serializing)]
+    placement: Value,
+    #[serde(skip_serializing)]
+    mirror: Value,
+    #[serde(skip_serializing)]
+    sources: Vec<Value>,
+    #[serde(skip_serializing)]
+    subject_transform: Value,
+    #[serde(skip_serializing)]
+    republish: Value,
+    #[serde(skip_serializing)]
+    template_owner: String,
+    #[serde(skip_serializing)]
+    allow_msg_counter: bool,
+    #[serde(skip_serializing)]
+    allow_atomic: bool,
+    #[serde(skip_serializing)]
+    allow_msg_schedules: bool,
+    #[serde(skip_serializing)]
+    allow_batched: bool,
+}
+
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ErrorCode::STREAM_INVALID_CONFIG.with(reason)
+}
+
+/// Fails with the reason of the first condition that is true.
+fn reject_any(conditions: &[(bool, &str)]) -> Result<(), ApiError> {
+    conditions.iter().find(|(is_met, _)| *is_met).map_or(Ok(()), |(_, why)| Err(invalid(why)))
+}
+
+fn limit<T: TryFrom<i64>>(value: i64) -> Option<T> {
+    T::try_from(value).ok().filter(|_| value > 0)
+}
+
+fn from_limit(limit: Option<impl TryInto<i64>>) -> i64 {
+    limit.map_or(-1, |limit| limit.try_into().unwrap_or(i64::MAX))
+}
+
+/// Converts a duration to nanoseconds. `stored` is kept if it differs only by rounding.
+fn from_ms(ms: Option<u64>, stored: i64) -> i64 {
+    match ms.filter(|ms| *ms > 0) {
+        ms if ms == nanos_to_ms(stored) => stored,
+        ms => ms.map_or(0, |ms| i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(MS)),
+    }
+}
+
+impl StreamConfig {
+    /// Validates a client's configuration and fills in the defaults.
+    pub(crate) fn normalized(mut self) -> Result<Self, ApiError> {
+        self.check_supported()?;
+        self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
+        self.check_values()?;
+        if std::mem::take(&mut self.pedantic)
+            && self.duplicate_window == 0
+            && (1..DEFAULT_DUPLICATE_WINDOW).contains(&self.max_age)
+        {
+            return Err(ErrorCode::PEDANTIC
+                .with("pedantic mode: duplicate window limits are higher than current max age"));
+        }
+        if self.duplicate_window == 0 {
+            self.duplicate_window =
+                limit(self.max_age).unwrap_or(i64::MAX).min(DEFAULT_DUPLICATE_WINDOW);
+        }
+        let limits = [
+            &mut self.max_consumers,
+            &mut self.max_msgs,
+            &mut self.max_bytes,
+            &mut self.max_msgs_per_subject,
+        ];
+        limits.into_iter().filter(|limit| **limit <= 0).for_each(|limit| *limit = -1);
+        self.max_msg_size = if self.max_msg_size > 0 { self.max_msg_size } else { -1 };
+        (self.num_replicas, self.placement) = (1, Value::Null);
+        if self.subjects.is_empty() {
+            self.subjects.push(self.name.replace('~', "."));
+        }
+        if self.sealed {
+            (self.max_age, self.discard, self.allow_rollup_hdrs) = (0, Discard::New, false);
+            (self.deny_delete, self.deny_purge) = (true, true);
+        }
+        Ok(self)
+    }
+
+    /// Rejects the settings that are not implemented.
+    fn check_supported(&self) -> Result<(), ApiError> {
+        if self.num_replicas > 1 {
+            return Err(ErrorCode::REPLICAS_NOT_SUPPORTED.into());
+        }
+        let is_set =
+            |value: &Value| !value.is_null() && *value != "" && *value != Value::Array(vec![]);
+        let is_placed =
+            self.placement.as_object().is_some_and(|fields| fields.values().any(is_set));
+        let settings = [
+            (self.retention != RetentionPolicy::Limits, "interest and work-queue retention"),
+            (self.max_consumers > 0, "max_consumers"),
+            (self.consumer_limits != ConsumerLimits::default(), "consumer_limits"),
+            (self.max_msgs_per_subject > PER_SUBJECT_MAX.into(), "max_msgs_per_subject above 64"),
+            (self.compression != Compression::None, "compression"),
+            (self.allow_msg_ttl, "allow_msg_ttl"),
+            (self.subject_delete_marker_ttl != 0, "subject_delete_marker_ttl"),
+            (is_placed, "placement"),
+            (!self.mirror.is_null(), "mirror"),
+            (self.mirror_direct, "mirror_direct"),
+            (!self.sources.is_empty(), "sources"),
+            (!self.subject_transform.is_null(), "subject_transform"),
+            (!self.republish.is_null(), "republish"),
+            (!self.template_owner.is_empty(), "template_owner"),
+            (self.allow_msg_counter, "allow_msg_counter"),
+            (self.allow_atomic, "allow_atomic"),
+            (self.allow_msg_schedules, "allow_msg_schedules"),
+            (self.allow_batched, "allow_batched"),
+        ];
+        match settings.iter().find(|(is_used, _)| *is_used) {
+            Some((_, setting)) => Err(ErrorCode::STREAM_INVALID_CONFIG.unsupported(setting)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the ranges and combinations of values. The texts are nats-server's where it has one.
+    fn check_values(&self) -> Result<(), ApiError> {
+        let metadata: usize = self.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
+        let (age, window) = (self.max_age, self.duplicate_window);
+        let per_subject = self.discard_new_per_subject;
+        reject_any(&[
+            (self.description.len() > DESCRIPTION_BYTES_MAX, "stream description exceeds 4 KiB"),
+            (metadata > METADATA_BYTES_MAX, "stream metadata exceeds maximum size of 128KB"),
+            (self.num_replicas < 0, "replicas count cannot be negative"),
+            (age < 0, "max age can not be negative"),
+            ((1..DURATION_MIN).contains(&age), "max age needs to be >= 100ms"),
+            (window < 0, "duplicates window can not be negative"),
+            (age > 0 && window > age, "duplicates window can not be larger then max age"),
+            ((1..DURATION_MIN).contains(&window), "duplicates window needs to be >= 100ms"),
+            (
+                self.deny_purge && self.allow_rollup_hdrs && !self.sealed,
+                "roll-ups require the purge permission",
+            ),
+            (
+                per_subject && self.discard != Discard::New,
+                "discard new per subject requires discard new policy to be set",
+            ),
+            (
+                per_subject && self.max_msgs_per_subject <= 0,
+                "discard new per subject requires max msgs per subject > 0",
+            ),
+            (
+                self.persist_mode == PersistMode::Async && self.storage != Storage::File,
+                "async persist mode is only supported on file storage",
+            ),
+        ])
+    }
+
+    /// Checks that a stream can be created with this configuration.
+    pub(crate) fn check_create(&self) -> Result<(), ApiError> {
+        reject_any(&[(self.sealed, "stream configuration for create can not be sealed")])
+    }
+
+    /// Checks that a stream with `records` messages can change from `old` to this configuration.
+    pub(crate) fn check_update(&self, old: &Self, records: u64) -> Result<(), ApiError> {
+        let conditions = [
+            (self.storage != old.storage, "change storage type"),
+            (self.persist_mode != old.persist_mode, "change persist mode"),
+            (self.retention != old.retention, "change retention policy"),
+            (old.sealed && !self.sealed, "unseal a sealed stream"),
+            (old.deny_delete && !self.deny_delete, "cancel deny message deletes"),
+            (old.deny_purge && !self.deny_purge, "cancel deny purge"),
+        ];
+        if let Some((_, change)) = conditions.iter().find(|(is_met, _)| *is_met) {
+            return Err(invalid(format_args!("stream configuration update can not {change}")));
+        }
+        // The storage engine would apply the new limit only to later messages.
+        let per_subject = self.max_msgs_per_subject;
+        if records > 0 && per_subject > 0 && per_subject != old.max_msgs_per_subject {
+            return Err(ErrorCode::STREAM_INVALID_CONFIG
+                .unsupported("changing max_msgs_per_subject of a stream that has messages"));
+        }
+        Ok(())
+    }
+
+    /// Parses and checks the subjects.
+    pub(crate) fn filters(&self) -> Result<Vec<Filter>, ApiError> {
+        reject_any(&[(self.subjects.len() > SUBJECTS_MAX, "a stream has at most 1,024 subjects")])?;
+        let reserved: Vec<_> =
+            RESERVED.iter().filter_map(|name| Filter::nats(name.as_bytes()).ok()).collect();
+        let mut filters: Vec<Filter> = Vec::new();
+        for subject in &self.subjects {
+            let filter = Filter::nats(subject.as_bytes())
+                .map_err(|error| invalid(format_args!("invalid subject {subject:?}: {error}")))?
+                .with_scope(WildcardScope::Public);
+            reject_any(&[
+                (
+                    subject == ">" && !self.no_ack,
+                    "capturing all subjects requires no-ack to be true",
+                ),
+                (filters.contains(&filter), "duplicate subjects detected"),
+                (
+                    reserved.iter().any(|reserved| reserved.overlaps(&filter)),
+                    "subjects that overlap with the JetStream or system API cannot be captured",
+                ),
+                (
+                    filter.tokens().next() == Some(FilterToken::Literal(model::subject::INBOX)),
+                    "reply inboxes cannot be captured",
+                ),
+            ])?;
+            if let Some(index) = filters.iter().position(|other| other.overlaps(&filter)) {
+                let other = &self.subjects[index];
+                return Err(invalid(format_args!("subject {other:?} overlaps with {subject:?}")));
+            }
+            filters.push(filter);
+        }
+        Ok(filters)
+    }
+
+    /// Returns the broker's limits. The settings that JetStream does not have are taken from `old`.
+    pub(crate) fn retention(&self, old: &Retention) -> Retention {
+        let (max_bytes, max_records) = (limit(self.max_bytes), limit(self.max_msgs));
+        Retention {
+            max_age_ms: nanos_to_ms(self.max_age),
+            max_bytes,
+            max_records,
+            max_per_subject: limit(self.max_msgs_per_subject),
+            discard_new: self.discard == Discard::New && max_bytes.or(max_records).is_some(),
+            max_message_bytes: limit(self.max_msg_size.into()),
+            ..old.clone()
+        }
+    }
+
+    /// Returns the broker's options. `private` is the exchange for subjects that start with `$`.
+    pub(crate) fn options(&self, private: &Exchange) -> StreamOptions {
+        let stored = Self { name: String::new(), subjects: Vec::new(), ..self.clone() };
+        StreamOptions {
+            consumption: match self.retention {
+                RetentionPolicy::Limits => Consumption::Limits,
+                RetentionPolicy::Interest => Consumption::Interest,
+                RetentionPolicy::WorkQueue => Consumption::WorkQueue,
+            },
+            max_consumers: limit(self.max_consumers.min(u32::MAX.into())),
+            dedup_window_ms: nanos_to_ms(self.duplicate_window).unwrap_or(0),
+            discard_new_per_subject: self.discard_new_per_subject,
+            allow_rollup: self.allow_rollup_hdrs,
+            allow_direct: self.allow_direct,
+            sealed: self.sealed,
+            deny_delete: self.deny_delete,
+            deny_purge: self.deny_purge,
+            no_ack: self.no_ack,
+            message_ttl: MessageTtl::Reject,
+            first_offset: self.first_seq.saturating_sub(1),
+            private_exchange: Some(private.clone()),
+            metadata: serde_json::to_vec(&stored).unwrap_or_default().into(),
+        }
+    }
+
+    /// Returns the declaration of a new stream.
+    pub(crate) fn declaration(
+        &self,
+        name: &StreamName,
+        private: &Exchange,
+    ) -> Result<StreamDeclaration, ApiError> {
+        Ok(StreamDeclaration {
+            name: name.stream.clone(),
+            filters: self.filters()?,
+            partitions: 1,
+            retention: self.retention(&Retention::default()),
+            durability: match (self.storage, self.persist_mode) {
+                (Storage::Memory, _) => Durability::Memory,
+                (Storage::File, PersistMode::Async) => Durability::Async,
+                (Storage::File, PersistMode::Default) => Durability::Durable,
+            },
+            options: self.options(private),
+            dry_run: false,
+        })
+    }
+
+    /// Returns the configuration of an existing stream, whichever protocol has created it.
+    pub(crate) fn of(details: &StreamDetails) -> Self {
+        let StreamDeclaration { filters, retention, durability, options, .. } =
+            &details.declaration;
+        let stored: Self = serde_json::from_slice(&options.metadata).unwrap_or_default();
+        // The limits of a stream that is only compacted have no effect.
+        let active = |limit: Option<u64>| limit.filter(|_| retention.cleanup.expires());
+        let is_bounded = retention.max_bytes.or(retention.max_records).is_some();
+        Self {
+            name: StreamName::of(details).to_string(),
+            subjects: filters.iter().flat_map(subjects_of).collect(),
+            retention: match options.consumption {
+                Consumption::Limits => RetentionPolicy::Limits,
+                Consumption::Interest => RetentionPolicy::Interest,
+                Consumption::WorkQueue => RetentionPolicy::WorkQueue,
+            },
+            max_consumers: from_limit(options.max_consumers),
+            max_msgs: from_limit(active(retention.max_records)),
+            max_bytes: from_limit(active(retention.max_bytes)),
+            max_age: from_ms(active(retention.max_age_ms), stored.max_age),
+            max_msgs_per_subject: from_limit(retention.max_per_subject),
+            max_msg_size: from_limit(retention.max_message_bytes).try_into().unwrap_or(i32::MAX),
+            discard: match (is_bounded, retention.discard_new) {
+                (false, _) => stored.discard,
+                (true, true) => Discard::New,
+                (true, false) => Discard::Old,
+            },
+            storage: if *durability == Durability::Memory {
+                Storage::Memory
+            } else {
+                Storage::File
+            },
+            persist_mode: match durability {
+                Durability::Async => PersistMode::Async,
+                Durability::Memory | Durability::Durable => PersistMode::Default,
+            },
+            num_replicas: 1,
+            ..stored
+        }
+    }
+
+    /// Adds the metadata with which nats-server reports its version (NATS ADR-44).
+    pub(crate) fn with_server_metadata(mut self) -> Self {
+        let required = u32::from(self.allow_msg_ttl);
+        let values = [
+            ("level", crate::API_LEVEL.to_string()),
+            ("req.level", required.to_string()),
+            ("ver", "2.12.0".to_owned()),
+        ];
+        self.metadata.extend(values.map(|(key, value)| (format!("{SERVER_KEYS}{key}"), value)));
+        self
+    }
+}
+
+/// Returns the NATS subjects that stand for a filter. `a/#` of MQTT needs two, `a` and `a.>`. An
+/// inner `#` of AMQP has no equivalent, so the subject ends there with `>`.
+fn subjects_of(filter: &Filter) -> Vec<String> {
+    let text = |bytes: bytes::Bytes| String::from_utf8_lossy(&bytes).into_owned();
+    if let Ok(subject) = filter.to_nats() {
+        return vec![text(subject)];
+    }
+    let canonical = filter.to_string();
+    let prefix = canonical.split('#').next().unwrap_or_default().trim_end_matches('/');
+    match Filter::mqtt(&prefix.to_owned().into()).ok().and_then(|prefix| prefix.to_nats().ok()) {
+        Some(prefix) => vec![text(prefix.clone()), text(prefix) + ".>"],
+        None => vec![">".to_owned()],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json::parse;
+
+    fn normalized(json: &str) -> Result<StreamConfig, ApiError> {
+        parse::<StreamConfig>(json.as_bytes())?.normalized()
+    }
+
+    #[test]
+    fn config_round_trips_through_the_declaration() {
+        let config = normalized(
+            r#"{"name":"S","description":"d","subjects":["a.*","$KV.b.>"],"max_age":1000000001,
+                "discard":"new","storage":"memory","max_msgs_per_subject":3,"allow_direct":true,
+                "metadata":{"k":"v","_nats.ver":"1"},"mirror":null,"placement":{"cluster":""}}"#,
+        )
+        .unwrap();
+        let declaration =
+            config.declaration(&StreamName::parse("S"), &Exchange::named("n")).unwrap();
+        assert!(declaration.retention.is_valid());
+        assert_eq!(declaration.options.dedup_window_ms, 1_001);
+        let details = StreamDetails {
+            declaration,
+            created_ms: 0,
+            partition: 0,
+            contents: Default::default(),
+        };
+        assert_eq!(StreamConfig::of(&details), config);
+    }
+
+    #[test]
+    fn config_rejects_unknown_and_unsupported_settings() {
+        assert_eq!(normalized(r#"{"max_msg":1}"#).unwrap_err().err_code, 10025);
+        let error = normalized(r#"{"mirror":{"name":"A"}}"#).unwrap_err();
+        assert_eq!(error.description, "mirror is not supported by RobustMQ yet");
+    }
+
+    #[test]
+    fn filters_of_other_protocols_become_subjects() {
+        let subjects = |text: &'static str| subjects_of(&Filter::mqtt(&text.into()).unwrap());
+        assert_eq!(subjects("a/+/#"), ["a.>"]);
+        assert_eq!(subjects("a/b/#"), ["a.b", "a.b.>"]);
+        assert_eq!(subjects("#"), [">"]);
+    }
+}

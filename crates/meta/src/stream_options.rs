@@ -1,0 +1,100 @@
+//! The row format of a stream's options, creation time and former filters.
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Exchange;
+use protocol::{Consumption, MessageTtl, StreamOptions};
+
+use crate::row::{DecodeError, Reader, Writer};
+
+/// The fields of a stream that were added after its first row format.
+#[derive(Debug, Default)]
+pub(crate) struct Extension {
+    pub(crate) options: StreamOptions,
+    pub(crate) created_ms: i64,
+    pub(crate) former_filters: Vec<Filter>,
+}
+
+pub(crate) fn write_extension(
+    options: &StreamOptions,
+    created_ms: i64,
+    former: &[Filter],
+) -> Bytes {
+    let consumption = match options.consumption {
+        Consumption::Limits => 0,
+        Consumption::Interest => 1,
+        Consumption::WorkQueue => 2,
+    };
+    let message_ttl = match options.message_ttl {
+        MessageTtl::Skip => 0,
+        MessageTtl::Reject => 1,
+    };
+    let exchange = options.private_exchange.as_ref().and_then(Exchange::name);
+    let mut row = Writer::default()
+        .number(created_ms.cast_unsigned())
+        .number(consumption)
+        .optional_number(options.max_consumers.map(u64::from))
+        .number(options.dedup_window_ms)
+        .flags(&[
+            options.discard_new_per_subject,
+            options.allow_rollup,
+            options.allow_direct,
+            options.sealed,
+            options.deny_delete,
+            options.deny_purge,
+            options.no_ack,
+        ])
+        .number(message_ttl)
+        .number(options.first_offset)
+        .bytes(exchange.unwrap_or_default().as_bytes())
+        .bytes(&options.metadata)
+        .number(former.len() as u64);
+    for filter in former {
+        row = row.bytes(&filter.to_bytes());
+    }
+    row.finish()
+}
+
+pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
+    let mut row = Reader::new(bytes)?;
+    let created_ms = row.number()?.cast_signed();
+    let consumption = match row.number()? {
+        0 => Consumption::Limits,
+        1 => Consumption::Interest,
+        2 => Consumption::WorkQueue,
+        _ => return Err(DecodeError),
+    };
+    let max_consumers =
+        row.optional_number()?.map(u32::try_from).transpose().map_err(|_| DecodeError)?;
+    let dedup_window_ms = row.number()?;
+    let [per_subject, allow_rollup, allow_direct, sealed, deny_delete, deny_purge, no_ack] =
+        row.flags()?;
+    let message_ttl = match row.number()? {
+        0 => MessageTtl::Skip,
+        1 => MessageTtl::Reject,
+        _ => return Err(DecodeError),
+    };
+    let first_offset = row.number()?;
+    let exchange = row.bytes()?;
+    let exchange = std::str::from_utf8(&exchange).map_err(|_| DecodeError)?;
+    let options = StreamOptions {
+        consumption,
+        max_consumers,
+        dedup_window_ms,
+        discard_new_per_subject: per_subject,
+        allow_rollup,
+        allow_direct,
+        sealed,
+        deny_delete,
+        deny_purge,
+        no_ack,
+        message_ttl,
+        first_offset,
+        private_exchange: (!exchange.is_empty()).then(|| Exchange::named(exchange)),
+        metadata: row.bytes()?,
+    };
+    let former_filters = (0..row.number()?)
+        .map(|_| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))
+        .collect::<Result<_, _>>()?;
+    Ok(Extension { options, created_ms, former_filters })
+}

@@ -1,0 +1,357 @@
+//! The options of a stream, conditional writes to it, and queries of its contents (ADR 51).
+
+use std::fmt;
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::{Exchange, Record};
+use model::subject::Subject;
+
+use crate::{StreamDeclaration, StreamRef};
+
+/// Maximum size of [`StreamOptions::metadata`] in bytes.
+pub const STREAM_METADATA_BYTES_MAX: usize = 256 << 10;
+/// Maximum number of subjects, and of deleted ranges, in a [`PartitionContents`].
+pub const LISTED_MAX: usize = 100_000;
+/// Maximum number of subjects that [`RecordSelector::LastPerSubject`] can match.
+pub const LAST_PER_SUBJECT_MAX: usize = 1_024;
+
+/// The settings of a stream other than its limits. They apply to every protocol.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamOptions {
+    /// The effect of acknowledgements by shared consumers on the records. It cannot be changed.
+    pub consumption: Consumption,
+    /// Maximum number of shared consumers per partition.
+    pub max_consumers: Option<u32>,
+    /// The time for which [`StreamWrite::message_id`] is remembered, in milliseconds. 0 disables
+    /// deduplication.
+    pub dedup_window_ms: u64,
+    /// If `true`, an append beyond [`crate::Retention::max_per_subject`] is rejected.
+    pub discard_new_per_subject: bool,
+    /// If `true`, publishers can use [`StreamWrite::rollup`].
+    pub allow_rollup: bool,
+    /// If `true`, clients can use [`GetRecords::direct`].
+    pub allow_direct: bool,
+    /// If `true`, no record can be appended or removed, and the settings cannot be changed.
+    pub sealed: bool,
+    /// If `true`, clients cannot delete individual records. It cannot be switched off.
+    pub deny_delete: bool,
+    /// If `true`, clients cannot purge records. It cannot be switched off.
+    pub deny_purge: bool,
+    /// The value of [`Stored::no_ack`].
+    pub no_ack: bool,
+    /// The handling of messages that have an expiry time.
+    pub message_ttl: MessageTtl,
+    /// The offset of the first record. It applies only when the stream is created.
+    pub first_offset: u64,
+    /// The exchange on which filters that start with `$` capture. Without one, they capture nothing.
+    pub private_exchange: Option<Exchange>,
+    /// Settings of the protocol that has created the stream. The broker only stores them.
+    pub metadata: Bytes,
+}
+
+/// The effect of acknowledgements by shared consumers on the records of a stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consumption {
+    /// Only the limits remove records.
+    #[default]
+    Limits,
+    /// A record is kept while a consumer whose filter matches has not acknowledged it.
+    Interest,
+    /// A record is kept until a consumer acknowledges it.
+    WorkQueue,
+}
+
+/// The handling of messages that have an expiry time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MessageTtl {
+    /// An expired record stays in the stream, and subscribers skip it.
+    #[default]
+    Skip,
+    /// Like `Skip`, but a write with [`StreamWrite::has_ttl`] is rejected.
+    Reject,
+}
+
+/// The conditions and effects of a publish in the stream that captures it. They have no effect on
+/// a message that no stream captures.
+///
+/// The conditions are evaluated when the offset is assigned, after all earlier writes, committed or
+/// not. A duplicate is acknowledged without evaluating them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamWrite {
+    /// The id by which duplicates are detected within [`StreamOptions::dedup_window_ms`].
+    pub message_id: Option<Bytes>,
+    /// The name of the stream and the partition that must store the message.
+    pub expected_stream: Option<(Bytes, u32)>,
+    /// The offset that the record must get.
+    pub expected_end: Option<u64>,
+    /// A filter and the offset after the last record that matches it, or 0 if none may match.
+    pub expected_subject_end: Option<(Filter, u64)>,
+    /// The `message_id` of the previous record, which must be within the deduplication window.
+    pub expected_last_id: Option<Bytes>,
+    /// The older records that this one replaces.
+    pub rollup: Option<Rollup>,
+    /// `true` if the publisher relies on the removal of the record at its expiry time.
+    pub has_ttl: bool,
+    /// `true` if the message asks for something that no stream can do, so that it must be rejected
+    /// instead of stored.
+    pub is_invalid: bool,
+}
+
+/// The older records that a new record replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rollup {
+    /// The records with the same subject.
+    Subject,
+    /// All records of the partition.
+    All,
+}
+
+/// The position of a published message in the stream that has captured it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// The name of the stream.
+    pub stream: Bytes,
+    /// The partition.
+    pub partition: u32,
+    /// The number of partitions of the stream.
+    pub partitions: u32,
+    /// The offset of the record.
+    pub offset: u64,
+    /// `true` if nothing was stored, because the record at `offset` has the same message id.
+    pub duplicate: bool,
+    /// `true` if the position must not be sent to the message's reply address, because the
+    /// subscribers of the subject answer there.
+    pub no_ack: bool,
+}
+
+/// The rule of a stream that a request has violated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamViolation {
+    /// See [`StreamOptions::sealed`].
+    Sealed,
+    /// See [`StreamOptions::deny_delete`].
+    DeleteDenied,
+    /// See [`StreamOptions::deny_purge`].
+    PurgeDenied,
+    /// See [`StreamOptions::allow_rollup`].
+    RollupDenied,
+    /// See [`StreamOptions::allow_direct`].
+    DirectDenied,
+    /// See [`MessageTtl::Reject`].
+    TtlDenied,
+    /// See [`StreamOptions::discard_new_per_subject`].
+    SubjectLimit,
+    /// See [`StreamWrite::is_invalid`].
+    InvalidWrite,
+    /// See [`StreamWrite::expected_stream`].
+    WrongStream,
+    /// `expected_end` or `expected_subject_end` differs. Contains the actual value.
+    WrongEnd(u64),
+    /// See [`StreamWrite::expected_last_id`].
+    WrongLastId,
+    /// The change undoes `deny_delete` or `deny_purge`, or changes `consumption`.
+    PermanentOption,
+    /// The filters cannot be changed, because the stream has several partitions or records in
+    /// another log, or because a new filter matches the subject of a view.
+    PermanentFilters,
+}
+
+impl fmt::Display for StreamViolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Sealed => "the stream is sealed",
+            Self::DeleteDenied => "the stream does not allow deleting messages",
+            Self::PurgeDenied => "the stream does not allow purging",
+            Self::RollupDenied => "the stream does not allow rollups",
+            Self::DirectDenied => "the stream does not allow direct reads",
+            Self::TtlDenied => "the stream does not allow a TTL per message",
+            Self::SubjectLimit => "the subject has reached the stream's limit per subject",
+            Self::InvalidWrite => "the message has an option that streams do not support",
+            Self::WrongStream => "another stream than the expected one captures the subject",
+            Self::WrongEnd(_) => "the last record is not the expected one",
+            Self::WrongLastId => "the last record does not have the expected message id",
+            Self::PermanentOption => "the retention policy and the deny options are permanent",
+            Self::PermanentFilters => {
+                "the subjects cannot be changed, because the stream has several partitions or \
+                 because some of the subjects are also read as topics; create a new stream"
+            }
+        })
+    }
+}
+
+/// A request for the settings and contents of partitions. Views are not included.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InspectStreams {
+    /// The partitions.
+    pub selector: StreamSelector,
+    /// The information to collect.
+    pub detail: StreamDetail,
+}
+
+/// Selects partitions of streams.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamSelector {
+    /// One partition of a stream.
+    One(StreamRef, u32),
+    /// A page of the partitions that the client can describe, ordered by stream name. Internal
+    /// streams are omitted.
+    Page {
+        /// Selects the streams that capture a subject that this filter matches.
+        overlapping: Option<Filter>,
+        /// The number of partitions to skip.
+        skip: u64,
+        /// Maximum number of partitions, up to 1,024. Large metadata shortens the page.
+        limit: u32,
+    },
+}
+
+/// The information that [`InspectStreams`] collects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamDetail {
+    /// The declarations, and the offsets and sizes that are known without reading.
+    Bounds,
+    /// Like `Bounds`, with [`StreamPage::usage`].
+    Usage,
+    /// Like `Bounds`, with the timestamps and the number of subjects.
+    Contents {
+        /// Also lists the subjects that match a filter, after skipping a number of them. This needs
+        /// permission to consume the stream, and [`StreamSelector::One`].
+        subjects: Option<(Filter, u64)>,
+        /// Also lists the deleted offsets. This needs [`StreamSelector::One`].
+        deleted: bool,
+    },
+}
+
+/// The reply to [`InspectStreams`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamPage {
+    /// The number of partitions on all pages.
+    pub total: u64,
+    /// The partitions on this page.
+    pub partitions: Vec<StreamDetails>,
+    /// The sums over all pages, for [`StreamDetail::Usage`].
+    pub usage: StreamUsage,
+}
+
+/// The resources that a set of partitions uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamUsage {
+    /// The bytes in streams with [`crate::Durability::Memory`].
+    pub memory_bytes: u64,
+    /// The bytes in the other streams.
+    pub disk_bytes: u64,
+    /// The number of shared consumers.
+    pub consumers: u64,
+}
+
+/// One partition of a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamDetails {
+    /// The current definition of the stream.
+    pub declaration: StreamDeclaration,
+    /// The Unix time of the creation in milliseconds, or 0 if it is unknown.
+    pub created_ms: i64,
+    /// The partition.
+    pub partition: u32,
+    /// The records in the partition's own log.
+    pub contents: PartitionContents,
+}
+
+/// The records of a partition. The fields from `first_timestamp_ms` on are empty unless
+/// [`StreamDetail::Contents`] asks for them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionContents {
+    /// The offset of the first record, or `end` if there is none.
+    pub first: u64,
+    /// The offset of the next record to be appended.
+    pub end: u64,
+    /// The exact number of records.
+    pub records: u64,
+    /// The approximate size of the stored records in bytes.
+    pub bytes: u64,
+    /// The number of shared consumers.
+    pub consumers: u64,
+    /// The timestamp of the first record.
+    pub first_timestamp_ms: Option<i64>,
+    /// The timestamp of the last record.
+    pub last_timestamp_ms: Option<i64>,
+    /// The number of subjects that have a record.
+    pub subject_count: u64,
+    /// The number of these subjects that match the requested filter.
+    pub matching_subjects: u64,
+    /// The requested subjects in order, each with its number of records.
+    pub subjects: Vec<(Subject, u64)>,
+    /// The offsets between `first` and `end` that have no record.
+    pub deleted: Vec<Range<u64>>,
+}
+
+/// A request for individual records of a partition's own log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GetRecords {
+    /// The stream.
+    pub stream: StreamRef,
+    /// The partition.
+    pub partition: u32,
+    /// The records.
+    pub selector: RecordSelector,
+    /// Maximum number of records. With `None`, the reply has one record and no `remaining` count.
+    pub batch: Option<u32>,
+    /// The approximate size limit in bytes, which the broker can lower. The first record is always
+    /// returned.
+    pub max_bytes: u64,
+    /// `true` if the request must fail unless the stream has [`StreamOptions::allow_direct`].
+    pub direct: bool,
+}
+
+/// Selects the records of a [`GetRecords`] request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordSelector {
+    /// The record at an offset.
+    Offset(u64),
+    /// The last record that matches a filter.
+    Last(Filter),
+    /// The records that match a filter, from a position on.
+    From(Filter, RecordBound),
+    /// The last record of each matching subject, in offset order.
+    LastPerSubject {
+        /// The subjects.
+        filters: Vec<Filter>,
+        /// Ignores the records from this position on.
+        before: Option<RecordBound>,
+        /// Omits the results below this offset.
+        from: u64,
+    },
+}
+
+/// A position in a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordBound {
+    /// An offset.
+    Offset(u64),
+    /// The first record at or after this Unix time in milliseconds.
+    Time(i64),
+}
+
+/// The reply to [`GetRecords`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FoundRecords {
+    /// The records in offset order.
+    pub records: Vec<FoundRecord>,
+    /// The number of selected records after these.
+    pub remaining: u64,
+    /// The offset before which the search has ended.
+    pub end: u64,
+}
+
+/// A record with its position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FoundRecord {
+    /// The offset.
+    pub offset: u64,
+    /// The subject.
+    pub subject: Subject,
+    /// The content.
+    pub record: Record,
+}
