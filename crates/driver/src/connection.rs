@@ -11,19 +11,19 @@ use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use mio::net::TcpStream;
 use protocol::{Delivery, Notice, Reply, RequestId, Session};
 
 use crate::connection::timers::Tick;
 use crate::limits::connections::Admission;
 use crate::transport::close::CloseReason;
+use crate::transport::socket::Socket;
 use crate::transport::state::TransportState;
 use crate::transport::tls::{ReadOutcome, Tls, TlsBuffers, TlsReadError};
 use crate::transport::write_buffer::{WriteBuffer, is_flushed};
 
 /// A socket and its session.
 pub(crate) struct Connection {
-    pub(crate) socket: TcpStream,
+    pub(crate) socket: Socket,
     /// The TLS state, if the connection is encrypted.
     pub(crate) tls: Option<Box<Tls>>,
     /// The PROXY, WebSocket or QUIC state, if the connection has any.
@@ -99,7 +99,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Creates the state of a newly accepted connection.
     pub(crate) fn new(
-        socket: TcpStream,
+        socket: Socket,
         tls: Option<Box<Tls>>,
         transport: Option<Box<TransportState>>,
         protocol: u8,
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn idle_connection_is_small() {
         // The socket is excluded because it is larger in debug builds.
-        let beside_socket = size_of::<Connection>() - size_of::<TcpStream>();
+        let beside_socket = size_of::<Connection>() - size_of::<Socket>();
         assert!(beside_socket <= 120, "{beside_socket} bytes");
     }
 }

@@ -10,6 +10,7 @@ use crate::limits::overload::OverloadLevel;
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage};
 use crate::shared::Shared;
 use crate::transport::listener::ListenerInfo;
+use crate::transport::socket::Socket;
 use crate::transport::state::BridgedPeer;
 
 /// Hands the workers connections whose transport is terminated elsewhere, such as QUIC streams.
@@ -41,7 +42,7 @@ impl<C: Send> InjectConnection for ConnectionInjector<C> {
     fn inject(&self, socket: OwnedFd, info: ListenerInfo, client: BridgedPeer) -> bool {
         let Some(info) = self.shared.admit(info) else { return false };
         let worker = self.next.fetch_add(1, Ordering::Relaxed) % self.mailboxes.local_index();
-        let stream = TcpStream::from_std(socket.into());
+        let stream = Socket::System(TcpStream::from_std(socket.into()));
         let message = WorkerMessage::Adopt(stream, info, Some(Box::new(client)));
         self.mailboxes.send(worker, &mut vec![message], MESSAGE_OVERHEAD);
         true

@@ -6,6 +6,7 @@
 //! ```text
 //!  worker            one thread with its own poll: event loop, accept, handshakes, reads and writes
 //!  injector          connections accepted elsewhere, such as QUIC streams
+//!  memory_network    connections without sockets, for benchmarks
 //!  local_client      in-process broker clients for the HTTP API
 //!  connection_table  the connections of one worker; the broker's sink
 //!  shared            settings and state shared by all workers
@@ -39,6 +40,8 @@ mod injector;
 mod limits;
 mod local_client;
 mod mailbox;
+#[cfg(feature = "memory-transport")]
+mod memory_network;
 mod shared;
 mod telemetry;
 mod transport;
@@ -59,6 +62,8 @@ pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};
 pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent};
 pub use mailbox::{Mailboxes, Polls, mailboxes};
+#[cfg(feature = "memory-transport")]
+pub use memory_network::{MemoryClient, MemoryNetwork};
 pub use shared::{STALLED_MAX, Settings};
 pub use telemetry::metrics::{
     CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LoginLabel, OutcomeLabel,
@@ -68,6 +73,8 @@ pub use telemetry::otel;
 pub use telemetry::topic_metrics::{Direction, TOPICS_MAX, TopicCounters};
 pub use transport::certificate;
 pub use transport::listener::{Listener, ListenerInfo};
+#[cfg(feature = "memory-transport")]
+pub use transport::memory::MemoryPeer;
 pub use transport::state::BridgedPeer;
 
 use broker_api::TenantEvent;
@@ -142,6 +149,12 @@ impl<C: Send + 'static> Driver<C> {
     /// Returns a handle for injecting connections that were accepted elsewhere.
     pub fn injector(&self) -> Arc<dyn InjectConnection> {
         Arc::new(ConnectionInjector::new(self.mailboxes.clone(), self.shared.clone()))
+    }
+
+    /// Returns a handle for opening connections without sockets.
+    #[cfg(feature = "memory-transport")]
+    pub fn memory_network(&self) -> MemoryNetwork<C> {
+        MemoryNetwork::new(self.mailboxes.clone(), self.shared.clone())
     }
 
     /// Stops accepting, notifies every client of the shutdown, and waits for the workers to finish,

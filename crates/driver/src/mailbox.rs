@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use broker::{BrokerEvent, TenantEventSender, TenantId};
-use mio::net::TcpStream;
 use mio::{Poll, Token, Waker};
 use protocol::{ConnId, Delivery, Notice, Reply};
 use tokio::sync::Notify;
@@ -16,6 +15,7 @@ use crate::client_trace::{ClientTraces, TraceEvent};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::limits::memory::MemoryLimit;
 use crate::transport::listener::ListenerInfo;
+use crate::transport::socket::Socket;
 use crate::transport::state::BridgedPeer;
 
 /// The poll token of a worker's waker.
@@ -56,7 +56,7 @@ pub(crate) enum WorkerMessage<C> {
     Evict(ConnId, MemoryLimit),
     /// A new connection for the worker, with its listener's attributes and, if it is bridged, its
     /// real peer.
-    Adopt(TcpStream, ListenerInfo, Option<Box<BridgedPeer>>),
+    Adopt(Socket, ListenerInfo, Option<Box<BridgedPeer>>),
 }
 
 /// One poll per worker, to be passed to the driver.
@@ -231,6 +231,12 @@ impl<C> Mailboxes<C> {
         self.boxes[..self.local_index()].iter().enumerate().any(|(number, mailbox)| {
             number != worker && mailbox.bytes.load(Ordering::Relaxed) > CONGESTED_BYTES
         })
+    }
+
+    /// Wakes a worker.
+    #[cfg(feature = "memory-transport")]
+    pub(crate) fn wake(&self, worker: u16) {
+        self.boxes[usize::from(worker)].wake();
     }
 
     /// Wakes all workers.

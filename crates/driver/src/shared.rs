@@ -18,6 +18,8 @@ use crate::limits::overload::{OverloadLevel, WorkerLoads};
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::otel::Tracer;
 use crate::transport::listener::ListenerInfo;
+#[cfg(feature = "memory-transport")]
+use crate::transport::memory::MemoryPolls;
 
 /// The value of [`Settings::stalled_max`] that the server uses.
 pub const STALLED_MAX: Duration = Duration::from_secs(300);
@@ -73,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) loads: WorkerLoads,
     pub(crate) large: LargeConnections,
+    #[cfg(feature = "memory-transport")]
+    pub(crate) memory_polls: MemoryPolls,
 }
 
 impl Shared {
@@ -86,6 +90,8 @@ impl Shared {
             counters: Arc::new(counters),
             loads: WorkerLoads::new(workers),
             large: LargeConnections::default(),
+            #[cfg(feature = "memory-transport")]
+            memory_polls: MemoryPolls::new(workers),
         })
     }
 

@@ -3,8 +3,11 @@
 pub mod certificate;
 pub(crate) mod close;
 pub(crate) mod listener;
+#[cfg(feature = "memory-transport")]
+pub(crate) mod memory;
 pub(crate) mod proxy_protocol;
 pub(crate) mod read_buffer;
+pub(crate) mod socket;
 pub(crate) mod state;
 pub(crate) mod tls;
 pub(crate) mod write_buffer;

@@ -5,6 +5,8 @@ mod close;
 mod event_loop;
 mod handshake;
 mod io;
+#[cfg(feature = "memory-transport")]
+mod memory_poll;
 mod requests;
 mod trace_hooks;
 

@@ -9,6 +9,7 @@ use protocol::Certificate;
 use websocket::FrameDecoder;
 
 use crate::transport::listener::ListenerInfo;
+use crate::transport::socket::Socket;
 
 /// Maximum time from the accept to the start of the session.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,16 +41,13 @@ pub(crate) struct SocketAddrs {
 
 impl SocketAddrs {
     /// Returns the addresses of a socket. Clients of a Unix socket are reported as loopback.
-    pub(crate) fn of(
-        socket: &mio::net::TcpStream,
-        bridged: Option<&BridgedPeer>,
-    ) -> std::io::Result<Self> {
+    pub(crate) fn of(socket: &Socket, bridged: Option<&BridgedPeer>) -> std::io::Result<Self> {
         if let Some(BridgedPeer { remote, local, .. }) = bridged {
             return Ok(Self { remote: *remote, local: *local });
         }
         match (socket.peer_addr(), socket.local_addr()) {
             (Ok(remote), Ok(local)) => Ok(Self { remote, local }),
-            _ if socket2::SockRef::from(socket).local_addr()?.is_unix() => {
+            _ if socket.is_unix()? => {
                 let here = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
                 Ok(Self { remote: here, local: here })
             }

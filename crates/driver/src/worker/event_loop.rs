@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use broker::ConnectionSink;
 use mio::event::Event;
-use mio::net::TcpStream;
-use mio::{Events, Interest, Token};
+use mio::{Events, Token};
 use model::budget::PressureLevel;
 use protocol::{Close, Notice, Outbox};
 
@@ -22,13 +21,14 @@ use crate::mailbox::{MESSAGE_OVERHEAD, WAKE, WorkerMessage};
 use crate::telemetry::metrics::{ProtocolTotals, add};
 use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
+use crate::transport::socket::Socket;
 use crate::transport::state::{BridgedPeer, SocketAddrs, TransportState};
 use crate::transport::tls::Tls;
 use crate::worker::Worker;
 use crate::worker::acceptor::Acceptor;
 
 /// Maximum number of events per poll.
-const EVENTS: usize = 256;
+pub(super) const EVENTS: usize = 256;
 
 /// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
 const ROUNDS: usize = 8;
@@ -57,6 +57,8 @@ impl<R: BrokerApi> Worker<R> {
         let mut events = Events::with_capacity(EVENTS);
         loop {
             let timeout = self.timeout();
+            #[cfg(feature = "memory-transport")]
+            let timeout = self.before_memory_poll(timeout);
             self.table.shared.counters.end_iteration(self.table.worker);
             let (began, poll_start) = (self.now.instant, Instant::now());
             match self.poll.poll(&mut events, timeout) {
@@ -79,6 +81,8 @@ impl<R: BrokerApi> Worker<R> {
             for event in &events {
                 self.on_event(event);
             }
+            #[cfg(feature = "memory-transport")]
+            self.poll_memory();
             self.shed_incomplete();
             self.accept();
             self.receive();
@@ -169,6 +173,7 @@ impl<R: BrokerApi> Worker<R> {
         let mut own = Vec::new();
         let (table, instant) = (&mut self.table, self.now.instant);
         acceptor.accept(instant, |stream, info, worker| {
+            let stream = Socket::System(stream);
             let Some(info) = table.shared.admit(info) else { return };
             if worker == usize::from(table.worker) {
                 own.push((stream, info));
@@ -183,16 +188,10 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Registers a new connection with this worker. It is dropped if the peer has already
     /// disconnected.
-    fn adopt(
-        &mut self,
-        mut stream: TcpStream,
-        info: ListenerInfo,
-        bridged: Option<Box<BridgedPeer>>,
-    ) {
+    fn adopt(&mut self, mut stream: Socket, info: ListenerInfo, bridged: Option<Box<BridgedPeer>>) {
         let (slot, generation) = self.table.slab.vacant();
         let conn = protocol::ConnId { worker: self.table.worker, slot, generation };
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        let registered = self.poll.registry().register(&mut stream, Token(slot as usize), interest);
+        let registered = stream.register(self.poll.registry(), conn);
         let settings = &self.table.shared.settings;
         let handler = settings.protocols.get(info.protocol);
         let (Ok(addrs), Ok(()), Some(handler), None) =
@@ -241,6 +240,8 @@ impl<R: BrokerApi> Worker<R> {
             }
         }
         self.table.slab.insert(connection);
+        #[cfg(feature = "memory-transport")]
+        self.on_memory_event(conn);
         if let Some(totals) = self.totals(slot) {
             add(&totals.connections_accepted, 1);
         }
@@ -496,7 +497,8 @@ mod tests {
             let (mut client, socket) = UnixStream::pair().expect("file descriptors are available");
             client.write_all(&[0; 2 * READ_BYTES]).expect("the socket buffer is large enough");
             socket.set_nonblocking(true).expect("the socket is open");
-            let socket = TcpStream::from_std(OwnedFd::from(socket).into());
+            let socket =
+                Socket::System(mio::net::TcpStream::from_std(OwnedFd::from(socket).into()));
             let mut worker = worker(iteration);
             worker.table.slab.insert(Connection {
                 session: Some(Box::new(AckingSession)),
