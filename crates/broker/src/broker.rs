@@ -12,7 +12,7 @@ pub(crate) mod recovery;
 pub(crate) mod state;
 
 use std::fmt;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use hashbrown::HashSet;
@@ -29,6 +29,7 @@ use crate::auth::audit::AuditLog;
 use crate::auth::authorizer::{Authorizer, PermissionCache};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::restore_policy;
+use crate::broadcast::Broadcasts;
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::{BrokerStats, Counters, set};
@@ -46,6 +47,7 @@ use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
 use crate::routing::cache::RouteCache;
+use crate::routing::large::SliceSize;
 use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
 use crate::routing::router::SharedRouter;
@@ -118,6 +120,7 @@ impl Broker {
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),
             handles: AtomicU16::new(1),
+            broadcast_bytes: AtomicUsize::new(0),
 
             default_stream,
             protocols: options.protocols,
@@ -152,6 +155,7 @@ impl Broker {
             write_blocking(&*shared.engine, ops.to_vec())?;
         }
         state.measure_memory();
+        while state.sessions.sweep() {}
         state.account_memory(&cx);
         shared.resources.measure_index(&*shared.engine);
         Ok(Arc::new(Self {
@@ -165,6 +169,12 @@ impl Broker {
     /// Sets the number of workers. Call it before any worker has a handle.
     pub(crate) fn set_workers(&self, workers: u16) {
         self.shared.workers.fetch_max(workers, Ordering::Relaxed);
+    }
+
+    /// Sets the number of subscriptions that one step of a broadcast delivers to (ADR 49). Tests
+    /// lower it to get broadcasts with a few subscribers.
+    pub fn set_slice_size(&self, subscriptions: usize) {
+        self.shared.router.update(|router| router.slice_size = SliceSize(subscriptions.max(1)));
     }
 
     /// Returns the handle of an I/O worker.
@@ -184,6 +194,8 @@ impl Broker {
             permissions,
             order: PublishOrder::default(),
             fan_outs: FanOuts::default(),
+            broadcasts: Broadcasts::default(),
+            suspended: HashSet::new(),
             authenticating: HashSet::new(),
             unmeasured_bytes: 0,
         }
@@ -194,6 +206,9 @@ impl Broker {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
         self.lock().flush(&cx);
+        while self.lock().sessions.has_dirty_cursors() {
+            self.lock().flush(&cx);
+        }
         self.shared.audit.flush(&cx);
         self.lock().queues.record_clean_shutdown(&*self.shared.engine);
     }

@@ -5,10 +5,10 @@ use std::num::NonZero;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use hashbrown::hash_table::Entry;
-use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
+use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use model::filter::Filter;
 use model::record::Exchange;
+use model::sharded::ShardedTable;
 use protocol::ConnId;
 
 use crate::context::ids::SessionId;
@@ -182,7 +182,7 @@ impl PausedConnections {
 /// half of the slots can be empty.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionStates {
-    table: HashTable<Box<ConnectionState>>,
+    table: ShardedTable<Box<ConnectionState>>,
     hasher: DefaultHashBuilder,
     /// For each connection with many subscriptions, a bound on how many of them match one subject.
     overlaps: HashMap<ConnId, MatchCost>,
@@ -200,17 +200,19 @@ impl ConnectionStates {
 
     pub(crate) fn entry(&mut self, conn: ConnId) -> &mut ConnectionState {
         let Self { table, hasher, .. } = self;
-        let entry = table.entry(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id));
-        match entry {
-            Entry::Occupied(found) => found.into_mut(),
-            Entry::Vacant(place) => place.insert(Box::new(ConnectionState::new(conn))).into_mut(),
-        }
+        let create = || Box::new(ConnectionState::new(conn));
+        table.find_or_insert(
+            hasher.hash_one(conn),
+            |c| c.id == conn,
+            |c| hasher.hash_one(c.id),
+            create,
+        )
     }
 
     pub(crate) fn remove(&mut self, conn: ConnId) -> Option<ConnectionState> {
         self.overlaps_bytes -= self.overlaps.remove(&conn).map_or(0, |cost| cost.memory());
-        let found = self.table.find_entry(self.hasher.hash_one(conn), |c| c.id == conn).ok()?;
-        Some(*found.remove().0)
+        let Self { table, hasher, .. } = self;
+        Some(*table.remove(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id))?)
     }
 
     /// Returns the connections that `of` selects, each with its session.

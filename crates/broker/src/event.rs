@@ -79,6 +79,7 @@ pub(crate) enum EventKind {
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
     Order(OrderEvent),
+    Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
@@ -147,6 +148,19 @@ pub(crate) enum OrderEvent {
     PublishWills { conn: ConnId, session: Box<[u8]>, wills: Vec<DueWill> },
 }
 
+/// The events of messages that are delivered in slices.
+#[derive(Debug)]
+pub(crate) enum BroadcastEvent {
+    /// An unstored broadcast from its publisher's worker.
+    Forwarded(Box<PendingPublish>),
+    /// The ticket that covers a forwarded broadcast and the messages that followed it.
+    EndWrite(WriteTicket),
+    /// This worker has sent a slice, and waits for `Confirmed`.
+    Confirm(u16),
+    /// A worker has taken the last slice from its mailbox.
+    Confirmed,
+}
+
 /// A timer of a component, or of periodic maintenance.
 #[derive(Debug)]
 pub(crate) enum TimerEvent {
@@ -160,6 +174,8 @@ pub(crate) enum TimerEvent {
     Flush,
     /// The periodic sweep runs.
     Sweep,
+    /// The sweep over the sessions continues.
+    SweepSessions,
 }
 
 /// Implements `From` for each type that a variant of `$outer` wraps.
@@ -186,6 +202,7 @@ wrap! {
     Coordinator(CoordinatorEvent),
     Pin(PinEvent),
     Order(OrderEvent),
+    Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),
 }
 

@@ -26,6 +26,7 @@
 //! `broker/state.rs`.
 
 mod auth;
+mod broadcast;
 mod broker;
 mod cleanup;
 mod connections;

@@ -53,6 +53,11 @@ impl<T> PublishOrder<T> {
         self.publishers.contains_key(&conn)
     }
 
+    /// Returns the number of the publisher's writes in flight and held messages.
+    pub(crate) fn undelivered(&self, conn: ConnId) -> usize {
+        self.publishers.get(&conn).map_or(0, |of| of.writes as usize + of.held.len())
+    }
+
     /// Holds a message of `bytes` bytes behind the publisher's earlier ones.
     pub(crate) fn hold(&mut self, conn: ConnId, message: T, bytes: usize) {
         self.bytes += bytes;

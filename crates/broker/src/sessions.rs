@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
-use hashbrown::{DefaultHashBuilder, HashMap, HashSet, HashTable};
+use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
+use model::sharded::{ShardedMap, ShardedTable};
 use protocol::{AttachSession, ConnId, Expiry, Handover, Matched, SessionAttached};
 use storage::{LogId, Op};
 
@@ -48,6 +49,9 @@ use crate::context::timers::add_ms;
 use crate::routing::router::matched;
 use crate::streams::commits::CommitOffsets;
 use crate::will::{DueWill, SessionWill};
+
+/// Maximum number of sessions whose cursors one flush writes.
+const FLUSH_SESSIONS: usize = 4_096;
 
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -157,7 +161,7 @@ impl Session {
             return Some(numbers.clone());
         }
         let wants = |n: &&u32| self.subscriptions.get(*n).is_none_or(|s| !s.no_local);
-        matched(numbers.as_slice().iter().filter(wants).copied().collect())
+        matched(numbers.as_slice().iter().filter(wants).copied())
     }
 
     /// Skips all records of a log below offset `to`, and returns the number that were
@@ -190,11 +194,15 @@ impl Session {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// Session ids, hashed by the names that are stored in `map`.
-    by_name: HashTable<SessionId>,
+    by_name: ShardedTable<SessionId>,
     hasher: DefaultHashBuilder,
-    map: HashMap<SessionId, Box<Session>>,
+    map: ShardedMap<SessionId, Box<Session>>,
     next: u64,
     dirty: HashSet<SessionId>,
+    /// The sessions that were taken from `dirty` and did not fit into a flush.
+    unflushed: Vec<SessionId>,
+    /// The sessions that cannot catch up until a broadcast is finished.
+    parked: HashSet<SessionId>,
     offline: OfflineSessions,
     /// The number of cursor flushes so far.
     flushes: u64,
@@ -226,7 +234,7 @@ impl Sessions {
     }
 
     pub(crate) fn has_dirty_cursors(&self) -> bool {
-        !self.dirty.is_empty()
+        !self.dirty.is_empty() || !self.unflushed.is_empty()
     }
 
     pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
@@ -274,18 +282,15 @@ impl Sessions {
         self.map.get(&id).map_or(0, |session| session.subscriptions.len())
     }
 
-    /// Marks all connected sessions for the next flush, so that their stored cursors advance and do
-    /// not pin old records.
-    pub(crate) fn mark_connected_dirty(&mut self) {
-        let owned = self.map.iter().filter(|(_, s)| s.owner.is_some() && !s.cursors.is_empty());
-        self.dirty.extend(owned.map(|(id, _)| *id));
-    }
-
-    /// Starts a flush, and adds write operations for the cursors that have changed.
+    /// Starts a flush, and adds write operations for the cursors that have changed. Some remain if
+    /// there are very many.
     pub(crate) fn take_cursors(&mut self, commits: &CommitOffsets, ops: &mut Vec<Op>) {
         self.flushes += 1;
         let flush = self.flushes;
-        for id in std::mem::take(&mut self.dirty) {
+        if self.unflushed.is_empty() {
+            self.unflushed = std::mem::take(&mut self.dirty).into_iter().collect();
+        }
+        for id in self.unflushed.split_off(self.unflushed.len().saturating_sub(FLUSH_SESSIONS)) {
             let Some(session) = self.map.get_mut(&id) else { continue };
             for (log, cursor) in session.cursors.iter_mut() {
                 let state = cursor.state(commits.get(*log));
@@ -366,8 +371,7 @@ impl Sessions {
         let hash = self.hasher.hash_one(&*session.name);
         self.memory.exact += session_memory(session.name.len());
         self.map.insert(id, Box::new(session));
-        let rehash = |id: &SessionId| self.hasher.hash_one(&*self.map[id].name);
-        self.by_name.insert_unique(hash, id, rehash);
+        self.by_name.find_or_insert(hash, |_| false, name_hasher(&self.map, &self.hasher), || id);
     }
 
     fn remove(&mut self, id: SessionId) -> Option<Box<Session>> {
@@ -377,9 +381,7 @@ impl Sessions {
         self.memory.adjust(session.attachment_memory(), 0);
         self.offline.remove(id, session.cursors.iter().map(|(log, _)| log));
         let hash = self.hasher.hash_one(&*session.name);
-        if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == id) {
-            entry.remove();
-        }
+        self.by_name.remove(hash, |other| *other == id, name_hasher(&self.map, &self.hasher));
         Some(session)
     }
 
@@ -483,6 +485,14 @@ impl Sessions {
         self.mark_dirty(id);
         Some(dropped)
     }
+}
+
+/// Returns the hash function of the table of session names.
+fn name_hasher(
+    map: &ShardedMap<SessionId, Box<Session>>,
+    hasher: &DefaultHashBuilder,
+) -> impl Fn(&SessionId) -> u64 {
+    |id| hasher.hash_one(&*map.get(id).expect("every name belongs to a session").name)
 }
 
 /// Events that continue work on the session with this id.

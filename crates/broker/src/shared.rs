@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 
 use model::record::Exchange;
 use model::subject::Subject;
@@ -44,6 +44,8 @@ pub(crate) struct SharedState {
     pub(crate) workers: AtomicU16,
     /// The number of handles. Those of the I/O workers come first.
     pub(crate) handles: AtomicU16,
+    /// The memory of the broadcasts in progress and of the messages that wait for them, in bytes.
+    pub(crate) broadcast_bytes: AtomicUsize,
     pub(crate) default_stream: Arc<TargetStream>,
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,

@@ -5,7 +5,7 @@ mod backpressure;
 mod memory;
 mod query;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,6 +74,8 @@ pub(crate) struct ConnectionTable<C> {
     pub(crate) is_overloaded: bool,
     /// The requests that wait for their connection's next time slice, by slot.
     pub(crate) deferred: HashMap<u32, DeferredRequests>,
+    /// The slots of the connections whose requests the broker has suspended.
+    suspended: HashSet<u32>,
     memory: MemoryLedger,
     /// The start of the current iteration.
     now: Now,
@@ -112,6 +114,7 @@ impl<C> ConnectionTable<C> {
             outgoing_bytes: 0,
             is_overloaded: false,
             deferred: HashMap::new(),
+            suspended: HashSet::new(),
             memory: MemoryLedger::new(account),
             now: read_clocks(),
             delivered: 0,
@@ -128,6 +131,12 @@ impl<C> ConnectionTable<C> {
             connection.queued = true;
             self.ready.push_back(slot);
         }
+    }
+
+    /// Returns `true` if a connection gets no time slice, because the broker has suspended it.
+    #[inline]
+    pub(crate) fn is_suspended(&self, slot: u32) -> bool {
+        !self.suspended.is_empty() && self.suspended.contains(&slot)
     }
 
     /// Returns `true` if the inboxes should be drained before more input is read.
@@ -220,6 +229,7 @@ impl<C> ConnectionTable<C> {
     /// Removes the inbox, timer and rate limiter of a closed connection.
     pub(crate) fn clear_state(&mut self, slot: u32) {
         self.rate_limiters.remove(slot);
+        self.suspended.remove(&slot);
         if let Some(inbox) = self.take_inbox(slot) {
             self.recycle_inbox(inbox);
         }
@@ -385,6 +395,18 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         self.rate_limiters.set(conn.slot, &quota, Instant::now());
         // Lift any throttling that the old rate caused.
         self.resume(conn.slot, (true, true));
+    }
+
+    fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
+        // The last requests of a closed session are not suspended.
+        if self.slab.find(conn).is_none_or(|connection| connection.session.is_none()) {
+            return;
+        }
+        if is_suspended {
+            self.suspended.insert(conn.slot);
+        } else if self.suspended.remove(&conn.slot) {
+            self.queue(conn.slot);
+        }
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {

@@ -15,18 +15,39 @@
 //! is evaluated and reported once. The depth is bounded by
 //! [`SUBJECT_LEVELS_MAX`](crate::subject::SUBJECT_LEVELS_MAX).
 
-use std::hash::{BuildHasher, Hash};
+use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
-use hashbrown::{HashMap, HashSet, HashTable};
+use hashbrown::HashSet;
 
 use crate::budget::{heap_bytes, slot_bytes};
 use crate::filter::{Filter, Level, Levels, WildcardScope};
+use crate::sharded::{ShardedMap, ShardedTable};
 use crate::small_set::SmallSet;
+use crate::sorted_set::SortedSet;
 use crate::subject::Subject;
 
 /// Maximum number of literal children that a node stores in a list instead of a hash table.
 const LINEAR_CHILDREN_MAX: usize = 8;
+
+/// The items of one filter.
+#[derive(Debug)]
+pub enum Items<'a, T> {
+    /// A few items in unspecified order.
+    Few(&'a [T]),
+    /// Any number of items.
+    Many(&'a SortedSet<T>),
+}
+
+impl<'a, T> Items<'a, T> {
+    /// Calls `visit` for each item.
+    pub fn for_each(self, visit: impl FnMut(&'a T)) {
+        match self {
+            Self::Few(items) => items.iter().for_each(visit),
+            Self::Many(set) => set.iter().for_each(visit),
+        }
+    }
+}
 
 /// A set of (filter, item) pairs that is queried by subject.
 ///
@@ -34,7 +55,7 @@ const LINEAR_CHILDREN_MAX: usize = 8;
 /// insertions and removals.
 #[derive(Debug)]
 pub struct FilterIndex<T> {
-    literals: HashMap<Box<[u8]>, SmallSet<T>, FixedState>,
+    literals: ShardedMap<Box<[u8]>, SmallSet<T>, FixedState>,
     /// Filters that begin with a literal token and have a wildcard later, and those of
     /// [`Reach::All`].
     all: Node<T>,
@@ -58,7 +79,7 @@ impl<T> FilterIndex<T> {
     pub fn seeded(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
         Self {
-            literals: HashMap::with_hasher(hasher.clone()),
+            literals: ShardedMap::with_hasher(hasher.clone()),
             all: Node::default(),
             inboxes: Node::default(),
             public: Node::default(),
@@ -102,8 +123,14 @@ impl<T> FilterIndex<T> {
     ///
     /// An item that is stored under two matching filters is reported twice.
     pub fn matches<'a>(&'a self, subject: &Subject, mut report: impl FnMut(&'a T)) {
-        if let Some(members) = self.literals.get(subject.as_bytes()) {
-            members.as_slice().iter().for_each(&mut report);
+        self.matching_filters(subject, |items| items.for_each(&mut report));
+    }
+
+    /// Calls `report` once with the items of each filter that matches `subject`. The time does not
+    /// depend on the number of items.
+    pub fn matching_filters<'a>(&'a self, subject: &Subject, mut report: impl FnMut(Items<'a, T>)) {
+        if let Some(members) = self.literals.get(&subject.as_bytes()[..]) {
+            members.report(&mut report);
         }
         if self.all.is_empty() && self.inboxes.is_empty() && self.public.is_empty() {
             return;
@@ -128,15 +155,15 @@ impl<T> FilterIndex<T> {
     }
 }
 
-impl<T: Eq + Hash> FilterIndex<T> {
+impl<T: Ord + Clone> FilterIndex<T> {
     /// Inserts a pair. Returns `false` if it is already present.
     pub fn insert(&mut self, filter: &Filter, item: T) -> bool {
         let hasher = self.hasher.clone();
         let mut grown = 0;
         let members = if filter.is_literal() {
-            self.literals.entry(filter.text().into()).or_insert_with(|| {
+            self.literals.get_or_insert_with(filter.text(), || {
                 grown = literal_bytes::<T>(filter.text());
-                SmallSet::None
+                (filter.text().into(), SmallSet::None)
             })
         } else {
             let mut node = self.root_mut(filter.scope());
@@ -154,7 +181,7 @@ impl<T: Eq + Hash> FilterIndex<T> {
             &mut node.items
         };
         let is_inline = members.is_empty();
-        let added = members.insert(item, &hasher);
+        let added = members.insert(item);
         self.len += usize::from(added);
         self.memory += grown + usize::from(added && !is_inline) * item_bytes::<T>();
         added
@@ -177,14 +204,11 @@ impl<T: Eq + Hash> FilterIndex<T> {
     /// Returns the freed bytes, or `None` if the pair is not present.
     fn remove_literal(&mut self, text: &[u8], item: &T) -> Option<usize> {
         let members = self.literals.get_mut(text)?;
-        let freed = remove_item(members, item, &self.hasher)?;
+        let freed = remove_item(members, item)?;
         if !members.is_empty() {
             return Some(freed);
         }
         self.literals.remove(text);
-        if is_sparse(self.literals.len(), self.literals.capacity()) {
-            self.literals.shrink_to(self.literals.len() * 2);
-        }
         Some(literal_bytes::<T>(text))
     }
 }
@@ -252,7 +276,7 @@ type Child<T> = (Box<[u8]>, Node<T>);
 #[derive(Debug)]
 enum Children<T> {
     List(Vec<Child<T>>),
-    Table(Box<HashTable<Child<T>>>),
+    Table(Box<ShardedTable<Child<T>>>),
 }
 
 impl<T> Children<T> {
@@ -288,9 +312,9 @@ impl<T> Children<T> {
             && list.len() >= LINEAR_CHILDREN_MAX
             && !list.iter().any(is_child)
         {
-            let mut table = HashTable::new();
+            let mut table = ShardedTable::default();
             for child in std::mem::take(list) {
-                table.insert_unique(hash(&child), child, hash);
+                table.find_or_insert(hash(&child), |_| false, hash, || child);
             }
             *self = Self::Table(Box::new(table));
         }
@@ -305,8 +329,8 @@ impl<T> Children<T> {
                 &mut list[at].1
             }
             Self::Table(table) => {
-                let entry = table.entry(hasher.hash_one(token), is_child, hash);
-                &mut entry.or_insert_with(|| (token.into(), Node::default())).into_mut().1
+                let create = || (token.into(), Node::default());
+                &mut table.find_or_insert(hasher.hash_one(token), is_child, hash, create).1
             }
         }
     }
@@ -320,43 +344,29 @@ impl<T> Children<T> {
                 list.shrink_to_fit();
             }
             Self::Table(table) => {
-                if let Ok(entry) = table.find_entry(token.hash, is_child) {
-                    entry.remove();
-                }
+                table.remove(token.hash, is_child, |child| hasher.hash_one(&*child.0));
                 if table.len() <= LINEAR_CHILDREN_MAX / 2 {
-                    *self = Self::List(table.drain().collect());
-                } else if is_sparse(table.len(), table.capacity()) {
-                    table.shrink_to(table.len() * 2, |child| hasher.hash_one(&*child.0));
+                    *self = Self::List(table.take_all());
                 }
             }
         }
     }
 }
 
-/// Returns `true` if a table is mostly empty and should shrink. The amortized cost per removal is
-/// then constant.
-fn is_sparse(len: usize, capacity: usize) -> bool {
-    capacity > 16 && len < capacity / 4
-}
-
 /// Removes an item from a set. Returns the freed bytes, or `None` if it is not present.
-fn remove_item<T: Eq + Hash>(
-    items: &mut SmallSet<T>,
-    item: &T,
-    hasher: &FixedState,
-) -> Option<usize> {
-    items.remove(item, hasher).then(|| usize::from(!items.is_empty()) * item_bytes::<T>())
+fn remove_item<T: Ord + Clone>(items: &mut SmallSet<T>, item: &T) -> Option<usize> {
+    items.remove(item).then(|| usize::from(!items.is_empty()) * item_bytes::<T>())
 }
 
 /// Removes an item below `node` and prunes the nodes that become empty. Returns the freed bytes, or
 /// `None` if the item is not present.
-fn remove<T: Eq + Hash>(
+fn remove<T: Ord + Clone>(
     node: &mut Node<T>,
     mut levels: Levels<'_>,
     item: &T,
     hasher: &FixedState,
 ) -> Option<usize> {
-    let Some(level) = levels.next() else { return remove_item(&mut node.items, item, hasher) };
+    let Some(level) = levels.next() else { return remove_item(&mut node.items, item) };
     let child = match level {
         Level::Literal(token) => node.children.get_mut(Token::new(token, hasher))?,
         Level::One => node.one.as_deref_mut()?,
@@ -375,7 +385,7 @@ fn remove<T: Eq + Hash>(
 }
 
 /// Reports the matches of the remaining tokens below `node`, whose path contains no `#`.
-fn walk<'a, T, F: FnMut(&'a T)>(
+fn walk<'a, T, F: FnMut(Items<'a, T>)>(
     node: &'a Node<T>,
     tokens: &[Token<'_>],
     hasher: &FixedState,
@@ -383,13 +393,13 @@ fn walk<'a, T, F: FnMut(&'a T)>(
 ) {
     if let Some(any) = &node.any {
         if any.is_leaf() {
-            any.items.as_slice().iter().for_each(&mut *report);
+            any.items.report(report);
         } else {
             walk_multi_level(any, tokens, hasher, report);
         }
     }
     let Some((token, rest)) = tokens.split_first() else {
-        return node.items.as_slice().iter().for_each(report);
+        return node.items.report(report);
     };
     if let Some(child) = node.children.get(*token) {
         walk(child, rest, hasher, report);
@@ -403,7 +413,7 @@ fn walk<'a, T, F: FnMut(&'a T)>(
 ///
 /// All active nodes advance together on each token. A `#` node stays active once it is entered, so
 /// it is entered only once. Any other node is entered at most once per token, from its only parent.
-fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
+fn walk_multi_level<'a, T, F: FnMut(Items<'a, T>)>(
     start: &'a Node<T>,
     tokens: &[Token<'_>],
     hasher: &FixedState,
@@ -428,7 +438,7 @@ fn walk_multi_level<'a, T, F: FnMut(&'a T)>(
         std::mem::swap(&mut live, &mut next);
     }
     for node in live.iter().chain(&loops.nodes) {
-        node.items.as_slice().iter().for_each(&mut *report);
+        node.items.report(report);
     }
 }
 

@@ -10,6 +10,8 @@
 //! fields    how each protocol carries the fields of a record
 //! limits    message and connection limits
 //! budget    memory accounting
+//! sharded   hash tables that grow in small steps
+//! sorted_set    a set with constant-time snapshots
 //! log_throttle  a rate limit for log lines
 //! ```
 //!
@@ -24,6 +26,8 @@ pub mod limits;
 pub mod log_throttle;
 pub mod record;
 pub mod render;
+pub mod sharded;
 mod small_set;
+pub mod sorted_set;
 pub mod subject;
 pub mod tree;

@@ -9,8 +9,8 @@
 //! - Retained messages and wills are checked again on delivery, because their publisher may have
 //!   lost its permission.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::{Address, Exchange};
 use model::render;
+use model::sharded::ShardedMap;
 use model::subject::Subject;
 use protocol::{Authenticated, ConnId, Message, RequestError};
 use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, ResourceKind, Symbol};
@@ -65,6 +66,10 @@ impl ConnectionAuth {
     /// Returns the user whose connection quota this connection counts towards.
     fn counted_user(&self) -> Option<Arc<str>> {
         self.user().filter(|_| self.counts)
+    }
+
+    fn expires_ms(&self) -> Option<i64> {
+        self.principal.as_ref()?.identity.expires_ms
     }
 
     fn is_restricted(&self) -> bool {
@@ -119,7 +124,9 @@ struct AuthState {
     policy: Policy,
     captures: Captures,
     anonymous: Arc<Permissions>,
-    connections: HashMap<ConnId, ConnectionAuth>,
+    connections: ShardedMap<ConnId, ConnectionAuth>,
+    /// The connections whose credentials expire, by that time in Unix milliseconds.
+    expiries: BTreeSet<(i64, ConnId)>,
     /// The server-wide default quota, and the quota of anonymous connections.
     default_quota: Quota,
     anonymous_quota: Quota,
@@ -127,11 +134,11 @@ struct AuthState {
     connection_quota: Quota,
     /// The key of this tenant's quota in the policy.
     tenant: Option<Grantee>,
-    users: HashMap<Arc<str>, ConnectedUser>,
+    users: ShardedMap<Arc<str>, ConnectedUser>,
     /// The number of counted connections over all users.
     authenticated: u64,
     /// Maps sessions to their connections, for connections with an authentication state.
-    owners: HashMap<SessionId, ConnId>,
+    owners: ShardedMap<SessionId, ConnId>,
     /// The number of connections that need per-subject checks, plus one if anonymous clients do.
     restricted: usize,
     /// Whether a client may be denied messages in a queue that it can consume.
@@ -157,17 +164,22 @@ impl AuthState {
                 permissions,
                 quota,
             };
-            let user = self.users.entry(name).or_insert_with(first);
+            let user = self.users.get_or_insert_with(&name, || (name.clone(), first()));
             user.connections += 1;
             self.authenticated += 1;
         }
+        let expiry = auth.expires_ms().map(|at| (at, conn));
         if let Some(before) = self.connections.insert(conn, auth) {
-            self.uncount(&before);
+            self.uncount(conn, &before);
         }
+        self.expiries.extend(expiry);
     }
 
     /// Removes a connection from the counters.
-    fn uncount(&mut self, auth: &ConnectionAuth) {
+    fn uncount(&mut self, conn: ConnId, auth: &ConnectionAuth) {
+        if let Some(at) = auth.expires_ms() {
+            self.expiries.remove(&(at, conn));
+        }
         self.memory -= auth.memory();
         self.restricted -= usize::from(auth.is_restricted());
         let Some(user) = auth.counted_user() else { return };
@@ -196,7 +208,7 @@ impl AuthState {
 
     fn remove(&mut self, conn: ConnId) {
         let Some(auth) = self.connections.remove(&conn) else { return };
-        self.uncount(&auth);
+        self.uncount(conn, &auth);
         if let Some(session) = auth.session
             && self.owners.get(&session) == Some(&conn)
         {
@@ -209,7 +221,7 @@ impl AuthState {
     fn set_policy(&mut self, policy: Policy, captures_changed: bool) -> AffectedConnections {
         let mut affected = AffectedConnections::default();
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
-        for (conn, auth) in &mut self.connections {
+        for (conn, auth) in self.connections.iter_mut() {
             let Some(principal) = &auth.principal else { continue };
             // The admin API serves anonymous clients only until the first user exists.
             if !auth.counts && principal.identity.is_anonymous() && policy.has_users() {
@@ -308,8 +320,6 @@ pub(crate) struct Authorizer {
     /// A copy of the state's field, readable without the lock.
     any_consume_deny: AtomicBool,
     inboxes: Inboxes,
-    /// The earliest credential expiry, readable without the lock.
-    next_expiry: AtomicI64,
     bans: RwLock<Bans>,
     /// Whether any ban exists, readable without the lock.
     any_bans: AtomicBool,
@@ -325,7 +335,6 @@ impl Authorizer {
             restricted: AtomicUsize::new(0),
             any_consume_deny: AtomicBool::new(false),
             inboxes: Inboxes::default(),
-            next_expiry: AtomicI64::new(i64::MAX),
             bans: RwLock::default(),
             any_bans: AtomicBool::new(false),
         };
@@ -605,7 +614,6 @@ impl Authorizer {
             let permissions = intern(known.map(|user| &user.permissions), permissions);
             let shared_quota = intern(known.map(|user| &user.quota), quota);
             let session = state.connections.get(&conn).and_then(|auth| auth.session);
-            self.next_expiry.fetch_min(identity.expires_ms.unwrap_or(i64::MAX), Ordering::AcqRel);
             let identity = intern(known.map(|user| &user.identity), identity);
             let principal = Some(Arc::new(Principal { identity, client }));
             state.insert(
@@ -616,23 +624,15 @@ impl Authorizer {
         })
     }
 
-    /// Returns the connections whose credentials have expired.
+    /// Returns the connections whose credentials have expired, each only once.
     pub(crate) fn take_expired(&self, unix_ms: i64) -> Vec<ConnId> {
-        if self.next_expiry.load(Ordering::Acquire) > unix_ms {
+        let is_due = |state: &AuthState| state.expiries.first().is_some_and(|of| of.0 <= unix_ms);
+        if !self.read(is_due) {
             return Vec::new();
         }
-        // The write lock keeps connections from authenticating while the next expiry is recomputed.
         self.write(|state| {
-            let (mut expired, mut next_end) = (Vec::new(), i64::MAX);
-            for (conn, auth) in &state.connections {
-                match auth.principal.as_ref().and_then(|principal| principal.identity.expires_ms) {
-                    Some(end) if end <= unix_ms => expired.push(*conn),
-                    Some(end) => next_end = next_end.min(end),
-                    None => {}
-                }
-            }
-            self.next_expiry.store(next_end, Ordering::Release);
-            expired
+            let next = || is_due(state).then(|| state.expiries.pop_first())?;
+            std::iter::from_fn(next).map(|(_, conn)| conn).collect()
         })
     }
 

@@ -1,5 +1,6 @@
 //! Dispatches each request, event and timer to its handler. All work of the broker starts here.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use protocol::{
@@ -35,6 +36,8 @@ const CONGESTED_BYTES: u64 = 16 << 20;
 /// Bytes of messages held behind their publishers' writes above which a worker stops reading
 /// sockets.
 pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
+/// Bytes of broadcasts and the messages behind them above which workers stop reading sockets.
+const BROADCAST_BYTES_MAX: usize = 256 << 20;
 
 impl BrokerHandle {
     /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
@@ -139,6 +142,7 @@ impl BrokerHandle {
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
+            EventKind::Broadcast(event) => self.on_broadcast_event(cx, event),
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
@@ -259,6 +263,7 @@ impl BrokerHandle {
         self.broker.shared.engine.pending_bytes() > CONGESTED_BYTES
             || self.order.bytes() > HELD_BYTES_MAX
             || self.fan_outs.waiting_bytes() as u64 > 4 * CONGESTED_BYTES
+            || self.broker.shared.broadcast_bytes.load(Ordering::Relaxed) > BROADCAST_BYTES_MAX
     }
 
     /// Reports whether this worker is overloaded.
@@ -304,6 +309,7 @@ impl BrokerHandle {
                 }
                 TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
                 TimerEvent::Flush => broker.lock().flush(cx),
+                TimerEvent::SweepSessions => broker.lock().sweep_sessions(cx),
                 TimerEvent::Sweep => broker.lock().sweep(cx),
             }
         }

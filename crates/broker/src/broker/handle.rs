@@ -7,6 +7,7 @@ use protocol::ConnId;
 
 use super::Broker;
 use crate::auth::authorizer::PermissionCache;
+use crate::broadcast::Broadcasts;
 use crate::fan_out::FanOuts;
 use crate::pending::PendingPublish;
 use crate::publish_order::PublishOrder;
@@ -21,6 +22,9 @@ pub struct BrokerHandle {
     pub(crate) permissions: PermissionCache,
     pub(crate) order: PublishOrder<Box<PendingPublish>>,
     pub(crate) fan_outs: FanOuts,
+    pub(crate) broadcasts: Broadcasts,
+    /// The publishers whose requests wait for broadcasts.
+    pub(crate) suspended: HashSet<ConnId>,
     /// Connections whose authentication is in progress.
     pub(crate) authenticating: HashSet<ConnId>,
     /// The bytes that this worker's publishes may have added to the engine's index since it last

@@ -23,6 +23,8 @@ pub trait ConnectionSink {
     fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota);
     /// Returns the connections of this worker whose peer address satisfies a predicate.
     fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId>;
+    /// Suspends or resumes the requests of a connection of this worker. Its input waits meanwhile.
+    fn suspend_requests(&mut self, _conn: ConnId, _is_suspended: bool) {}
     /// Counts messages that a connection of this worker has published to streams and to queues.
     fn count_routed(&mut self, _conn: ConnId, _to_streams: usize, _to_queues: usize) {}
 }

@@ -2,6 +2,7 @@
 //! subscriptions, durable sessions, bindings and stream captures.
 
 use std::hash::BuildHasher;
+use std::mem::take;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
@@ -9,14 +10,16 @@ use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
-use model::index::FilterIndex;
+use model::index::{FilterIndex, Items};
 use model::record::Exchange;
+use model::sorted_set::SortedSet;
 use model::subject::Subject;
 use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
 
 use super::cost::{CostEntry, MatchCost};
 use super::groups::is_deleted_when_unused;
 use super::headers::condition_steps;
+use super::large::{LargeRoute, SliceSize, Subscriber, entries_of, other_entries, subscriber_of};
 use super::target::TargetStream;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::random::next_random;
@@ -96,6 +99,8 @@ pub(crate) struct Route {
     pub(crate) live: Vec<LiveTarget>,
     pub(crate) groups: Vec<GroupTarget>,
     pub(crate) sessions: Vec<(SessionId, Matched)>,
+    /// The subscriptions, if there are too many for `live` and `sessions`, which are then empty.
+    pub(crate) large: Option<Box<LargeRoute>>,
     pub(crate) queues: Vec<QueueId>,
     /// Bindings that also depend on the message's headers.
     pub(crate) conditional: Vec<(Arc<HeaderMatch>, BindingDestination)>,
@@ -117,6 +122,30 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Returns the number of connections, groups and sessions that receive a message. For a large
+    /// route it is an upper bound.
+    pub(crate) fn receivers(&self) -> usize {
+        let large = self.large.as_ref().map_or(0, |large| large.len);
+        self.live.len() + self.groups.len() + self.sessions.len() + large
+    }
+
+    /// Returns `false` if no durable session receives a message.
+    pub(crate) fn may_reach_sessions(&self) -> bool {
+        !self.sessions.is_empty() || self.large.is_some()
+    }
+
+    /// Iterates over the subscribers in `live` and `sessions`.
+    pub(crate) fn subscribers(&self) -> impl Iterator<Item = Subscriber> {
+        let sessions = self.sessions.iter().map(|(id, _)| Subscriber::Session(*id));
+        self.live.iter().map(|target| target.conn.into()).chain(sessions)
+    }
+
+    /// Returns a route to only those subscribers.
+    pub(crate) fn to_subscribers(&self) -> Self {
+        let (live, sessions) = (self.live.clone(), self.sessions.clone());
+        Self { live, sessions, epoch: self.epoch, ..Self::default() }
+    }
+
     /// Estimates the memory of the route in bytes.
     pub(crate) fn memory(&self) -> usize {
         let numbers = |matched: &Matched| match matched {
@@ -131,6 +160,7 @@ impl Route {
             + vec_bytes(&self.live)
             + vec_bytes(&self.groups)
             + vec_bytes(&self.sessions)
+            + self.large.as_ref().map_or(0, |large| vec_bytes(&large.sets))
             + vec_bytes(&self.queues)
             + vec_bytes(&self.conditional)
             + self.chained.len() * slot_bytes::<(Exchange, Arc<Self>)>()
@@ -215,6 +245,7 @@ pub(crate) struct Router {
     /// The source of random round-robin start positions. Many routes carry only one message, so a
     /// fixed start would always choose the same member.
     random: AtomicU64,
+    pub(crate) slice_size: SliceSize,
 }
 
 impl Router {
@@ -385,7 +416,7 @@ impl Router {
                 visited.insert(exchange);
             }
         }
-        let mut route = builder.into_route(&self.random);
+        let mut route = builder.into_route(&self.random, self.slice_size);
         if visited.contains(&Exchange::SHARED) {
             self.capture(subject, &mut route);
         } else if subject.is_private() {
@@ -413,8 +444,14 @@ impl Router {
         subject: &Subject,
     ) -> Vec<u32> {
         let mut numbers = Vec::new();
-        self.each_durable(exchange, subject, |of, number| {
-            numbers.extend((of == session).then_some(number));
+        let mut visit = |target: &RouteTarget| {
+            if let RouteTarget::Durable { session: of, number } = target {
+                numbers.extend((*of == session).then_some(*number));
+            }
+        };
+        self.matching_filters(exchange, subject, |items| match items {
+            Items::Few(targets) => targets.iter().for_each(&mut visit),
+            Items::Many(set) => entries_of(set, Subscriber::Session(session)).for_each(&mut visit),
         });
         numbers.sort_unstable();
         numbers
@@ -423,25 +460,28 @@ impl Router {
     /// Returns the durable sessions that have a subscription matching a subject.
     pub(crate) fn sessions_of(&self, exchange: &Exchange, subject: &Subject) -> Vec<SessionId> {
         let mut sessions = Vec::new();
-        self.each_durable(exchange, subject, |session, _| sessions.push(session));
+        self.matching_filters(exchange, subject, |items| {
+            items.for_each(|target| {
+                if let RouteTarget::Durable { session, .. } = target {
+                    sessions.push(*session);
+                }
+            });
+        });
         sessions.sort_unstable();
         sessions.dedup();
         sessions
     }
 
-    /// Calls the closure with the session id and number of each matching durable subscription.
-    fn each_durable(
-        &self,
+    /// Calls `report` with the entries of each filter of an exchange that matches a subject.
+    fn matching_filters<'a>(
+        &'a self,
         exchange: &Exchange,
         subject: &Subject,
-        mut take: impl FnMut(SessionId, u32),
+        report: impl FnMut(Items<'a, RouteTarget>),
     ) {
-        let Some(routes) = self.exchanges.get(exchange) else { return };
-        routes.index.matches(subject, |target| {
-            if let RouteTarget::Durable { session, number } = target {
-                take(*session, *number);
-            }
-        });
+        if let Some(routes) = self.exchanges.get(exchange) {
+            routes.index.matching_filters(subject, report);
+        }
     }
 
     /// Computes the route of a single exchange. Its unconditional exchange bindings become header
@@ -454,7 +494,7 @@ impl Router {
             .into_iter()
             .map(|exchange| (always.clone(), BindingDestination::Exchange(exchange)));
         builder.conditional.extend(next_hop);
-        let mut route = builder.into_route(&self.random);
+        let mut route = builder.into_route(&self.random, self.slice_size);
         route.bound_exchanges = vec![exchange.clone()];
         if exchange.is_shared() {
             self.capture(subject, &mut route);
@@ -471,15 +511,13 @@ impl Router {
         builder: &mut RouteBuilder,
     ) -> Vec<Exchange> {
         let mut next_hop = Vec::new();
-        let Some(routes) = self.exchanges.get(exchange) else { return next_hop };
-        routes.index.matches(subject, |target| match target {
-            RouteTarget::Live { conn, number, no_local, mode } => {
-                builder.live.push((*conn, *number, *no_local, *mode))
+        let mut add = |builder: &mut RouteBuilder, target: &RouteTarget| match target {
+            RouteTarget::Live { .. } | RouteTarget::Durable { .. } => {
+                builder.add_subscription(target)
             }
             RouteTarget::Member { group, member } => {
                 builder.members.entry_ref(&**group).or_default().push(*member);
             }
-            RouteTarget::Durable { session, number } => builder.sessions.push((*session, *number)),
             RouteTarget::Queue { queue, binding } => match self.conditions.get(binding) {
                 None => builder.queues.push(*queue),
                 Some(condition) => {
@@ -497,6 +535,14 @@ impl Router {
                 }
             },
             RouteTarget::Capture(_) => {}
+        };
+        self.matching_filters(exchange, subject, |items| match items {
+            Items::Few(targets) => targets.iter().for_each(|target| add(builder, target)),
+            Items::Many(set) => {
+                let others = other_entries(set).map(|target| add(builder, target)).count();
+                builder.set_subscriptions += set.len() - others;
+                builder.sets.push(set.clone());
+            }
         });
         next_hop
     }
@@ -514,10 +560,14 @@ impl Router {
         subject: &Subject,
     ) -> Option<Arc<TargetStream>> {
         let mut stream = None;
-        self.exchanges.get(exchange)?.index.matches(subject, |target| {
+        let mut visit = |target: &RouteTarget| {
             if let RouteTarget::Capture(id) = target {
                 stream = self.streams.get(id).cloned();
             }
+        };
+        self.matching_filters(exchange, subject, |items| match items {
+            Items::Few(targets) => targets.iter().for_each(&mut visit),
+            Items::Many(set) => other_entries(set).for_each(&mut visit),
         });
         stream
     }
@@ -541,7 +591,10 @@ pub(crate) fn index_memory(filter: &Filter) -> usize {
 }
 
 #[derive(Default)]
-struct RouteBuilder {
+pub(super) struct RouteBuilder {
+    /// The sets of the filters with many entries, and the number of subscriptions in them.
+    sets: Vec<SortedSet<RouteTarget>>,
+    set_subscriptions: usize,
     live: Vec<(ConnId, u32, bool, LiveMode)>,
     members: HashMap<Bytes, Vec<GroupMember>>,
     sessions: Vec<(SessionId, u32)>,
@@ -550,17 +603,24 @@ struct RouteBuilder {
 }
 
 impl RouteBuilder {
-    fn into_route(mut self, random: &AtomicU64) -> Route {
-        self.live.sort_unstable();
-        self.sessions.sort_unstable();
-        self.queues.sort_unstable();
-        self.queues.dedup();
-        let live = self
-            .live
+    /// Adds an entry if it is a subscription outside a group.
+    pub(super) fn add_subscription(&mut self, target: &RouteTarget) {
+        if let RouteTarget::Live { conn, number, no_local, mode } = target {
+            self.live.push((*conn, *number, *no_local, *mode));
+        } else if let RouteTarget::Durable { session, number } = target {
+            self.sessions.push((*session, *number));
+        }
+    }
+
+    /// Returns the route to the subscriptions that were added.
+    pub(super) fn take_subscribers(&mut self) -> Route {
+        let (mut live, mut sessions) = (take(&mut self.live), take(&mut self.sessions));
+        live.sort_unstable();
+        sessions.sort_unstable();
+        let live = live
             .chunk_by(|a, b| a.0 == b.0)
             .map(|subscriptions| {
-                let numbers: Vec<u32> = subscriptions.iter().map(|s| s.1).collect();
-                let own: Vec<u32> = subscriptions.iter().filter(|s| !s.2).map(|s| s.1).collect();
+                let own = subscriptions.iter().filter(|s| !s.2).map(|s| s.1);
                 LiveTarget {
                     conn: subscriptions[0].0,
                     own: matched(own),
@@ -568,15 +628,47 @@ impl RouteBuilder {
                         manual_ack: subscriptions.iter().any(|s| s.3.manual_ack),
                         follows_session: subscriptions.iter().any(|s| s.3.follows_session),
                     },
-                    matched: matched(numbers).expect("a chunk is not empty"),
+                    matched: matched(subscriptions.iter().map(|s| s.1))
+                        .expect("a chunk is not empty"),
                 }
             })
             .collect();
-        let sessions = self
-            .sessions
+        let sessions = sessions
             .chunk_by(|a, b| a.0 == b.0)
-            .filter_map(|s| Some((s[0].0, matched(s.iter().map(|s| s.1).collect())?)))
+            .filter_map(|s| Some((s[0].0, matched(s.iter().map(|s| s.1))?)))
             .collect();
+        Route { live, sessions, ..Route::default() }
+    }
+
+    /// Returns the route to all subscriptions, which is large if they fill more than two slices.
+    fn take_all_subscribers(&mut self, slice_size: SliceSize) -> Route {
+        let len = self.set_subscriptions + self.live.len() + self.sessions.len();
+        let mut sets = take(&mut self.sets);
+        if len <= 2 * slice_size.0 {
+            for set in &sets {
+                let subscriptions = set.iter().take_while(|target| subscriber_of(target).is_some());
+                subscriptions.for_each(|target| self.add_subscription(target));
+            }
+            return self.take_subscribers();
+        }
+        let live = self.live.drain(..).map(|(conn, number, no_local, mode)| RouteTarget::Live {
+            conn,
+            number,
+            no_local,
+            mode,
+        });
+        let durable = self
+            .sessions
+            .drain(..)
+            .map(|(session, number)| RouteTarget::Durable { session, number });
+        sets.push(live.chain(durable).collect());
+        Route { large: Some(Box::new(LargeRoute { sets, len, slice_size })), ..Route::default() }
+    }
+
+    fn into_route(mut self, random: &AtomicU64, slice_size: SliceSize) -> Route {
+        let subscribers = self.take_all_subscribers(slice_size);
+        self.queues.sort_unstable();
+        self.queues.dedup();
         let groups = self
             .members
             .into_iter()
@@ -589,7 +681,7 @@ impl RouteBuilder {
             })
             .collect();
         let Self { queues, conditional, .. } = self;
-        Route { live, groups, sessions, queues, conditional, ..Route::default() }
+        Route { groups, queues, conditional, ..subscribers }
     }
 }
 
@@ -643,17 +735,19 @@ impl SharedRouter {
 
 /// Converts subscription numbers to the form that a delivery carries. Returns `None` if there are
 /// none.
-pub(crate) fn matched(numbers: Vec<u32>) -> Option<Matched> {
-    match numbers[..] {
-        [] => None,
-        [one] => Some(Matched::One(one)),
-        [..] => Some(Matched::Many(numbers.into_boxed_slice())),
-    }
+pub(crate) fn matched(numbers: impl IntoIterator<Item = u32>) -> Option<Matched> {
+    let mut numbers = numbers.into_iter();
+    Some(match (numbers.next()?, numbers.next()) {
+        (one, None) => Matched::One(one),
+        (first, Some(second)) => {
+            Matched::Many([first, second].into_iter().chain(numbers).collect())
+        }
+    })
 }
 
 pub(crate) fn count_receivers(route: &Route, chained_routes: &[Arc<Route>], queues: usize) -> u32 {
-    let of = |route: &Route| route.live.len() + route.groups.len() + route.sessions.len();
-    let all = of(route) + chained_routes.iter().map(|r| of(r)).sum::<usize>() + queues;
+    let all =
+        route.receivers() + chained_routes.iter().map(|r| r.receivers()).sum::<usize>() + queues;
     u32::try_from(all).unwrap_or(u32::MAX)
 }
 

@@ -185,17 +185,26 @@ impl Sessions {
             return true;
         }
         // A record whose commit is not handled yet can follow a message that is still held.
-        let end = commits.handled(cx.engine(), plan.log);
+        let handled = commits.handled(cx.engine(), plan.log);
+        let end = handled.min(commits.first_held(plan.log));
         batch.messages.retain(|(offset, _)| *offset < end);
         batch.next = batch.next.min(end);
-        let (owner, log) = (plan.owner, plan.log);
+        let (id, owner, log) = (plan.session, plan.owner, plan.log);
         let is_read = deliver_batch(cx, authorizer, router, session, plan, batch);
         let cursor = session.cursors.get_mut(&log).expect("the cursor was found above");
         // This is checked under the lock, so every later commit is handled afterwards and delivers
         // its records directly.
-        cursor.caught_up = is_read && end <= cursor.next;
+        cursor.caught_up = is_read && handled <= cursor.next;
         release_waiting(cx, cursor, owner, cursor.first_undelivered());
-        is_read && !cursor.caught_up
+        if is_read && (end..handled).contains(&cursor.next) {
+            self.parked.insert(id);
+        }
+        is_read && cursor.next < end
+    }
+
+    /// Takes the sessions that have read up to an unfinished broadcast.
+    pub(crate) fn take_parked(&mut self) -> impl Iterator<Item = SessionId> + use<> {
+        std::mem::take(&mut self.parked).into_iter()
     }
 }
 
@@ -281,5 +290,5 @@ fn matching_subscriptions(
         return matched(numbers);
     }
     let wanted = subscriptions.iter().filter(|(_, s)| wants(s) && s.filter.matches(subject));
-    matched(wanted.map(|(number, _)| *number).collect())
+    matched(wanted.map(|(number, _)| *number))
 }

@@ -59,7 +59,9 @@ impl WaitingMessages {
     pub(super) fn push(&mut self, offset: u64, delivery: Delivery, bytes: usize) {
         self.bytes += bytes;
         self.total.fetch_add(bytes, Ordering::Relaxed);
-        self.messages.push_back((offset, delivery, bytes));
+        // A broadcast can arrive after messages with later positions.
+        let index = self.messages.partition_point(|(at, ..)| *at <= offset);
+        self.messages.insert(index, (offset, delivery, bytes));
     }
 
     /// Drops the messages that are not `allowed`.

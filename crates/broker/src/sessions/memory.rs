@@ -14,6 +14,9 @@ pub(crate) const CURSOR_BYTES: usize = size_of::<SessionCursor>() + 96;
 /// The memory of a subscription in its map and in the protocol session, without its names.
 const SUBSCRIPTION_BYTES: usize = size_of::<StoredSubscription>() + 400;
 
+/// The number of sessions after which a step of a sweep ends.
+const SWEEP_SESSIONS: usize = 2_048;
+
 /// The long-lived memory of all sessions in bytes.
 #[derive(Debug, Default)]
 pub(super) struct SessionMemory {
@@ -22,6 +25,20 @@ pub(super) struct SessionMemory {
     /// Cursors, wills and handovers. Requests that change them update it, and a periodic
     /// measurement adds the changes that deliveries and timers make.
     attachments: usize,
+    /// Buffered and unacknowledged messages at the last sweep. They are not long-lived.
+    buffered: usize,
+    sweep: Option<Sweep>,
+}
+
+/// The progress of a sweep over all sessions.
+#[derive(Debug, Default)]
+struct Sweep {
+    next_shard: usize,
+    /// The estimate of the attachments when the sweep began.
+    attachments_before: usize,
+    /// The sums over the visited sessions.
+    attachments: usize,
+    buffered: usize,
 }
 
 impl SessionMemory {
@@ -70,15 +87,42 @@ impl Sessions {
         self.memory.exact + self.memory.attachments
     }
 
-    /// Measures all sessions. Returns the memory of their buffered and unacknowledged messages,
-    /// which is not long-lived.
-    pub(crate) fn measure_memory(&mut self) -> usize {
-        let (mut attachments, mut buffered) = (0, 0);
-        for (_, session) in self.iter() {
-            attachments += session.attachment_memory();
-            buffered += session.buffered_memory();
+    /// Returns the memory of the buffered and unacknowledged messages at the last sweep.
+    pub(crate) fn buffered_memory(&self) -> usize {
+        self.memory.buffered
+    }
+
+    pub(crate) fn is_sweeping(&self) -> bool {
+        self.memory.sweep.is_some()
+    }
+
+    /// Begins or continues a sweep, and returns `true` if sessions remain.
+    ///
+    /// A sweep measures the sessions. It also marks the connected ones for the next flush, so that
+    /// their stored cursors advance and do not pin old records.
+    pub(crate) fn sweep(&mut self) -> bool {
+        let memory = &mut self.memory;
+        let begin = || Sweep { attachments_before: memory.attachments, ..Sweep::default() };
+        let mut sweep = memory.sweep.take().unwrap_or_else(begin);
+        let mut visited = 0;
+        while let Some(shard) = self.map.shard(sweep.next_shard) {
+            if visited >= SWEEP_SESSIONS {
+                memory.sweep = Some(sweep);
+                return true;
+            }
+            sweep.next_shard += 1;
+            for (id, session) in shard {
+                visited += 1;
+                sweep.attachments += session.attachment_memory();
+                sweep.buffered += session.buffered_memory();
+                if session.owner.is_some() && !session.cursors.is_empty() {
+                    self.dirty.insert(*id);
+                }
+            }
         }
-        self.memory.attachments = attachments;
-        buffered
+        // The growth during the sweep may be in sessions that it had already visited.
+        let growth = memory.attachments.saturating_sub(sweep.attachments_before);
+        (memory.attachments, memory.buffered) = (sweep.attachments + growth, sweep.buffered);
+        false
     }
 }

@@ -1,32 +1,63 @@
 //! Tracks how far the broker has processed the commits of each log.
 
+use std::collections::BTreeMap;
+
 use hashbrown::HashMap;
 use storage::{Engine, LogId};
 
 /// For each log, the offset after the last record whose commit the broker has processed.
 #[derive(Debug, Default)]
-pub(crate) struct CommitOffsets(HashMap<LogId, u64>);
+pub(crate) struct CommitOffsets {
+    ends: HashMap<LogId, u64>,
+    /// The number of messages at each position whose delivery is not finished (ADR 49).
+    holds: BTreeMap<(LogId, u64), usize>,
+}
 
 impl CommitOffsets {
     /// Marks the records that a log has at startup as processed.
     pub(crate) fn open(&mut self, engine: &dyn Engine, log: LogId) {
-        self.0.insert(log, self.handled(engine, log));
+        self.ends.insert(log, self.handled(engine, log));
+    }
+
+    /// Returns the offset below which every record has reached the cursors of all its sessions.
+    pub(crate) fn get(&self, log: LogId) -> u64 {
+        self.end(log).min(self.first_held(log))
+    }
+
+    /// Returns the position of the oldest message whose delivery is not finished, or `u64::MAX`.
+    pub(crate) fn first_held(&self, log: LogId) -> u64 {
+        if self.holds.is_empty() {
+            return u64::MAX;
+        }
+        let first = self.holds.range((log, 0)..=(log, u64::MAX)).next();
+        first.map_or(u64::MAX, |((_, offset), _)| *offset)
+    }
+
+    /// Keeps cursors from passing a position on their own until [`Self::release`] is called.
+    pub(crate) fn hold(&mut self, log: LogId, offset: u64) {
+        *self.holds.entry((log, offset)).or_default() += 1;
+    }
+
+    pub(crate) fn release(&mut self, log: LogId, offset: u64) {
+        if let Some(count @ 2..) = self.holds.remove(&(log, offset)) {
+            self.holds.insert((log, offset), count - 1);
+        }
     }
 
     /// Returns the processed offset, or 0 for a new log without a commit.
-    pub(crate) fn get(&self, log: LogId) -> u64 {
-        self.0.get(&log).copied().unwrap_or_default()
+    pub(crate) fn end(&self, log: LogId) -> u64 {
+        self.ends.get(&log).copied().unwrap_or_default()
     }
 
     /// Returns the processed offset, or the end of a new log without a commit.
     pub(crate) fn handled(&self, engine: &dyn Engine, log: LogId) -> u64 {
         let end = || engine.bounds(log).map_or(0, |bounds| bounds.end);
-        self.0.get(&log).copied().unwrap_or_else(end)
+        self.ends.get(&log).copied().unwrap_or_else(end)
     }
 
     /// Records that the commit ending with the record at `last` was processed.
     pub(crate) fn advance(&mut self, log: LogId, last: u64) {
-        let processed = self.0.entry(log).or_default();
+        let processed = self.ends.entry(log).or_default();
         *processed = (*processed).max(last + 1);
     }
 }

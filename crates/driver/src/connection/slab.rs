@@ -4,10 +4,15 @@ use protocol::ConnId;
 
 use crate::connection::Connection;
 
+/// The number of slots per page.
+const PAGE_SLOTS: usize = 4_096;
+
 /// A slab of connections. A slot's generation increases each time the slot is freed.
 #[derive(Debug, Default)]
 pub(crate) struct Slab {
-    entries: Vec<SlabEntry>,
+    /// All pages but the last have [`PAGE_SLOTS`] entries. Growth copies at most one page.
+    pages: Vec<Vec<SlabEntry>>,
+    len: u32,
     free: Vec<u32>,
 }
 
@@ -22,23 +27,35 @@ impl Slab {
     pub(crate) fn vacant(&mut self) -> (u32, u32) {
         match self.free.last() {
             Some(&slot) => (slot, self.generation(slot)),
-            None => {
-                (u32::try_from(self.entries.len()).expect("the number of slots fits in u32"), 0)
-            }
+            None => (self.len, 0),
         }
     }
 
     /// Inserts a connection into the slot that [`Self::vacant`] returns.
     pub(crate) fn insert(&mut self, connection: Connection) {
-        match self.free.pop() {
-            Some(slot) => self.entries[slot as usize].connection = Some(connection),
-            None => self.entries.push(SlabEntry { generation: 0, connection: Some(connection) }),
+        if let Some(entry) = self.free.pop().and_then(|slot| self.entry_mut(slot)) {
+            entry.connection = Some(connection);
+            return;
         }
+        let page = self.len as usize / PAGE_SLOTS;
+        self.pages.resize_with(page + 1, Vec::new);
+        self.pages[page].push(SlabEntry { generation: 0, connection: Some(connection) });
+        self.len += 1;
+    }
+
+    #[inline]
+    fn entry(&self, slot: u32) -> Option<&SlabEntry> {
+        self.pages.get(slot as usize / PAGE_SLOTS)?.get(slot as usize % PAGE_SLOTS)
+    }
+
+    #[inline]
+    fn entry_mut(&mut self, slot: u32) -> Option<&mut SlabEntry> {
+        self.pages.get_mut(slot as usize / PAGE_SLOTS)?.get_mut(slot as usize % PAGE_SLOTS)
     }
 
     /// Frees a slot and returns its connection.
     pub(crate) fn remove(&mut self, slot: u32) -> Option<Connection> {
-        let entry = self.entries.get_mut(slot as usize)?;
+        let entry = self.entry_mut(slot)?;
         let connection = entry.connection.take()?;
         entry.generation = entry.generation.wrapping_add(1);
         self.free.push(slot);
@@ -47,24 +64,24 @@ impl Slab {
 
     /// Returns the connection in a slot.
     pub(crate) fn get(&mut self, slot: u32) -> Option<&mut Connection> {
-        self.entries.get_mut(slot as usize)?.connection.as_mut()
+        self.entry_mut(slot)?.connection.as_mut()
     }
 
     /// Returns the connection with this id, or `None` if it has been removed.
     pub(crate) fn find(&mut self, id: ConnId) -> Option<&mut Connection> {
-        let entry = self.entries.get_mut(id.slot as usize)?;
+        let entry = self.entry_mut(id.slot)?;
         if entry.generation == id.generation { entry.connection.as_mut() } else { None }
     }
 
     /// Returns the generation of a slot.
     pub(crate) fn generation(&self, slot: u32) -> u32 {
-        self.entries.get(slot as usize).map_or(0, |entry| entry.generation)
+        self.entry(slot).map_or(0, |entry| entry.generation)
     }
 
     /// Returns the occupied slots.
     pub(crate) fn slots(&self) -> Vec<u32> {
         (0..)
-            .zip(&self.entries)
+            .zip(self.pages.iter().flatten())
             .filter(|(_, entry)| entry.connection.is_some())
             .map(|(slot, _)| slot)
             .collect()
@@ -75,12 +92,12 @@ impl Slab {
         &self,
         slot: u32,
     ) -> impl Iterator<Item = (u32, u32, Option<&Connection>)> {
-        let entries = self.entries.get(slot as usize..).unwrap_or_default();
-        (slot..).zip(entries).map(|(at, entry)| (at, entry.generation, entry.connection.as_ref()))
+        let entries = (slot..self.len).filter_map(|at| Some((at, self.entry(at)?)));
+        entries.map(|(at, entry)| (at, entry.generation, entry.connection.as_ref()))
     }
 
     /// Iterates over all connections.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Connection> {
-        self.entries.iter().filter_map(|entry| entry.connection.as_ref())
+        self.pages.iter().flatten().filter_map(|entry| entry.connection.as_ref())
     }
 }

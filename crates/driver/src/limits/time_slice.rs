@@ -49,8 +49,14 @@ impl TimeSlice {
         if self.units >= CHECK_UNITS {
             let now = Instant::now();
             self.units = 0;
-            self.is_over = now >= *self.started_at.get_or_insert(now) + self.length;
+            self.is_over |= now >= *self.started_at.get_or_insert(now) + self.length;
         }
+    }
+
+    /// Ends the slice early if `condition` is `true`.
+    #[inline]
+    pub(crate) fn end_if(&mut self, condition: bool) {
+        self.is_over |= condition;
     }
 
     /// Returns `true` if the connection must wait for the next iteration.

@@ -30,6 +30,9 @@ use crate::worker::acceptor::Acceptor;
 /// Maximum number of events per poll.
 pub(super) const EVENTS: usize = 256;
 
+/// Maximum number of connection timers that fire per iteration.
+const TIMERS: usize = 512;
+
 /// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
 const ROUNDS: usize = 8;
 
@@ -289,7 +292,8 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     fn expire(&mut self) {
-        while let Some(slot) = self.table.timers.pop_due(self.now.instant) {
+        for _ in 0..TIMERS {
+            let Some(slot) = self.table.timers.pop_due(self.now.instant) else { break };
             let Some(connection) = self.table.slab.get(slot) else { continue };
             connection.armed = None;
             let deadline = match &connection.session {

@@ -51,6 +51,7 @@ impl<R: BrokerApi> Worker<R> {
         }
         let slice = TimeSlice::new(self.slice_length, reads.then(Instant::now));
         let outer_slice = std::mem::replace(&mut self.slice, slice);
+        self.slice.end_if(self.table.is_suspended(slot));
         self.depth += 1;
         if has_ended {
             self.resume_close(slot, reads);
@@ -465,7 +466,7 @@ impl<R: BrokerApi> Worker<R> {
         let deadline = deadline.map(|deadline| deadline.max(soonest));
         let more =
             (connection.readable || connection.has_unparsed) && connection.accepts_input(requests);
-        if more || connection.has_deferred {
+        if (more || connection.has_deferred) && !self.table.is_suspended(slot) {
             self.table.queue(slot);
         }
         self.table.arm(slot, deadline);

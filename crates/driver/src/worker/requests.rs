@@ -91,5 +91,6 @@ impl<R: BrokerApi> Worker<R> {
             self.drain_inboxes(Some(conn.slot));
         }
         self.slice.spend(if is_publish { 1 + deliveries } else { CHECK_UNITS });
+        self.slice.end_if(self.table.is_suspended(conn.slot));
     }
 }

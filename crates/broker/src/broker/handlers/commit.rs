@@ -6,6 +6,7 @@ use model::record::Exchange;
 use protocol::{Appended, Message, Reply};
 use storage::{LogId, batch};
 
+use super::publish::broadcast::PUBLISHER_MESSAGES_MAX;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
@@ -14,7 +15,7 @@ use crate::context::metrics::add;
 use crate::context::tables::write_error;
 use crate::event::EventKind;
 use crate::fan_out::{BatchDelivery, LogCommit};
-use crate::pending::PendingAppend;
+use crate::pending::{PendingAppend, PendingPublish};
 use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
@@ -37,6 +38,10 @@ impl BrokerHandle {
     pub(crate) fn resume_fan_out(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
         let mut credit = SLICE_DELIVERIES;
         let batch = self.fan_outs.take_batch(log);
+        let is_broadcast = batch.as_ref().is_some_and(|batch| batch.pending.route.large.is_some());
+        if is_broadcast && self.broadcasts.len() >= PUBLISHER_MESSAGES_MAX {
+            return self.suspend_fan_out(cx, log, batch);
+        }
         let mut rest = batch.and_then(|batch| self.deliver_slice(cx, batch, &mut credit));
         while rest.is_none() && credit > 0 {
             let Some(commit) = self.fan_outs.take_commit(log) else { return };
@@ -115,7 +120,13 @@ impl BrokerHandle {
             *credit = credit.saturating_sub(cost);
             let (address, record) = storage::record::decode(&pending.subject, &view, false);
             let message = Arc::new(Message::new(address, record, None));
-            self.deliver(cx, &message, &route, Some((pending.log, view.offset)));
+            let stored = Some((pending.log, view.offset));
+            if self.needs_queue(&route, &[], None) {
+                let record = PendingPublish::unstored(message.clone(), route.clone(), Vec::new());
+                self.enqueue_delivery(cx, &record, &route, stored);
+            } else {
+                self.deliver(cx, &message, &route, stored);
+            }
             if !pending.route.queues.is_empty() {
                 self.broker.lock().enqueue_record(cx, pending, (index, view.offset), &message);
             }
@@ -162,5 +173,5 @@ impl BrokerState {
 }
 
 fn receivers(route: &Route) -> usize {
-    route.live.len() + route.groups.len() + route.sessions.len() + route.queues.len()
+    route.receivers() + route.queues.len()
 }

@@ -24,6 +24,8 @@ use crate::request_context::RequestContext;
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between runs of the less urgent maintenance tasks.
 const SLOW_SWEEP_TICKS: u64 = 10;
+/// Interval between the steps of a sweep over many sessions.
+const SESSION_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Approximate maximum size of one background write.
 const FLUSH_BYTES: usize = 1 << 20;
 
@@ -107,7 +109,9 @@ impl BrokerState {
         };
         let counters = &cx.shared.counters;
         let budget = cx.shared.resources.budget();
-        let cursors = self.memory_usage.sessions + self.timers.len() * TIMER;
+        let cursors = self.memory_usage.sessions
+            + self.sessions.buffered_memory()
+            + self.timers.len() * TIMER;
         let routing =
             self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
         // All tenants share one engine, so these values are set and not added up.
@@ -122,12 +126,11 @@ impl BrokerState {
         set(&counters.publishes_blocked, self.blocked.len());
     }
 
-    /// Recomputes the memory estimates of queues, sessions, shared consumers and connections.
+    /// Recomputes the memory estimates of queues, shared consumers and connections.
     pub(crate) fn measure_memory(&mut self) {
         self.queues.measure_memory();
         self.sweep_exclusive();
-        self.memory_usage.sessions =
-            self.sessions.measure_memory() + self.consumers.measure_memory();
+        self.memory_usage.sessions = self.consumers.measure_memory();
         self.memory_usage.unacked = self.queues.measure_clients();
     }
 
@@ -172,8 +175,21 @@ impl BrokerState {
         self.measure_memory();
         self.log_rejections(cx);
         self.consumers.trim(cx);
-        self.sessions.mark_connected_dirty();
+        if !self.sessions.is_sweeping() {
+            self.sweep_sessions(cx);
+        }
         self.flush(cx);
+    }
+
+    /// Runs one step of the sweep over the sessions, and schedules the next one.
+    pub(crate) fn sweep_sessions(&mut self, cx: &RequestContext<'_>) {
+        if self.sessions.sweep() {
+            let at = cx.now.instant + SESSION_SWEEP_INTERVAL;
+            self.timers.schedule(cx, at, TimerEvent::SweepSessions);
+        }
+        if self.sessions.has_dirty_cursors() {
+            self.timers.flush_soon(cx);
+        }
     }
 
     /// Writes the buffered cursors and settlements. If a crash loses them, messages are only
@@ -182,6 +198,9 @@ impl BrokerState {
         self.timers.on_flush();
         let mut ops = self.queues.take_changes();
         self.sessions.take_cursors(&self.commits, &mut ops);
+        if self.sessions.has_dirty_cursors() {
+            self.timers.flush_soon(cx);
+        }
         self.consumers.take_changes(&mut ops);
         self.queues.write_page_outs(cx);
         // The operations are independent, so a large flush can be split into several writes.

@@ -11,9 +11,10 @@
 //! ```
 //!
 //! [`reject`] handles messages that cannot be stored. [`order`] keeps each publisher's order on the
-//! way to subscribers, and [`reorder`] on the way into queues. Wills, delayed messages and dead
-//! letters join the same path.
+//! way to subscribers, and [`reorder`] on the way into queues. [`broadcast`] delivers to very many
+//! subscribers in slices. Wills, delayed messages and dead letters join the same path.
 
+pub(crate) mod broadcast;
 pub(crate) mod conditional;
 pub(crate) mod delayed;
 pub(crate) mod deliver;

@@ -60,7 +60,12 @@ impl BrokerHandle {
             batch.covered += 1;
             // The route leaves out the subscriptions that have ended or are no longer permitted.
             let Some((exchange, subject)) = matched_in(&message) else { continue };
-            let route = self.subject_route(cx, &exchange, subject);
+            let mut route = self.subject_route(cx, &exchange, subject);
+            if let Some(large) = &route.large {
+                let mut own = large.route_to(conn.into());
+                cx.shared.authorizer.filter_route(subject, &mut own);
+                route = own.into();
+            }
             if let Ok(index) = route.live.binary_search_by_key(&conn, |target| target.conn) {
                 // A slice would keep the whole read in memory while the message is queued.
                 let delivery =

@@ -29,7 +29,7 @@ impl BrokerHandle {
     ) -> Option<Box<PendingPublish>> {
         let (log, last) = (pending.log, pending.appended().map(|appended| appended.last));
         let bytes = pending.message.record.size();
-        let mut state = self.deliver_to_subscribers(cx, &pending);
+        let mut state = self.deliver_to_subscribers(cx, &pending, None);
         let pending = state.enqueue(cx, pending);
         if let Some(last) = last {
             state.on_committed(cx, log, last);
@@ -42,14 +42,18 @@ impl BrokerHandle {
     }
 
     /// Delivers a message to subscriptions and sessions. Returns the broker lock, under which the
-    /// caller must update the queues and the log's position.
+    /// caller must update the queues and the log's position. For `direct`, see [`Self::intercept`].
     pub(super) fn deliver_to_subscribers(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingPublish,
+        direct: Option<ConnId>,
     ) -> MutexGuard<'_, BrokerState> {
         let message = &pending.message;
         let route = self.visible_route(cx, pending);
+        if self.intercept(cx, pending, &route, direct) {
+            return self.broker.lock();
+        }
         let stored = pending.appended().map(|appended| (pending.log, appended.base));
         self.deliver_live(cx, message, &route, stored);
         for route in &pending.chained_routes {
@@ -100,6 +104,13 @@ impl BrokerHandle {
             self.hold(cx, conn, &held);
             return count_receivers(route, chained_routes, 0);
         }
+        let direct = self.own_publisher(cx, message);
+        if self.needs_queue(route, chained_routes, direct) {
+            let pending =
+                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
+            self.intercept(cx, &pending, route, direct);
+            return count_receivers(route, chained_routes, 0);
+        }
         let routes = std::iter::once(route).chain(chained_routes);
         routes.map(|route| self.deliver(cx, message, route, None)).sum()
     }
@@ -133,12 +144,34 @@ impl BrokerHandle {
         route: &Route,
         stored: Option<(LogId, u64)>,
     ) -> u32 {
-        if let Some((log, offset)) = stored {
+        let position = stored.map(|(log, offset)| LogPosition { log, offset, is_stored: true });
+        let mut matched = self.deliver_to_connections(cx, message, &route.live, position);
+        for group in &route.groups {
+            if let Some(member) = self.next_member(cx, group, message) {
+                cx.sink.deliver(member.conn, live_delivery(message, Matched::One(member.number)));
+                add(&cx.shared.counters.deliveries, 1);
+                matched += 1;
+            }
+        }
+        matched
+    }
+
+    /// Delivers a message to non-durable subscriptions. Without a `position`, it follows the records
+    /// that the default stream has now.
+    #[inline]
+    pub(super) fn deliver_to_connections(
+        &self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        targets: &[LiveTarget],
+        position: Option<LogPosition>,
+    ) -> u32 {
+        if let Some(LogPosition { log, offset, is_stored: true }) = position {
             message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
         }
         let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let mut matched = 0;
-        for LiveTarget { conn, matched: all, own, mode } in &route.live {
+        for LiveTarget { conn, matched: all, own, mode } in targets {
             let numbers = if message.publisher == Some(*conn) {
                 match own {
                     Some(own) => own.clone(),
@@ -150,24 +183,18 @@ impl BrokerHandle {
             let settled = persistent && mode.manual_ack;
             let delivery = Delivery { settled, ..live_delivery(message, numbers) };
             if mode.follows_session {
-                self.broker.lock().deliver_behind_session(cx, *conn, delivery, stored);
+                self.broker.lock().deliver_behind_session(cx, *conn, delivery, position);
             } else {
                 cx.sink.deliver(*conn, delivery);
             }
             matched += 1;
-        }
-        for group in &route.groups {
-            if let Some(member) = self.next_member(cx, group, message) {
-                cx.sink.deliver(member.conn, live_delivery(message, Matched::One(member.number)));
-                matched += 1;
-            }
         }
         add(&cx.shared.counters.deliveries, matched as usize);
         matched
     }
 
     /// Chooses the group member that receives a message, preferring members that are not paused.
-    fn next_member<'a>(
+    pub(super) fn next_member<'a>(
         &self,
         cx: &RequestContext<'_>,
         group: &'a GroupTarget,
@@ -218,15 +245,15 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         delivery: Delivery,
-        stored: Option<(LogId, u64)>,
+        position: Option<LogPosition>,
     ) {
         let Some(id) = self.session_of(conn) else { return cx.sink.deliver(conn, delivery) };
-        let position = self.position_of(cx, &delivery.message, stored);
+        let position = position.unwrap_or_else(|| self.position_of(cx, &delivery.message, None));
         self.sessions.deliver_behind(cx, (id, conn), position, delivery);
     }
 
     /// Returns the position of a message. An unstored one follows the default stream's records.
-    fn position_of(
+    pub(super) fn position_of(
         &self,
         cx: &RequestContext<'_>,
         message: &Message,
@@ -237,7 +264,7 @@ impl BrokerState {
         }
         let default = &cx.shared.default_stream;
         let log = message.subject().map_or(default.logs[0], |of| default.log(of, None, None));
-        LogPosition { log, offset: self.commits.get(log), is_stored: false }
+        LogPosition { log, offset: self.commits.end(log), is_stored: false }
     }
 
     /// Records that the commits of a log were handled up to offset `last`.

@@ -39,6 +39,15 @@ impl BrokerHandle {
         publisher_of(cx, message).filter(|conn| self.order.must_hold(*conn))
     }
 
+    /// Returns the publisher of a message if this worker tracks its order.
+    pub(super) fn own_publisher(
+        &self,
+        cx: &RequestContext<'_>,
+        message: &Message,
+    ) -> Option<ConnId> {
+        publisher_of(cx, message).filter(|conn| conn.worker == self.worker)
+    }
+
     /// Delivers a message that does not wait for a write to its subscribers, or holds it. Returns
     /// the broker lock.
     pub(super) fn deliver_or_hold(
@@ -47,7 +56,8 @@ impl BrokerHandle {
         pending: &PendingPublish,
     ) -> MutexGuard<'_, BrokerState> {
         let Some(conn) = self.must_hold(cx, &pending.message) else {
-            return self.deliver_to_subscribers(cx, pending);
+            let direct = self.own_publisher(cx, &pending.message);
+            return self.deliver_to_subscribers(cx, pending, direct);
         };
         self.hold(cx, conn, pending);
         self.broker.lock()
@@ -69,6 +79,7 @@ impl BrokerHandle {
             return;
         }
         let held = Box::new(PendingPublish {
+            reply_to: Some(ReplyTo::silent(conn)),
             session: pending.session,
             retained_order: *retained_order,
             principal: pending.principal.clone(),
@@ -93,6 +104,7 @@ impl BrokerHandle {
         {
             let (ticket, held) = self.order.begin_write(conn, worker == cx.shared.default_worker());
             pending.ticket = Some(ticket);
+            self.limit_publisher(cx, conn);
             earlier = (!held.is_empty()).then(|| (held, cx.shared.events.clone()));
             if worker != cx.worker {
                 cx.sink.flush();
@@ -111,8 +123,15 @@ impl BrokerHandle {
         });
     }
 
-    /// Tells the publisher's worker that the message of a write was delivered or has failed.
+    /// Ends a write, as soon as no message of its publisher waits for a broadcast.
     pub(super) fn end_write(&mut self, cx: &mut RequestContext<'_>, ticket: WriteTicket) {
+        if !self.broadcasts.keep_ticket(ticket) {
+            self.return_ticket(cx, ticket);
+        }
+    }
+
+    /// Tells the publisher's worker that the message of a write was delivered or has failed.
+    pub(super) fn return_ticket(&mut self, cx: &mut RequestContext<'_>, ticket: WriteTicket) {
         if ticket.conn.worker == self.worker {
             self.order.end_write(ticket);
             return self.continue_release(cx, ticket.conn);
@@ -126,7 +145,7 @@ impl BrokerHandle {
 
     pub(crate) fn on_order_event(&mut self, cx: &mut RequestContext<'_>, event: OrderEvent) {
         match event {
-            OrderEvent::Deliver(held) => self.deliver_held(cx, &held),
+            OrderEvent::Deliver(held) => self.deliver_held(cx, &held, None),
             OrderEvent::Report => {
                 cx.sink.flush();
                 let mut tickets = std::mem::take(&mut self.order.unreported);
@@ -165,9 +184,10 @@ impl BrokerHandle {
         while released < limit
             && let Some(held) = self.order.take_ready(conn)
         {
-            self.deliver_held(cx, &held);
+            self.deliver_held(cx, &held, Some(conn));
             released += 1;
         }
+        self.limit_publisher(cx, conn);
         for session in self.order.remove_if_done(conn) {
             cx.sink.flush();
             let wills = self.broker.lock().sessions.end_drain(cx, &session);
@@ -178,8 +198,13 @@ impl BrokerHandle {
         released == limit && self.order.must_hold(conn)
     }
 
-    fn deliver_held(&mut self, cx: &mut RequestContext<'_>, held: &PendingPublish) {
-        drop(self.deliver_to_subscribers(cx, held));
+    fn deliver_held(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        held: &PendingPublish,
+        direct: Option<ConnId>,
+    ) {
+        drop(self.deliver_to_subscribers(cx, held, direct));
         if held.retained_order > 0
             && let Address::Subject(exchange, subject) = &held.message.address
         {

@@ -142,7 +142,7 @@ impl BrokerHandle {
         let pending = Box::new(PendingPublish {
             reply_to,
             session: self
-                .session_of(conn.filter(|_| !route.sessions.is_empty()))
+                .session_of(conn.filter(|_| route.may_reach_sessions()))
                 .or(will_client.map(|of| of.session)),
             message,
             route,
