@@ -17,6 +17,7 @@ mod audit;
 mod authorization;
 mod backpressure;
 mod bans;
+mod broadcasts;
 mod catch_up;
 mod compaction;
 mod create_rollback;

@@ -53,6 +53,8 @@ pub struct RecordingSink {
     pub worker: u16,
     /// The connection of each session attach, and the worker that replied.
     pub attaches: Vec<(ConnId, u16)>,
+    /// The connections whose requests are suspended.
+    pub suspended: Vec<ConnId>,
 }
 
 impl ConnectionSink for RecordingSink {
@@ -71,6 +73,10 @@ impl ConnectionSink for RecordingSink {
     }
     fn peer_info(&mut self, _: ConnId) -> protocol::PeerInfo {
         protocol::PeerInfo::default()
+    }
+    fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
+        self.suspended.retain(|other| *other != conn);
+        self.suspended.extend(is_suspended.then_some(conn));
     }
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
     fn connections_from(&mut self, matches: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<ConnId> {

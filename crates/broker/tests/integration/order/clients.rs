@@ -140,6 +140,11 @@ impl Subscriber {
         server.send(self.conn, &packet(0x82, &body));
     }
 
+    /// Subscribes with QoS 0 to one topic in place of the profile's filters.
+    pub fn subscribe_to(&self, server: &mut Server, topic: &str) {
+        server.send(self.conn, &packet(0x82, &[&[0, 1, 0][..], &text(topic), &[0]].concat()));
+    }
+
     /// Drops the connection with its unread packets, and resumes the session.
     pub fn reconnect(&mut self, server: &mut Server) {
         server.close(self.conn);

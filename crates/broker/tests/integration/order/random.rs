@@ -37,11 +37,25 @@ fn settle(server: &mut Server, clients: (&mut [Publisher], &mut [Subscriber]), c
     }
 }
 
+/// Makes the messages to `t/a` broadcasts, or all messages. The additional subscribers never read.
+fn enable_broadcasts(server: &mut Server) {
+    for name in ["extra1", "extra2"] {
+        let subscriber = Subscriber::new(server, profile(name, false, 1, [0, 0]));
+        settle(server, (&mut [], &mut []), name);
+        subscriber.subscribe_to(server, "t/a");
+    }
+    let slice_size = [1, 4, 4][server.choose(3)];
+    server.broker.set_slice_size(slice_size);
+}
+
 /// Runs one history and returns the number of its `Reread` requests.
-fn run(seed: u64, streams: &[StreamDeclaration]) -> usize {
+fn run(seed: u64, streams: &[StreamDeclaration], has_broadcasts: bool) -> usize {
     let workers = [1, 2, 3, 3][usize::try_from(seed % 4).unwrap()];
     let context = &format!("seed {seed}, {workers} workers");
     let server = &mut Server::new(seed, workers, streams.to_vec());
+    if has_broadcasts {
+        enable_broadcasts(server);
+    }
     let mut subscribers = PROFILES.map(|profile| Subscriber::new(server, profile));
     let mut publishers = [0, 1].map(|number| Publisher::connect(server, number, 0));
     settle(server, (&mut publishers, &mut subscribers), context);
@@ -68,10 +82,10 @@ fn run(seed: u64, streams: &[StreamDeclaration]) -> usize {
     server.rereads
 }
 
-/// Runs the histories of the first `ORDER_SEEDS` seeds.
+/// Runs the histories of the first `ORDER_SEEDS` seeds. Half of them have broadcasts.
 fn run_seeds(streams: &[StreamDeclaration]) {
     let seeds = std::env::var("ORDER_SEEDS").map_or(40, |seeds| seeds.parse().unwrap());
-    let rereads: usize = (0..seeds).map(|seed| run(seed, streams)).sum();
+    let rereads: usize = (0..seeds).map(|seed| run(seed, streams, seed % 8 >= 4)).sum();
     assert!(rereads > 0, "no clean session had to catch up from the log");
 }
 

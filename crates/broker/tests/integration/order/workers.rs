@@ -100,6 +100,7 @@ struct Connection {
 /// A broker with MQTT sessions on several workers.
 pub struct Server {
     pub random: Random,
+    pub broker: Arc<Broker>,
     engine: Arc<SteppedEngine>,
     mailboxes: Arc<Mailboxes>,
     workers: Vec<(BrokerHandle, Sink)>,
@@ -152,7 +153,17 @@ impl Server {
         };
         let workers = (0..workers).map(worker).collect();
         let (random, connections) = (Random::new(seed.into()), BTreeMap::new());
-        Self { random, engine, mailboxes, workers, connections, last_slot: 0, now, rereads: 0 }
+        Self {
+            random,
+            broker,
+            engine,
+            mailboxes,
+            workers,
+            connections,
+            last_slot: 0,
+            now,
+            rereads: 0,
+        }
     }
 
     /// Returns a seeded random index below `len`.
