@@ -155,8 +155,8 @@ pub(crate) enum BroadcastEvent {
     Forwarded(Box<PendingPublish>),
     /// The ticket that covers a forwarded broadcast and the messages that followed it.
     EndWrite(WriteTicket),
-    /// This worker has sent a slice, and waits for `Confirmed`.
-    Confirm(u16),
+    /// `worker` has sent a slice, and waits for `Confirmed` after this many further iterations.
+    Confirm { worker: u16, iterations: usize },
     /// A worker has taken the last slice from its mailbox.
     Confirmed,
 }

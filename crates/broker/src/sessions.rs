@@ -51,7 +51,7 @@ use crate::streams::commits::CommitOffsets;
 use crate::will::{DueWill, SessionWill};
 
 /// Maximum number of sessions whose cursors one flush writes.
-const FLUSH_SESSIONS: usize = 4_096;
+const FLUSH_SESSIONS: usize = 2_048;
 
 #[derive(Debug)]
 pub(crate) struct Session {

@@ -82,7 +82,9 @@ impl<T> ShardedTable<T> {
         let shard = self.shards.get_mut(shard)?;
         let (entry, _) = shard.find_entry(hash, is_match).ok()?.remove();
         self.len -= 1;
-        if shard.capacity() > 16 && shard.len() < shard.capacity() / 4 {
+        if self.len == 0 {
+            self.shards = Vec::new();
+        } else if shard.capacity() > 16 && shard.len() < shard.capacity() / 4 {
             shard.shrink_to(shard.len() * 2, hasher);
         }
         Some(entry)

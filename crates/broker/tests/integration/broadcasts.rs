@@ -193,7 +193,7 @@ fn sweep_advances_the_cursors_of_many_sessions_in_steps() {
         broker.engine.cursors(b"", usize::MAX).iter().filter(|cursor| cursor.2.floor > 0).count()
     };
     (0..10).for_each(|_| broker.advance(Duration::from_secs(1)));
-    assert!((1..=4_096).contains(&advanced(&broker)), "{} cursors", advanced(&broker));
-    (0..5).for_each(|_| broker.advance(Duration::from_millis(20)));
+    assert!((1..=2_048).contains(&advanced(&broker)), "{} cursors", advanced(&broker));
+    (0..8).for_each(|_| broker.advance(Duration::from_millis(200)));
     assert_eq!(advanced(&broker), SESSIONS as usize);
 }

@@ -101,3 +101,24 @@ impl Slab {
         self.pages.iter().flatten().filter_map(|entry| entry.connection.as_ref())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+    use crate::transport::socket::Socket;
+
+    #[test]
+    fn slab_grows_without_moving_a_full_page() {
+        let full = std::iter::repeat_with(SlabEntry::default).take(PAGE_SLOTS).collect();
+        let mut slab = Slab { pages: vec![full], len: 4_096, free: Vec::new() };
+        let (address, (slot, _)) = (slab.pages[0].as_ptr(), slab.vacant());
+        let (socket, _) = UnixStream::pair().expect("file descriptors are available");
+        let socket = Socket::System(mio::net::TcpStream::from_std(OwnedFd::from(socket).into()));
+        slab.insert(Connection::new(socket, None, None, 0));
+        assert_eq!((slab.pages[0].as_ptr(), slab.slots()), (address, vec![slot]));
+        assert!(slab.remove(slot).is_some() && slab.vacant() == (slot, 1));
+    }
+}

@@ -495,6 +495,44 @@ mod tests {
     }
 
     #[test]
+    fn timers_that_are_due_together_fire_over_several_iterations() {
+        let mut worker = worker(Duration::ZERO);
+        let tick = worker.table.timers.tick(worker.now.instant);
+        (0..2 * TIMERS)
+            .zip(0..)
+            .for_each(|(_, slot)| worker.table.timers.set(slot, None, Some(tick)));
+        worker.now.instant += Duration::from_secs(1);
+        let remain = [(); 2].map(|()| {
+            worker.expire();
+            worker.table.timers.next().is_some()
+        });
+        assert_eq!(remain, [true, false]);
+    }
+
+    #[test]
+    fn suspended_connection_is_neither_read_nor_queued_until_it_is_resumed() {
+        let (mut client, socket) = UnixStream::pair().expect("file descriptors are available");
+        client.write_all(b"x").expect("the socket buffer is large enough");
+        socket.set_nonblocking(true).expect("the socket is open");
+        let socket = Socket::System(mio::net::TcpStream::from_std(OwnedFd::from(socket).into()));
+        let mut worker = worker(Duration::ZERO);
+        worker.table.slab.insert(Connection {
+            session: Some(Box::new(AckingSession)),
+            opening: false,
+            readable: true,
+            ..Connection::new(socket, None, None, 0)
+        });
+        worker.table.queue(0);
+        let sent = [true, false].map(|is_suspended| {
+            worker.table.suspend_requests(worker.id(0), is_suspended);
+            worker.process_ready();
+            assert!(worker.table.ready.is_empty());
+            worker.table.slab.get(0).map(|connection| connection.sent)
+        });
+        assert_eq!(sent, [Some(0), Some(1)]);
+    }
+
+    #[test]
     fn highest_overload_level_allows_one_read_per_iteration() {
         // Queues two reads' worth of input and returns the bytes sent after each of two iterations.
         let acknowledged = |iteration| {

@@ -24,8 +24,8 @@ use crate::request_context::RequestContext;
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between runs of the less urgent maintenance tasks.
 const SLOW_SWEEP_TICKS: u64 = 10;
-/// Interval between the steps of a sweep over many sessions.
-const SESSION_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between the steps of a sweep over many sessions. It limits the rate of cursor writes.
+const SESSION_SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 /// Approximate maximum size of one background write.
 const FLUSH_BYTES: usize = 1 << 20;
 

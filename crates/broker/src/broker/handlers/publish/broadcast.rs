@@ -33,6 +33,9 @@ use crate::sessions::SessionEvent;
 /// The number of a publisher's undelivered messages at which its requests are suspended while
 /// broadcasts are in progress.
 pub(crate) const PUBLISHER_MESSAGES_MAX: usize = 64;
+/// The number of connections that a worker is assumed to read per iteration. The acknowledgements
+/// of a broadcast must not arrive faster, because all other input would wait behind them.
+const READS_PER_ITERATION: usize = 128;
 /// The number of parked sessions that continue per step.
 const UNPARKED_MAX: usize = 64;
 /// The message bytes that count as one more delivery.
@@ -172,7 +175,12 @@ impl BrokerHandle {
                 charge(cx, pending.size(), 0);
             }
             BroadcastEvent::EndWrite(ticket) => self.end_write(cx, ticket),
-            BroadcastEvent::Confirm(worker) => cx.post(worker, BroadcastEvent::Confirmed),
+            BroadcastEvent::Confirm { worker, iterations: 0 } => {
+                cx.post(worker, BroadcastEvent::Confirmed)
+            }
+            BroadcastEvent::Confirm { worker, iterations } => {
+                cx.post(self.worker, BroadcastEvent::Confirm { worker, iterations: iterations - 1 })
+            }
             BroadcastEvent::Confirmed if self.broadcasts.unconfirmed > 1 => {
                 self.broadcasts.unconfirmed -= 1;
             }
@@ -183,7 +191,8 @@ impl BrokerHandle {
     /// Delivers about one slice. The next step follows when all workers have taken its deliveries
     /// from their mailboxes, so that none of them gets many slices in one iteration.
     fn continue_broadcasts(&mut self, cx: &mut RequestContext<'_>) {
-        let mut credit = cx.shared.router.read().slice_size.0;
+        let slice_size = cx.shared.router.read().slice_size.0;
+        let mut credit = slice_size;
         while credit > 0 && !self.broadcasts.is_empty() {
             // The queue is moved out, because a delivery borrows the whole handle.
             let mut broadcasts = std::mem::take(&mut self.broadcasts);
@@ -207,7 +216,10 @@ impl BrokerHandle {
             cx.sink.flush();
             let workers = cx.shared.workers.load(Ordering::Relaxed);
             self.broadcasts.unconfirmed = workers;
-            (0..workers).for_each(|worker| cx.post(worker, BroadcastEvent::Confirm(self.worker)));
+            let iterations = slice_size / (usize::from(workers) * READS_PER_ITERATION);
+            for worker in 0..workers {
+                cx.post(worker, BroadcastEvent::Confirm { worker: self.worker, iterations });
+            }
         }
     }
 
