@@ -35,6 +35,7 @@ use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::sink::NullSink;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking};
+use crate::context::write_scope::ScopeChecker;
 use crate::coordinators::Coordinators;
 use crate::event::EventSender;
 use crate::fan_out::FanOuts;
@@ -113,6 +114,7 @@ impl Broker {
             node: options.node,
             router: SharedRouter::new(),
             partitions: Arc::default(),
+            scopes: ScopeChecker::default(),
             retained: RetainedStore::new(budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
             batches: Arc::new(BatchCache::new(budget.clone())),

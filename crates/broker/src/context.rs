@@ -15,6 +15,7 @@ pub(crate) mod random;
 pub(crate) mod sink;
 pub(crate) mod tables;
 pub(crate) mod timers;
+pub(crate) mod write_scope;
 
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Message, Now, Reply, RequestError};
@@ -83,7 +84,7 @@ pub(crate) trait EventContext<E>: Context {
     /// Queues an event for `worker`, which handles it in a later iteration of its event loop.
     fn post(&self, worker: u16, event: E);
 
-    /// Submits a write. When it completes, `worker` handles the event that `then` returns.
+    /// Submits a write that has one [scope](write_scope). When it completes, `worker` handles the event that `then` returns.
     fn submit(
         &self,
         ops: Vec<Op>,

@@ -17,6 +17,7 @@ use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::Counters;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
+use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::pending::PendingCreate;
@@ -111,11 +112,33 @@ impl RequestContext<'_> {
     /// Writes `ops` durably and then replies. If the write fails, the resources that it creates are
     /// rolled back.
     pub(crate) fn reply_after(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
+        self.reply_after_write(None, ops, reply_to, reply);
+    }
+
+    /// Like [`Self::reply_after`], for a change of streams or shared consumers, which covers
+    /// the catalog and their partitions.
+    pub(crate) fn reply_after_catalog_change(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
+        self.reply_after_write(Some(CrossScopeWrite::Catalog), ops, reply_to, reply);
+    }
+
+    fn reply_after_write(
+        &self,
+        kind: Option<CrossScopeWrite>,
+        ops: Vec<Op>,
+        reply_to: ReplyTo,
+        reply: Reply,
+    ) {
         let create = PendingCreate::new(reply_to, &ops);
-        self.shared.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
-            Ok(_) => EventKind::Reply { reply_to, reply },
-            Err(error) => EventKind::create_failed(create, &error),
-        });
+        self.shared.submit_as(
+            kind,
+            ops,
+            WriteMode::Durable,
+            self.worker,
+            move |result| match result {
+                Ok(_) => EventKind::Reply { reply_to, reply },
+                Err(error) => EventKind::create_failed(create, &error),
+            },
+        );
     }
 
     /// Returns whether the requester may perform `action` on the stream or view called `name`.

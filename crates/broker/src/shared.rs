@@ -16,6 +16,7 @@ use crate::auth::authorizer::{AffectedConnections, Authorizer};
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::metrics::Counters;
+use crate::context::write_scope::{CrossScopeWrite, ScopeChecker};
 use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::limits::LimitEvent;
 use crate::limits::resources::ResourceMonitor;
@@ -36,6 +37,7 @@ pub(crate) struct SharedState {
     pub(crate) node: CurrentNode,
     pub(crate) router: SharedRouter,
     pub(crate) partitions: Arc<Partitions>,
+    pub(crate) scopes: ScopeChecker,
     pub(crate) retained: RetainedStore,
     pub(crate) aliases: ReplyAliases,
     pub(crate) counters: Counters,
@@ -75,7 +77,7 @@ impl SharedState {
         self.worker_of(self.default_stream.logs[0])
     }
 
-    /// Submits a write. The closure converts its result to an event, which is posted to `worker`.
+    /// Submits a write that has one scope. The closure converts its result to an event, which is posted to `worker`.
     pub(crate) fn submit(
         &self,
         ops: Vec<Op>,
@@ -83,6 +85,19 @@ impl SharedState {
         worker: u16,
         then: impl FnOnce(Result<Committed, SubmitError>) -> EventKind + Send + 'static,
     ) {
+        self.submit_as(None, ops, mode, worker, then);
+    }
+
+    /// Like [`Self::submit`], for a write that may cover several scopes if `kind` is given.
+    pub(crate) fn submit_as(
+        &self,
+        kind: Option<CrossScopeWrite>,
+        ops: Vec<Op>,
+        mode: WriteMode,
+        worker: u16,
+        then: impl FnOnce(Result<Committed, SubmitError>) -> EventKind + Send + 'static,
+    ) {
+        self.scopes.check(&ops, kind);
         let (events, resources) = (self.events.clone(), self.resources.clone());
         self.engine.submit(
             WriteBatch { ops, mode },

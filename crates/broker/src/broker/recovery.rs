@@ -55,6 +55,8 @@ impl BrokerState {
         let engine = &shared.engine;
         let mut sink = NullSink;
         let cx = &RequestContext::new(now, &mut sink, shared, 0);
+        let declared = self.catalog.streams().filter(|stream| !stream.internal);
+        declared.for_each(|stream| shared.scopes.add_partitions(&stream.logs));
         for builtin in builtins {
             if let Declare::Exchange(exchange) = builtin {
                 self.catalog.add_exchange(

@@ -7,6 +7,7 @@ use storage::{Engine, FailedCondition, Op, SubmitError, WriteBatch, WriteMode};
 use thiserror::Error;
 
 use super::ids::SessionId;
+use super::write_scope::{CrossScopeWrite, assert_scope};
 
 /// Rows per read during recovery.
 pub(crate) const SCAN_PAGE_ROWS: usize = 10_000;
@@ -122,6 +123,8 @@ pub(crate) fn each_row(
 
 /// Writes durably and blocks until the write completes.
 pub(crate) fn write_blocking(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), OpenError> {
+    // Only recovery and administration block, and both may change the catalog.
+    assert_scope(&ops, Some(CrossScopeWrite::Catalog), |_| true);
     let (sender, receiver) = std::sync::mpsc::channel();
     engine.submit(
         WriteBatch { ops, mode: WriteMode::Durable },

@@ -27,7 +27,6 @@ impl AgeRetention {
     pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) {
         let engine = cx.engine();
         let now = engine.clock_ms();
-        let mut ops = Vec::new();
         let mut looked_at = 0;
         let from = self.last_stream.take();
         for stream in catalog.streams_after(from.as_deref()) {
@@ -45,15 +44,12 @@ impl AgeRetention {
                 // Skip an unreadable log. Its readers get the error.
                 let Ok(first) = engine.appended_since(log, oldest) else { continue };
                 if first > bounds.first {
-                    ops.push(Op::Trim { log, first });
+                    cx.submit_detached(vec![Op::Trim { log, first }], WriteMode::Async);
                 }
             }
         }
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
-        }
-        if !ops.is_empty() {
-            cx.submit_detached(ops, WriteMode::Async);
         }
     }
 }

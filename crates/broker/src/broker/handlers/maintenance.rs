@@ -13,6 +13,7 @@ use crate::consumers::consumer_id_of;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
 use crate::context::tables::table;
+use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::limits::LimitEvent;
@@ -203,7 +204,11 @@ impl BrokerState {
         }
         self.consumers.take_changes(&mut ops);
         self.queues.write_page_outs(cx);
-        // The operations are independent, so a large flush can be split into several writes.
+        split_by_scope(ops).for_each(|ops| self.write_in_parts(cx, ops));
+    }
+
+    /// Writes independent operations, in several writes if they are large.
+    fn write_in_parts(&self, cx: &RequestContext<'_>, ops: Vec<Op>) {
         let mut bytes = 0;
         let mut write = Vec::new();
         for op in ops {

@@ -16,10 +16,11 @@ use storage::{
 use super::publish::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::context::{Context, EventContext};
+use crate::context::write_scope::CrossScopeWrite;
 use crate::event::EventKind;
 use crate::pending::PendingAppend;
 use crate::request_context::RequestContext;
@@ -190,7 +191,8 @@ impl BrokerHandle {
             durable,
             result: Ok(Committed::default()),
         });
-        cx.submit(vec![append], mode, worker, move |result| {
+        let kind = Some(CrossScopeWrite::QueueReferences);
+        cx.shared.submit_as(kind, vec![append], mode, worker, move |result| {
             pending.result = result;
             EventKind::Appended(pending)
         });
@@ -250,7 +252,7 @@ impl BrokerState {
         };
         let mut ops = Vec::new();
         let stream = self.create_stream(cx, &declaration, &mut ops)?;
-        cx.reply_after(ops, ReplyTo::silent(conn), Reply::Done);
+        cx.reply_after_catalog_change(ops, ReplyTo::silent(conn), Reply::Done);
         self.partition_of(&stream, append.partition)
     }
 

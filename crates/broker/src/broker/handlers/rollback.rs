@@ -8,6 +8,7 @@ use storage::WriteMode;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
 use crate::context::tables::table;
+use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::pending::PendingCreate;
@@ -65,7 +66,8 @@ impl BrokerState {
         }
         if !ops.is_empty() {
             // Most of these rows were never written, but some of a stream's logs may exist.
-            cx.submit_detached(ops, WriteMode::Async);
+            let kind = Some(CrossScopeWrite::Catalog);
+            cx.shared.submit_as(kind, ops, WriteMode::Async, cx.worker, |_| EventKind::Noop);
         }
         cx.reject(create.reply_to, error);
     }

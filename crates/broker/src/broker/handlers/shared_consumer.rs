@@ -49,7 +49,7 @@ impl BrokerState {
         if let Err(error) = self.consumers.join(number, conn, open.number) {
             return cx.reject(reply_to, error);
         }
-        cx.reply_when_stored(reply_to, ops, Reply::Subscribed);
+        reply_when_stored(cx, reply_to, ops, Reply::Subscribed);
     }
 
     fn create_cursor(
@@ -103,9 +103,18 @@ impl BrokerState {
             close,
             &mut ops,
         ) {
-            cx.reply_when_stored(reply_to, ops, Reply::Done);
+            reply_when_stored(cx, reply_to, ops, Reply::Done);
         } else {
             cx.reject(reply_to, RequestError::NotFound);
         }
+    }
+}
+
+/// Replies once the creation or deletion of a consumer is durable, or at once if there is none.
+fn reply_when_stored(cx: &mut RequestContext<'_>, reply_to: ReplyTo, ops: Vec<Op>, reply: Reply) {
+    if ops.is_empty() {
+        cx.reply(reply_to, reply);
+    } else {
+        cx.reply_after_catalog_change(ops, reply_to, reply);
     }
 }

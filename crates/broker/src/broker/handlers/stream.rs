@@ -26,6 +26,7 @@ use crate::cleanup::RESOURCE_STEPS;
 use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{SPOOL, catalog_ops};
+use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::limits::memory::{Priority, available};
@@ -133,7 +134,7 @@ impl BrokerState {
         if ops.is_empty() {
             cx.reply(reply_to, reply);
         } else {
-            cx.reply_after(ops, reply_to, reply);
+            cx.reply_after_catalog_change(ops, reply_to, reply);
         }
     }
 
@@ -245,7 +246,11 @@ impl BrokerState {
         match self.create_stream(cx, declaration, &mut ops) {
             Ok(stream) => {
                 let status = StreamOrView::Stream(stream).status(requested);
-                cx.reply_after(ops, reply_to, Reply::Declared(Declared::Stream(Box::new(status))));
+                cx.reply_after_catalog_change(
+                    ops,
+                    reply_to,
+                    Reply::Declared(Declared::Stream(Box::new(status))),
+                );
             }
             Err(error) => cx.reject(reply_to, error),
         }
@@ -321,9 +326,13 @@ impl BrokerState {
         // Other clients can publish to the stream as soon as it is in the router, and their
         // acknowledged messages must survive even if this request fails. Submit everything that
         // recovery needs first.
-        cx.submit(create_ops.clone(), WriteMode::Async, cx.worker, |result| match promoted_name {
-            Some(name) if result.is_ok() => StreamEvent::Promoted(name).into(),
-            Some(_) | None => EventKind::Noop,
+        cx.shared.scopes.add_partitions(&stream.logs);
+        let kind = Some(CrossScopeWrite::Catalog);
+        cx.shared.submit_as(kind, create_ops.clone(), WriteMode::Async, cx.worker, |result| {
+            match promoted_name {
+                Some(name) if result.is_ok() => StreamEvent::Promoted(name).into(),
+                Some(_) | None => EventKind::Noop,
+            }
         });
         ops.extend(create_ops);
         Self::register_capture(cx, &stream);
@@ -422,7 +431,7 @@ impl BrokerState {
         }
         names.extend(self.take_stream(cx, &found, &mut ops));
         self.coordinators.on_streams_deleted(cx, &mut self.timers, &names, &mut ops);
-        cx.reply_after(ops, reply_to, Reply::Deleted(0));
+        cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }
 
     /// Removes a stream or view and all state on its logs. Returns the deleted names.
@@ -508,7 +517,7 @@ impl BrokerState {
         if ops.is_empty() {
             cx.reply(reply_to, reply);
         } else {
-            cx.reply_after(ops, reply_to, reply);
+            cx.reply_after_catalog_change(ops, reply_to, reply);
         }
     }
 

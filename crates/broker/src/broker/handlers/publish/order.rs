@@ -15,6 +15,7 @@ use crate::broker::state::BrokerState;
 use crate::context::EventContext;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
+use crate::context::write_scope::CrossScopeWrite;
 use crate::event::{BrokerEvent, EventKind, OrderEvent};
 use crate::pending::PendingPublish;
 use crate::publish_order::WriteTicket;
@@ -110,7 +111,11 @@ impl BrokerHandle {
                 cx.sink.flush();
             }
         }
-        cx.submit(ops, mode, worker, move |result| {
+        let kind = match pending.dead_letter {
+            Some(_) => CrossScopeWrite::DeadLetter,
+            None => CrossScopeWrite::Publish,
+        };
+        cx.shared.submit_as(Some(kind), ops, mode, worker, move |result| {
             if let Some((held, events)) = earlier {
                 // Each message is an event of its own, so that the worker can write its output in
                 // between.
