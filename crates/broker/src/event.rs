@@ -119,6 +119,8 @@ pub(crate) enum EventKind {
     RollbackCreate(Box<PendingCreate>, RequestError),
     /// A write of cursors and acknowledgements has completed, or has failed with this error.
     CursorsPersisted(Box<PendingFlush>, Option<SubmitError>),
+    /// The next timers that are due can fire.
+    ResumeTimers,
     /// The next timer has changed, or a tenant was added or removed.
     Tick,
     /// A write whose result is not needed has completed.

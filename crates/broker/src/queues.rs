@@ -457,8 +457,6 @@ pub(crate) enum QueueEvent {
     Dispatch(QueueId),
     /// A message has entered an empty queue, and a consumer on this worker is ready for it.
     DispatchNew(QueueId),
-    /// The queue continues to expire messages.
-    Expire(QueueId),
     /// This worker has dead letters to publish.
     PublishDeadLetters,
     /// The write that pages out delayed entries has completed.

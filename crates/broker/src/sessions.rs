@@ -67,7 +67,7 @@ pub(crate) struct Session {
     outstanding: u32,
     pub(crate) subscriptions: LazyMap<u32, StoredSubscription>,
     pub(crate) cursors: LazyMap<LogId, SessionCursor>,
-    /// The round-robin index of the log to read next.
+    /// The lowest id of the log to read next, in round-robin order.
     round_robin: u32,
     /// The state that the previous connection left, with the policy epoch at that time.
     handover: Option<Box<(u64, Handover)>>,

@@ -5,9 +5,13 @@
 //! Otherwise a consumer that keeps committing for a deleted topic would leave offsets behind for
 //! the next topic with that name.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use hashbrown::HashMap;
-use kafka_codec::messages::offset_commit_request::OffsetCommitRequestTopic;
+use kafka_codec::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
 use kafka_codec::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
@@ -26,6 +30,11 @@ use crate::offset_fetch::{LAST_BY_NAME, look_up_topics};
 const COMMIT_INDEX: u32 = 0;
 /// The request index of the first topic lookup.
 const FIRST_LOOKUP_INDEX: u32 = 1;
+/// The maximum size of the rows of one commit, which bounds the work of storing them. Kafka limits
+/// a commit in the same way, to one batch of `__consumer_offsets`.
+const COMMIT_BYTES_MAX: usize = 2 << 20;
+/// The approximate size of a row without its names and metadata.
+const ROW_BYTES: usize = 64;
 
 #[derive(Debug)]
 struct PendingOffsetCommit {
@@ -87,15 +96,9 @@ impl PendingRequest for PendingOffsetCommit {
         if self.remaining > 0 {
             return RequestStatus::Pending;
         }
-        let mut known = self.request.clone();
-        known.topics.retain_mut(|topic| match self.topics.get(&self.stream(topic)) {
-            Some(Ok(found)) => {
-                topic.name = found.name.clone();
-                topic.partitions.retain(|partition| found.has_partition(partition.partition_index));
-                !topic.partitions.is_empty()
-            }
-            Some(Err(_)) | None => false,
-        });
+        let Some(known) = self.known_partitions() else {
+            return self.respond(None, ErrorCode::InvalidCommitOffsetSize);
+        };
         if known.topics.is_empty() {
             return self.respond(None, UNAVAILABLE);
         }
@@ -114,6 +117,42 @@ impl PendingOffsetCommit {
         stream_of(&topic.name, topic.topic_id, self.version > LAST_BY_NAME)
     }
 
+    /// Returns the request for the coordinator: the last entry of each partition that exists.
+    /// Returns `None` if their rows would exceed [`COMMIT_BYTES_MAX`].
+    fn known_partitions(&mut self) -> Option<OffsetCommitRequest> {
+        let requested = std::mem::take(&mut self.request.topics);
+        let mut known = self.request.clone();
+        self.request.topics = requested;
+        let mut topics: BTreeMap<&Text, BTreeMap<i32, &OffsetCommitRequestPartition>> =
+            BTreeMap::new();
+        let mut bytes = 0;
+        for topic in &self.request.topics {
+            let Some(Ok(found)) = self.topics.get(&self.stream(topic)) else { continue };
+            let row_bytes = |partition: &OffsetCommitRequestPartition| {
+                let metadata = partition.committed_metadata.as_ref().map_or(0, Text::len);
+                ROW_BYTES + known.group_id.len() + found.name.len() + metadata
+            };
+            let partitions = topics.entry(&found.name).or_default();
+            for partition in
+                topic.partitions.iter().filter(|it| found.has_partition(it.partition_index))
+            {
+                bytes += row_bytes(partition);
+                bytes -=
+                    partitions.insert(partition.partition_index, partition).map_or(0, row_bytes);
+                if bytes > COMMIT_BYTES_MAX {
+                    return None;
+                }
+            }
+        }
+        let topics = topics.into_iter().filter(|(_, partitions)| !partitions.is_empty());
+        known.topics.extend(topics.map(|(name, partitions)| OffsetCommitRequestTopic {
+            name: name.clone(),
+            partitions: partitions.into_values().cloned().collect(),
+            ..Default::default()
+        }));
+        Some(known)
+    }
+
     fn submit_commit(&self, request: &OffsetCommitRequest, cx: &mut RequestContext<'_>) {
         let version = self.version.min(LAST_BY_NAME);
         let body = body_of(request, version);
@@ -124,34 +163,32 @@ impl PendingOffsetCommit {
         let version = self.version.min(LAST_BY_NAME);
         let response = body
             .and_then(|body| OffsetCommitResponse::decode(body, version, &Limits::default()).ok());
-        let mut codes: HashMap<(Text, i32), i16> = HashMap::new();
+        let mut codes: HashMap<Text, HashMap<i32, i16>> = HashMap::new();
         for topic in response.into_iter().flat_map(|response| response.topics) {
-            for partition in topic.partitions {
-                codes.insert((topic.name.clone(), partition.partition_index), partition.error_code);
-            }
+            let partitions = topic.partitions.iter().map(|it| (it.partition_index, it.error_code));
+            codes.entry(topic.name).or_default().extend(partitions);
         }
-        let code = |topic: &OffsetCommitRequestTopic, partition: i32| {
-            let found = match self.topics.get(&self.stream(topic)) {
+        let topics = self.request.topics.iter().map(|topic| {
+            let found = self.topics.get(&self.stream(topic));
+            let codes = found.and_then(|found| codes.get(&found.as_ref().ok()?.name));
+            let code = |partition: i32| match found {
                 Some(Ok(found)) if found.has_partition(partition) => {
-                    codes.get(&(found.name.clone(), partition)).copied()
+                    codes?.get(&partition).copied()
                 }
                 Some(Ok(_)) => Some(ErrorCode::UnknownTopicOrPartition.number()),
                 Some(Err(code)) => Some(code.number()),
                 None => None,
             };
-            found.unwrap_or(fallback.number())
-        };
-        let topics = self.request.topics.iter().map(|topic| OffsetCommitResponseTopic {
-            name: topic.name.clone(),
-            topic_id: topic.topic_id,
-            partitions: topic
-                .partitions
-                .iter()
-                .map(|partition| OffsetCommitResponsePartition {
+            let partitions =
+                topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
                     partition_index: partition.partition_index,
-                    error_code: code(topic, partition.partition_index),
-                })
-                .collect(),
+                    error_code: code(partition.partition_index).unwrap_or(fallback.number()),
+                });
+            OffsetCommitResponseTopic {
+                name: topic.name.clone(),
+                topic_id: topic.topic_id,
+                partitions: partitions.collect(),
+            }
         });
         RequestStatus::respond(OffsetCommitResponse {
             topics: topics.collect(),

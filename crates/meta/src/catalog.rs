@@ -491,6 +491,21 @@ impl Catalog {
         self.bindings.range(from..).map(|(_, b)| b).take_while(move |b| b.target == *target)
     }
 
+    /// Returns each exchange that is bound to a queue or exchange once. The work does not depend on
+    /// the number of bindings between the two.
+    pub fn sources_of(&self, target: &BindTarget) -> impl Iterator<Item = &Exchange> {
+        let first_from = move |source: Exchange| {
+            let (_, binding) =
+                self.bindings.range((target.clone(), source, Bytes::new())..).next()?;
+            (binding.target == *target).then_some(&binding.source)
+        };
+        std::iter::successors(first_from(Exchange::SHARED), move |source| {
+            // This is the lowest name that sorts after the source.
+            let next = source.name().map_or_else(String::new, |name| format!("{name}\0"));
+            first_from(Exchange::named(&next))
+        })
+    }
+
     /// Returns the bindings from an exchange.
     pub fn bindings_from(&self, source: Exchange) -> impl Iterator<Item = &Binding> {
         let from = (source.clone(), BindTarget::Queue(Bytes::new()), Bytes::new());

@@ -21,6 +21,8 @@ use crate::routing::groups::shared_queue_filter;
 /// Maximum number of a queue's filters that one request compares with the deny grants. Messages
 /// from further bindings are checked on delivery, like all others.
 const FILTERS_COMPARED_MAX: usize = 256;
+/// Maximum number of pairs of bound exchanges and queues that one request follows upstream.
+const UPSTREAM_PAIRS_MAX: usize = 2_048;
 
 /// The kinds of resources through which messages pass on their way to a consumer.
 const ROUTE_KINDS: [ResourceKind; 3] =
@@ -190,7 +192,8 @@ pub(crate) fn check_exchange_sources(
     check_upstream(catalog, permissions, BindTarget::Exchange(Bytes::copy_from_slice(exchange)))
 }
 
-/// Checks the consumption of the exchanges that lead to `target`.
+/// Checks the consumption of the exchanges that lead to `target`. It fails if they are too many to
+/// check, because a message does not record the exchanges that it has passed.
 fn check_upstream(
     catalog: &Catalog,
     permissions: &Permissions,
@@ -200,10 +203,17 @@ fn check_upstream(
         return Ok(());
     }
     let (mut visited, mut next) = (HashSet::new(), vec![target]);
+    let mut pairs = 0;
     while let Some(target) = next.pop() {
-        for binding in catalog.bindings_to(&target) {
-            if let Some(name) = declared_name(&binding.source)
-                && visited.insert(binding.source.clone())
+        for source in catalog.sources_of(&target) {
+            pairs += 1;
+            if pairs > UPSTREAM_PAIRS_MAX {
+                return Err(format!(
+                    "consume exchange: more than {UPSTREAM_PAIRS_MAX} bound exchanges to check"
+                ));
+            }
+            if let Some(name) = declared_name(source)
+                && visited.insert(source)
             {
                 check_name(permissions, (Action::Consume, ResourceKind::Exchange, name))?;
                 next.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));

@@ -38,6 +38,8 @@ const CONGESTED_BYTES: u64 = 16 << 20;
 pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
 /// Bytes of broadcasts and the messages behind them above which workers stop reading sockets.
 const BROADCAST_BYTES_MAX: usize = 256 << 20;
+/// Maximum number of timers that fire in one event-loop iteration. Each can expire 256 messages.
+const TIMERS_PER_ITERATION: usize = 64;
 
 impl BrokerHandle {
     /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
@@ -168,6 +170,10 @@ impl BrokerHandle {
             EventKind::CursorsPersisted(flush, error) => {
                 broker.lock().on_flushed(cx, *flush, error.as_ref())
             }
+            EventKind::ResumeTimers => {
+                broker.lock().timers.set_paused(false);
+                self.fire_timers(cx);
+            }
             EventKind::Cleanup(_) => broker.lock().continue_cleanup(cx),
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
@@ -285,9 +291,18 @@ impl BrokerHandle {
     pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let cx = &mut cx;
-        loop {
-            let Some(due) = broker.lock().timers.take(now.instant) else { break };
+        self.fire_timers(&mut cx);
+    }
+
+    /// Fires a limited number of timers. The others fire in the next event-loop iteration.
+    fn fire_timers(&mut self, cx: &mut RequestContext<'_>) {
+        let broker = self.broker.clone();
+        for fired in 1.. {
+            let Some(due) = broker.lock().timers.take(cx.now.instant) else { break };
+            if fired == TIMERS_PER_ITERATION {
+                broker.lock().timers.set_paused(true);
+                cx.shared.post(cx.worker, EventKind::ResumeTimers);
+            }
             match due {
                 TimerEvent::Stream(StreamTimer::Fetch(fetch)) => self.on_fetch_timeout(cx, fetch),
                 TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
@@ -440,7 +455,6 @@ impl BrokerState {
             QueueEvent::DispatchNew(id) => {
                 self.queues.dispatch_new(cx, &mut self.timers, &self.connections, id)
             }
-            QueueEvent::Expire(id) => self.on_queue_timer(cx, id),
             QueueEvent::PublishDeadLetters => cx.deferred.dead_letters = true,
             QueueEvent::PagedOut(write) => {
                 let stored = self.queues.page_out(*write);

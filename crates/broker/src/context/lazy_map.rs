@@ -61,6 +61,12 @@ impl<K: Ord, V> LazyMap<K, V> {
         self.0.as_ref()?.get(key).map(Box::as_ref)
     }
 
+    /// Iterates over the entries from a key on, in key order.
+    pub(crate) fn iter_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
+        let entries = self.0.as_ref().map(|map| map.range(key..)).into_iter().flatten();
+        entries.map(|(key, value)| (key, value.as_ref()))
+    }
+
     pub(crate) fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }

@@ -20,11 +20,19 @@ pub(crate) struct Timers<T> {
     /// Creates the timer that persists cursors and acknowledgements.
     flush_timer: fn() -> T,
     flush_scheduled: bool,
+    /// No timer fires, because the due ones continue in a later event-loop iteration.
+    is_paused: bool,
 }
 
 impl<T> Timers<T> {
     pub(crate) fn new(flush_timer: fn() -> T) -> Self {
-        Self { next: 0, due: BTreeMap::new(), flush_timer, flush_scheduled: false }
+        Self {
+            next: 0,
+            due: BTreeMap::new(),
+            flush_timer,
+            flush_scheduled: false,
+            is_paused: false,
+        }
     }
 
     /// Adds a timer without waking a worker. Use this only during startup.
@@ -41,7 +49,7 @@ impl<T> Timers<T> {
         at: Instant,
         timer: impl Into<T>,
     ) -> TimerId {
-        let first = self.deadline().is_none_or(|deadline| at < deadline);
+        let first = self.due.first_key_value().is_none_or(|((first, _), _)| at < *first);
         let timer = self.add(at, timer);
         if first && cx.worker() != 0 {
             cx.wake_timer_worker();
@@ -71,12 +79,17 @@ impl<T> Timers<T> {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.due.first_key_value().map(|((at, _), _)| *at)
+        self.due.first_key_value().map(|((at, _), _)| *at).filter(|_| !self.is_paused)
+    }
+
+    /// Stops or continues the firing of timers.
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
     /// Removes and returns the next timer that has expired at `now`.
     pub(crate) fn take(&mut self, now: Instant) -> Option<T> {
-        let entry = self.due.first_entry()?;
+        let entry = self.due.first_entry().filter(|_| !self.is_paused)?;
         (entry.key().0 <= now).then(|| entry.remove())
     }
 }

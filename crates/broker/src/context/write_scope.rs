@@ -31,7 +31,8 @@ enum WriteScope {
 pub(crate) enum CrossScopeWrite {
     /// An append to one partition, with references in queues.
     QueueReferences,
-    /// The same, with the retained message, the publisher's receipt or the removal of a will.
+    /// The same, with a copy in the spool, the retained message, the publisher's receipt or the
+    /// removal of a will.
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
     DeadLetter,
@@ -41,8 +42,16 @@ pub(crate) enum CrossScopeWrite {
 
 impl CrossScopeWrite {
     /// Returns `true` if a write of this kind can consist of these operations.
-    fn allows(self, ops: &[Op]) -> bool {
-        let is_publish_row = |op: &Op| matches!(op, Op::Put { table, .. } | Op::Remove { table, .. } if PUBLISH_TABLES.contains(table));
+    fn allows(self, ops: &[Op], is_partition: impl Fn(LogId) -> bool) -> bool {
+        let is_of_publish = |op: &Op| {
+            let is_spool_copy = matches!(op, Op::Append(append) if !is_partition(append.log));
+            let table = if let Op::Put { table, .. } | Op::Remove { table, .. } = op {
+                Some(table)
+            } else {
+                None
+            };
+            is_spool_copy || table.is_some_and(|table| PUBLISH_TABLES.contains(table))
+        };
         let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Cursor { .. });
         let changes_records = |op: &Op| {
             matches!(op, Op::Append(_) | Op::Trim { .. } | Op::Delete { .. } | Op::Unpin { .. })
@@ -50,9 +59,9 @@ impl CrossScopeWrite {
         match (self, ops) {
             (Self::Catalog, _) => !ops.iter().any(changes_records),
             (Self::QueueReferences, [Op::Append(_)]) => true,
-            (Self::Publish, [Op::Append(_), rest @ ..]) => rest.iter().all(is_publish_row),
+            (Self::Publish, [Op::Append(_), rest @ ..]) => rest.iter().all(is_of_publish),
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
-                rest.iter().all(|op| is_settlement(op) || is_publish_row(op))
+                rest.iter().all(|op| is_settlement(op) || is_of_publish(op))
             }
             (Self::QueueReferences | Self::Publish | Self::DeadLetter, _) => false,
         }
@@ -100,7 +109,7 @@ pub(super) fn assert_scope(
         scopes.next().is_none_or(|first| scopes.all(|scope| scope == first))
     };
     debug_assert!(
-        has_one_scope() || kind.is_some_and(|kind| kind.allows(ops)),
+        has_one_scope() || kind.is_some_and(|kind| kind.allows(ops, &is_partition)),
         "a write of kind {kind:?} covers several scopes; split it, or see ADR 47: {:?}",
         &ops[..ops.len().min(16)]
     );

@@ -15,8 +15,8 @@ use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
 use crate::streams::reader::LoadResult;
 
-/// Maximum number of one queue's messages that expire per event-loop iteration.
-const EXPIRE_MAX: usize = 256;
+/// Maximum number of one queue's messages that expire in one step.
+pub(super) const EXPIRE_MAX: usize = 256;
 /// Delay before expiry resumes when the dead-letter buffer is full.
 const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
 /// Maximum duration of one timer.
@@ -48,9 +48,24 @@ impl Queues {
             self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
         }
         if expired == ExpiryProgress::Some {
-            cx.post(cx.worker(), QueueEvent::Expire(id));
+            self.continue_expiry(cx, timers, id);
         } else {
             self.arm_timer(cx, timers, id);
+        }
+    }
+
+    /// Makes a queue's timer due. The number of timers per event-loop iteration is limited, so many
+    /// queues that expire messages at the same time take turns.
+    pub(super) fn continue_expiry(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+    ) {
+        let Some(queue) = self.get_mut(id) else { return };
+        let timer = timers.schedule(cx, cx.now().instant, QueueTimer::Queue(id));
+        if let Some(replaced) = queue.timer.replace(timer) {
+            timers.cancel(replaced);
         }
     }
 

@@ -140,12 +140,10 @@ impl Sessions {
         {
             return None;
         }
-        let next_lagging = |index: u32| {
-            let mut logs = session.cursors.iter().zip(0..).skip(index as usize);
-            logs.find(|((_, cursor), _)| cursor.is_behind())
+        let next_lagging = |first: u32| {
+            session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
         };
-        let ((log, cursor), index) =
-            next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
+        let (log, cursor) = next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
         let (log, from) = (*log, cursor.next);
         // Do not skip a pending redelivery, even if it matches no current subscription.
         let begun = cursor.returned.range(from..).next().copied();
@@ -154,7 +152,7 @@ impl Sessions {
             true => (session.search_filters(), READ_BYTES),
             false => (None, READ_BYTES.min(credit.saturating_mul(MESSAGE_BYTES))),
         };
-        session.round_robin = index + 1;
+        session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
         // A subscription created during the read applies to all records that are not yet delivered.
         let upto = commits.handled(cx.engine(), log).min(begun.unwrap_or(u64::MAX));
         let search = filters.map(|filters| RecordSearch { filters, upto });

@@ -26,7 +26,7 @@ pub(crate) struct StoredSubscription {
     pub(crate) no_local: bool,
     /// No other exclusive subscription can have the same filter.
     pub(crate) exclusive: bool,
-    /// The offset in each log from which the subscription applies.
+    /// The offset in each log from which the subscription applies, sorted by log.
     pub(crate) since: Vec<(LogId, u64)>,
 }
 
@@ -43,8 +43,8 @@ impl StoredSubscription {
     }
 
     pub(super) fn wants(&self, log: LogId, offset: u64) -> bool {
-        self.group.is_none()
-            && self.since.iter().find(|(l, _)| *l == log).is_none_or(|(_, since)| *since <= offset)
+        let index = self.since.binary_search_by_key(&log, |(of, _)| *of).ok();
+        self.group.is_none() && index.is_none_or(|index| self.since[index].1 <= offset)
     }
 }
 
@@ -142,6 +142,7 @@ pub(crate) fn read_subscription(
     while !row.is_done() {
         since.push((LogId(row.number()?), row.number()?));
     }
+    since.sort_unstable();
     Ok((
         id,
         number,

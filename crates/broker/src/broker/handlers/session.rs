@@ -35,6 +35,8 @@ use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
 pub(crate) const SESSIONS_MAX: usize = 5_000_000;
 /// Approximate maximum bytes that one session reads per event-loop iteration.
 const ITERATION_BYTES: usize = 1 << 20;
+/// Maximum number of reads of one session per event-loop iteration.
+const ITERATION_READS: usize = 256;
 
 impl BrokerState {
     pub(crate) fn put_session_state(
@@ -448,7 +450,7 @@ impl BrokerHandle {
     /// Reads the logs in which a session lags. Returns `true` if there is more to read.
     fn catch_up_session(&self, cx: &mut RequestContext<'_>, id: SessionId) -> bool {
         let (mut reads, mut bytes, mut more) = (0, 0, false);
-        while bytes < ITERATION_BYTES {
+        while bytes < ITERATION_BYTES && reads < ITERATION_READS {
             let plan = {
                 let state = &mut *self.broker.lock();
                 state.sessions.plan_catch_up(cx, &state.connections, &state.commits, id, reads)

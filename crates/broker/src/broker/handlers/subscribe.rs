@@ -10,6 +10,7 @@ use super::admission::{Lifetime, ROW_BYTES};
 use crate::broker::state::BrokerState;
 use crate::connections::{ActiveSubscription, ConnectionStates};
 use crate::context::ids::SessionId;
+use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
@@ -27,6 +28,10 @@ use crate::routing::router::{
 use crate::sessions::Sessions;
 use crate::sessions::memory::{CURSOR_BYTES, subscription_memory};
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op, subscription_row};
+
+/// Maximum number of partitions that a new durable subscription can reach. It gets a cursor on each
+/// of them in one step.
+const PARTITIONS_MAX: usize = 20_000;
 
 /// The subscription that a new one with the same number replaces.
 #[derive(Default)]
@@ -89,7 +94,15 @@ impl BrokerState {
         let queue = self.queue_for(subscribe, filter);
         let routed = if queue.is_some() { CONSUMER_BYTES } else { index_memory(filter) };
         if session.is_some() {
-            let logs = if group.is_some() { 0 } else { self.logs_for_filter(cx, filter).len() };
+            let logs = if group.is_some() {
+                0
+            } else {
+                self.logs_for_filter(cx, filter).take(PARTITIONS_MAX + 1).count()
+            };
+            if logs > PARTITIONS_MAX {
+                add(&cx.counters().state_requests_rejected, 1);
+                return Err(RequestError::Limit("partitions that a durable subscription reaches"));
+            }
             // Each log can need a new cursor, and the subscription and the cursors have rows.
             let own = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
             let cursors = logs * (CURSOR_BYTES + ROW_BYTES);
@@ -301,12 +314,20 @@ impl BrokerState {
     /// Returns the logs that can store messages matching a filter, each with the offset up to which
     /// its commits were delivered. Later commits reach the new subscription.
     fn start_offsets(&self, cx: &RequestContext<'_>, filter: &Filter) -> Vec<(LogId, u64)> {
-        let logs = self.logs_for_filter(cx, filter).into_iter();
-        logs.map(|log| (log, self.commits.handled(&*cx.shared.engine, log))).collect()
+        let logs = self.logs_for_filter(cx, filter);
+        let mut offsets: Vec<_> =
+            logs.map(|log| (log, self.commits.handled(cx.engine(), log))).collect();
+        offsets.sort_unstable();
+        offsets.shrink_to_fit();
+        offsets
     }
 
     /// Returns the logs that can store messages matching a filter.
-    pub(crate) fn logs_for_filter(&self, cx: &RequestContext<'_>, filter: &Filter) -> Vec<LogId> {
+    fn logs_for_filter(
+        &self,
+        cx: &RequestContext<'_>,
+        filter: &Filter,
+    ) -> impl Iterator<Item = LogId> {
         let literal = filter.as_literal();
         let mut logs: Vec<LogId> = Vec::new();
         let default = &cx.shared.default_stream;
@@ -315,13 +336,12 @@ impl BrokerState {
             None => logs.extend(&default.logs),
         }
         // Streams capture private subjects only for protocols without durable sessions.
-        if crate::routing::target::is_private(filter) {
-            return logs;
-        }
-        for stream in self.catalog.streams_overlapping(filter) {
-            logs.extend(stream.logs.iter().map(|log| LogId(*log)));
-        }
-        logs
+        let streams = match crate::routing::target::is_private(filter) {
+            true => Vec::new(),
+            false => self.catalog.streams_overlapping(filter),
+        };
+        let partitions = streams.into_iter().flat_map(|stream| &stream.logs);
+        logs.into_iter().chain(partitions.map(|log| LogId(*log)))
     }
 
     /// Removes and returns the subscription with this number. The caller must remove its router

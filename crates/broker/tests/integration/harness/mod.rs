@@ -357,12 +357,17 @@ impl TestBroker {
     }
 
     pub fn advance(&mut self, time: Duration) {
+        self.begin_advance(time);
+        self.run_until_idle();
+    }
+
+    /// Advances the clocks and fires timers, without handling the resulting events.
+    pub fn begin_advance(&mut self, time: Duration) {
         let ms = i64::try_from(time.as_millis()).unwrap();
         self.now.instant += time;
         self.now.unix_ms += ms;
         CLOCK.set(CLOCK.get() + ms);
         self.dispatchers[0].on_timeout(self.now, &mut self.sink);
-        self.run_until_idle();
     }
 
     pub fn stats(&self) -> BrokerStats {

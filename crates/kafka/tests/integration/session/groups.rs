@@ -181,6 +181,46 @@ fn offset_commit_for_a_deleted_topic_is_rejected() {
 }
 
 #[test]
+fn offset_commit_forwards_only_the_last_entry_of_a_repeated_partition() {
+    let mut client = TestClient::new();
+    let mut request = commit(&["a", "a"]);
+    let entry =
+        |committed_offset| OffsetCommitRequestPartition { committed_offset, ..Default::default() };
+    request.topics[1].partitions = (1..=50_000).map(entry).collect();
+    client.send(request, 7).unwrap();
+    let (token, _) = client.take_request();
+    client.reply(token, Reply::Streams(vec![stream("a", 1)])).unwrap();
+    let (token, command) = take_command(&mut client);
+    let forwarded: OffsetCommitRequest = in_command(&command, 7);
+    let partitions = forwarded.topics.iter().flat_map(|topic| &topic.partitions);
+    assert_eq!(partitions.map(|it| it.committed_offset).collect::<Vec<_>>(), [50_000]);
+    let partitions = vec![OffsetCommitResponsePartition::default()];
+    let topic = OffsetCommitResponseTopic { name: "a".into(), partitions, ..Default::default() };
+    let answer = OffsetCommitResponse { topics: vec![topic], ..Default::default() };
+    client.reply(token, Reply::Coordinator(answer.encode(7))).unwrap();
+    let AnyResponse::OffsetCommit(response) = client.response() else { panic!() };
+    let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+    assert_eq!(partitions.filter(|it| it.error_code == 0).count(), 50_001);
+}
+
+#[test]
+fn offset_commit_is_rejected_when_its_rows_are_too_large() {
+    let mut client = TestClient::new();
+    let mut request = commit(&["a", "b"]);
+    request.group_id = Text::from("g".repeat(1_024));
+    let entry =
+        |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
+    request.topics.iter_mut().for_each(|it| it.partitions = (0..1_024).map(entry).collect());
+    client.send(request, 7).unwrap();
+    let (token, _) = client.take_request();
+    client.reply(token, Reply::Streams(vec![stream("a", 1_024), stream("b", 1_024)])).unwrap();
+    let AnyResponse::OffsetCommit(response) = client.response() else { panic!() };
+    let too_large = ErrorCode::InvalidCommitOffsetSize.number();
+    let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+    assert_eq!(partitions.filter(|it| it.error_code == too_large).count(), 2_048);
+}
+
+#[test]
 fn offset_commit_for_a_missing_partition_is_rejected() {
     let mut client = TestClient::new();
     let mut request = commit(&["a"]);
