@@ -32,6 +32,7 @@ use crate::auth::policy_store::restore_policy;
 use crate::broadcast::Broadcasts;
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
+use crate::context::loader::Loader;
 use crate::context::metrics::{BrokerStats, Counters, set};
 use crate::context::sink::NullSink;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, SPOOL, each_row, table, write_blocking};
@@ -109,6 +110,7 @@ impl Broker {
         }
         let default_stream =
             Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
+        let batches = Arc::new(BatchCache::new(budget.clone()));
         let shared = Arc::new(SharedState {
             events,
             node: options.node,
@@ -117,7 +119,8 @@ impl Broker {
             scopes: ScopeChecker::default(),
             retained: RetainedStore::new(budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
-            batches: Arc::new(BatchCache::new(budget.clone())),
+            loader: Loader::new(engine.clone(), batches.clone(), budget.clone()),
+            batches,
             counters: Counters::default(),
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
             workers: AtomicU16::new(1),

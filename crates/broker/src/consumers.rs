@@ -18,6 +18,7 @@
 
 pub(crate) mod dead_letters;
 pub(crate) mod dispatch;
+pub(crate) mod load;
 pub(crate) mod pending;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -30,15 +31,18 @@ use meta::row::{Reader, Writer};
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::DeadLetterReason;
-use protocol::{ConnId, CursorPolicy, Message, RequestError};
+use protocol::{ConnId, CursorPolicy, Message, OpenCursor, RequestError};
 use storage::{LogId, Op};
 
+use self::load::ConsumerLoad;
 use self::pending::PendingAcks;
 use crate::connections::ConnectionStates;
 use crate::context::ids::ConsumerId;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::timers::{TimerId, add_ms};
 use crate::partitions::Partitions;
+use crate::streams::single_records::LoadedRecords;
 
 /// Maximum number of shared consumers.
 const SHARED_CONSUMERS_MAX: usize = 1_000_000;
@@ -76,6 +80,9 @@ struct SharedConsumer {
     read_ahead_bytes: usize,
     /// Every record below this offset has been read.
     read_to: u64,
+    is_loading: bool,
+    /// The record that the last load has read for a redelivery or a dead letter.
+    loaded: LoadedRecords,
     /// The next offset at the time of the last write of the state.
     persisted_next: u64,
     timer: Option<TimerId>,
@@ -99,6 +106,8 @@ impl SharedConsumer {
             round_robin: 0,
             read_ahead: VecDeque::new(),
             read_ahead_bytes: 0,
+            is_loading: false,
+            loaded: LoadedRecords::default(),
             timer: None,
             dead_letters: VecDeque::new(),
             dead_letter_in_flight: false,
@@ -324,6 +333,10 @@ pub(crate) enum ConsumerEvent {
     Dispatch(ConsumerId),
     /// The consumer has a record to dead-letter.
     DeadLetter(ConsumerId),
+    /// A load has read records for the consumer.
+    Loaded(ConsumerId, Box<ConsumerLoad>),
+    /// A load has resolved the start position of a new consumer to this offset.
+    StartLoaded(ReplyTo, Box<OpenCursor>, Result<u64, RequestError>),
 }
 
 /// The timer of a shared consumer: a record is due for redelivery, or a failed read is retried.

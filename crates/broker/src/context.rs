@@ -9,6 +9,7 @@ pub(crate) mod batch_cache;
 pub(crate) mod durable_timers;
 pub(crate) mod ids;
 pub(crate) mod lazy_map;
+pub(crate) mod loader;
 pub(crate) mod message;
 pub(crate) mod metrics;
 pub(crate) mod random;
@@ -17,12 +18,15 @@ pub(crate) mod tables;
 pub(crate) mod timers;
 pub(crate) mod write_scope;
 
+use std::sync::Arc;
+
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Message, Now, Reply, RequestError};
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use self::batch_cache::BatchCache;
 use self::ids::SessionId;
+use self::loader::Loader;
 use self::metrics::Counters;
 use self::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
@@ -41,8 +45,12 @@ pub(crate) trait Context {
     /// Returns the output towards connections.
     fn sink(&mut self) -> &mut dyn ConnectionSink;
 
-    /// Returns the storage engine, for reads.
+    /// Returns the storage engine, for reads. They do not wait for the disk: a read that fails with
+    /// `NotResident` must be repeated with [`EventContext::load`].
     fn engine(&self) -> &dyn Engine;
+
+    /// Returns the loader, for the lookups of periodic work.
+    fn loader(&self) -> &Arc<Loader>;
 
     /// Returns the decoder of stored batches.
     fn batches(&self) -> &BatchCache;
@@ -84,7 +92,12 @@ pub(crate) trait EventContext<E>: Context {
     /// Queues an event for `worker`, which handles it in a later iteration of its event loop.
     fn post(&self, worker: u16, event: E);
 
-    /// Submits a write that has one [scope](write_scope). When it completes, `worker` handles the event that `then` returns.
+    /// Runs `read` on a reader thread, where it can wait for the disk. This worker then handles the
+    /// event that it returns. `bytes` is the approximate size of the data in that event.
+    fn load(&self, bytes: usize, read: impl FnOnce(&dyn Engine, &BatchCache) -> E + Send + 'static);
+
+    /// Submits a write that has one [scope](write_scope). When it completes, `worker` handles the
+    /// event that `then` returns.
     fn submit(
         &self,
         ops: Vec<Op>,

@@ -12,6 +12,7 @@ use crate::auth::authenticator::AuthResult;
 use crate::cleanup::CleanupEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
+use crate::context::loader::LoadPermit;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
@@ -81,6 +82,8 @@ pub(crate) enum EventKind {
     Order(OrderEvent),
     Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),
+    /// A load has returned this event. The permit is held until the event has been handled.
+    Loaded(Box<BrokerEvent>, LoadPermit),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
     /// The subjects of a publish's condition were looked up, so it can be submitted again.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use meta::Catalog;
 use protocol::Retention;
-use storage::{Bounds, Engine, LogId, Op, Reference, WriteMode};
+use storage::{Bounds, LogId, Op, Reference, WriteMode};
 
 use self::scan::UnpinScanner;
 use crate::context::Context;
@@ -118,7 +118,6 @@ impl PinLimiter {
     }
 
     fn due_limits(&mut self, cx: &impl Context, catalog: &Catalog) -> BTreeMap<LogId, PinLimit> {
-        let engine = cx.engine();
         let from = self.last_stream.take();
         let mut upto = None;
         let mut limits = BTreeMap::new();
@@ -132,7 +131,7 @@ impl PinLimiter {
             for log in stream.logs.iter().map(|log| LogId(*log)) {
                 looked_at += 1;
                 let history = self.history.entry(log).or_default();
-                let Some(limit) = PinLimit::of(engine, log, &stream.retention, history) else {
+                let Some(limit) = PinLimit::of(cx, log, &stream.retention, history) else {
                     self.forget_log(log);
                     continue;
                 };
@@ -366,11 +365,12 @@ struct PinLimit {
 
 impl PinLimit {
     fn of(
-        engine: &dyn Engine,
+        cx: &impl Context,
         log: LogId,
         retention: &Retention,
         history: &mut StartOffsetHistory,
     ) -> Option<Self> {
+        let engine = cx.engine();
         let bounds = engine.bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
         let Bounds { first, pinned_bytes, .. } = bounds;
         let now_ms = engine.clock_ms();
@@ -379,8 +379,8 @@ impl PinLimit {
         // Records appended this long ago have exceeded the age limit, even if no sample shows it
         // because the server restarted.
         if let Some(max_age) = max_age(retention) {
-            let oldest = now_ms.saturating_sub_unsigned(max_age.saturating_add(age_ms));
-            aged = aged.max(engine.appended_since(log, oldest).unwrap_or(0).min(first));
+            let old = cx.loader().older_than(log, max_age.saturating_add(age_ms));
+            aged = aged.max(old.min(first));
         }
         let (aged, scan_below) =
             if retention.max_pinned_age_ms.is_some() { (aged, 0) } else { (0, aged) };
@@ -411,9 +411,11 @@ impl PinLimit {
     }
 }
 
-/// Completions of the writes of an unpin scan.
+/// Completions of the reads and writes of an unpin scan.
 #[derive(Debug)]
 pub(crate) enum PinEvent {
+    /// A step has examined the next records.
+    Scanned(Box<scan::UnpinScan>, scan::ScanStep),
     /// The write of a scan step has completed. The scan continues if `resume` is set.
     Unpinned { log: LogId, resume: bool },
 }

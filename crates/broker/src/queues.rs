@@ -20,6 +20,7 @@ pub(crate) mod delayed;
 pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
+mod load;
 pub(crate) mod shutdown;
 
 use std::collections::BTreeMap;
@@ -40,11 +41,13 @@ use self::consumers::QueueConsumers;
 use self::dead_letters::DeadLetterBuffer;
 use self::delayed::{PageOutBatch, PageOutWrite, PagedDelays};
 use self::entry::QueueEntry;
+use self::load::QueueLoads;
 use crate::auth::creators::Creator;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::TimerId;
 use crate::routing::balance::BalanceStrategy;
 use crate::routing::groups::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
+use crate::streams::single_records::LoadedRecords;
 
 /// Maximum number of messages over all queues.
 const ENTRIES_MAX: usize = 100_000_000;
@@ -195,6 +198,7 @@ pub(crate) struct Queues {
     client_bytes: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
+    loads: QueueLoads,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
     /// Unacknowledged deliveries that are reserved for the next connection of a session.
@@ -457,6 +461,12 @@ pub(crate) enum QueueEvent {
     Dispatch(QueueId),
     /// A message has entered an empty queue, and a consumer on this worker is ready for it.
     DispatchNew(QueueId),
+    /// A load has read the next messages of the queue.
+    Loaded(QueueId, LoadedRecords),
+    /// This worker repeats its pull requests that have waited for a load of the queue.
+    ResumePulls(QueueId),
+    /// A load has read the messages of dead letters.
+    DeadLettersLoaded(LoadedRecords),
     /// This worker has dead letters to publish.
     PublishDeadLetters,
     /// The write that pages out delayed entries has completed.

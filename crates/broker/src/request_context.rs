@@ -8,12 +8,13 @@ use meta::Catalog;
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Message, Now, Reply, RequestId};
 use security::{Action, Identity, Permissions};
-use storage::{Committed, Engine, LogId, Op, SubmitError, WriteMode};
+use storage::{Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
 use crate::context::batch_cache::BatchCache;
+use crate::context::loader::Loader;
 use crate::context::metrics::Counters;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
@@ -39,6 +40,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) reply_target: Option<ReplyTarget>,
     pub(crate) deferred: DeferredWork,
     pub(crate) work: WorkBudget,
+    _scope: NonBlocking,
 }
 
 impl<'a> RequestContext<'a> {
@@ -58,6 +60,7 @@ impl<'a> RequestContext<'a> {
             reply_target: None,
             deferred: DeferredWork::default(),
             work: WorkBudget::default(),
+            _scope: NonBlocking::enter(),
         }
     }
 }
@@ -148,15 +151,6 @@ impl RequestContext<'_> {
             .is_none_or(|permissions| can_access_stream(catalog, permissions, action, name))
     }
 
-    /// Runs a read that can take long, and handles its event on this worker.
-    pub(crate) fn load_event(
-        &self,
-        _bytes: usize,
-        read: impl FnOnce(&dyn Engine, &BatchCache) -> EventKind + Send + 'static,
-    ) {
-        self.shared.post(self.worker, read(self.engine(), self.batches()));
-    }
-
     /// Replies with the result of a read that can take long. The reply has about `bytes` bytes.
     pub(crate) fn load_reply(
         &mut self,
@@ -164,10 +158,24 @@ impl RequestContext<'_> {
         bytes: usize,
         read: impl FnOnce(&dyn Engine, &BatchCache) -> Reply + Send + 'static,
     ) {
-        self.load_event(bytes, move |engine, batches| EventKind::Reply {
+        self.load_for(reply_to, bytes, move |engine, batches| EventKind::Reply {
             reply_to,
             reply: read(engine, batches),
         });
+    }
+
+    /// Starts the load of a request, or rejects the request if too many loads are waiting.
+    pub(crate) fn load_for<E: Into<EventKind>>(
+        &mut self,
+        reply_to: ReplyTo,
+        bytes: usize,
+        read: impl FnOnce(&dyn Engine, &BatchCache) -> E + Send + 'static,
+    ) {
+        if self.shared.loader.is_full() {
+            self.reject(reply_to, protocol::RequestError::StorageUnavailable);
+        } else {
+            self.load(bytes, read);
+        }
     }
 
     /// Replies once `ops` are durable, or immediately if there are none.
@@ -199,6 +207,10 @@ impl Context for RequestContext<'_> {
 
     fn engine(&self) -> &dyn Engine {
         &*self.shared.engine
+    }
+
+    fn loader(&self) -> &Arc<Loader> {
+        &self.shared.loader
     }
 
     fn batches(&self) -> &BatchCache {
@@ -234,6 +246,18 @@ impl Context for RequestContext<'_> {
 impl<E: Into<EventKind>> EventContext<E> for RequestContext<'_> {
     fn post(&self, worker: u16, event: E) {
         self.shared.post(worker, event);
+    }
+
+    fn load(
+        &self,
+        bytes: usize,
+        read: impl FnOnce(&dyn Engine, &BatchCache) -> E + Send + 'static,
+    ) {
+        let (events, worker) = (self.shared.events.clone(), self.worker);
+        self.shared.loader.submit(bytes, move |engine, batches, permit| {
+            let event = Box::new(BrokerEvent(read(engine, batches).into()));
+            events.post(worker, BrokerEvent(EventKind::Loaded(event, permit)));
+        });
     }
 
     fn submit(

@@ -48,6 +48,7 @@ use crate::context::tables::session_cursor_name;
 use crate::context::timers::add_ms;
 use crate::routing::router::matched;
 use crate::streams::commits::CommitOffsets;
+use crate::streams::single_records::LoadedRecords;
 use crate::will::{DueWill, SessionWill};
 
 /// Maximum number of sessions whose cursors one flush writes.
@@ -203,6 +204,9 @@ pub(crate) struct Sessions {
     unflushed: Vec<SessionId>,
     /// The sessions that cannot catch up until a broadcast is finished.
     parked: HashSet<SessionId>,
+    /// The sessions whose catch-up waits for a load, or for the retry of a failed one.
+    loading: HashSet<SessionId>,
+    failed_loads: Vec<SessionId>,
     offline: OfflineSessions,
     /// The number of cursor flushes so far.
     flushes: u64,
@@ -502,6 +506,15 @@ pub(crate) enum SessionEvent {
     Stored { reply_to: ReplyTo, attached: Box<SessionAttached>, session: SessionId },
     /// The reply to an attach can be sent, followed by the waiting messages.
     Attached { reply_to: ReplyTo, attached: Box<SessionAttached>, session: SessionId },
+    /// The messages of the queue deliveries that are reserved for an attaching session were read.
+    HeldLoaded {
+        reply_to: ReplyTo,
+        attached: Box<SessionAttached>,
+        session: SessionId,
+        loaded: LoadedRecords,
+    },
+    /// A load has read the next records of a lagging session.
+    CatchUpLoaded(Box<(catch_up::CatchUpRead, Result<catch_up::CatchUpBatch, storage::ReadError>)>),
     /// A session generation has ended and has no more writes in flight.
     GenerationEnded(SessionId),
     /// The session continues to deliver from its logs.

@@ -15,6 +15,7 @@ use crate::auth::authenticator::Authenticator;
 use crate::auth::authorizer::{AffectedConnections, Authorizer};
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
+use crate::context::loader::Loader;
 use crate::context::metrics::Counters;
 use crate::context::write_scope::{CrossScopeWrite, ScopeChecker};
 use crate::event::{BrokerEvent, EventKind, EventSender};
@@ -33,6 +34,7 @@ use crate::routing::target::TargetStream;
 pub(crate) struct SharedState {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) batches: Arc<BatchCache>,
+    pub(crate) loader: Arc<Loader>,
     pub(crate) events: Arc<dyn EventSender>,
     pub(crate) node: CurrentNode,
     pub(crate) router: SharedRouter,

@@ -11,17 +11,25 @@ pub(crate) mod reader;
 pub(crate) mod records;
 pub(crate) mod registry;
 pub(crate) mod retention;
+pub(crate) mod single_records;
 pub(crate) mod source;
 pub(crate) mod subject_reader;
 pub(crate) mod tail;
 pub(crate) mod views;
 pub(crate) mod write_rules;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use protocol::Message;
 use storage::LogId;
 
+use self::compaction::{CompactionRun, StepResult};
+use self::delayed_fetch::FetchResult;
+use self::offset_lookup::LoadedStep;
 use self::purge::PendingPurge;
-use self::tail::TailKey;
+use self::tail::{TailKey, TailRead};
+use crate::context::sink::ReplyTo;
 
 /// Events that continue work on streams.
 #[derive(Debug)]
@@ -36,6 +44,16 @@ pub(crate) enum StreamEvent {
     Compacted { log: LogId, written: bool },
     /// An offset lookup continues with its next step.
     ResumeOffsetLookup(u64),
+    /// A load has executed a step of the offset lookup with this id.
+    OffsetLookupLoaded(u64, Box<LoadedStep>),
+    /// A load has read the partitions of the delayed fetch with this id.
+    FetchLoaded(u64, FetchResult),
+    /// A load has read the next messages of a tail reader.
+    TailLoaded(TailKey, Box<TailRead>),
+    /// A load has read the first messages of a reread request.
+    RereadLoaded(ReplyTo, Vec<Arc<Message>>),
+    /// A load has executed a step of the running compaction.
+    CompactionLoaded(Box<CompactionRun>, Option<StepResult>),
     /// A purge continues with its next page.
     Purge(Box<PendingPurge>),
 }

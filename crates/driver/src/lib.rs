@@ -133,9 +133,11 @@ impl<C: Send + 'static> Driver<C> {
                 shared.clone(),
                 acceptor.take(),
             )?;
-            let thread = std::thread::Builder::new()
-                .name(format!("worker-{number}"))
-                .spawn(move || worker.run())?;
+            let thread =
+                std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
+                    let _scope = storage::NonBlocking::enter();
+                    worker.run();
+                })?;
             threads.push(thread);
         }
         Ok(Self { threads, mailboxes, shared })

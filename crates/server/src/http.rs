@@ -217,6 +217,7 @@ pub fn serve(
     let handle = runtime.handle().clone();
     let router = router(status.clone());
     std::thread::Builder::new().name("http".to_owned()).spawn(move || {
+        let _scope = storage::NonBlocking::enter();
         runtime.block_on(async move {
             let mut tasks = tokio::task::JoinSet::new();
             for listener in listeners {

@@ -14,8 +14,8 @@ use model::subject::Subject;
 use storage::state::query::Search;
 use storage::{
     Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health,
-    IndexMemory, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    SubjectSpan, Table, WriteBatch,
+    IndexMemory, LoadTask, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
+    StoredBatch, SubjectSpan, Table, WriteBatch,
 };
 
 use crate::fs::vfs::{Lock, Vfs};
@@ -24,6 +24,7 @@ use crate::metrics::{MetricsSnapshot, QueueStats};
 use crate::open::{OpenError, OpenedDir, open};
 use crate::options::Options;
 use crate::read_state::ReadState;
+use crate::reader_pool::ReaderPool;
 use crate::stats;
 use crate::status::WriterStatus;
 use crate::wal::pool::SegmentPool;
@@ -44,6 +45,7 @@ pub struct JournalEngine {
     status: Arc<WriterStatus>,
     pool: Arc<SegmentPool>,
     writer: WriterMode,
+    readers: Arc<ReaderPool>,
     vfs: Arc<dyn Vfs>,
     _lock: Box<dyn Lock>,
 }
@@ -90,7 +92,7 @@ impl JournalEngine {
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
-        Ok(Self { read_state, status, pool, writer, vfs, _lock: lock })
+        Ok(Self { read_state, status, pool, writer, readers: Arc::default(), vfs, _lock: lock })
     }
 
     /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
@@ -103,7 +105,7 @@ impl JournalEngine {
         let OpenedDir { writer, read_state, maintenance, lock } = open(vfs.clone(), &options)?;
         let (status, pool) = (writer.status(), writer.pool());
         let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
-        Ok(Self { read_state, status, pool, writer, vfs, _lock: lock })
+        Ok(Self { read_state, status, pool, writer, readers: Arc::default(), vfs, _lock: lock })
     }
 
     /// Quarantines a damaged data file that no read has found yet. Maintenance then rewrites it.
@@ -227,6 +229,13 @@ impl Engine for JournalEngine {
         }
     }
 
+    fn load(&self, task: LoadTask) {
+        match &self.writer {
+            WriterMode::Thread { .. } => self.readers.submit(task),
+            WriterMode::Inline(..) => storage::allow_blocking(task),
+        }
+    }
+
     fn read(
         &self,
         log: LogId,
@@ -344,6 +353,7 @@ impl Engine for JournalEngine {
         let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
         all.extend(self.read_state.fault_metrics());
+        all.extend(self.readers.metrics());
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,

@@ -18,6 +18,7 @@
 //!  wal             segments, recovery and the pool of free segments
 //!  files           data files and state tables
 //!  format          encoding of groups, frames, entries and rows
+//!  reader_pool     the threads that read for callers that must not block
 //!  fs              the file system interface and a simulated disk
 //! ```
 //!
@@ -39,6 +40,7 @@ mod options;
 mod quarantine;
 pub mod random;
 mod read_state;
+mod reader_pool;
 mod repair;
 mod stats;
 mod status;

@@ -202,9 +202,10 @@ impl ReadState {
         }
     }
 
-    /// Returns a reader of a log that quarantines and skips damage.
+    /// Returns a reader of a log that quarantines and skips damage. On a thread that must not
+    /// block, it reports damage as not resident, so that a blocking read examines it.
     pub(crate) fn reader(&self, log: LogId) -> LogReader<'_> {
-        LogReader::new(self, Some(log))
+        LogReader::new(self, storage::may_block().then_some(log))
     }
 
     /// Returns a reader that fails on damaged records.

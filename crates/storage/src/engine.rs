@@ -6,6 +6,10 @@
 //!
 //! A record that retention or a delete has removed is *expired*. It stays *pinned*, and readable
 //! with [`ReadLimits::include_pinned`], while a queue references it or a cursor has not passed it.
+//!
+//! A query that returns a [`ReadError`] can wait for the disk. Inside a
+//! [`NonBlocking`](crate::NonBlocking) scope it fails with [`ReadError::NotResident`] instead, and
+//! the caller repeats it in a task of [`Engine::load`]. All other methods answer from memory.
 //! See `docs/internals/storage.md`.
 
 use std::fmt;
@@ -390,6 +394,10 @@ pub enum ReadError {
     /// do not cause this error: they are skipped and reported by [`Engine::damage`].
     #[error("failed to read records: {0}")]
     Unreadable(String),
+    /// The query needs data that is not in memory, and the thread is inside a
+    /// [`NonBlocking`](crate::NonBlocking) scope. This says nothing about the existence of records.
+    #[error("the records are not in memory")]
+    NotResident,
 }
 
 /// The options of a read.
@@ -481,6 +489,9 @@ pub struct Reference {
 /// Called exactly once when a write is committed or rejected, on an engine thread or on the
 /// caller's thread. It must not block or call the engine.
 pub type CommitCallback = Box<dyn FnOnce(Result<Committed, SubmitError>) + Send>;
+
+/// Work that reads from the engine and can wait for the disk.
+pub type LoadTask = Box<dyn FnOnce() + Send>;
 
 /// The estimated memory of a tenant's part of an engine's index, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -620,8 +631,15 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Submits a write. The callback receives the result.
     fn submit(&self, write: WriteBatch, done: CommitCallback);
 
+    /// Runs a task on a thread whose queries can block, so that they do not fail with
+    /// [`ReadError::NotResident`]. The caller limits the number of its tasks. An engine without
+    /// threads runs the task before this method returns.
+    fn load(&self, task: LoadTask) {
+        crate::blocking::allow_blocking(task);
+    }
+
     /// Reads the committed batches of `log`, starting with the one that contains `from`. Returns an
-    /// empty list at the log end.
+    /// empty list at the log end. The list ends early before a batch that is not resident.
     ///
     /// # Errors
     ///

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! engine   the Engine trait: atomic writes, reads and searches
+//! blocking whether the current thread may wait for the disk
 //! ranges   sets of offsets as lists of ranges
 //! format   record batch v2 (batch), its codecs (compression) and the encoding of records (record)
 //! state    the index, write planner and query code that engines share
@@ -15,6 +16,7 @@
 //!
 //! This crate performs no file I/O. The disk engine is the `storage-journal` crate.
 
+mod blocking;
 mod conditions;
 pub mod engine;
 mod format;
@@ -25,6 +27,7 @@ pub mod state;
 pub mod suite;
 mod tenant;
 
+pub use blocking::{NonBlocking, allow_blocking, may_block};
 pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 pub use engine::*;
 pub use format::{batch, compression, record};

@@ -18,8 +18,8 @@ use model::subject::Subject;
 
 use crate::engine::{
     Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, IndexMemory,
-    LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan,
-    SubmitError, Table, WriteBatch,
+    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use crate::namespace::{LOG_BITS, ROWS};
 
@@ -152,6 +152,10 @@ impl Engine for TenantEngine {
             WriteBatch { ops, mode },
             Box::new(|result| callback(to_tenant_result(result))),
         );
+    }
+
+    fn load(&self, task: LoadTask) {
+        self.engine.load(task);
     }
 
     fn read(

@@ -94,7 +94,7 @@ impl BrokerHandle {
             Request::ListOffset(stream, partition, position) => {
                 return self.list_offset(cx, reply_to, &stream, partition, position);
             }
-            Request::Reread(reread) => return self.reread(cx, reply_to, &reread),
+            Request::Reread(reread) => return self.reread(cx, reply_to, reread),
             request @ (Request::AttachSession(_) | Request::DetachSession(_)) => {
                 self.attach_or_detach(cx, reply_to, request);
             }
@@ -139,6 +139,7 @@ impl BrokerHandle {
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let cx = &mut cx;
         match event.0 {
+            EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Published(pending) => self.on_log_commit(cx, LogCommit::Publish(pending)),
             EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
@@ -179,25 +180,12 @@ impl BrokerHandle {
             EventKind::Stream(event) => self.on_stream_event(cx, event),
             EventKind::Queue(event) => broker.lock().on_queue_event(cx, event),
             EventKind::Session(event) => broker.lock().on_session_event(cx, event),
-            EventKind::Consumer(ConsumerEvent::Dispatch(id)) => {
-                let state = &mut *broker.lock();
-                state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
-            }
-            EventKind::Consumer(ConsumerEvent::DeadLetter(id)) => self.dead_letter_record(cx, id),
+            EventKind::Consumer(event) => self.on_consumer_event(cx, event),
             EventKind::Retained(RetainedEvent::Deliver(conn)) => {
                 broker.lock().resume_retained(cx, conn)
             }
             EventKind::Coordinator(event) => event.send_replies(cx),
-            EventKind::Pin(event) => {
-                let state = &mut *broker.lock();
-                state.pins.on_event(
-                    cx,
-                    &mut state.timers,
-                    &state.commits,
-                    &mut state.sessions,
-                    event,
-                );
-            }
+            EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
             EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {
                 let state = &mut *broker.lock();
                 state.deadlines.on_written(cx, &mut state.timers, &stored, failed);
@@ -340,6 +328,23 @@ impl BrokerHandle {
         }
     }
 
+    fn on_consumer_event(&mut self, cx: &mut RequestContext<'_>, event: ConsumerEvent) {
+        match event {
+            ConsumerEvent::Dispatch(id) => {
+                let state = &mut *self.broker.lock();
+                state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
+            }
+            ConsumerEvent::DeadLetter(id) => self.dead_letter_record(cx, id),
+            ConsumerEvent::Loaded(id, loaded) => {
+                let state = &mut *self.broker.lock();
+                state.consumers.on_loaded(cx, &mut state.timers, &state.connections, id, *loaded);
+            }
+            ConsumerEvent::StartLoaded(reply_to, open, start) => {
+                self.broker.lock().on_cursor_start_loaded(cx, reply_to, *open, start);
+            }
+        }
+    }
+
     fn on_stream_event(&mut self, cx: &mut RequestContext<'_>, event: StreamEvent) {
         match event {
             StreamEvent::Promoted(stream) => self.broker.lock().redirect_tail_readers(cx, &stream),
@@ -352,6 +357,16 @@ impl BrokerHandle {
                 state.compactor.on_written(cx, &mut state.timers, log, written);
             }
             StreamEvent::ResumeOffsetLookup(lookup) => self.resume_offset_lookup(cx, lookup),
+            StreamEvent::OffsetLookupLoaded(id, step) => self.on_lookup_loaded(cx, id, *step),
+            StreamEvent::FetchLoaded(id, result) => self.on_fetch_loaded(cx, id, result),
+            StreamEvent::TailLoaded(key, read) => self.on_tail_loaded(cx, key, *read),
+            StreamEvent::RereadLoaded(reply_to, messages) => {
+                self.finish_reread(cx, reply_to, &messages)
+            }
+            StreamEvent::CompactionLoaded(run, result) => {
+                let state = &mut *self.broker.lock();
+                state.compactor.end_step(cx, &mut state.timers, run, result);
+            }
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
         }
     }
@@ -455,6 +470,16 @@ impl BrokerState {
             QueueEvent::DispatchNew(id) => {
                 self.queues.dispatch_new(cx, &mut self.timers, &self.connections, id)
             }
+            QueueEvent::Loaded(id, loaded) => {
+                if self.queues.on_loaded(cx, &mut self.timers, id, &loaded) {
+                    self.resume_pulls(cx, id);
+                    self.queues.after_requeue(cx, &mut self.timers, &self.connections, id);
+                }
+            }
+            QueueEvent::ResumePulls(id) => self.resume_pulls(cx, id),
+            QueueEvent::DeadLettersLoaded(loaded) => {
+                self.queues.on_dead_letters_loaded(cx, &mut self.timers, &loaded)
+            }
             QueueEvent::PublishDeadLetters => cx.deferred.dead_letters = true,
             QueueEvent::PagedOut(write) => {
                 let stored = self.queues.page_out(*write);
@@ -478,6 +503,11 @@ impl BrokerState {
             SessionEvent::Attached { reply_to, attached, session } => {
                 self.on_session_attached(cx, session, reply_to, attached)
             }
+            SessionEvent::HeldLoaded { reply_to, attached, session, loaded } => {
+                self.queues.supply_held(session, &loaded);
+                self.finish_attach(cx, session, reply_to, attached);
+            }
+            SessionEvent::CatchUpLoaded(read) => self.on_catch_up_loaded(cx, *read),
             SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
             SessionEvent::Resume(id) => self.sessions.resume(cx, &self.connections, id),
             SessionEvent::Flush { session, log, worker } => {

@@ -11,15 +11,16 @@ use model::record::DeadLetterReason;
 use protocol::{DeadLetter, Message};
 use storage::Op;
 
+use super::load::ConsumerRead;
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumer, SharedConsumers};
 use crate::context::ids::ConsumerId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::bindings::destination_exists;
-use crate::streams::reader::{LoadResult, load_at};
+use crate::streams::single_records::LoadResult;
 
-/// Delay before a failed read or write is retried.
+/// Delay before a failed write is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A record whose dead-letter write is in flight.
@@ -66,7 +67,7 @@ impl SharedConsumers {
     /// Loads the next record that a shared consumer must dead-letter.
     pub(crate) fn next_dead_record(
         &mut self,
-        cx: &impl Context,
+        cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         catalog: &Catalog,
         id: ConsumerId,
@@ -76,11 +77,11 @@ impl SharedConsumers {
                 self.map.get_mut(&id).filter(|consumer| !consumer.dead_letter_in_flight)?;
             let (offset, reason) = consumer.dead_letters.pop_front()?;
             let to = consumer.policy.dead_letter.clone()?;
-            let message = match load_at(cx, consumer.log, offset, false) {
+            let message = match consumer.record_at(cx, offset) {
                 LoadResult::Found(message, _) => message,
-                LoadResult::Unreadable => {
+                LoadResult::NotResident => {
                     consumer.dead_letters.push_front((offset, reason));
-                    timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer(id));
+                    consumer.start_load(cx, id, ConsumerRead::Record(offset));
                     return None;
                 }
                 LoadResult::Missing => {

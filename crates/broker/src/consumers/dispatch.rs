@@ -6,29 +6,27 @@ use protocol::{
     CloseCursor, ConnId, Delivery, DeliveryTag, Matched, Notice, PullCursor, Reply, RequestError,
     Settlement,
 };
-use storage::{LogId, Op, ReadError, ReadLimits};
+use storage::{LogId, Op, ReadError};
 
+use super::load::{ConsumerRead, read_ahead};
 use super::{
     ConsumerEvent, ConsumerMember, ConsumerTimer, READ_AHEAD_BYTES, SharedConsumer,
     SharedConsumers, consumer_cursor_name,
 };
 use crate::connections::ConnectionStates;
-use crate::context::batch_cache::StepLimits;
+use crate::context::batch_cache::Decoded;
 use crate::context::ids::ConsumerId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
-use crate::streams::reader::{LoadResult, load_at};
+use crate::streams::single_records::LoadResult;
 
 /// Maximum number of records that one consumer delivers per event-loop iteration.
 const DISPATCH_MAX: usize = 256;
-/// Bytes per log read, and the maximum number of reads per search.
-const READ_BYTES: usize = 256 * 1024;
+/// Maximum number of reads per search.
 const READS_MAX: usize = 8;
-/// Delay before an unreadable log is read again.
-const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
@@ -39,8 +37,8 @@ enum NextRecord {
     Nothing,
     /// The read limit was reached without a match. The search continues in a later iteration.
     Yield,
-    /// The log cannot be read at present.
-    Unreadable,
+    /// The data must be loaded.
+    NotResident(ConsumerRead),
 }
 
 impl SharedConsumers {
@@ -273,8 +271,8 @@ impl SharedConsumers {
                 NextRecord::Record(offset, message) => (offset, message),
                 NextRecord::Nothing => return self.arm_timer(cx, timers, id),
                 NextRecord::Yield => break,
-                NextRecord::Unreadable => {
-                    timers.schedule(cx, cx.now().instant + READ_RETRY_INTERVAL, ConsumerTimer(id));
+                NextRecord::NotResident(read) => {
+                    consumer.start_load(cx, id, read);
                     return self.arm_timer(cx, timers, id);
                 }
             };
@@ -390,10 +388,12 @@ impl SharedConsumer {
     /// Returns the next record to deliver. Redeliveries come before new records.
     fn next_record(&mut self, cx: &impl Context) -> NextRecord {
         while let Some(offset) = self.acks.next_redeliverable() {
-            match load_at(cx, self.log, offset, false) {
+            match self.record_at(cx, offset) {
                 LoadResult::Found(message, _) => return NextRecord::Record(offset, message),
                 LoadResult::Missing => self.acks.complete(offset),
-                LoadResult::Unreadable => return NextRecord::Unreadable,
+                LoadResult::NotResident => {
+                    return NextRecord::NotResident(ConsumerRead::Record(offset));
+                }
             }
         }
         if self.acks.pending() >= self.policy.max_pending as usize {
@@ -411,28 +411,31 @@ impl SharedConsumer {
             match self.fill_read_ahead(cx) {
                 Ok(true) => {}
                 Ok(false) => return NextRecord::Nothing,
-                Err(()) => return NextRecord::Unreadable,
+                Err(read) => return NextRecord::NotResident(read),
             }
         }
         NextRecord::Yield
     }
 
     /// Reads more of the log into the read-ahead buffer. Returns `false` at the end of the log.
-    fn fill_read_ahead(&mut self, cx: &impl Context) -> Result<bool, ()> {
+    fn fill_read_ahead(&mut self, cx: &impl Context) -> Result<bool, ConsumerRead> {
         let from = self.acks.next();
-        let limits = ReadLimits { max_bytes: READ_BYTES, include_pinned: false };
-        let batches = match cx.engine().read(self.log, from, limits) {
-            Ok(batches) => batches,
+        match read_ahead(cx.engine(), cx.batches(), self.log, from) {
+            Ok(step) => Ok(self.add_read_ahead(cx, step)),
             Err(ReadError::OutOfRange { first, .. }) if first > from => {
                 self.acks.trim(first);
                 self.read_to = first;
-                return Ok(true);
+                Ok(true)
             }
-            Err(ReadError::OutOfRange { .. } | ReadError::NoLog) => return Ok(false),
-            Err(ReadError::Unreadable(_)) => return Err(()),
-        };
-        let limits = StepLimits { records: usize::MAX, bytes: READ_BYTES };
-        let step = cx.batches().decode(&batches, from, limits);
+            Err(ReadError::OutOfRange { .. } | ReadError::NoLog) => Ok(false),
+            Err(ReadError::NotResident | ReadError::Unreadable(_)) => {
+                Err(ConsumerRead::Ahead(from))
+            }
+        }
+    }
+
+    /// Adds the matching records of a read to the buffer. Returns `false` at the end of the log.
+    pub(super) fn add_read_ahead(&mut self, cx: &impl Context, step: Decoded) -> bool {
         for (offset, message) in step.messages {
             let wanted = match (&self.policy.filter, message.subject()) {
                 (None, _) => true,
@@ -445,7 +448,7 @@ impl SharedConsumer {
             }
         }
         self.read_to = self.read_to.max(step.next.unwrap_or(0));
-        Ok(!batches.is_empty())
+        step.next.is_some()
     }
 
     /// Stops delivering a record. It is dead-lettered, or acknowledged if there is no dead-letter

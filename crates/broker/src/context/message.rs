@@ -56,16 +56,3 @@ pub(super) fn message_of(
     let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, trusted);
     Some(Arc::new(Message::new(address, record, None)))
 }
-
-/// Decodes all messages of a batch with offsets from `from` on. An undecodable batch yields none.
-/// Readers that deliver to clients use [`BatchCache`](super::batch_cache::BatchCache) instead.
-pub(crate) fn messages_of_batch(stored: &StoredBatch, from: u64) -> Vec<(u64, Arc<Message>)> {
-    let trusted = batch::is_broker_built(&stored.bytes);
-    let Ok(records) = batch::records(&stored.bytes) else { return Vec::new() };
-    records
-        .iter()
-        .enumerate()
-        .filter(|(_, view)| view.offset >= from)
-        .filter_map(|(index, view)| Some((view.offset, message_of(stored, index, view, trusted)?)))
-        .collect()
-}

@@ -16,18 +16,21 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
 use model::record::{DeliveryGuarantee, Exchange};
 use model::subject::Subject;
 use protocol::Message;
-use storage::{LogId, Op, ReadLimits, StoredBatch, SubmitError, WriteMode, ranges};
+use storage::batch::BatchHeader;
+use storage::{
+    Engine, LogId, Op, ReadError, ReadLimits, StoredBatch, SubmitError, WriteMode, ranges,
+};
 
 use super::{PinEvent, PinLimit, PinLimiter, PinTimer};
+use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
-use crate::context::message::{matched_in, messages_of_batch};
+use crate::context::message::matched_in;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::router::SharedRouter;
@@ -36,7 +39,9 @@ use crate::sessions::cursor::SessionCursor;
 use crate::streams::commits::CommitOffsets;
 
 /// Bytes read per step.
-const STEP_BYTES: usize = 256 << 10;
+pub(crate) const STEP_BYTES: usize = 256 << 10;
+/// Limits of the records that one step decodes, because one batch can be much larger than a step.
+const DECODE_LIMITS: StepLimits = StepLimits { records: 8_192, bytes: 8 * STEP_BYTES };
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause between two steps when the backlog is much larger than the scan threshold.
@@ -192,21 +197,27 @@ pub(crate) struct UnpinScan {
 }
 
 impl UnpinScan {
-    /// Examines the next records and returns the offset ranges that no session needs. Returns
-    /// `None` if the log cannot be read.
-    fn step(&mut self, cx: &impl Context, router: &SharedRouter) -> Option<Vec<Range<u64>>> {
+    /// Examines the next records and returns the offset ranges that no session needs. A step that
+    /// fails can be repeated.
+    fn step(
+        &mut self,
+        engine: &dyn Engine,
+        cache: &BatchCache,
+        router: &SharedRouter,
+    ) -> Result<Vec<Range<u64>>, ReadError> {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
-        let batches = cx.engine().read(self.log, self.at, limits).ok()?;
+        let batches = engine.read(self.log, self.at, limits)?;
         let from = self.at;
+        let step = cache.decode(&batches, from, DECODE_LIMITS);
         self.looked_at = 0;
-        self.at = batches.last().map_or(self.upper, |batch| batch.last + 1).min(self.upper);
+        self.at = step.next.unwrap_or(self.upper).min(self.upper);
         let mut needed = Vec::new();
-        for (offset, message, bytes) in batches.iter().flat_map(with_bytes) {
+        for (offset, message) in step.messages {
             if offset >= self.at || self.looked_at > STEP_SESSIONS {
                 self.at = offset.min(self.at);
                 break;
             }
-            if offset >= from && self.is_needed(router, (offset, bytes), &message) {
+            if self.is_needed(router, (offset, record_bytes(&batches, offset)), &message) {
                 needed.push(offset);
             }
         }
@@ -215,7 +226,7 @@ impl UnpinScan {
             self.largest = self.needed.drain().collect();
             self.largest.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
         }
-        Some(ranges::gaps(&(from..self.at), &ranges::of(needed)))
+        Ok(ranges::gaps(&(from..self.at), &ranges::of(needed)))
     }
 
     fn is_needed(
@@ -286,9 +297,14 @@ impl UnpinScan {
     }
 
     /// Runs one step. This reads the log, so the caller must not hold the state lock.
-    pub(crate) fn advance(&mut self, cx: &impl Context, router: &SharedRouter) -> ScanStep {
+    pub(crate) fn advance(
+        &mut self,
+        engine: &dyn Engine,
+        cache: &BatchCache,
+        router: &SharedRouter,
+    ) -> ScanStep {
         let from = self.at;
-        ScanStep { from, unmatched: self.step(cx, router) }
+        ScanStep { from, unmatched: self.step(engine, cache, router) }
     }
 }
 
@@ -351,11 +367,19 @@ struct PinnedBySession {
 }
 
 /// The result of one step of a scan.
+#[derive(Debug)]
 pub(crate) struct ScanStep {
     /// The first offset that the step examined.
     from: u64,
-    /// Offsets that no session needs, or `None` if the log could not be read.
-    unmatched: Option<Vec<Range<u64>>>,
+    /// Offsets that no session needs.
+    unmatched: Result<Vec<Range<u64>>, ReadError>,
+}
+
+impl ScanStep {
+    /// Returns `true` if the step must be repeated in a load.
+    pub(crate) fn needs_load(&self) -> bool {
+        self.unmatched == Err(ReadError::NotResident)
+    }
 }
 
 impl PinLimiter {
@@ -496,7 +520,7 @@ impl PinLimiter {
     }
 
     /// Returns a scan after a step, and unpins the records that the step found to be unneeded.
-    pub(crate) fn end_scan_step(
+    fn end_scan_step(
         &mut self,
         cx: &impl EventContext<PinEvent>,
         timers: &mut Timers<impl From<PinTimer>>,
@@ -506,7 +530,7 @@ impl PinLimiter {
         step: ScanStep,
     ) {
         let (scanner, log) = (&mut self.scanner, scan.log);
-        let Some(unmatched) = step.unmatched else {
+        let Ok(unmatched) = step.unmatched else {
             // The log is gone, or is scanned again after the same amount of records has expired.
             return scanner.end(log, cx.engine().bounds(log).map(|_| scan.result()));
         };
@@ -524,16 +548,19 @@ impl PinLimiter {
         });
     }
 
-    /// Continues the scan after the write of a step, or abandons it.
+    /// Continues the scan after the read or the write of a step, or abandons it.
     pub(crate) fn on_event(
         &mut self,
-        cx: &impl Context,
+        cx: &impl EventContext<PinEvent>,
         timers: &mut Timers<impl From<PinTimer>>,
         commits: &CommitOffsets,
         sessions: &mut Sessions,
         event: PinEvent,
     ) {
         match event {
+            PinEvent::Scanned(scan, step) => {
+                self.end_scan_step(cx, timers, commits, sessions, scan, step)
+            }
             PinEvent::Unpinned { resume: true, .. } => {
                 self.continue_scan(cx, timers, commits, sessions)
             }
@@ -542,11 +569,13 @@ impl PinLimiter {
     }
 }
 
-/// Returns the messages of a batch, each with its offset and an equal share of the batch's size.
-fn with_bytes(stored: &StoredBatch) -> impl Iterator<Item = (u64, Arc<Message>, u64)> {
-    let messages = messages_of_batch(stored, stored.base);
-    let bytes = (stored.bytes.len() / messages.len().max(1)) as u64;
-    messages.into_iter().map(move |(offset, message)| (offset, message, bytes))
+/// Returns the size of the record at `offset` as an equal share of the size of its batch.
+fn record_bytes(batches: &[StoredBatch], offset: u64) -> u64 {
+    let stored = batches.get(batches.partition_point(|stored| stored.last < offset));
+    stored.map_or(0, |stored| {
+        let count = BatchHeader::decode(&stored.bytes).map_or(1, |header| header.count.max(1));
+        stored.bytes.len() as u64 / u64::from(count)
+    })
 }
 
 /// Returns a session's ack floor in a log.

@@ -17,6 +17,7 @@ use storage::{LogId, RefState};
 use super::entry::QueueEntry;
 use crate::context::message::detached;
 use crate::routing::balance::BalanceKey;
+use crate::streams::single_records::{LoadedRecords, RecordId};
 
 /// Maximum bytes of stored messages that a queue also caches in memory.
 const RESIDENT_BYTES: usize = 1 << 20;
@@ -272,6 +273,22 @@ impl Backlog {
             self.put_back(entry);
         }
         woken
+    }
+
+    /// Returns the records of the next `limit` messages that are not in memory.
+    pub(super) fn unloaded(&self, limit: usize) -> Vec<RecordId> {
+        let entries = self.levels().flat_map(|level| level.returned.values().chain(&level.ready));
+        entries.take(limit).filter_map(QueueEntry::unloaded).collect()
+    }
+
+    /// Caches the messages of a load in the next entries that reference them.
+    pub(super) fn supply(&mut self, loaded: &LoadedRecords) {
+        for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
+            for entry in level.upcoming().take(FILL_MAX).filter(|entry| entry.message().is_none()) {
+                entry.supply_from(loaded);
+                self.resident += entry.resident();
+            }
+        }
     }
 
     /// Caches the messages of a batch in the next entries that reference them.

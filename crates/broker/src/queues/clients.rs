@@ -148,6 +148,7 @@ impl Queues {
 
     /// Drops the state of a closed connection, whose consumers were removed before.
     pub(crate) fn remove_connection(&mut self, conn: ConnId) {
+        self.loads.remove_connection(conn);
         let windows = self.clients.0.remove(&conn).map_or(0, |client| client.windows.len());
         self.client_bytes = self.client_bytes.saturating_sub(windows * WINDOW_BYTES);
     }

@@ -15,7 +15,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::balance::{BalanceKey, BalanceStrategy};
-use crate::streams::reader::LoadResult;
+use crate::streams::single_records::LoadResult;
 
 /// Maximum number of consumers per connection.
 const CONSUMERS_MAX: usize = 65_536;
@@ -167,11 +167,12 @@ impl Queues {
         conn: ConnId,
         session: SessionId,
     ) {
-        for (tag, delivery_state) in self.held.remove(&session).unwrap_or_default() {
+        for (tag, mut delivery_state) in self.held.remove(&session).unwrap_or_default() {
             let LoadResult::Found(message, _) = load_entry(cx, &delivery_state.entry) else {
                 self.settle_one(cx, timers, delivery_state, Settlement::Requeue);
                 continue;
             };
+            delivery_state.entry.evict();
             let client = self.clients.entry(conn);
             let consumer =
                 client.consumers.iter().find(|(_, queue)| **queue == delivery_state.queue);

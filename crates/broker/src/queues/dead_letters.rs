@@ -19,6 +19,7 @@ use protocol::DeadLetter;
 use storage::SubmitError;
 
 use super::entry::{QueueEntry, load_entry};
+use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::Creator;
 use crate::context::ids::QueueId;
@@ -27,7 +28,7 @@ use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::bindings::destination_exists;
 use crate::routing::groups::is_shared_queue;
-use crate::streams::reader::LoadResult;
+use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
 
 /// Number of buffered dead letters at which queues pause expiring messages.
 const WAITING_MAX: usize = 4096;
@@ -73,6 +74,8 @@ pub(crate) struct DeadLetterBuffer {
     in_flight_bytes: usize,
     /// No dead letter is published before this time, because a write failed.
     paused_until: Option<Instant>,
+    /// The number of running loads. No dead letter is published meanwhile, which keeps their order.
+    loads: usize,
     /// The kept dead letters that no destination has accepted, by queue. No list is empty.
     unrouted: BTreeMap<QueueId, VecDeque<PendingDeadLetter>>,
     unrouted_count: usize,
@@ -115,7 +118,7 @@ impl DeadLetterBuffer {
     }
 
     fn take(&mut self, worker: u16, now: Instant) -> Option<PendingDeadLetter> {
-        let paused = self.paused_until.is_some_and(|until| now < until);
+        let paused = self.loads > 0 || self.paused_until.is_some_and(|until| now < until);
         if paused || self.in_flight >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES {
             return None;
         }
@@ -130,6 +133,27 @@ impl DeadLetterBuffer {
         let pending = self.of_worker(worker);
         pending.insert(dead.number, dead);
         pending.len()
+    }
+
+    fn load(&mut self, cx: &impl EventContext<QueueEvent>, wanted: Vec<RecordId>) {
+        self.loads += 1;
+        cx.load(LOAD_BYTES, move |engine, batches| {
+            QueueEvent::DeadLettersLoaded(LoadedRecords::read(engine, batches, &wanted, true))
+        });
+    }
+
+    /// Stops publishing dead letters for `wait`.
+    fn pause(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        wait: Duration,
+    ) {
+        let until = cx.now().instant + wait;
+        if self.paused_until.is_none_or(|paused| paused < until) {
+            self.paused_until = Some(until);
+            timers.schedule(cx, until, QueueTimer::RetryDeadLetters);
+        }
     }
 
     fn workers(&self) -> impl Iterator<Item = u16> {
@@ -188,11 +212,11 @@ impl Queues {
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
-        if auto_delete
-            && self.dead_letters.count < RESIDENT_MAX
-            && let LoadResult::Found(message, _) = load_entry(cx, &entry)
-        {
-            entry.cache(message);
+        if auto_delete && self.dead_letters.count < RESIDENT_MAX {
+            entry.supply(load_entry(cx, &entry));
+            if let Some(record) = entry.unloaded() {
+                self.dead_letters.load(cx, vec![record]);
+            }
         }
         let creator = self.get(id).and_then(|queue| queue.creator.clone());
         let worker = cx.worker_of(id.log());
@@ -335,14 +359,36 @@ impl Queues {
         timers.flush_soon(cx);
     }
 
-    /// Schedules a retry for a dead letter whose record cannot be read.
-    pub(crate) fn on_dead_letter_unreadable(
+    /// Puts back a dead letter whose record is not in memory, and loads it with the next ones.
+    pub(crate) fn load_dead_letter(
         &mut self,
-        cx: &mut impl Context,
-        timers: &mut Timers<impl From<QueueTimer>>,
+        cx: &impl EventContext<QueueEvent>,
         dead: PendingDeadLetter,
     ) {
-        self.delay_dead_letter(cx, timers, dead, FAILURE_RETRY_INTERVAL);
+        let (buffer, worker) = (&mut self.dead_letters, cx.worker_of(dead.queue.log()));
+        buffer.put(worker, dead);
+        let next = buffer.of_worker(worker).values().take(LOAD_ENTRIES_MAX);
+        let wanted = next.filter_map(|dead| dead.entry.unloaded()).collect();
+        buffer.load(cx, wanted);
+    }
+
+    /// Stores the result of a load in the waiting dead letters, and continues to publish them.
+    pub(crate) fn on_dead_letters_loaded(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        loaded: &LoadedRecords,
+    ) {
+        let buffer = &mut self.dead_letters;
+        buffer.loads -= 1;
+        if loaded.is_empty() {
+            return buffer.pause(cx, timers, FAILURE_RETRY_INTERVAL);
+        }
+        for waiting in &mut buffer.waiting {
+            let next = waiting.values_mut().take(LOAD_ENTRIES_MAX);
+            next.for_each(|dead| dead.entry.supply_from(loaded));
+        }
+        self.retry_dead_letters(cx);
     }
 
     /// Handles a failed dead-letter write: retries it later, or drops the message if the error is
@@ -381,11 +427,7 @@ impl Queues {
     ) {
         let worker = cx.worker_of(dead.queue.log());
         self.dead_letters.put(worker, dead);
-        let until = cx.now().instant + wait;
-        if self.dead_letters.paused_until.is_none_or(|paused| paused < until) {
-            self.dead_letters.paused_until = Some(until);
-            timers.schedule(cx, until, QueueTimer::RetryDeadLetters);
-        }
+        self.dead_letters.pause(cx, timers, wait);
     }
 
     /// Wakes the workers that have dead letters to publish.

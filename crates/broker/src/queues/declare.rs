@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use protocol::{ConnId, Declared, QueueDeclaration, Reply, RequestError};
-use storage::{Engine, LogId, ReadLimits, batch};
+use storage::{Engine, LogId, ReadLimits, allow_blocking, batch};
 
 use super::delayed::{PagedDelays, page_in_deadline};
 use super::entry::QueueEntry;
@@ -40,7 +40,8 @@ impl PayloadSizes {
         self.log = Some(log);
         self.of.clear();
         let limits = ReadLimits { max_bytes: 1, include_pinned: true };
-        let Ok(batches) = engine.read(log, offset, limits) else { return };
+        // Recovery runs before the tenant serves clients.
+        let Ok(batches) = allow_blocking(|| engine.read(log, offset, limits)) else { return };
         for stored in &batches {
             for record in batch::records(&stored.bytes).unwrap_or_default() {
                 let size = record.value.as_ref().map_or(0, Bytes::len);

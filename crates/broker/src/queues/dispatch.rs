@@ -1,7 +1,6 @@
 //! Enqueues messages, dispatches them to consumers, and serves pull requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use model::budget::PressureLevel;
@@ -13,6 +12,7 @@ use protocol::{
 use super::backlog::Backlog;
 use super::clients::UnackedDelivery;
 use super::entry::{QueueEntry, load_entry};
+use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
@@ -21,14 +21,12 @@ use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::streams::reader::LoadResult;
+use crate::streams::single_records::LoadResult;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
 /// a connection with a full socket can be paused.
 const DISPATCH_MAX: usize = 256;
 const DISPATCH_BYTES: usize = 256 * 1024;
-/// Delay before an unreadable log is read again.
-const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A queue that accepts a message.
 #[derive(Clone, Copy, Debug)]
@@ -246,10 +244,12 @@ impl Queues {
             }
             let (conn, number, no_ack) = (consumer.conn, consumer.number, consumer.no_ack);
             let windows = consumer.windows.clone();
-            queue.consumers.advance(at);
             let Some((entry, message)) = self.next_entry(cx, timers, id, is_fresh) else {
                 return false;
             };
+            if let Some(queue) = self.get_mut(id) {
+                queue.consumers.advance(at);
+            }
             if !cx.authorize_queued(conn, &message) {
                 self.cancel_denied((conn, number), id, entry, cx);
                 continue;
@@ -330,7 +330,7 @@ impl Queues {
     }
 
     /// Takes the next deliverable message. Messages that have expired or exceeded the delivery
-    /// limit are dead-lettered on the way.
+    /// limit are dead-lettered on the way. Returns `None` if there is none or it is being loaded.
     fn next_entry(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -344,7 +344,11 @@ impl Queues {
             let options = queue.declaration.options();
             let (ttl, limit) = (options.message_ttl_ms, options.delivery_limit);
             let mut entry = queue.backlog.take()?;
-            let message = match queue.backlog.load(cx, &entry) {
+            let read = match self.loads.contains(id) && entry.unloaded().is_some() {
+                true => LoadResult::NotResident,
+                false => queue.backlog.load(cx, &entry),
+            };
+            let message = match read {
                 LoadResult::Found(message, _) => message,
                 LoadResult::Missing => {
                     self.acknowledge(id, &entry);
@@ -352,13 +356,11 @@ impl Queues {
                     add(&cx.counters().undecodable, 1);
                     continue;
                 }
-                LoadResult::Unreadable => {
+                LoadResult::NotResident => {
                     queue.backlog.put_back(entry);
-                    timers.schedule(
-                        cx,
-                        cx.now().instant + READ_RETRY_INTERVAL,
-                        QueueTimer::Queue(id),
-                    );
+                    if !self.loads.contains(id) {
+                        self.loads.start(cx, id, queue.backlog.unloaded(LOAD_ENTRIES_MAX));
+                    }
                     return None;
                 }
             };
@@ -401,6 +403,9 @@ impl Queues {
         let report_count = options.report_delivery_count;
         self.mark_used(cx, timers, id);
         let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
+            if self.get(id).is_some_and(|queue| queue.len() > 0) {
+                return self.loads.delay_pull(cx, id, reply_to, pull);
+            }
             return cx.reply(reply_to, Reply::Pulled(None));
         };
         if !cx.authorize_queued(conn, &message) {

@@ -8,7 +8,7 @@ use storage::{LogId, Reference};
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::routing::balance::BalanceKey;
-use crate::streams::reader::{LoadResult, load_at};
+use crate::streams::single_records::{LoadResult, LoadedRecords, RecordId, load_at};
 
 /// Marks an absent queue offset or log id.
 const NONE: u64 = u64::MAX;
@@ -144,6 +144,27 @@ impl QueueEntry {
 
     pub(super) fn cache(&mut self, message: Arc<Message>) {
         self.message = Some(message);
+    }
+
+    /// Returns the record that must be read to get the message, unless the message is in memory.
+    pub(super) fn unloaded(&self) -> Option<RecordId> {
+        self.stored_at().filter(|_| self.message.is_none())
+    }
+
+    /// Stores the result of a read, so that [`load_entry`] returns it without reading.
+    pub(super) fn supply(&mut self, read: LoadResult) {
+        match read {
+            LoadResult::Found(message, _) => self.cache(message),
+            LoadResult::Missing => self.log = NONE,
+            LoadResult::NotResident => {}
+        }
+    }
+
+    /// Takes the message from a load that covers it.
+    pub(super) fn supply_from(&mut self, loaded: &LoadedRecords) {
+        if let Some(record) = self.unloaded() {
+            self.supply(loaded.get(record));
+        }
     }
 
     /// Drops the in-memory message if it can be read from a log.

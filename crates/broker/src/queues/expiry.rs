@@ -13,7 +13,7 @@ use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
-use crate::streams::reader::LoadResult;
+use crate::streams::single_records::LoadResult;
 
 /// Maximum number of one queue's messages that expire in one step.
 pub(super) const EXPIRE_MAX: usize = 256;
@@ -86,14 +86,19 @@ impl Queues {
             let clock = cx.engine().clock_ms();
             if queue.backlog.has_unknown() {
                 let ttl = queue.declaration.options().message_ttl_ms;
+                let mut wanted = Vec::new();
                 queue.backlog.each_unknown(|entry| match load_entry(cx, entry) {
                     LoadResult::Found(message, _) => {
                         entry.set_expiry(&message, ttl, clock);
                         entry.cache(detached(&message));
                     }
                     // Dispatch handles the error when it takes this entry.
-                    LoadResult::Missing | LoadResult::Unreadable => {}
+                    LoadResult::Missing => {}
+                    LoadResult::NotResident => wanted.extend(entry.stored_at()),
                 });
+                if !wanted.is_empty() {
+                    self.loads.start(cx, id, wanted);
+                }
             }
             match queue.backlog.take_expired(clock) {
                 Some(entry) => self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  with the lock      choose the next read of a lagging session that has capacity
-//!  without the lock   read the log, which may wait for the disk
+//!  without the lock   read the log, in a load if the records are not in memory
 //!  with the lock      deliver the records that the session still needs
 //! ```
 //!
@@ -18,18 +18,18 @@ use std::sync::Arc;
 use model::filter::{Filter, FilterToken};
 use model::record::DeliveryGuarantee;
 use protocol::{ConnId, Matched, Message};
-use storage::{Engine, LogId, ReadLimits, ranges};
+use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
 
 use super::deliver::deliver_record;
 use super::subscription::StoredSubscription;
 use super::waiting::release_waiting;
-use super::{Session, Sessions};
+use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::connections::ConnectionStates;
-use crate::context::Context;
-use crate::context::batch_cache::StepLimits;
+use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
+use crate::context::{Context, EventContext};
 use crate::routing::router::{SharedRouter, matched};
 use crate::streams::commits::CommitOffsets;
 
@@ -46,7 +46,7 @@ const MATCHED_SINGLY: usize = 512;
 /// The next read of a lagging session.
 #[derive(Debug)]
 pub(crate) struct CatchUpRead {
-    session: SessionId,
+    pub(crate) session: SessionId,
     owner: ConnId,
     log: LogId,
     from: u64,
@@ -56,18 +56,32 @@ pub(crate) struct CatchUpRead {
 }
 
 impl CatchUpRead {
-    /// Reads the log. Returns `None` if it cannot be read.
-    pub(crate) fn read(&self, cx: &impl Context) -> Option<CatchUpBatch> {
-        let engine = cx.engine();
+    /// Repeats the read in a load.
+    pub(crate) fn load(self, cx: &impl EventContext<SessionEvent>) {
+        cx.load(self.max_bytes, move |engine, cache| {
+            let read = self.read(engine, cache);
+            SessionEvent::CatchUpLoaded(Box::new((self, read)))
+        });
+    }
+
+    /// Reads the log.
+    pub(crate) fn read(
+        &self,
+        engine: &dyn Engine,
+        cache: &BatchCache,
+    ) -> Result<CatchUpBatch, ReadError> {
         let limits = ReadLimits { max_bytes: self.max_bytes, include_pinned: true };
         let end = engine.bounds(self.log).map_or(self.from, |bounds| bounds.end);
-        let from = self.search.as_ref().map_or(self.from, |s| s.start(engine, self.log, self.from));
-        let batches = engine.read(self.log, from, limits).ok()?;
+        let from = match &self.search {
+            Some(search) => search.start(engine, self.log, self.from)?,
+            None => self.from,
+        };
+        let batches = engine.read(self.log, from, limits)?;
         let limits = StepLimits { records: usize::MAX, bytes: self.max_bytes };
-        let step = cx.batches().decode(&batches, from, limits);
+        let step = cache.decode(&batches, from, limits);
         // An empty read means that no record is left below the end offset seen before the read.
         let next = step.next.unwrap_or(end.max(from));
-        Some(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
+        Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
     }
 }
 
@@ -81,28 +95,26 @@ struct RecordSearch {
 
 impl RecordSearch {
     /// Returns the offset to read from. No record between `from` and it matches the session.
-    fn start(&self, engine: &dyn Engine, log: LogId, from: u64) -> u64 {
+    fn start(&self, engine: &dyn Engine, log: LogId, from: u64) -> Result<u64, ReadError> {
         if from >= self.upto {
-            return from;
+            return Ok(from);
         }
         // The subject index does not contain pinned records, so it cannot be used below them.
         let is_whole = || engine.bounds(log).is_some_and(|bounds| bounds.contiguous_from <= from);
         if !is_whole() {
-            return from;
+            return Ok(from);
         }
         let mut start = self.upto;
         for filter in &self.filters {
-            match engine.next(log, filter, from) {
-                Ok(found) => start = found.map_or(start, |found| found.min(start)),
-                Err(_) => return from,
-            }
+            start = engine.next(log, filter, from)?.map_or(start, |found| found.min(start));
         }
         // Check again, because records may have expired during the search.
-        if is_whole() { start.max(from) } else { from }
+        Ok(if is_whole() { start.max(from) } else { from })
     }
 }
 
 /// The result of a read: the messages in order, and the offset to continue from.
+#[derive(Debug)]
 pub(crate) struct CatchUpBatch {
     messages: Vec<(u64, Arc<Message>)>,
     next: u64,
@@ -137,6 +149,7 @@ impl Sessions {
         if owner.worker != cx.worker()
             || !connections.is_ready(owner)
             || reads == session.cursors.len()
+            || self.loading.contains(&id)
         {
             return None;
         }
@@ -157,6 +170,29 @@ impl Sessions {
         let upto = commits.handled(cx.engine(), log).min(begun.unwrap_or(u64::MAX));
         let search = filters.map(|filters| RecordSearch { filters, upto });
         Some(CatchUpRead { session: id, owner, log, from, max_bytes, search })
+    }
+
+    /// Records that a session has a load. It reads no log until that load has completed.
+    pub(crate) fn begin_catch_up_load(&mut self, id: SessionId) {
+        self.loading.insert(id);
+    }
+
+    /// Records that a session's load has completed. After a failure, the session waits for
+    /// [`Self::retry_catch_up`].
+    pub(crate) fn end_catch_up_load(&mut self, id: SessionId, has_failed: bool) {
+        if has_failed {
+            self.failed_loads.push(id);
+        } else {
+            self.loading.remove(&id);
+        }
+    }
+
+    /// Continues the sessions whose load has failed. It is called once per maintenance tick.
+    pub(crate) fn retry_catch_up(&mut self, cx: &impl EventContext<SessionEvent>) {
+        for id in self.failed_loads.drain(..) {
+            self.loading.remove(&id);
+            cx.post(cx.worker(), SessionEvent::Resume(id));
+        }
     }
 
     /// Delivers the result of a read. Returns `true` if there is more to read.

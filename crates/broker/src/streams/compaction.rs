@@ -28,17 +28,18 @@ use meta::{Catalog, Stream};
 use model::render;
 use model::subject::Subject;
 use protocol::{Compaction, DELETE_RETENTION_MS, MIN_DIRTY_PERCENT};
-use storage::{Engine, LogId, Op, ReadLimits, WriteMode, batch, ranges};
+use storage::{Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch, ranges};
 
 use super::{StreamEvent, StreamTimer};
-use crate::context::metrics::add;
+use crate::context::loader::Lookup;
+use crate::context::metrics::{Counters, add};
 use crate::context::tables::table;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::streams::views;
 
 /// Bytes read per step.
-const STEP_BYTES: usize = 256 << 10;
+pub(crate) const STEP_BYTES: usize = 256 << 10;
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum size of the offset map, in bytes and as a percentage of the memory budget.
@@ -144,7 +145,7 @@ impl Compactor {
             }
             if stream.retention.cleanup.compacts() {
                 looked_at += stream.logs.len();
-                found = self.next_due(cx.engine(), stream);
+                found = self.next_due(cx, stream);
                 if found.is_some() {
                     // Check this stream again in the next round, because its other logs may be due
                     // too.
@@ -182,7 +183,8 @@ impl Compactor {
     }
 
     /// Returns the first log of a stream that needs a run.
-    fn next_due(&mut self, engine: &dyn Engine, stream: &Stream) -> Option<DueLog> {
+    fn next_due(&mut self, cx: &impl Context, stream: &Stream) -> Option<DueLog> {
+        let engine = cx.engine();
         let compaction = stream.retention.compaction;
         let now_ms = engine.clock_ms();
         for log in stream.logs.iter().map(|log| LogId(*log)) {
@@ -203,7 +205,10 @@ impl Compactor {
                 dirty: false,
             };
             let same = *idle_at == Some((bounds.end, compaction));
-            let is_overdue = !same && is_overdue(engine, log, cleaned, compaction);
+            let is_overdue = !same
+                && compaction
+                    .max_lag_ms
+                    .is_some_and(|lag| cx.loader().older_than(log, lag) > cleaned);
             let percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
             let percent = if is_overdue { 0 } else { percent };
             let enough = |upper: u64| {
@@ -212,9 +217,10 @@ impl Compactor {
                 let old = bounds.records.saturating_sub(bounds.end.saturating_sub(cleaned));
                 new > 0 && u128::from(new) * 100 >= u128::from(percent) * u128::from(new + old)
             };
-            if !same
-                && enough(bounds.end)
-                && let Some(upper) = cleanable_end(engine, log, bounds.end, compaction)
+            let newest = (!same && enough(bounds.end))
+                .then(|| cx.loader().look_up(log, Lookup::NewestBatch));
+            if let Some(newest) = newest.and_then(|newest| newest.value)
+                && let upper = cleanable_end(cx, log, newest, compaction)
                 && enough(upper)
             {
                 let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
@@ -222,7 +228,7 @@ impl Compactor {
             }
             let depends_on_time =
                 compaction.min_lag_ms.is_some() || (compaction.max_lag_ms.is_some() && !is_overdue);
-            if !depends_on_time {
+            if !depends_on_time && newest.is_none_or(|newest| newest.is_current) {
                 *idle_at = Some((bounds.end, compaction));
             }
             if tombstones_upto > bounds.first {
@@ -339,13 +345,16 @@ pub(crate) struct CompactionRun {
 }
 
 impl CompactionRun {
-    /// Reads and examines the next records. Returns `None` if the log cannot be read.
-    pub(crate) fn step(&mut self, cx: &impl Context) -> Option<StepResult> {
-        let engine = cx.engine();
-        let bounds = engine.bounds(self.log)?;
+    /// Reads and examines the next records. A step that fails can be repeated.
+    pub(crate) fn step(
+        &mut self,
+        engine: &dyn Engine,
+        counters: &Counters,
+    ) -> Result<StepResult, ReadError> {
+        let bounds = engine.bounds(self.log).ok_or(ReadError::NoLog)?;
         if self.stage == CompactionStage::CleanOlder {
-            if let Some(result) = self.clean_older(engine) {
-                return Some(result);
+            if let Some(result) = self.clean_older(engine)? {
+                return Ok(result);
             }
             (self.stage, self.at) = (CompactionStage::Clean, 0);
         }
@@ -353,7 +362,7 @@ impl CompactionRun {
         let mut deleted = Vec::new();
         if self.at < self.upper {
             let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
-            let batches = engine.read(self.log, self.at, limits).ok()?;
+            let batches = engine.read(self.log, self.at, limits)?;
             let mut full = false;
             for stored in &batches {
                 if stored.base >= self.upper || full {
@@ -361,7 +370,7 @@ impl CompactionRun {
                 }
                 match batch::records(&stored.bytes) {
                     Ok(records) => full = self.process_batch(&records, &mut deleted),
-                    Err(_) => add(&cx.counters().undecodable, 1),
+                    Err(_) => add(&counters.undecodable, 1),
                 }
                 if !full {
                     self.at = self.at.max(stored.last.saturating_add(1));
@@ -383,15 +392,16 @@ impl CompactionRun {
             (self.stage, self.at) =
                 (CompactionStage::CleanOlder, if any_goes { 0 } else { self.checkpoint.keyless });
         }
-        Some(StepResult { log: self.log, deleted, done })
+        Ok(StepResult { log: self.log, deleted, done })
     }
 
-    /// Cleans the next records in the predecessor log. Returns `None` if none are left or they
-    /// cannot be read.
-    fn clean_older(&mut self, engine: &dyn Engine) -> Option<StepResult> {
-        let (log, until, subject) = self.older.as_ref()?;
+    /// Cleans the next records in the predecessor log. Returns `None` if none are left.
+    fn clean_older(&mut self, engine: &dyn Engine) -> Result<Option<StepResult>, ReadError> {
+        let Some((log, until, subject)) = &self.older else { return Ok(None) };
         let log = *log;
-        let (batches, next) = views::step(engine, log, subject, self.at..*until).ok()??;
+        let Some((batches, next)) = views::step(engine, log, subject, self.at..*until)? else {
+            return Ok(None);
+        };
         let of_all = render::dotted::to_bytes(subject);
         let mut deleted = Vec::new();
         let mut keyless = true;
@@ -406,7 +416,7 @@ impl CompactionRun {
             self.checkpoint.keyless = next;
         }
         self.at = next;
-        Some(StepResult { log, deleted, done: false })
+        Ok(Some(StepResult { log, deleted, done: false }))
     }
 
     /// Examines the records of a batch. Returns `true` if the offset map filled up at the record at
@@ -510,6 +520,7 @@ struct DueLog {
 }
 
 /// The result of one step.
+#[derive(Debug)]
 pub(crate) struct StepResult {
     /// The log that the step examined.
     log: LogId,
@@ -530,27 +541,11 @@ fn retention_ms(compaction: Compaction) -> u64 {
     compaction.delete_retention_ms.unwrap_or(DELETE_RETENTION_MS)
 }
 
-/// Returns `true` if the record at offset `cleaned` is older than the maximum compaction lag.
-fn is_overdue(engine: &dyn Engine, log: LogId, cleaned: u64, compaction: Compaction) -> bool {
-    compaction.max_lag_ms.is_some_and(|lag| {
-        let oldest = engine.clock_ms().saturating_sub_unsigned(lag);
-        engine.appended_since(log, oldest).is_ok_and(|offset| offset > cleaned)
-    })
-}
-
 /// Returns the offset at which a run would end: before the newest batch and before records younger
 /// than the minimum compaction lag.
-fn cleanable_end(engine: &dyn Engine, log: LogId, end: u64, compaction: Compaction) -> Option<u64> {
-    let limits = ReadLimits { max_bytes: 1, include_pinned: false };
-    let newest = engine.read(log, end.checked_sub(1)?, limits).ok()?;
-    let newest = newest.first()?.base;
-    match compaction.min_lag_ms.filter(|lag| *lag > 0) {
-        Some(lag) => {
-            let oldest = engine.clock_ms().saturating_sub_unsigned(lag);
-            engine.appended_since(log, oldest).ok().map(|offset| offset.min(newest))
-        }
-        None => Some(newest),
-    }
+fn cleanable_end(cx: &impl Context, log: LogId, newest: u64, compaction: Compaction) -> u64 {
+    let lag = compaction.min_lag_ms.filter(|lag| *lag > 0);
+    lag.map_or(newest, |lag| cx.loader().older_than(log, lag).min(newest))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
-use protocol::{ConnId, ReadItem, RequestError, RequestId};
+use protocol::{ConnId, ReadItem, ReadOutcome, RequestError, RequestId};
 use storage::LogId;
 
 use super::StreamTimer;
@@ -16,6 +16,25 @@ use crate::context::Context;
 use crate::context::message::{detach_stream, stream_ref_memory};
 use crate::context::timers::{TimerId, Timers};
 use crate::partitions::{MissingBytes, Partitions};
+
+/// The result of reading the partitions of a fetch once.
+#[derive(Debug, Default)]
+pub(crate) struct FetchResult {
+    pub(crate) outcomes: Vec<ReadOutcome>,
+    pub(crate) bytes: usize,
+    /// A partition failed or has more data than fits in the reply, so waiting is pointless.
+    pub(crate) is_final: bool,
+    /// A partition is not resident, so the outcomes are incomplete.
+    pub(crate) needs_load: bool,
+    /// The wrapping sum of the end offsets that the logs had before they were read.
+    pub(crate) log_ends: u64,
+}
+
+impl FetchResult {
+    pub(crate) fn is_enough(&self, min_bytes: usize) -> bool {
+        self.is_final || self.bytes >= min_bytes.max(1)
+    }
+}
 
 /// A fetch that is waiting for data.
 #[derive(Debug)]
@@ -29,6 +48,10 @@ pub(crate) struct DelayedFetch {
     missing: MissingBytes,
     pub(crate) max_bytes: usize,
     timer: TimerId,
+    /// A load is reading the partitions. No other attempt starts until it has completed.
+    is_loading: bool,
+    /// The maximum wait has elapsed, so the next complete read is the reply.
+    pub(crate) is_expired: bool,
 }
 
 impl DelayedFetch {
@@ -131,7 +154,17 @@ impl DelayedFetches {
         let missing = MissingBytes::new(min_bytes);
         self.insert(
             id,
-            DelayedFetch { conn, request_id, items, min_bytes, missing, max_bytes, timer },
+            DelayedFetch {
+                conn,
+                request_id,
+                items,
+                min_bytes,
+                missing,
+                max_bytes,
+                timer,
+                is_loading: false,
+                is_expired: false,
+            },
         );
         id
     }
@@ -148,8 +181,22 @@ impl DelayedFetches {
     /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted
     /// anew.
     pub(crate) fn begin_attempt(&mut self, id: u64) -> Option<&DelayedFetch> {
-        let fetch = self.map.get(&id)?;
+        let fetch = self.map.get(&id).filter(|fetch| !fetch.is_loading)?;
         fetch.missing.set(fetch.min_bytes);
+        Some(fetch)
+    }
+
+    /// Records that the maximum wait of a fetch has elapsed.
+    pub(crate) fn expire(&mut self, id: u64) {
+        if let Some(fetch) = self.map.get_mut(&id) {
+            fetch.is_expired = true;
+        }
+    }
+
+    /// Records that a load begins or ends. Returns the fetch if this has changed its state.
+    pub(crate) fn set_loading(&mut self, id: u64, is_loading: bool) -> Option<&DelayedFetch> {
+        let fetch = self.map.get_mut(&id).filter(|fetch| fetch.is_loading != is_loading)?;
+        fetch.is_loading = is_loading;
         Some(fetch)
     }
 
@@ -188,6 +235,8 @@ mod tests {
             missing: MissingBytes::new(5),
             max_bytes: 5,
             timer: (Instant::now(), 0),
+            is_loading: false,
+            is_expired: false,
         };
         let mut fetches = DelayedFetches::default();
         fetches.insert(7, fetch);

@@ -16,7 +16,10 @@ use crate::context::sink::ReplyTo;
 use crate::streams::views;
 
 /// The result of a step: `Break` with the answer, or `Continue`.
-type SearchStep = ControlFlow<Option<Located>>;
+pub(crate) type SearchStep = ControlFlow<Option<Located>>;
+
+/// A search after a step on a reader thread, and the result of that step.
+pub(crate) type LoadedStep = (OffsetSearch, Result<SearchStep, ReadError>);
 
 /// A lookup in progress for a client request.
 #[derive(Debug)]
@@ -26,39 +29,35 @@ pub(crate) struct OffsetLookup {
 }
 
 /// The state of an incremental search.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct OffsetSearch {
     source: PartitionSource,
     position: Position,
     /// Records of a view below this offset were examined or are too old.
     from: u64,
+    is_started: bool,
     best: Option<Located>,
     /// All records of the log have timestamps below this time.
     before_ms: i64,
 }
 
 impl OffsetSearch {
-    pub(crate) fn new(
-        engine: &dyn Engine,
-        source: PartitionSource,
-        position: Position,
-    ) -> Result<Self, ReadError> {
-        let from = match (position, &source) {
-            (
-                Position::Time(time_ms),
-                PartitionSource::View { log, .. } | PartitionSource::Promoted { log, .. },
-            ) => {
-                // The first such record of the whole log is a lower bound for any one subject.
-                let log = source.older().map_or(*log, |(old, ..)| old);
-                seek(engine, log, time_ms)?.map_or(u64::MAX, |found| found.offset)
-            }
-            (Position::Time(_), PartitionSource::Log(_))
-            | (Position::Earliest | Position::Latest | Position::MaxTimestamp, _) => 0,
-        };
-        Ok(Self { source, position, from, best: None, before_ms: i64::MAX })
+    pub(crate) fn new(source: PartitionSource, position: Position) -> Self {
+        Self { source, position, from: 0, is_started: false, best: None, before_ms: i64::MAX }
     }
 
+    /// Executes one step. A step that fails can be repeated.
     pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<SearchStep, ReadError> {
+        if !self.is_started
+            && let Position::Time(time_ms) = self.position
+            && let PartitionSource::View { log, .. } | PartitionSource::Promoted { log, .. } =
+                &self.source
+        {
+            // The first such record of the whole log is a lower bound for any one subject.
+            let log = self.source.older().map_or(*log, |(old, ..)| old);
+            self.from = seek(engine, log, time_ms)?.map_or(u64::MAX, |found| found.offset);
+        }
+        self.is_started = true;
         if let (Position::Time(_) | Position::MaxTimestamp, Some((old, until, subject))) =
             (self.position, self.source.older())
         {
@@ -70,7 +69,7 @@ impl OffsetSearch {
             return Ok(Continue(()));
         }
         let end = |pick: fn((u64, u64)) -> u64| {
-            let offset = pick(self.source.bounds(engine).ok_or(ReadError::NoLog)?);
+            let offset = pick(self.source.bounds(engine)?);
             Ok(Break(Some(Located { offset, timestamp_ms: -1 })))
         };
         match (self.position, &self.source) {
@@ -128,13 +127,13 @@ impl OffsetSearch {
     }
 }
 
-/// Resolves a position synchronously, for callers that can block.
+/// Resolves a position by executing all steps at once.
 pub(crate) fn find_position(
     engine: &dyn Engine,
     source: &PartitionSource,
     position: Position,
 ) -> Result<Option<Located>, ReadError> {
-    let mut search = OffsetSearch::new(engine, source.clone(), position)?;
+    let mut search = OffsetSearch::new(source.clone(), position);
     loop {
         if let Break(located) = search.step(engine)? {
             return Ok(located);

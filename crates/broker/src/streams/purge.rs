@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use model::filter::{Filter, WildcardScope};
+use model::subject::Subject;
 use protocol::{OFFSETS_MAX, PurgeSelector, Reply, RequestError, StreamPurged, StreamRef};
-use storage::{Engine, LogId, Op, SubmitError, WriteMode, ranges};
+use storage::{Engine, LogId, Op, WriteMode, ranges};
 
 use super::StreamEvent;
 use super::registry::StreamOrView;
@@ -30,7 +31,8 @@ pub(crate) struct PendingPurge {
     then: AfterPurge,
     steps: VecDeque<PurgeStep>,
     removed: u64,
-    failed: Option<SubmitError>,
+    /// The next action, or `None` if a load must find it.
+    planned: Option<Result<PurgePage, RequestError>>,
 }
 
 impl PendingPurge {
@@ -54,6 +56,8 @@ impl PendingPurge {
                 (stream.id, older.into_iter().collect())
             }
         };
+        let subjects = elsewhere.iter().map(|(log, subject, _)| (*log, subject.clone())).collect();
+        let planned = elsewhere.is_empty().then_some(Ok(PurgePage::Done { first: 0 }));
         let steps = elsewhere.into_iter().filter_map(|(log, subject, until)| {
             let range = 0..engine.bounds(log)?.end.min(until);
             Some(PurgeStep::Matching {
@@ -64,7 +68,7 @@ impl PendingPurge {
             })
         });
         let steps = steps.collect();
-        Self { reply_to, then: AfterPurge::Delete(id), steps, removed: 0, failed: None }
+        Self { reply_to, then: AfterPurge::Delete(id, subjects), steps, removed: 0, planned }
     }
 
     /// Creates a purge of the matching records below an offset, which ends with the given reply.
@@ -75,7 +79,7 @@ impl PendingPurge {
         (reply_to, reply): (ReplyTo, Reply),
     ) -> Self {
         let steps = [PurgeStep::Matching { log, filter, range: 0..below, left: u64::MAX }].into();
-        Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, failed: None }
+        Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, planned: None }
     }
 
     /// Returns the next operation and the number of records that it deletes.
@@ -125,7 +129,8 @@ impl PendingPurge {
         Ok(None)
     }
 
-    /// Plans the purge of the records that `selector` chooses in a partition.
+    /// Plans the purge of the records that `selector` chooses in a partition. It can wait for the
+    /// disk.
     pub(crate) fn new(
         engine: &dyn Engine,
         reply_to: ReplyTo,
@@ -133,10 +138,10 @@ impl PendingPurge {
         selector: PurgeSelector,
     ) -> Result<Self, RequestError> {
         let steps = plan_purge(engine, &source, selector)?;
-        Ok(Self { reply_to, then: AfterPurge::Reply(source), steps, removed: 0, failed: None })
+        Ok(Self { reply_to, then: AfterPurge::Reply(source), steps, removed: 0, planned: None })
     }
 
-    /// Submits the next page, or replies if the purge is complete or has failed.
+    /// Finds or submits the next page, or replies if the purge is complete or has failed.
     ///
     /// If the purge was the first part of a deletion, the stream is returned instead of a reply.
     pub(crate) fn advance(
@@ -144,27 +149,26 @@ impl PendingPurge {
         cx: &mut impl EventContext<StreamEvent>,
     ) -> Option<PurgedStream> {
         let reply_to = self.reply_to;
-        let next = match &self.failed {
-            Some(error) => Err(write_error(error)),
-            None => self.next(cx.engine()),
-        };
-        match next {
-            Err(error) => cx.reject(reply_to, error),
-            Ok(Some((op, records))) => {
+        match self.planned.take() {
+            None => cx.load(PAGE * size_of::<Range<u64>>(), move |engine, _| {
+                self.planned = Some(self.plan_page(engine));
+                StreamEvent::Purge(Box::new(self))
+            }),
+            Some(Err(error)) => cx.reject(reply_to, error),
+            Some(Ok(PurgePage::Write(op, records))) => {
                 self.removed += records;
                 add(&cx.counters().purged, usize::try_from(records).unwrap_or(usize::MAX));
                 cx.submit(vec![op], WriteMode::Durable, cx.worker(), move |result| {
-                    self.failed = result.err();
+                    self.planned = result.err().map(|error| Err(write_error(&error)));
                     StreamEvent::Purge(Box::new(self))
                 });
             }
-            Ok(None) => match self.then {
-                AfterPurge::Delete(id) => {
+            Some(Ok(PurgePage::Done { first })) => match self.then {
+                AfterPurge::Delete(id, _) => {
                     return Some(PurgedStream { reply_to, stream: StreamRef::Id(id) });
                 }
                 AfterPurge::Send(reply) => cx.reply(reply_to, *reply),
-                AfterPurge::Reply(source) => {
-                    let first = source.bounds(cx.engine()).map_or(0, |(first, _)| first);
+                AfterPurge::Reply(_) => {
                     let purged = StreamPurged { records: self.removed, first };
                     cx.reply(reply_to, Reply::StreamPurged(purged));
                 }
@@ -172,6 +176,35 @@ impl PendingPurge {
         }
         None
     }
+
+    /// Finds the records of the next page. It can wait for the disk.
+    fn plan_page(&mut self, engine: &dyn Engine) -> Result<PurgePage, RequestError> {
+        if let Some((op, records)) = self.next(engine)? {
+            return Ok(PurgePage::Write(op, records));
+        }
+        let first = match &self.then {
+            AfterPurge::Reply(source) => source.bounds(engine).map_or(0, |(first, _)| first),
+            AfterPurge::Send(_) => 0,
+            AfterPurge::Delete(_, subjects) => {
+                // The engine remembers that these subjects are empty. Otherwise the name could
+                // resolve to a view again.
+                for (log, subject) in subjects {
+                    engine.subject(*log, subject).map_err(|error| read_error(&error))?;
+                }
+                0
+            }
+        };
+        Ok(PurgePage::Done { first })
+    }
+}
+
+/// The next action of a purge.
+#[derive(Debug)]
+enum PurgePage {
+    /// An operation, and the number of records that it deletes.
+    Write(Op, u64),
+    /// No record is left to delete. The partition now starts at `first`.
+    Done { first: u64 },
 }
 
 /// The action that follows the last page.
@@ -181,8 +214,8 @@ enum AfterPurge {
     Reply(PartitionSource),
     /// Send this reply.
     Send(Box<Reply>),
-    /// Delete the stream or view with this id.
-    Delete([u8; 16]),
+    /// Delete the stream or view with this id, whose records were these subjects of other logs.
+    Delete([u8; 16], Vec<(LogId, Subject)>),
 }
 
 /// A remaining part of a purge.
@@ -208,7 +241,7 @@ fn plan_purge(
     source: &PartitionSource,
     selector: PurgeSelector,
 ) -> Result<VecDeque<PurgeStep>, RequestError> {
-    let (first, end) = source.bounds(engine).ok_or(RequestError::NotFound)?;
+    let (first, end) = source.bounds(engine).map_err(|error| read_error(&error))?;
     let below = |below: Option<u64>| match below {
         None => Ok(end),
         Some(below) if below > end => Err(RequestError::OutOfRange),

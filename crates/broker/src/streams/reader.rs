@@ -1,4 +1,4 @@
-//! Reads the records of a partition together with their subjects, and loads single records.
+//! Reads the records of a partition together with their subjects.
 
 use std::sync::Arc;
 
@@ -9,17 +9,14 @@ use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch, Subjects};
 
 use super::offset_lookup::find_position;
 use super::source::{PartitionSource, read_available, read_error};
-use crate::context::Context;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 
 /// Bytes per storage read.
 const STEP_BYTES: usize = 256 * 1024;
 /// Maximum number of bytes that one call scans, however few records it finds.
 const SCAN_BYTES_MAX: usize = 16 << 20;
-/// Limits of the messages that are decoded together with a single loaded record.
-const LOAD_LIMITS: StepLimits = StepLimits { records: 256, bytes: STEP_BYTES };
 
-/// A reader of one stream partition or view.
+/// A reader of one stream partition or view. Its public methods can wait for the disk.
 #[derive(Clone, Debug)]
 pub struct PartitionReader {
     engine: Arc<dyn Engine>,
@@ -45,7 +42,15 @@ impl PartitionReader {
 
     /// Returns the start offset and the end offset.
     pub fn bounds(&self) -> (u64, u64) {
-        self.source.bounds(&*self.engine).unwrap_or_default()
+        self.try_bounds().unwrap_or_default()
+    }
+
+    /// Like [`Self::bounds`], but fails if they cannot be read. A deleted log is empty.
+    pub(crate) fn try_bounds(&self) -> Result<(u64, u64), ReadError> {
+        match self.source.bounds(&*self.engine) {
+            Err(ReadError::NoLog) => Ok((0, 0)),
+            bounds => bounds,
+        }
     }
 
     /// Returns up to `limit` records starting at `from`, and the offset to continue from.
@@ -54,15 +59,15 @@ impl PartitionReader {
     ///
     /// Fails if the log was deleted or cannot be read.
     pub fn read(&self, from: u64, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
-        self.read_some(from, (limit, self.max_bytes))
+        self.read_some(from, (limit, self.max_bytes)).map_err(|error| read_error(&error))
     }
 
     fn read_some(
         &self,
         from: u64,
         (limit, bytes_max): (usize, usize),
-    ) -> Result<(OffsetMessages, u64), RequestError> {
-        let (first, end) = self.bounds();
+    ) -> Result<(OffsetMessages, u64), ReadError> {
+        let (first, end) = self.try_bounds()?;
         let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
         while from < end && found.len() < limit && bytes < bytes_max {
             let batches = self.batches(from)?;
@@ -83,11 +88,15 @@ impl PartitionReader {
     ///
     /// Fails if the log was deleted or cannot be read.
     pub fn last(&self, limit: usize) -> Result<(OffsetMessages, u64), RequestError> {
-        let (first, end) = self.bounds();
+        self.read_last(limit).map_err(|error| read_error(&error))
+    }
+
+    fn read_last(&self, limit: usize) -> Result<(OffsetMessages, u64), ReadError> {
+        let (first, end) = self.try_bounds()?;
         let (mut newest, mut covered, mut reach) = ((Vec::new(), end), 0, 1_u64);
         loop {
             let from = end.saturating_sub(reach).max(first);
-            let (found, next) = self.read(from, usize::MAX)?;
+            let (found, next) = self.read_some(from, (usize::MAX, self.max_bytes))?;
             if next >= end {
                 let is_enough = found.len() >= limit || from == first;
                 (newest, covered) = ((found, next), reach);
@@ -114,12 +123,11 @@ impl PartitionReader {
         filter: &Filter,
         from: u64,
         limit: (usize, usize),
-    ) -> Result<(OffsetMessages, u64), RequestError> {
+    ) -> Result<(OffsetMessages, u64), ReadError> {
         let from = match &self.source {
             PartitionSource::Log(log) => {
-                let (first, end) = self.bounds();
-                let next = self.engine.next(*log, filter, from.max(first));
-                match next.map_err(|error| read_error(&error))? {
+                let (first, end) = self.try_bounds()?;
+                match self.engine.next(*log, filter, from.max(first))? {
                     Some(next) => next,
                     None => return Ok((Vec::new(), end.max(from))),
                 }
@@ -133,22 +141,21 @@ impl PartitionReader {
     }
 
     /// Returns the offset of the last record that matches `filter`.
-    pub(crate) fn last_matching(&self, filter: &Filter) -> Result<Option<u64>, RequestError> {
+    pub(crate) fn last_matching(&self, filter: &Filter) -> Result<Option<u64>, ReadError> {
         match &self.source {
-            PartitionSource::Log(log) => {
-                self.engine.last(*log, filter).map_err(|error| read_error(&error))
-            }
+            PartitionSource::Log(log) => self.engine.last(*log, filter),
             PartitionSource::View { .. } | PartitionSource::Promoted { .. } => {
-                Ok(self.last(1)?.0.first().map(|(offset, _)| *offset))
+                Ok(self.read_last(1)?.0.first().map(|(offset, _)| *offset))
             }
         }
     }
 
     /// Returns the offset at a position, or the end offset if no record is there.
-    pub(crate) fn find(&self, position: Position) -> Result<u64, RequestError> {
-        let found = find_position(&*self.engine, &self.source, position);
-        let found = found.map_err(|error| read_error(&error))?;
-        Ok(found.map_or_else(|| self.bounds().1, |found| found.offset))
+    pub(crate) fn find(&self, position: Position) -> Result<u64, ReadError> {
+        match find_position(&*self.engine, &self.source, position)? {
+            Some(found) => Ok(found.offset),
+            None => Ok(self.try_bounds()?.1),
+        }
     }
 
     /// Returns `true` if retention has moved the start offset past `from`.
@@ -167,18 +174,17 @@ impl PartitionReader {
         self.source.log()
     }
 
-    fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, RequestError> {
-        let to_error = |error| read_error(&error);
+    fn batches(&self, from: u64) -> Result<Vec<StoredBatch>, ReadError> {
         let subject = match &self.source {
             PartitionSource::Log(log) => {
                 let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
-                return read_available(&*self.engine, *log, from, limits).map_err(to_error);
+                return read_available(&*self.engine, *log, from, limits);
             }
             PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. } => {
                 subject
             }
         };
-        let batches = self.source.read(&*self.engine, from, STEP_BYTES).map_err(to_error)?;
+        let batches = self.source.read(&*self.engine, from, STEP_BYTES)?;
         let stored = batches.into_iter().filter_map(|bytes| {
             let header = BatchHeader::decode(&bytes).ok()?;
             Some(StoredBatch {
@@ -195,35 +201,3 @@ impl PartitionReader {
 
 /// Messages with their offsets.
 pub type OffsetMessages = Vec<(u64, Arc<Message>)>;
-
-/// The result of loading the message of a queue entry.
-pub(crate) enum LoadResult {
-    /// The message, and the next messages of its batch if one was read.
-    Found(Arc<Message>, Vec<(u64, Arc<Message>)>),
-    /// The record no longer exists or cannot be decoded.
-    Missing,
-    /// The log cannot be read at present.
-    Unreadable,
-}
-
-/// Reads the message at an offset. The flag selects whether pinned records are read too.
-pub(crate) fn load_at(
-    cx: &impl Context,
-    log: LogId,
-    offset: u64,
-    include_pinned: bool,
-) -> LoadResult {
-    let limits = ReadLimits { max_bytes: 1, include_pinned };
-    let batches = match cx.engine().read(log, offset, limits) {
-        Ok(batches) => batches,
-        Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => return LoadResult::Missing,
-        Err(ReadError::Unreadable(_)) => return LoadResult::Unreadable,
-    };
-    let batch = batches.iter().find(|batch| batch.base <= offset && offset <= batch.last);
-    let batch =
-        cx.batches().decode(batch.map_or(&[], std::slice::from_ref), offset, LOAD_LIMITS).messages;
-    match batch.first() {
-        Some((at, message)) if *at == offset => LoadResult::Found(message.clone(), batch),
-        Some(_) | None => LoadResult::Missing,
-    }
-}

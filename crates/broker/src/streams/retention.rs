@@ -26,7 +26,6 @@ impl AgeRetention {
     /// Applies the age limit to the next logs.
     pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) {
         let engine = cx.engine();
-        let now = engine.clock_ms();
         let mut looked_at = 0;
         let from = self.last_stream.take();
         for stream in catalog.streams_after(from.as_deref()) {
@@ -39,10 +38,8 @@ impl AgeRetention {
             let Some(age) = age else { continue };
             for log in stream.logs.iter().map(|log| LogId(*log)) {
                 looked_at += 1;
-                let oldest = now.saturating_sub_unsigned(age);
                 let Some(bounds) = engine.bounds(log).filter(|b| b.first < b.end) else { continue };
-                // Skip an unreadable log. Its readers get the error.
-                let Ok(first) = engine.appended_since(log, oldest) else { continue };
+                let first = cx.loader().older_than(log, age);
                 if first > bounds.first {
                     cx.submit_detached(vec![Op::Trim { log, first }], WriteMode::Async);
                 }

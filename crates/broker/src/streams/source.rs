@@ -1,14 +1,17 @@
 //! Resolves a partition of a stream or view to the logs that hold its records.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use meta::catalog::PredecessorLog;
 use meta::{Stream, View};
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{Durability, RequestError};
-use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
+use storage::{Engine, LogId, NonBlocking, ReadError, ReadLimits, StoredBatch};
 
 use super::retention::max_age;
+use crate::context::loader::{Loader, Lookup};
 use crate::routing::router::SharedRouter;
 use crate::streams::views;
 
@@ -76,25 +79,41 @@ impl PartitionSource {
         }
     }
 
-    pub(crate) fn bounds(&self, engine: &dyn Engine) -> Option<(u64, u64)> {
+    /// Returns the start offset and the end offset.
+    pub(crate) fn bounds(&self, engine: &dyn Engine) -> Result<(u64, u64), ReadError> {
         match self {
-            Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)),
-            Self::View { log, subject, older: None } => Some(views::bounds(engine, *log, subject)),
+            Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog),
+            Self::View { log, subject, older: None } => views::bounds(engine, *log, subject),
             // The end offset stays in the predecessor log until the new log has a record, because a
             // write to the predecessor may still be in flight.
             Self::View { log, subject, older: Some(older) } => {
-                let now = views::record_bounds(engine, *log, subject);
-                let before = views::record_bounds(engine, LogId(older.log), subject);
+                let now = views::record_bounds(engine, *log, subject)?;
+                let before = views::record_bounds(engine, LogId(older.log), subject)?;
                 let end = now.or(before).map_or(older.end_offset, |(_, end)| end);
-                Some((before.or(now).map_or(end, |(first, _)| first), end))
+                Ok((before.or(now).map_or(end, |(first, _)| first), end))
             }
             Self::Promoted { log, old, until, subject } => {
-                let own = engine.bounds(*log)?;
-                let before = views::record_bounds(engine, *old, subject);
-                let Some((first, end)) = before else { return Some((own.first, own.end)) };
-                Some((first.min(*until), if own.end > *until { own.end } else { end }))
+                let own = engine.bounds(*log).ok_or(ReadError::NoLog)?;
+                let before = views::record_bounds(engine, *old, subject)?;
+                let Some((first, end)) = before else { return Ok((own.first, own.end)) };
+                Ok((first.min(*until), if own.end > *until { own.end } else { end }))
             }
         }
+    }
+
+    /// Like [`Self::bounds`], for monitoring. If only the disk has the bounds of a view, it returns
+    /// `None` and loads them for the next call.
+    pub(crate) fn known_bounds(&self, loader: &Arc<Loader>) -> Option<(u64, u64)> {
+        let _scope = NonBlocking::enter();
+        let bounds = self.bounds(loader.engine());
+        if let (Err(_), Self::View { subject, .. } | Self::Promoted { subject, .. }) =
+            (&bounds, self)
+        {
+            for log in self.older().map(|(old, ..)| old).into_iter().chain([self.log()]) {
+                loader.look_up(log, Lookup::SubjectEnd(subject.clone()));
+            }
+        }
+        bounds.ok()
     }
 
     /// Returns `true` if the offsets below `start` are a gap and not expired records. A view starts
@@ -147,19 +166,22 @@ impl PartitionSource {
 /// Retention removes those before any record of the stream's own log. Compaction and the restart of
 /// an in-memory stream can remove newer records first, so in those cases only the age decides.
 pub(crate) fn predecessor_expired(
-    engine: &dyn Engine,
+    loader: &Arc<Loader>,
     stream: &Stream,
     log: LogId,
     (older, subject): &(PredecessorLog, Subject),
 ) -> bool {
     if !stream.retention.cleanup.compacts() && stream.durability != Durability::Memory {
-        return engine.bounds(log).is_some_and(|own| own.first > older.end_offset);
+        return loader.engine().bounds(log).is_some_and(|own| own.first > older.end_offset);
     }
     let Some(age) = max_age(&stream.retention) else { return false };
-    let oldest = engine.clock_ms().saturating_sub_unsigned(age);
+    // The admin API calls this under the broker lock, also from threads that can block.
+    let _scope = NonBlocking::enter();
     let old = LogId(older.log);
-    let Some((_, end)) = views::record_bounds(engine, old, subject) else { return false };
-    engine.appended_since(old, oldest).is_ok_and(|young| end <= young)
+    let Ok(Some((_, end))) = views::record_bounds(loader.engine(), old, subject) else {
+        return false;
+    };
+    end <= loader.older_than(old, age)
 }
 
 /// Like [`Engine::read`], but continues at the start offset if `from` has expired in the meantime.
@@ -179,6 +201,6 @@ pub(crate) fn read_error(error: &ReadError) -> RequestError {
     match error {
         ReadError::NoLog => RequestError::NotFound,
         ReadError::OutOfRange { .. } => RequestError::OutOfRange,
-        ReadError::Unreadable(_) => RequestError::StorageUnavailable,
+        ReadError::Unreadable(_) | ReadError::NotResident => RequestError::StorageUnavailable,
     }
 }

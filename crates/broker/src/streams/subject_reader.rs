@@ -6,11 +6,11 @@ use std::sync::Arc;
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{Message, RequestError};
-use storage::{Engine, LogId, ReadLimits, SubjectSpan};
+use storage::{Engine, LogId, ReadLimits, StoredBatch, SubjectSpan};
 
 use super::reader::OffsetMessages;
 use super::source::{read_available, read_error};
-use crate::context::message::messages_of_batch;
+use crate::context::batch_cache::{BatchCache, StepLimits};
 
 /// Maximum number of batch bytes that one call reads.
 const READ_BYTES_MAX: usize = 16 << 20;
@@ -121,23 +121,27 @@ impl SubjectReader {
     /// Loads records in the given order until the size limit is reached. Also returns the last
     /// offset that was handled. A record that was deleted meanwhile is left out.
     fn load(&self, offsets: &[u64]) -> Result<(OffsetMessages, Option<u64>), RequestError> {
-        let (mut messages, mut reached, mut bytes) = (Vec::new(), None, 0);
-        let mut batch = OffsetMessages::new();
-        let position = |batch: &OffsetMessages, offset: u64| {
-            batch.binary_search_by_key(&offset, |(at, _)| *at).ok()
-        };
+        let (mut messages, mut reached, mut bytes, mut work) = (Vec::new(), None, 0, 0);
+        // The cache keeps a large batch decompressed while its wanted records are decoded.
+        let cache = BatchCache::new(Arc::default());
+        let mut batch: Vec<StoredBatch> = Vec::new();
         for &offset in offsets {
-            if position(&batch, offset).is_none() {
-                if bytes >= self.max_bytes {
-                    break;
-                }
+            let is_new = !batch.first().is_some_and(|one| (one.base..=one.last).contains(&offset));
+            if reached.is_some() && (bytes >= self.max_bytes || (is_new && work >= READ_BYTES_MAX))
+            {
+                break;
+            }
+            if is_new {
                 let limits = ReadLimits { max_bytes: 1, include_pinned: false };
                 let read = read_available(&*self.engine, self.log, offset, limits);
-                let read = read.map_err(|error| read_error(&error))?;
-                batch = read.first().map(|one| messages_of_batch(one, 0)).unwrap_or_default();
-                bytes += batch.iter().map(|(_, message)| message.record.size()).sum::<usize>();
+                batch = read.map_err(|error| read_error(&error))?;
             }
-            messages.extend(position(&batch, offset).map(|at| batch[at].clone()));
+            let step = cache.decode(&batch, offset, StepLimits { records: 1, bytes: usize::MAX });
+            work += if is_new { step.bytes } else { 0 };
+            let found = step.messages.into_iter().find(|(at, _)| *at == offset);
+            bytes += found.as_ref().map_or(0, |(_, message)| message.record.size());
+            // A slice would keep the whole decompressed batch in memory.
+            messages.extend(found.map(|(at, message)| (at, protocol::detached(&message))));
             reached = Some(offset);
         }
         Ok((messages, reached))

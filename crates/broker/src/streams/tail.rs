@@ -13,19 +13,19 @@ use protocol::{
     ConnId, Message, PartitionOffset, Reply, RequestError, RequestId, StreamRef, TailBatch,
 };
 use security::{Action, Decision, Permissions};
-use storage::LogId;
+use storage::{LogId, ReadError};
 
 use super::reader::PartitionReader;
 use crate::auth::permissions::resource_of;
 use crate::context::Context;
 use crate::context::message::stream_ref_memory;
-use crate::context::metrics::add;
+use crate::context::metrics::{Counters, add};
 use crate::partitions::Partitions;
 pub(crate) use crate::partitions::TailKey;
 
 /// Maximum number of messages, and approximate maximum bytes, in one reply.
 const MESSAGES_MAX: usize = 256;
-const REPLY_BYTES: usize = 256 * 1024;
+pub(crate) const REPLY_BYTES: usize = 256 * 1024;
 
 /// A tail request that is waiting for messages.
 #[derive(Clone, Debug)]
@@ -56,15 +56,15 @@ impl TailReader {
     /// Reads the next messages. Returns `None` if no offset has advanced.
     pub(crate) fn read(
         &self,
-        cx: &impl Context,
+        counters: &Counters,
         permissions: &Permissions,
-    ) -> Result<Option<TailBatch>, RequestError> {
+    ) -> Result<Option<TailBatch>, ReadError> {
         let allowed = |message: &Message| {
             resource_of(&message.address).is_none_or(|(kind, name)| {
                 permissions.decide(Action::Consume, kind, name) != Decision::Denied
             })
         };
-        let (mut messages, mut bytes, mut read) = (Vec::new(), 0, 0);
+        let (mut messages, mut bytes, mut read, mut resets) = (Vec::new(), 0, 0, 0);
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
         for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
@@ -72,9 +72,7 @@ impl TailReader {
                 break;
             }
             read += 1;
-            if log_reader.is_trimmed(position.offset) {
-                add(&cx.counters().tail_reader_resets, 1);
-            }
+            resets += usize::from(log_reader.is_trimmed(position.offset));
             let limit = MESSAGES_MAX - messages.len();
             let (found, next) =
                 log_reader.matching(&self.filter, position.offset, (limit, REPLY_BYTES))?;
@@ -84,6 +82,9 @@ impl TailReader {
                 bytes += message.record.size();
                 messages.push((PartitionOffset { partition, offset }, message));
             }
+        }
+        if resets > 0 {
+            add(&counters.tail_reader_resets, resets);
         }
         let moved = positions.iter().zip(&self.partitions).any(|(now, (_, before))| now != before);
         if !messages.is_empty() {
@@ -96,11 +97,23 @@ impl TailReader {
     }
 }
 
+/// The result of a load for a tail reader.
+#[derive(Debug)]
+pub(crate) struct TailRead {
+    /// The state of the reader from which the load has read.
+    pub(crate) reader: Arc<TailReader>,
+    /// The version of the permissions with which the messages were selected.
+    pub(crate) epoch: u64,
+    pub(crate) result: Result<Option<TailBatch>, ReadError>,
+}
+
 /// All waiting tail readers.
 #[derive(Debug, Default)]
 pub(crate) struct TailReaders {
     map: BTreeMap<TailKey, Arc<TailReader>>,
     partitions: Arc<Partitions>,
+    /// The readers that have a load, and whether they were polled since it began.
+    loading: BTreeMap<TailKey, bool>,
     /// The estimated memory of the readers in bytes.
     memory: usize,
 }
@@ -186,6 +199,21 @@ impl TailReaders {
         {
             self.end(cx, key, Reply::Error(RequestError::NotFound));
         }
+    }
+
+    /// Returns `true` if a reader has a load. It is then polled again after that load.
+    pub(crate) fn defer_poll(&mut self, key: TailKey) -> bool {
+        self.loading.get_mut(&key).map(|was_polled| *was_polled = true).is_some()
+    }
+
+    /// Records that a load begins. Returns `false` if the reader already has one.
+    pub(crate) fn begin_load(&mut self, key: TailKey) -> bool {
+        !self.defer_poll(key) && self.loading.insert(key, false).is_none()
+    }
+
+    /// Records that a load has ended. Returns `true` if the reader was polled in the meantime.
+    pub(crate) fn end_load(&mut self, key: TailKey) -> bool {
+        self.loading.remove(&key).unwrap_or(false)
     }
 
     pub(crate) fn get(&self, key: TailKey) -> Option<&Arc<TailReader>> {

@@ -14,11 +14,15 @@ const STEP_BYTES: usize = 256 * 1024;
 const STEPS_MAX: usize = 16;
 
 /// Returns the start and end offsets of a view. For an empty view both are the end of the log.
-pub(crate) fn bounds(engine: &dyn Engine, log: LogId, subject: &Subject) -> (u64, u64) {
-    record_bounds(engine, log, subject).unwrap_or_else(|| {
+pub(crate) fn bounds(
+    engine: &dyn Engine,
+    log: LogId,
+    subject: &Subject,
+) -> Result<(u64, u64), ReadError> {
+    Ok(record_bounds(engine, log, subject)?.unwrap_or_else(|| {
         let end = engine.bounds(log).map_or(0, |bounds| bounds.end);
         (end, end)
-    })
+    }))
 }
 
 /// Returns the start and end offsets of a view, or `None` if it is empty.
@@ -26,13 +30,13 @@ pub(crate) fn record_bounds(
     engine: &dyn Engine,
     log: LogId,
     subject: &Subject,
-) -> Option<(u64, u64)> {
-    engine.subject(log, subject).ok().flatten().map(|span| (span.first, span.last + 1))
+) -> Result<Option<(u64, u64)>, ReadError> {
+    Ok(engine.subject(log, subject)?.map(|span| (span.first, span.last + 1)))
 }
 
-/// Returns `true` if a log has a visible record of the subject. An unreadable log counts as having
-/// one, so that existing data is not shadowed by a new stream. Protocol-private subjects have no
-/// views.
+/// Returns `true` if a log has a visible record of the subject. If only the disk can tell, the log
+/// counts as having one, so that existing data is not shadowed by a new stream. Protocol-private
+/// subjects have no views.
 pub(crate) fn has_records(engine: &dyn Engine, log: LogId, subject: &Subject) -> bool {
     !subject.is_private() && has_subject(engine, log, subject)
 }

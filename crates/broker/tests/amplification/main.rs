@@ -12,7 +12,7 @@
 )]
 
 mod allocator;
-#[expect(dead_code, unused_macros, reason = "this binary uses only a part of the harness")]
+#[expect(dead_code, reason = "this binary uses only a part of the harness")]
 #[path = "../integration/harness/mod.rs"]
 mod harness;
 mod requests;

@@ -20,6 +20,7 @@ mod bans;
 mod bounded_steps;
 mod broadcasts;
 mod catch_up;
+mod cold_reads;
 mod compaction;
 mod create_rollback;
 mod dead_letters;

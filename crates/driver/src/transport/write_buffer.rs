@@ -17,7 +17,7 @@ const SHARED_BYTES: usize = 32 * 1024;
 const MAX_COALESCE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of slices per vectored write.
-const PIECES: usize = 32;
+const PIECES: usize = 128;
 
 #[derive(Debug)]
 struct Piece {

@@ -527,7 +527,8 @@ fn write_frames(
     buffer: &BytesMut,
     output: &mut Option<Box<WriteBuffer>>,
 ) -> io::Result<()> {
-    const SLICES: usize = 32;
+    // A fetch of 1 MiB in batches of 16 KiB fits into one call.
+    const SLICES: usize = 128;
     let mut slices = [IoSlice::new(&[]); SLICES];
     let frames = ready.iter().map(Bytes::as_ref).chain([buffer.as_ref()]);
     let mut count = 0;

@@ -302,11 +302,19 @@ fn stored(batch: FlushedBatch) -> StoredBatch {
 }
 
 fn unreadable(error: &DataFileError) -> FetchError {
-    let message = match error {
+    read_failure(|| match error {
         DataFileError::Io { source, .. } => format!("{error}: {source}"),
         DataFileError::Corrupt(_) | DataFileError::TooNew { .. } => error.to_string(),
-    };
-    FetchError::Failed(ReadError::Unreadable(message))
+    })
+}
+
+/// Returns the error for a read that has failed. Only a blocking read can tell the cause, so every
+/// failure on a thread that must not block counts as not resident.
+pub(crate) fn read_failure(describe: impl FnOnce() -> String) -> FetchError {
+    FetchError::Failed(match storage::may_block() {
+        true => ReadError::Unreadable(describe()),
+        false => ReadError::NotResident,
+    })
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -11,6 +11,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 /// The size and type of the file system that holds a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -108,6 +110,17 @@ pub trait VfsFile: Debug + Send + Sync {
     ///
     /// Returns any I/O error.
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
+
+    /// Reads as many of `length` bytes as are in the page cache, without waiting for the disk. The
+    /// default finds none.
+    ///
+    /// # Errors
+    ///
+    /// Returns `WouldBlock` or any other I/O error, also if the file system cannot read this way.
+    fn read_cached(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
+        let _ = (position, length);
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 
     /// Writes a prefix of `bytes` and returns its length. See [`write_all`].
     ///
@@ -250,6 +263,20 @@ pub fn read_full(file: &dyn VfsFile, buffer: &mut [u8], position: u64) -> io::Re
         }
     }
     Ok(done)
+}
+
+/// Reads `length` bytes, or fewer at the end of the file. A thread that must not block gets all of
+/// them from the page cache, or an error.
+pub(crate) fn read_bytes(file: &dyn VfsFile, position: u64, length: usize) -> io::Result<Bytes> {
+    if !storage::may_block() && length > 0 {
+        let cached = file.read_cached(position, length)?;
+        let is_whole = cached.len() == length;
+        return if is_whole { Ok(cached.into()) } else { Err(io::ErrorKind::WouldBlock.into()) };
+    }
+    let mut buffer = vec![0; length];
+    let read = read_full(file, &mut buffer, position)?;
+    buffer.truncate(read);
+    Ok(buffer.into())
 }
 
 /// The directory holds messages, password hashes and keys, so only its owner may access new files.
@@ -405,7 +432,31 @@ struct RealFile {
 
 impl VfsFile for RealFile {
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        debug_assert!(storage::may_block(), "blocking file read on a thread that serves clients");
         self.file.read_at(buffer, position)
+    }
+
+    /// Calls `preadv2` with `RWF_NOWAIT`. The safe wrappers need an initialized buffer, and filling
+    /// it with zeros takes a tenth of the CPU time of a fetch.
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+    #[expect(unsafe_code, reason = "the kernel writes into an uninitialized buffer")]
+    fn read_cached(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
+        use libc::{c_long, iovec};
+        use std::os::fd::AsRawFd;
+        let mut buffer = Vec::<u8>::with_capacity(length);
+        let vector = iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: length };
+        let (file, flags) = (c_long::from(self.file.as_raw_fd()), c_long::from(libc::RWF_NOWAIT));
+        let (count, position_high): (c_long, c_long) = (1, 0);
+        // SAFETY: the file is open, and `vector` describes the `length` bytes that `buffer` has
+        // allocated. Older C libraries have no wrapper for this system call.
+        let read = unsafe {
+            let vectors = &raw const vector;
+            libc::syscall(libc::SYS_preadv2, file, vectors, count, position, position_high, flags)
+        };
+        let read = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
+        // SAFETY: the kernel has initialized the first `read` bytes, which are at most `length`.
+        unsafe { buffer.set_len(read) };
+        Ok(buffer)
     }
 
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {

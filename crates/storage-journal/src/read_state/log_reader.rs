@@ -3,7 +3,7 @@
 //! Queries, flushes and merges all read through this type, so all of them quarantine and skip
 //! damage in the same way.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -12,13 +12,38 @@ use bytes::Bytes;
 use model::filter::Filter;
 use storage::state::query::{BatchSource, FetchError, Query, Search};
 use storage::state::{DeletedOffsets, Extent, LocatedBatch};
-use storage::{LogId, LostOffsets, Offset, ReadError, StoredBatch};
+use storage::{LogId, LostOffsets, Offset, StoredBatch};
 
 use super::ReadState;
-use crate::files::cache::ExtentQueries;
+use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{DamageSink, DataFileError};
-use crate::format::entry;
+use crate::format::{entry, frame};
+use crate::fs::vfs;
 use crate::wal::{BatchLocation, segment};
+
+/// The maximum size of one read of several WAL frames.
+const SPAN_BYTES_MAX: u32 = 2 << 20;
+
+/// Bytes of a WAL segment that contain several frames of one log.
+#[derive(Debug)]
+struct FrameSpan {
+    segment: u32,
+    position: u32,
+    bytes: Bytes,
+    /// The checksum seed of the segment.
+    seed: u32,
+}
+
+impl FrameSpan {
+    /// Returns the batch at a location, if the span contains it and its frame is intact.
+    fn batch(&self, location: &BatchLocation) -> Option<Bytes> {
+        let BatchLocation::Disk { segment, position, length } = *location else { return None };
+        let start =
+            position.checked_sub(self.position).filter(|_| segment == self.segment)? as usize;
+        let end = Some(start + length as usize).filter(|end| *end <= self.bytes.len())?;
+        entry::payload(&frame::decode(&self.bytes.slice(start..end), 0, self.seed).ok()?).ok()
+    }
+}
 
 /// The source of batches for one read.
 #[derive(Debug)]
@@ -27,11 +52,21 @@ pub(crate) struct LogReader<'a> {
     /// The log whose damaged records are skipped. With `None`, damaged records are an error.
     log: Option<LogId>,
     skipped: RefCell<Vec<Range<Offset>>>,
+    span: RefCell<Option<FrameSpan>>,
+    /// A span was unreadable or damaged. The remaining frames are read one by one, which confines
+    /// the failure.
+    has_span_failed: Cell<bool>,
 }
 
 impl<'a> LogReader<'a> {
     pub(super) fn new(read_state: &'a ReadState, log: Option<LogId>) -> Self {
-        Self { read_state, log, skipped: RefCell::default() }
+        Self {
+            read_state,
+            log,
+            skipped: RefCell::default(),
+            span: RefCell::default(),
+            has_span_failed: Cell::new(false),
+        }
     }
 
     pub(crate) fn query(&self) -> Query<'_, BatchLocation, Self> {
@@ -61,21 +96,52 @@ impl<'a> LogReader<'a> {
             }
         };
         let segment = self.read_state.segments.get(sequence).ok_or(FetchError::Moved)?;
-        let unreadable = |error: String| FetchError::Failed(ReadError::Unreadable(error));
         let mut frame = segment.read_frame(position, length);
-        if frame.as_ref().is_err_and(segment::ReadError::is_damage) {
+        if frame.as_ref().is_err_and(segment::ReadError::is_damage) && storage::may_block() {
             frame = segment.read_frame(position, length);
         }
         match frame {
-            Ok(frame) => entry::payload(&frame).map_err(|error| unreadable(error.to_string())),
+            Ok(frame) => entry::payload(&frame).map_err(|error| read_failure(|| error.to_string())),
             Err(error) if self.log.is_some() && error.is_damage() => {
                 self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
                 let reason = format!("the batch at byte {position} is corrupt or unreadable");
                 self.quarantine(&segment::name(sequence), &reason, offsets);
                 Err(FetchError::Lost)
             }
-            Err(error) => Err(unreadable(error.to_string())),
+            Err(error) => Err(read_failure(|| error.to_string())),
         }
+    }
+
+    /// Reads a frame together with the following ones, as long as they fill half of the span.
+    /// Returns `None` if the frame must be read alone.
+    fn read_span(
+        &self,
+        first: &BatchLocation,
+        following: &[LocatedBatch<BatchLocation>],
+    ) -> Option<Bytes> {
+        let BatchLocation::Disk { segment, position: start, length } = *first else { return None };
+        let (mut span, mut used) = (length, length);
+        for next in following {
+            let BatchLocation::Disk { segment: of, position, length } = next.location else {
+                break;
+            };
+            let Some(end) = position.checked_sub(start).map(|at| at + length) else { break };
+            if of != segment || end > SPAN_BYTES_MAX || end > 2 * (used + length) {
+                break;
+            }
+            (span, used) = (end, used + length);
+        }
+        if span <= length || self.has_span_failed.replace(true) {
+            return None;
+        }
+        let file = self.read_state.segments.get(segment.into())?;
+        let bytes = vfs::read_bytes(file.file(), start.into(), span as usize).ok()?;
+        let span =
+            FrameSpan { segment, position: start, bytes, seed: frame::seed(&file.header.uuid) };
+        let batch = span.batch(first)?;
+        self.span.replace(Some(span));
+        self.has_span_failed.set(false);
+        Some(batch)
     }
 
     fn quarantine(&self, file: &str, reason: &str, offsets: Range<Offset>) {
@@ -100,11 +166,28 @@ impl DamageSink for LogReader<'_> {
 
 impl BatchSource<BatchLocation> for LogReader<'_> {
     fn fetch(&self, log: LogId, found: &LocatedBatch<BatchLocation>) -> Result<Bytes, FetchError> {
+        self.fetch_ahead(log, found, &[])
+    }
+
+    fn fetch_ahead(
+        &self,
+        log: LogId,
+        found: &LocatedBatch<BatchLocation>,
+        following: &[LocatedBatch<BatchLocation>],
+    ) -> Result<Bytes, FetchError> {
+        if let Some(bytes) =
+            self.span.borrow().as_ref().and_then(|span| span.batch(&found.location))
+        {
+            return Ok(bytes);
+        }
         let mut cached = self.read_state.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = cached.get((log, found.base)) {
             return Ok(bytes);
         }
         drop(cached);
+        if let Some(bytes) = self.read_span(&found.location, following) {
+            return Ok(bytes);
+        }
         self.fetch_at(&found.location, found.base..found.last + 1)
     }
 

@@ -23,8 +23,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
-
 use crate::format::frame::{self, Frame, FrameError, put, u32_at, u64_at};
 use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::random::Uuid;
@@ -261,11 +259,9 @@ impl Segment {
     /// Returns [`ReadError`] if the read fails or the frame is corrupt.
     pub fn read_frame(&self, position: u64, length: usize) -> Result<Frame, ReadError> {
         let sequence = self.header.sequence;
-        let mut bytes = vec![0; length.min(frame::FRAME_BYTES_MAX)];
-        let read = vfs::read_full(self.file(), &mut bytes, position)
+        let bytes = vfs::read_bytes(self.file(), position, length.min(frame::FRAME_BYTES_MAX))
             .map_err(|source| ReadError::Io { sequence, source })?;
-        bytes.truncate(read);
-        frame::decode(&Bytes::from(bytes), 0, frame::seed(&self.header.uuid))
+        frame::decode(&bytes, 0, frame::seed(&self.header.uuid))
             .map_err(|reason| ReadError::Corrupt { sequence, position, reason })
     }
 }

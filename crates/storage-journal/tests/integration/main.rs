@@ -4,6 +4,7 @@ mod conformance;
 mod data_files;
 mod dedicated_files;
 mod manifest;
+mod non_blocking;
 mod pool;
 mod recovery;
 mod state_tables;

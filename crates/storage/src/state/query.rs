@@ -48,6 +48,22 @@ pub trait BatchSource<P> {
     /// Returns [`FetchError`] if the batch has moved or is unreadable.
     fn fetch(&self, log: LogId, found: &LocatedBatch<P>) -> Result<Bytes, FetchError>;
 
+    /// Like [`BatchSource::fetch`], for a reader that fetches the batches in `following` next. The
+    /// source can read them together.
+    ///
+    /// # Errors
+    ///
+    /// See [`BatchSource::fetch`].
+    fn fetch_ahead(
+        &self,
+        log: LogId,
+        found: &LocatedBatch<P>,
+        following: &[LocatedBatch<P>],
+    ) -> Result<Bytes, FetchError> {
+        let _ = following;
+        self.fetch(log, found)
+    }
+
     /// Reads about `max_bytes` of an extent's batches, starting with the first that ends at or
     /// after `from`. Returns at least one batch unless `from` is past the last one.
     ///
@@ -210,6 +226,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             };
             match result {
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                Err(FetchError::Failed(ReadError::NotResident)) if !page.batches.is_empty() => {
+                    return Ok(page.batches);
+                }
                 Err(error) => return Err(failed(error)),
                 Ok(()) if page.is_full() => return Ok(page.batches),
                 Ok(()) => {
@@ -588,12 +607,12 @@ impl Page {
         &mut self,
         source: &impl BatchSource<P>,
         log: LogId,
-        found: &[LocatedBatch<P>],
+        batches: &[LocatedBatch<P>],
         at: &mut Offset,
     ) -> Result<(), FetchError> {
         let from = *at;
-        for found in found.iter().filter(|found| found.last >= from) {
-            let bytes = match source.fetch(log, found) {
+        for (index, found) in batches.iter().enumerate().filter(|(_, found)| found.last >= from) {
+            let bytes = match source.fetch_ahead(log, found, &batches[index + 1..]) {
                 Err(FetchError::Lost) => {
                     *at = found.last + 1;
                     continue;

@@ -5,11 +5,11 @@
 use bytes::Bytes;
 use meta::catalog::PredecessorLog;
 use protocol::GroupOffset;
-use storage::batch::BatchHeader;
-use storage::{Engine, LogId, ReadLimits};
+use storage::{LogId, NonBlocking};
 
 use crate::broker::Broker;
 use crate::broker::state::BrokerState;
+use crate::context::loader::Lookup;
 use crate::context::tables::SPOOL;
 use crate::shared::SharedState;
 use crate::streams::source::PartitionSource;
@@ -52,7 +52,8 @@ pub struct ConsumerLag {
     pub position: u64,
     /// The end offset of the partition.
     pub end: u64,
-    /// The timestamp of the next unread record, in Unix milliseconds.
+    /// The timestamp of the next unread record, in Unix milliseconds. It is `None` until that
+    /// record has been read from the disk.
     pub since_ms: Option<i64>,
 }
 
@@ -99,10 +100,12 @@ impl Broker {
 
     /// Returns the total consumer lag and the `limit` partitions with the largest lag.
     pub fn consumer_lags(&self, limit: usize) -> ConsumerLags {
-        let engine = &*self.shared.engine;
+        let _scope = NonBlocking::enter();
         let (mut lags, logs) = self.lock().consumer_lags(&self.shared, limit);
         for (lag, log) in lags.largest.iter_mut().zip(logs) {
-            lag.since_ms = log.and_then(|log| publish_time(engine, log, lag.position));
+            let lookup = Lookup::TimestampAt(lag.position);
+            let time = log.and_then(|log| self.shared.loader.look_up(log, lookup).value);
+            lag.since_ms = time.map(u64::cast_signed);
         }
         lags
     }
@@ -198,16 +201,8 @@ impl BrokerState {
         }
         let source =
             PartitionSource::of_view(&shared.router, self.catalog.view(of.stream)?.clone());
-        Some((source.bounds(&*shared.engine)?.1, None))
+        Some((source.known_bounds(&shared.loader)?.1, None))
     }
-}
-
-/// Returns the timestamp of the batch that contains `offset`.
-fn publish_time(engine: &dyn Engine, log: LogId, offset: u64) -> Option<i64> {
-    let batches =
-        engine.read(log, offset, ReadLimits { max_bytes: 1, include_pinned: false }).ok()?;
-    let header = BatchHeader::decode(&batches.first()?.bytes).ok()?;
-    Some(header.base_timestamp_ms)
 }
 
 /// Returns the `limit` items with the highest first key component, highest first. The second

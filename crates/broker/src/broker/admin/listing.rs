@@ -152,7 +152,8 @@ impl BrokerHandle {
             StreamOrView::View(view) => {
                 let (name, filters) = (view.name.clone(), vec![Filter::literal(&view.subject)]);
                 let source = PartitionSource::of_view(&self.broker.shared.router, view);
-                let (first, end) = source.bounds(engine).unwrap_or_default();
+                let (first, end) =
+                    source.known_bounds(&self.broker.shared.loader).unwrap_or_default();
                 StreamSummary {
                     name,
                     internal: false,

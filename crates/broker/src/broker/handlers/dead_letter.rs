@@ -31,7 +31,7 @@ use crate::queues::dispatch::start_queue_ttl;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
-use crate::streams::reader::LoadResult;
+use crate::streams::single_records::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
 const DEAD_LETTERS_PER_ITERATION: usize = 256;
@@ -66,10 +66,7 @@ impl BrokerHandle {
                 dead_letter_copy(cx, (&dead.to, &dead.name, dead.reason), &message)
             }
             LoadResult::Missing => None,
-            LoadResult::Unreadable => {
-                let state = &mut *self.broker.lock();
-                return state.queues.on_dead_letter_unreadable(cx, &mut state.timers, dead);
-            }
+            LoadResult::NotResident => return self.broker.lock().queues.load_dead_letter(cx, dead),
         };
         match copy {
             Some(copy) if !self.authorize_dead_letter(cx, dead.creator.as_deref(), &copy) => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use protocol::{ConnId, Read, ReadItem, ReadOutcome, Reply, RequestError, StreamRef};
 use security::{Action, ResourceKind};
 use storage::batch::BatchHeader;
-use storage::{LogId, ReadError, batch};
+use storage::{Engine, LogId, ReadError, batch};
 
 use super::admission::Lifetime;
 use super::stream::renew_capture_lease;
@@ -15,12 +15,14 @@ use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::context::Context;
 use crate::context::sink::ReplyTo;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
 use crate::partitions::WokenReaders;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
-use crate::streams::delayed_fetch::fetch_memory;
+use crate::streams::StreamEvent;
+use crate::streams::delayed_fetch::{DelayedFetch, FetchResult, fetch_memory};
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{StreamOrView, find_stream, is_compacted, stream_name};
 use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
@@ -34,18 +36,8 @@ const READ_SHARE: u64 = 3;
 /// An upper bound of a stored record's size without its key, value and headers.
 const RECORD_BYTES: usize = 100;
 
-struct FetchResult {
-    outcomes: Vec<ReadOutcome>,
-    bytes: usize,
-    /// A partition failed or has more data than fits in the reply, so waiting is pointless.
-    is_final: bool,
-}
-
-impl FetchResult {
-    fn is_enough(&self, min_bytes: usize) -> bool {
-        self.is_final || self.bytes >= min_bytes.max(1)
-    }
-}
+/// The partitions of a fetch, each with its source or the reason why it cannot be read.
+type FetchItems = [(ReadItem, Result<PartitionSource, RequestError>)];
 
 impl BrokerHandle {
     /// Returns a reader for a partition. It checks no permissions: the caller must first authorize
@@ -75,21 +67,41 @@ impl BrokerHandle {
         }
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         let first = read_partitions(&self.broker, &items, max_bytes);
-        if read.wait_ms == 0 || first.is_enough(read.min_bytes) {
+        if !first.needs_load && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
             return cx.reply(reply_to, Reply::Read(first.outcomes));
         }
-        let id = {
-            let state = &mut *self.broker.lock();
-            // Without memory to wait, the fetch returns what there is and the client asks again.
-            if state.admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
+        let mut guard = self.broker.lock();
+        // Without memory to wait, the fetch returns what there is and the client asks again.
+        if guard.admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
+            drop(guard);
+            if !first.needs_load {
                 return cx.reply(reply_to, Reply::Read(first.outcomes));
             }
-            let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
-            let bytes = (read.min_bytes.max(1), max_bytes);
-            state.fetches.delay(cx, &mut state.timers, (conn, request_id), items, bytes, at)
-        };
-        // A commit between the first read and the registration woke no fetch, so read again.
-        self.try_complete_fetch(cx, id);
+            let (broker, bytes) = (self.broker.clone(), reply_bytes(&items, max_bytes));
+            return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
+                let reply = Reply::Read(read_partitions(&broker, &items, max_bytes).outcomes);
+                EventKind::Reply { reply_to, reply }
+            });
+        }
+        let state = &mut *guard;
+        let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
+        let bytes = (read.min_bytes.max(1), max_bytes);
+        let id = state.fetches.delay(cx, &mut state.timers, (conn, request_id), items, bytes, at);
+        if read.wait_ms == 0 {
+            state.fetches.expire(id);
+        }
+        // A commit between the first read and the registration has woken no fetch.
+        let has_grown =
+            |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first.log_ends;
+        let is_due = !first.needs_load
+            && (state.fetches.get(id).is_some_and(has_grown)
+                || state.fetches.end_attempt(id, first.bytes));
+        drop(guard);
+        if first.needs_load {
+            self.load_fetch(cx, id);
+        } else if is_due {
+            self.try_complete_fetch(cx, id);
+        }
     }
 
     /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
@@ -111,20 +123,69 @@ impl BrokerHandle {
 
     fn try_complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64) {
         loop {
-            let (items, min_bytes, max_bytes) = {
+            let (items, max_bytes) = {
                 let mut state = self.broker.lock();
                 let Some(fetch) = state.fetches.begin_attempt(id) else { return };
-
-                (fetch.items.clone(), fetch.min_bytes, fetch.max_bytes)
+                (fetch.items.clone(), fetch.max_bytes)
             };
             let result = read_partitions(&self.broker, &items, max_bytes);
-            if result.is_enough(min_bytes) {
-                return self.complete_fetch(cx, id, result);
+            if result.needs_load {
+                return self.load_fetch(cx, id);
             }
-            // Other workers may have committed records that this read did not see.
-            if !self.broker.lock().fetches.end_attempt(id, result.bytes) {
+            if !self.finish_fetch_attempt(cx, id, result) {
                 return;
             }
+        }
+    }
+
+    /// Replies if the result is enough or the wait is over. Returns `true` if the fetch must be
+    /// tried again, because other workers have committed records that the read did not see.
+    fn finish_fetch_attempt(
+        &self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        result: FetchResult,
+    ) -> bool {
+        let mut state = self.broker.lock();
+        let BrokerState { fetches, timers, .. } = &mut *state;
+        let Some(fetch) = fetches.get(id) else { return false };
+        if !fetch.is_expired && !result.is_enough(fetch.min_bytes) {
+            return fetches.end_attempt(id, result.bytes);
+        }
+        let Some(fetch) = fetches.take(id, timers) else { return false };
+        drop(state);
+        cx.sink.reply(fetch.conn, fetch.request_id, Reply::Read(result.outcomes));
+        false
+    }
+
+    /// Reads all partitions of a delayed fetch in a load. Replying with the resident ones alone
+    /// would starve the others.
+    fn load_fetch(&self, cx: &RequestContext<'_>, id: u64) {
+        let bytes = {
+            let mut state = self.broker.lock();
+            let Some(fetch) = state.fetches.set_loading(id, true) else { return };
+            reply_bytes(&fetch.items, fetch.max_bytes)
+        };
+        let broker = self.broker.clone();
+        cx.load(bytes, move |_, _| {
+            // The client may have disconnected while the load was waiting.
+            let fetch = broker.lock().fetches.get(id).map(|f| (f.items.clone(), f.max_bytes));
+            let result =
+                fetch.map(|(items, max_bytes)| read_partitions(&broker, &items, max_bytes));
+            StreamEvent::FetchLoaded(id, result.unwrap_or_default())
+        });
+    }
+
+    /// Continues a delayed fetch with the result of its load.
+    pub(crate) fn on_fetch_loaded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: u64,
+        result: FetchResult,
+    ) {
+        self.broker.lock().fetches.set_loading(id, false);
+        if self.finish_fetch_attempt(cx, id, result) {
+            self.try_complete_fetch(cx, id);
         }
     }
 
@@ -189,24 +250,8 @@ impl BrokerHandle {
 
     /// Completes a delayed fetch whose maximum wait has elapsed.
     pub(crate) fn on_fetch_timeout(&mut self, cx: &mut RequestContext<'_>, id: u64) {
-        let Some((items, max_bytes)) =
-            self.broker.lock().fetches.get(id).map(|w| (w.items.clone(), w.max_bytes))
-        else {
-            return;
-        };
-        let result = read_partitions(&self.broker, &items, max_bytes);
-        self.complete_fetch(cx, id, result);
-    }
-
-    fn complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64, result: FetchResult) {
-        let fetch = {
-            let mut state = self.broker.lock();
-            let BrokerState { fetches, timers, .. } = &mut *state;
-            fetches.take(id, timers)
-        };
-        if let Some(fetch) = fetch {
-            cx.sink.reply(fetch.conn, fetch.request_id, Reply::Read(result.outcomes));
-        }
+        self.broker.lock().fetches.expire(id);
+        self.try_complete_fetch(cx, id);
     }
 }
 
@@ -234,7 +279,7 @@ impl BrokerState {
                 let older =
                     stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
                 match older
-                    .filter(|older| !predecessor_expired(&*shared.engine, &stream, log, older))
+                    .filter(|older| !predecessor_expired(&shared.loader, &stream, log, older))
                 {
                     Some((older, subject)) => PartitionSource::Promoted {
                         log,
@@ -249,19 +294,28 @@ impl BrokerState {
     }
 }
 
-fn read_partitions(
-    broker: &Broker,
-    items: &[(ReadItem, Result<PartitionSource, RequestError>)],
-    max_bytes: usize,
-) -> FetchResult {
-    let mut result = FetchResult { outcomes: Vec::new(), bytes: 0, is_final: false };
+/// Returns the approximate maximum size of a fetch's reply in bytes.
+fn reply_bytes(items: &FetchItems, max_bytes: usize) -> usize {
+    items.iter().map(|(item, _)| item.max_bytes).fold(0, usize::saturating_add).min(max_bytes)
+}
+
+/// Returns the current value of [`FetchResult::log_ends`].
+fn log_ends(engine: &dyn Engine, items: &FetchItems) -> u64 {
+    let sources = items.iter().filter_map(|(_, source)| source.as_ref().ok());
+    sources.map(|source| source.max_read_offset(engine)).fold(0, u64::wrapping_add)
+}
+
+fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> FetchResult {
+    let mut result = FetchResult::default();
     for (item, source) in items {
-        let max_len = if result.bytes == 0 {
+        let max_len = if result.needs_load {
+            0
+        } else if result.bytes == 0 {
             max_bytes.min(item.max_bytes).max(1)
         } else {
             max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
         };
-        let outcome = read_item(broker, item, source, max_len, result.bytes == 0);
+        let outcome = read_item(broker, item, source, max_len, &mut result);
         result.is_final |= outcome.error.is_some() || has_more(item.offset, &outcome);
         result.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
         result.outcomes.push(outcome);
@@ -280,8 +334,9 @@ fn read_item(
     item: &ReadItem,
     source: &Result<PartitionSource, RequestError>,
     max_len: usize,
-    first: bool,
+    result: &mut FetchResult,
 ) -> ReadOutcome {
+    let first = result.bytes == 0;
     let engine = &*broker.shared.engine;
     let mut outcome = ReadOutcome {
         stream: item.stream.clone(),
@@ -298,12 +353,18 @@ fn read_item(
             return outcome;
         }
     };
-    let Some((start, end)) = source.bounds(engine) else {
-        outcome.error = Some(RequestError::NotFound);
-        return outcome;
+    let log_end = source.max_read_offset(engine);
+    result.log_ends = result.log_ends.wrapping_add(log_end);
+    let (start, end) = match source.bounds(engine) {
+        Ok(bounds) => bounds,
+        Err(error) => {
+            result.needs_load |= error == ReadError::NotResident;
+            outcome.error = Some(read_error(&error));
+            return outcome;
+        }
     };
     // A reader whose offset is past the last record of a view is treated as being at its end.
-    let end = end.max(item.offset.min(source.max_read_offset(engine)));
+    let end = end.max(item.offset.min(log_end));
     let in_gap = item.offset < start
         && (source.begins_in_gap(start) || is_compacted(&broker.lock().catalog, &item.stream));
     let from = if in_gap { start } else { item.offset };
@@ -335,6 +396,7 @@ fn read_item(
         }
         // The records expired after the start offset was read. The next fetch reports it if needed.
         Err(ReadError::OutOfRange { first, .. }) if first > from => {}
+        Err(ReadError::NotResident) => result.needs_load = true,
         Err(error) => outcome.error = Some(read_error(&error)),
     }
     outcome

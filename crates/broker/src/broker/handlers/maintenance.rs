@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use model::budget::MemoryClass;
-use storage::{EngineStats, Op, SubmitError, WriteMode};
+use storage::{EngineStats, Op, ReadError, SubmitError, WriteMode};
 
 use crate::auth::AuthEvent;
 use crate::broker::handle::BrokerHandle;
@@ -19,7 +19,9 @@ use crate::event::{EventKind, TimerEvent};
 use crate::limits::LimitEvent;
 use crate::limits::resources::{log_blocked_change, stored_bytes};
 use crate::pending::PendingFlush;
+use crate::pins::{PinEvent, scan};
 use crate::request_context::RequestContext;
+use crate::streams::{StreamEvent, compaction};
 
 /// Interval of the maintenance tick.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,28 +36,39 @@ impl BrokerHandle {
     /// Executes one step of the active run.
     pub(crate) fn compaction_step(&self, cx: &RequestContext<'_>) {
         let Some(mut run) = self.broker.lock().compactor.take_run() else { return };
-        let result = run.step(cx);
+        let result = run.step(cx.engine(), cx.counters());
+        if let Err(ReadError::NotResident) = result {
+            let shared = cx.shared.clone();
+            return cx.load(compaction::STEP_BYTES, move |engine, _| {
+                let result = run.step(engine, &shared.counters).ok();
+                StreamEvent::CompactionLoaded(run, result)
+            });
+        }
         let state = &mut *self.broker.lock();
-        state.compactor.end_step(cx, &mut state.timers, run, result);
+        state.compactor.end_step(cx, &mut state.timers, run, result.ok());
     }
 
     /// Executes one step of the active scan.
     pub(crate) fn unpin_scan_step(&self, cx: &RequestContext<'_>) {
         let Some(mut scan) = self.broker.lock().pins.take_scan() else { return };
-        let step = scan.advance(cx, &cx.shared.router);
-        let state = &mut *self.broker.lock();
-        state.pins.end_scan_step(
-            cx,
-            &mut state.timers,
-            &state.commits,
-            &mut state.sessions,
-            scan,
-            step,
-        );
+        let step = scan.advance(cx.engine(), cx.batches(), &cx.shared.router);
+        if step.needs_load() {
+            let shared = cx.shared.clone();
+            return cx.load(scan::STEP_BYTES, move |engine, batches| {
+                let step = scan.advance(engine, batches, &shared.router);
+                PinEvent::Scanned(scan, step)
+            });
+        }
+        self.broker.lock().on_pin_event(cx, PinEvent::Scanned(scan, step));
     }
 }
 
 impl BrokerState {
+    /// Continues the active scan.
+    pub(crate) fn on_pin_event(&mut self, cx: &RequestContext<'_>, event: PinEvent) {
+        self.pins.on_event(cx, &mut self.timers, &self.commits, &mut self.sessions, event);
+    }
+
     /// Checks storage health, memory and quotas, and notifies clients of changes.
     pub(crate) fn check_resources(&mut self, cx: &RequestContext<'_>) {
         let stats = cx.shared.engine.stats();
@@ -141,6 +154,7 @@ impl BrokerState {
         self.check_resources(cx);
         cx.shared.audit.flush(cx);
         cx.shared.batches.sweep();
+        cx.shared.loader.sweep();
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
@@ -155,6 +169,7 @@ impl BrokerState {
             self.sessions.retry_wills();
         }
         self.queues.retry_unrouted(cx);
+        self.sessions.retry_catch_up(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;

@@ -290,6 +290,13 @@ impl BrokerState {
         self.register_queue_client(reply_to.conn);
     }
 
+    /// Repeats this worker's pull requests that have waited for a load of a queue.
+    pub(crate) fn resume_pulls(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
+        for (reply_to, pull) in self.queues.take_pulls(cx, id) {
+            self.pull(cx, reply_to, &pull);
+        }
+    }
+
     /// Tracks the flow control state of a connection once it uses a queue.
     fn register_queue_client(&mut self, conn: ConnId) {
         if self.queues.has_client(conn) {

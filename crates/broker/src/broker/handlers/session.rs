@@ -8,7 +8,7 @@ use protocol::{
     AttachSession, ConnId, DeliveryTag, DetachSession, Notice, PutSessionState, Reply,
     RequestError, SessionAttached,
 };
-use storage::{Engine, LogId, Op, WriteMode};
+use storage::{Engine, LogId, Op, ReadError, WriteMode};
 
 use super::admission::{Lifetime, ROW_BYTES};
 use crate::auth::permissions::can_consume;
@@ -27,9 +27,11 @@ use crate::queues::settle_op;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
 use crate::sessions::SessionEvent;
+use crate::sessions::catch_up::{CatchUpBatch, CatchUpRead};
 use crate::sessions::lifecycle::{read_session_state, schedule_state_removal};
 use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
+use crate::streams::single_records::LoadedRecords;
 
 /// Maximum number of sessions.
 pub(crate) const SESSIONS_MAX: usize = 5_000_000;
@@ -231,10 +233,30 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         id: SessionId,
         reply_to: ReplyTo,
+        attached: Box<SessionAttached>,
+    ) {
+        // The client can acknowledge its reserved deliveries as soon as it has the reply, so they
+        // must follow the reply at once.
+        let (wanted, bytes) = self.queues.read_held(cx, id);
+        if wanted.is_empty() {
+            return self.finish_attach(cx, id, reply_to, attached);
+        }
+        cx.load(bytes, move |engine, batches| {
+            let loaded = LoadedRecords::read_all(engine, batches, &wanted);
+            SessionEvent::HeldLoaded { reply_to, attached, session: id, loaded }
+        });
+    }
+
+    /// Sends the reply to an attach, followed by the waiting messages.
+    pub(crate) fn finish_attach(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        id: SessionId,
+        reply_to: ReplyTo,
         mut attached: Box<SessionAttached>,
     ) {
         if !self.sessions.confirm_attach(&cx.shared.authorizer, id, reply_to.conn, &mut attached) {
-            return;
+            return self.queues.evict_held(id);
         }
         if attached.present {
             attached.state = read_session_state(cx, id);
@@ -435,6 +457,30 @@ impl BrokerState {
         cx.submit_detached(ops, WriteMode::Durable);
         true
     }
+
+    /// Continues a lagging session with the result of its load.
+    pub(crate) fn on_catch_up_loaded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        (plan, read): (CatchUpRead, Result<CatchUpBatch, ReadError>),
+    ) {
+        let id = plan.session;
+        self.sessions.end_catch_up_load(id, read.is_err());
+        if let Ok(batch) = read {
+            self.apply_catch_up(cx, (plan, batch));
+            cx.post(cx.worker, SessionEvent::Resume(id));
+        }
+    }
+
+    /// Delivers the result of a catch-up read. Returns `true` if there is more to read.
+    fn apply_catch_up(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        read: (CatchUpRead, CatchUpBatch),
+    ) -> bool {
+        let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
+        self.sessions.apply_catch_up(cx, &self.connections, authorizer, router, &self.commits, read)
+    }
 }
 
 impl BrokerHandle {
@@ -457,17 +503,17 @@ impl BrokerHandle {
             };
             let Some(plan) = plan else { return more };
             reads += 1;
-            let Some(batch) = plan.read(cx) else { continue };
+            let batch = match plan.read(cx.engine(), cx.batches()) {
+                Ok(batch) => batch,
+                Err(ReadError::NotResident) => {
+                    self.broker.lock().sessions.begin_catch_up_load(id);
+                    plan.load(cx);
+                    return false;
+                }
+                Err(_) => continue,
+            };
             bytes += batch.bytes;
-            let state = &mut *self.broker.lock();
-            more |= state.sessions.apply_catch_up(
-                cx,
-                &state.connections,
-                &cx.shared.authorizer,
-                &cx.shared.router,
-                &state.commits,
-                (plan, batch),
-            );
+            more |= self.broker.lock().apply_catch_up(cx, (plan, batch));
         }
         true
     }

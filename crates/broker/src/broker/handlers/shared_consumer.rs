@@ -1,12 +1,12 @@
 //! Opens and closes shared consumers, which need a stream lookup and a catalog id.
 
 use meta::memory::detach_dead_letter;
-use protocol::{CloseCursor, OpenCursor, Reply, RequestError};
-use storage::Op;
+use protocol::{CloseCursor, OpenCursor, Position, Reply, RequestError};
+use storage::{Engine, Op, ReadError};
 
 use super::admission::{Lifetime, ROW_BYTES};
 use crate::broker::state::BrokerState;
-use crate::consumers::{MEMBER_BYTES, PENDING_MAX, consumer_memory};
+use crate::consumers::{ConsumerEvent, MEMBER_BYTES, PENDING_MAX, consumer_memory};
 use crate::context::Context;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
@@ -20,12 +20,49 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
+        open: OpenCursor,
+    ) {
+        self.connections.register(reply_to.conn);
+        let source = self.partition_source(cx.shared, &open.stream, open.partition);
+        let Some(source) = source.filter(|_| self.consumers.id(&open.name).is_none()) else {
+            return self.join_cursor(cx, reply_to, open, Err(RequestError::NotFound));
+        };
+        match start_offset(cx.engine(), &source, open.start) {
+            Err(ReadError::NotResident) => cx.load_for(reply_to, 0, move |engine, _| {
+                let start = start_offset(engine, &source, open.start);
+                let start = start.map_err(|error| read_error(&error));
+                ConsumerEvent::StartLoaded(reply_to, Box::new(open), start)
+            }),
+            start => {
+                self.join_cursor(cx, reply_to, open, start.map_err(|error| read_error(&error)))
+            }
+        }
+    }
+
+    /// Continues to open a shared consumer after a load, unless the client has disconnected.
+    pub(crate) fn on_cursor_start_loaded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        open: OpenCursor,
+        start: Result<u64, RequestError>,
+    ) {
+        if self.connections.get(reply_to.conn).is_some() {
+            self.join_cursor(cx, reply_to, open, start);
+        }
+    }
+
+    /// Joins a shared consumer. `start` is its first offset if it must be created.
+    fn join_cursor(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
         mut open: OpenCursor,
+        start: Result<u64, RequestError>,
     ) {
         let conn = reply_to.conn;
         open.policy.max_pending =
             open.policy.max_pending.clamp(1, u32::try_from(PENDING_MAX).unwrap_or(u32::MAX));
-        self.connections.register(conn);
         if self.consumers.joined_as(conn, open.number).is_some()
             || self.queues.has_consumer(conn, open.number)
         {
@@ -41,7 +78,7 @@ impl BrokerState {
         let mut ops = Vec::new();
         let number = match self.consumers.id(&open.name) {
             Some(number) => number,
-            None => match self.create_cursor(cx, &open, &mut ops) {
+            None => match self.create_cursor(cx, &open, start, &mut ops) {
                 Ok(number) => number,
                 Err(error) => return cx.reject(reply_to, error),
             },
@@ -56,6 +93,7 @@ impl BrokerState {
         &mut self,
         cx: &RequestContext<'_>,
         open: &OpenCursor,
+        start: Result<u64, RequestError>,
         ops: &mut Vec<Op>,
     ) -> Result<ConsumerId, RequestError> {
         if self.consumers.is_full() {
@@ -66,8 +104,7 @@ impl BrokerState {
         }
         let source = self.partition_source(cx.shared, &open.stream, open.partition);
         let source = source.ok_or(RequestError::NotFound)?;
-        let engine = &*cx.shared.engine;
-        let start = find_position(engine, &source, open.start).map_err(|e| read_error(&e))?;
+        let next = start?;
         let mut policy = open.policy.clone();
         policy.filter = policy.filter.map(|filter| filter.detached());
         policy.dead_letter.iter_mut().for_each(detach_dead_letter);
@@ -77,10 +114,6 @@ impl BrokerState {
                 policy.filter = Some(model::filter::Filter::literal(&subject));
                 log
             }
-        };
-        let next = match start {
-            Some(found) => found.offset,
-            None => engine.bounds(log).map_or(0, |bounds| bounds.end),
         };
         let number = ConsumerId(self.allocate_log(ops).0);
         self.consumers.create(number, &open.name, (log, next), policy, ops);
@@ -117,4 +150,14 @@ fn reply_when_stored(cx: &mut RequestContext<'_>, reply_to: ReplyTo, ops: Vec<Op
     } else {
         cx.reply_after_catalog_change(ops, reply_to, reply);
     }
+}
+
+/// Returns the offset at a position, or the end of the log if no record is there.
+fn start_offset(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+    position: Position,
+) -> Result<u64, ReadError> {
+    let found = find_position(engine, source, position)?;
+    Ok(found.map_or_else(|| source.max_read_offset(engine), |found| found.offset))
 }

@@ -66,10 +66,14 @@ impl BrokerHandle {
         purge: PurgeStream,
     ) {
         let source = self.broker.lock().source_to_purge(cx.shared, &purge);
-        let engine = &*cx.shared.engine;
-        match source.and_then(|source| PendingPurge::new(engine, reply_to, source, purge.selector))
-        {
-            Ok(purge) => self.continue_purge(cx, purge),
+        let selector = purge.selector;
+        match source {
+            Ok(source) => cx.load_for(reply_to, 0, move |engine, _| {
+                match PendingPurge::new(engine, reply_to, source, selector) {
+                    Ok(purge) => StreamEvent::Purge(Box::new(purge)).into(),
+                    Err(error) => EventKind::Reply { reply_to, reply: Reply::Error(error) },
+                }
+            }),
             Err(rejection) => cx.reject(reply_to, rejection),
         }
     }

@@ -7,6 +7,7 @@ use protocol::{
     ConnId, PartitionOffset, Position, Reply, RequestError, StartPosition, StreamRef, Tail,
     TailBatch,
 };
+use storage::ReadError;
 
 use super::admission::Lifetime;
 use crate::broker::handle::BrokerHandle;
@@ -14,11 +15,13 @@ use crate::broker::state::BrokerState;
 use crate::context::message::detach_stream;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
+use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::stream_name;
-use crate::streams::tail::{TailKey, TailReader};
+use crate::streams::source::read_error;
+use crate::streams::tail::{REPLY_BYTES, TailKey, TailRead, TailReader};
 
 /// The number of a connection's readers that is enough to exceed its guaranteed memory.
 const COUNTED_READERS: usize = 32;
@@ -68,15 +71,17 @@ impl BrokerHandle {
             }
         }
         let StartPosition::Offsets(positions) = from else {
-            let reply = match self.start_positions(&stream, &filter, &from) {
-                Ok(positions) => Reply::TailBatch(TailBatch {
-                    number,
-                    messages: Vec::new(),
-                    next_offsets: positions,
-                }),
-                Err(error) => Reply::Error(error),
-            };
-            return cx.reply(reply_to, reply);
+            let log_readers: Vec<PartitionReader> =
+                (0..).map_while(|number| self.partition_reader(&stream, number)).collect();
+            if let Some(reply) = start_reply(number, &log_readers, &filter, &from) {
+                return cx.reply(reply_to, reply);
+            }
+            let filter = filter.detached();
+            return cx.load_for(reply_to, 0, move |_, _| {
+                let reply = start_reply(number, &log_readers, &filter, &from);
+                let reply = reply.unwrap_or(Reply::Error(RequestError::StorageUnavailable));
+                EventKind::Reply { reply_to, reply }
+            });
         };
         let log_reader = |position: PartitionOffset| {
             Some((self.partition_reader(&stream, position.partition)?, position))
@@ -102,71 +107,63 @@ impl BrokerHandle {
         cx.post(cx.worker, StreamEvent::PollTailReader(key));
     }
 
-    /// Resolves a start position to an offset in each partition.
-    fn start_positions(
-        &self,
-        stream: &StreamRef,
-        filter: &Filter,
-        from: &StartPosition,
-    ) -> Result<Vec<PartitionOffset>, RequestError> {
-        let log_readers: Vec<PartitionReader> =
-            (0..).map_while(|number| self.partition_reader(stream, number)).collect();
-        if log_readers.is_empty() {
-            return Err(RequestError::NotFound);
-        }
-        let one = match from {
-            StartPosition::Offset(None, _) if log_readers.len() > 1 => {
-                return Err(RequestError::InvalidNumber);
-            }
-            StartPosition::Offset(partition, _) => Some(partition.unwrap_or(0)),
-            StartPosition::First
-            | StartPosition::Last
-            | StartPosition::Next
-            | StartPosition::Time(_)
-            | StartPosition::Offsets(_) => None,
-        };
-        let mut positions = Vec::new();
-        for (partition, log_reader) in (0..).zip(&log_readers) {
-            if one.is_some_and(|one| one != partition) {
-                continue;
-            }
-            let (_, end) = log_reader.bounds();
-            let offset = match from {
-                StartPosition::First | StartPosition::Offsets(_) => {
-                    log_reader.find(Position::Earliest)?
-                }
-                StartPosition::Next => end,
-                StartPosition::Last => log_reader.last_matching(filter)?.unwrap_or(end),
-                StartPosition::Time(time) => log_reader.find(Position::Time(*time))?,
-                StartPosition::Offset(_, offset) if *offset > end => {
-                    return Err(RequestError::OutOfRange);
-                }
-                StartPosition::Offset(_, offset) => *offset,
-            };
-            positions.push(PartitionOffset { partition, offset });
-        }
-        if positions.is_empty() { Err(RequestError::OutOfRange) } else { Ok(positions) }
-    }
-
     /// Replies to a tail reader if it has new messages and its connection is not paused.
     pub(crate) fn poll_tail_reader(&mut self, cx: &mut RequestContext<'_>, key: TailKey) {
-        let (conn, number) = key;
+        let (conn, _) = key;
         let reader = {
-            let state = self.broker.lock();
+            let mut state = self.broker.lock();
+            if state.tail_readers.defer_poll(key) {
+                return;
+            }
             match state.tail_readers.get(key) {
                 Some(reader) if state.connections.is_ready(conn) => reader.clone(),
                 Some(_) | None => return,
             }
         };
+        let epoch = cx.shared.authorizer.epoch();
         let permissions = cx.shared.authorizer.permissions(conn);
-        let read = match reader.read(cx, &permissions) {
-            Ok(None) => return,
-            Ok(Some(batch)) => Ok(batch),
-            Err(error) => Err(error),
-        };
+        let result = reader.read(cx.counters(), &permissions);
+        if !matches!(result, Err(ReadError::NotResident)) || cx.loader().is_full() {
+            return self.finish_tail_read(cx, key, &reader, result);
+        }
+        if self.broker.lock().tail_readers.begin_load(key) {
+            let shared = cx.shared.clone();
+            cx.load(REPLY_BYTES, move |_, _| {
+                let result = reader.read(&shared.counters, &permissions);
+                StreamEvent::TailLoaded(key, Box::new(TailRead { reader, epoch, result }))
+            });
+        }
+    }
+
+    /// Continues a tail reader with the result of its load. The result is discarded if permissions
+    /// have changed since the load began.
+    pub(crate) fn on_tail_loaded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        key: TailKey,
+        read: TailRead,
+    ) {
+        let was_polled = self.broker.lock().tail_readers.end_load(key);
+        let is_valid = read.epoch == cx.shared.authorizer.epoch();
+        if is_valid {
+            self.finish_tail_read(cx, key, &read.reader, read.result);
+        }
+        if was_polled || !is_valid {
+            self.poll_tail_reader(cx, key);
+        }
+    }
+
+    fn finish_tail_read(
+        &self,
+        cx: &mut RequestContext<'_>,
+        key: TailKey,
+        reader: &Arc<TailReader>,
+        result: Result<Option<TailBatch>, ReadError>,
+    ) {
+        let Some(read) = result.transpose() else { return };
         let readers = &mut self.broker.lock().tail_readers;
         let Some(still) = readers.get(key) else { return };
-        if !Arc::ptr_eq(still, &reader) {
+        if !Arc::ptr_eq(still, reader) {
             return; // Another worker has replied, and the client has sent a new request.
         }
         match read {
@@ -176,11 +173,11 @@ impl BrokerHandle {
                 cx.post(cx.worker, StreamEvent::PollTailReader(key));
             }
             Ok(batch) => {
-                let reply = Reply::TailBatch(TailBatch { number, ..batch });
+                let reply = Reply::TailBatch(TailBatch { number: key.1, ..batch });
                 readers.end(cx, key, reply);
             }
             Err(error) => {
-                readers.end(cx, key, Reply::Error(error));
+                readers.end(cx, key, Reply::Error(read_error(&error)));
             }
         }
     }
@@ -206,5 +203,58 @@ impl BrokerHandle {
                 self.broker.lock().tail_readers.end(cx, key, denied);
             }
         }
+    }
+}
+
+/// Returns the reply that resolves a start position to an offset in each partition, or `None` if
+/// the records are not resident.
+fn start_reply(
+    number: u32,
+    log_readers: &[PartitionReader],
+    filter: &Filter,
+    from: &StartPosition,
+) -> Option<Reply> {
+    let one = match from {
+        _ if log_readers.is_empty() => return Some(Reply::Error(RequestError::NotFound)),
+        StartPosition::Offset(None, _) if log_readers.len() > 1 => {
+            return Some(Reply::Error(RequestError::InvalidNumber));
+        }
+        StartPosition::Offset(partition, _) => Some(partition.unwrap_or(0)),
+        StartPosition::First
+        | StartPosition::Last
+        | StartPosition::Next
+        | StartPosition::Time(_)
+        | StartPosition::Offsets(_) => None,
+    };
+    let chosen = (0..).zip(log_readers).filter(|(at, _)| one.is_none_or(|one| one == *at));
+    let positions = chosen.map(|(partition, log_reader)| {
+        Ok(PartitionOffset { partition, offset: start_offset(log_reader, filter, from)? })
+    });
+    Some(match positions.collect::<Result<Vec<_>, ReadError>>() {
+        Err(ReadError::NotResident) => return None,
+        Err(error) => Reply::Error(read_error(&error)),
+        Ok(positions) if positions.is_empty() => Reply::Error(RequestError::OutOfRange),
+        Ok(next_offsets) => {
+            Reply::TailBatch(TailBatch { number, messages: Vec::new(), next_offsets })
+        }
+    })
+}
+
+/// Resolves a start position in one partition.
+fn start_offset(
+    log_reader: &PartitionReader,
+    filter: &Filter,
+    from: &StartPosition,
+) -> Result<u64, ReadError> {
+    let (first, end) = log_reader.try_bounds()?;
+    match from {
+        StartPosition::First | StartPosition::Offsets(_) => log_reader.find(Position::Earliest),
+        StartPosition::Next => Ok(end),
+        StartPosition::Last => Ok(log_reader.last_matching(filter)?.unwrap_or(end)),
+        StartPosition::Time(time) => log_reader.find(Position::Time(*time)),
+        StartPosition::Offset(_, offset) if *offset > end => {
+            Err(ReadError::OutOfRange { first, end })
+        }
+        StartPosition::Offset(_, offset) => Ok(*offset),
     }
 }

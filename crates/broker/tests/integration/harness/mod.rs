@@ -2,6 +2,7 @@
 
 #[macro_use]
 mod delegate;
+pub mod cold_engine;
 pub mod faulty_engine;
 pub mod queues;
 
@@ -28,6 +29,8 @@ use protocol::{
 use security::Identity;
 use storage::Engine;
 use storage::memory::MemoryEngine;
+
+use self::cold_engine::{COLD_READS, ColdEngine};
 
 thread_local! {
     /// The engine's clock, which [`TestBroker::advance`] moves. Each test has its own thread.
@@ -211,8 +214,9 @@ impl TestBroker {
             budget: config.budget.clone(),
             now,
         };
+        let is_cold = std::env::var_os(COLD_READS).is_some();
         let tenants = Tenants::open(
-            engine.clone(),
+            if is_cold { Arc::new(ColdEngine::new(engine.clone())) } else { engine.clone() },
             events.clone(),
             2,
             vec![(1884, "acme".to_owned())],

@@ -26,7 +26,9 @@ pub(super) struct NamedFile {
 
 impl NamedFile {
     pub(super) fn open(vfs: &dyn Vfs, name: String) -> Result<Self, DataFileError> {
-        match vfs.open(&name) {
+        // Opening a file can read its directory and its inode from the disk.
+        let would_block = || Err(std::io::ErrorKind::WouldBlock.into());
+        match if storage::may_block() { vfs.open(&name) } else { would_block() } {
             Ok(file) => Ok(Self { name, file }),
             Err(source) => Err(DataFileError::Io { file: name, source }),
         }
@@ -38,10 +40,7 @@ impl NamedFile {
 
     /// Reads up to `length` bytes, or fewer at the end of the file. The caller must bound `length`.
     pub(super) fn read_some(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
-        let mut buffer = vec![0; length];
-        let read = vfs::read_full(self.file.as_ref(), &mut buffer, position);
-        buffer.truncate(read.map_err(|source| self.failed(source))?);
-        Ok(buffer.into())
+        vfs::read_bytes(self.file.as_ref(), position, length).map_err(|source| self.failed(source))
     }
 
     /// Reads exactly `length` bytes. The caller must bound `length`.

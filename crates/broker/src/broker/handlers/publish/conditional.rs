@@ -6,6 +6,7 @@ use storage::{FailedCondition, SubmitError};
 
 use super::reply::{reject_publish, reply_to_publisher, stored_reply};
 use crate::broker::handle::BrokerHandle;
+use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
 use crate::event::EventKind;
 use crate::pending::{PendingPublish, PublishOptions};
@@ -47,7 +48,7 @@ impl BrokerHandle {
         let Some((filter, _)) = expected else {
             return reject_publish(cx, pending.reply_to, RequestError::ResourceExhausted);
         };
-        cx.load_event(pending.size(), move |engine, _| {
+        cx.load(pending.size(), move |engine, _| {
             // The engine remembers the offsets that it finds. After a read error, the retry fails.
             let _ = engine.subjects(pending.log, &filter, None, storage::CONDITION_SUBJECTS_MAX);
             EventKind::RetryPublish(pending)

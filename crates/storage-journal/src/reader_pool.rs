@@ -1,0 +1,153 @@
+//! The threads that run blocking reads for callers that must not wait for the disk (ADR 46).
+//!
+//! Threads start on demand and end when they are idle, so a server that reads only from memory has
+//! none. The queue has no limit of its own, because each caller limits its tasks.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use storage::{LoadTask, Metric};
+
+/// The maximum number of threads.
+const THREADS_MAX: usize = 16;
+/// The time after which a thread without work ends.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A queue of tasks, and the threads that run them in the order of their arrival.
+pub(crate) struct ReaderPool {
+    state: Mutex<PoolState>,
+    has_task: Condvar,
+    idle_timeout: Duration,
+}
+
+#[derive(Default)]
+struct PoolState {
+    tasks: VecDeque<LoadTask>,
+    threads: usize,
+    /// The threads that are waiting for a task.
+    idle: usize,
+    /// The number of tasks since startup.
+    submitted: u64,
+}
+
+impl Default for ReaderPool {
+    fn default() -> Self {
+        Self { state: Mutex::default(), has_task: Condvar::new(), idle_timeout: IDLE_TIMEOUT }
+    }
+}
+
+impl ReaderPool {
+    /// Queues a task. If no thread exists and none can be started, the caller runs the task.
+    pub(crate) fn submit(self: &Arc<Self>, task: LoadTask) {
+        let mut state = self.lock();
+        state.submitted += 1;
+        if state.tasks.len() >= state.idle && state.threads < THREADS_MAX {
+            let pool = self.clone();
+            match thread::Builder::new().name("reader".into()).spawn(move || pool.run()) {
+                Ok(_) => state.threads += 1,
+                Err(error) if state.threads == 0 => {
+                    drop(state);
+                    tracing::warn!(
+                        "failed to start a reader thread, so a read blocks other clients: \
+                         {error}; raise the limit on threads"
+                    );
+                    return storage::allow_blocking(task);
+                }
+                Err(_) => {}
+            }
+        }
+        state.tasks.push_back(task);
+        drop(state);
+        self.has_task.notify_one();
+    }
+
+    /// Returns the metrics of the pool.
+    pub(crate) fn metrics(&self) -> [Metric; 2] {
+        let state = self.lock();
+        [
+            Metric {
+                name: "reader_threads",
+                help: "Number of threads that read data that is not in memory.",
+                value: state.threads as f64,
+            },
+            Metric {
+                name: "reader_tasks_total",
+                help: "Reads that were passed to a reader thread.",
+                value: state.submitted as f64,
+            },
+        ]
+    }
+
+    fn run(&self) {
+        while let Some(task) = self.next_task() {
+            // The requester would wait forever, so a panic ends the process, as on an I/O worker.
+            if catch_unwind(AssertUnwindSafe(task)).is_err() {
+                tracing::error!("reader thread panicked; aborting the server");
+                std::process::abort();
+            }
+        }
+    }
+
+    /// Waits for a task. Returns `None` if the thread must end.
+    fn next_task(&self) -> Option<LoadTask> {
+        let mut state = self.lock();
+        state.idle += 1;
+        let waited =
+            self.has_task.wait_timeout_while(state, self.idle_timeout, |s| s.tasks.is_empty());
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        state.idle -= 1;
+        let task = state.tasks.pop_front();
+        state.threads -= usize::from(task.is_none());
+        task
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for ReaderPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReaderPool")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{RwLock, mpsc};
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn reader_threads_start_on_demand_up_to_the_limit_and_end_when_idle() {
+        let pool = Arc::new(ReaderPool {
+            idle_timeout: Duration::from_millis(1),
+            ..ReaderPool::default()
+        });
+        assert_eq!(pool.lock().threads, 0);
+        let disk = Arc::new(RwLock::new(()));
+        let stalled = disk.write().unwrap();
+        let (started, starts) = mpsc::channel();
+        for _ in 0..2 * THREADS_MAX {
+            let (disk, started) = (disk.clone(), started.clone());
+            pool.submit(Box::new(move || {
+                started.send(()).unwrap();
+                drop(disk.read());
+            }));
+        }
+        assert_eq!(starts.iter().take(THREADS_MAX).count(), THREADS_MAX);
+        assert_eq!(pool.lock().tasks.len(), THREADS_MAX);
+        drop((stalled, started));
+        assert_eq!(starts.iter().count(), THREADS_MAX);
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while pool.lock().threads > 0 {
+            assert!(Instant::now() < deadline, "idle threads did not end");
+            thread::yield_now();
+        }
+    }
+}

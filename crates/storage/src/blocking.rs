@@ -1,0 +1,60 @@
+//! Whether the current thread may wait for the disk (ADR 46).
+//!
+//! A thread that serves clients enters a [`NonBlocking`] scope. Inside it, an engine answers a
+//! query from memory or fails with [`ReadError::NotResident`](crate::ReadError::NotResident).
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+thread_local! {
+    static MAY_BLOCK: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Returns `true` unless the current thread is inside a [`NonBlocking`] scope.
+pub fn may_block() -> bool {
+    MAY_BLOCK.get()
+}
+
+/// Runs `work` with blocking reads, even inside a [`NonBlocking`] scope. It is meant for recovery
+/// and for engines without threads.
+pub fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
+    let _restore = NonBlocking { before: MAY_BLOCK.replace(true), thread: PhantomData };
+    work()
+}
+
+/// A scope in which the current thread does not wait for the disk. It ends when the value is
+/// dropped. Scopes can be nested.
+#[derive(Debug)]
+#[must_use = "the scope ends when the value is dropped"]
+pub struct NonBlocking {
+    before: bool,
+    /// The scope must end on the thread on which it began.
+    thread: PhantomData<*const ()>,
+}
+
+impl NonBlocking {
+    /// Begins the scope.
+    pub fn enter() -> Self {
+        Self { before: MAY_BLOCK.replace(false), thread: PhantomData }
+    }
+}
+
+impl Drop for NonBlocking {
+    fn drop(&mut self) {
+        MAY_BLOCK.set(self.before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scopes_nest_and_restore_the_previous_mode() {
+        let outer = NonBlocking::enter();
+        drop(NonBlocking::enter());
+        assert!(allow_blocking(may_block) && !may_block());
+        drop(outer);
+        assert!(may_block());
+    }
+}
