@@ -4,7 +4,7 @@
 #   install-clients.sh try     the mosquitto and Python clients that the README uses
 #   install-clients.sh         also the clients and linters of `make test`
 #   install-clients.sh docs    also mdBook and the Go dependencies of the documentation's examples
-#   install-clients.sh natsgo  also the test suites of nats.go
+#   install-clients.sh natsgo  also the test suites of nats.go and the monitoring tools of NATS
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -91,6 +91,7 @@ if ! stamped rust "$clients"/rust/Cargo.* "$clients"/rust/src/*; then
     stamp rust "$clients"/rust/Cargo.* "$clients"/rust/src/*
 fi
 
+[ "$only" != natsgo ] || scripts/install-peers.sh nats-top nats-exporter
 if [ "$only" = natsgo ] && ! stamped natsgo tests/natsgo/tester/*; then
     say "building the test suites of nats.go"
     mkdir -p "$CACHE/natsgo"

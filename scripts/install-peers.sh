@@ -3,9 +3,10 @@
 #
 #   install-peers.sh NAME...
 #
-#   nats-server, nats     bin/nats-server and the CLI bin/nats, from their Go modules
-#   kafka, perftest       jars in peers/kafka and peers/perftest, from Maven Central
-#   mosquitto, rabbitmq   peers/conda, from conda-forge (needs micromamba, mamba or conda)
+#   nats-server, nats         bin/nats-server and the CLI bin/nats, from their Go modules
+#   nats-top, nats-exporter   the monitoring tools of NATS in bin, also from Go modules
+#   kafka, perftest           jars in peers/kafka and peers/perftest, from Maven Central
+#   mosquitto, rabbitmq       peers/conda, from conda-forge (needs micromamba, mamba or conda)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -54,6 +55,8 @@ for name in "$@"; do
     case $name in
     nats-server) from_go nats-server github.com/nats-io/nats-server/v2@v2.15.2 ;;
     nats) from_go nats github.com/nats-io/natscli/nats@v0.5.1 ;;
+    nats-top) from_go nats-top github.com/nats-io/nats-top@v0.6.4 ;;
+    nats-exporter) from_go prometheus-nats-exporter github.com/nats-io/prometheus-nats-exporter@v0.20.2 ;;
     kafka) from_maven kafka tests/interop/clients/java/pom.xml ;;
     perftest) from_maven perftest bench/perftest/pom.xml ;;
     mosquitto | rabbitmq) from_conda mosquitto=2.0.20 rabbitmq-server=4.2.5 ;;

@@ -159,6 +159,15 @@ impl<C: Send + 'static> Driver<C> {
         MemoryNetwork::new(self.mailboxes.clone(), self.shared.clone())
     }
 
+    /// Enters or continues lame duck mode: the workers stop accepting, notify their clients, and
+    /// disconnect the `fraction` of them, from 0 to 1. A worker handles only some thousand clients
+    /// per iteration, so the caller repeats this call at short intervals.
+    pub fn lame_duck(&self, fraction: f64) {
+        let step = (fraction.clamp(0.0, 1.0) * shared::LAME_DUCK_STEPS as f64) as usize;
+        self.shared.lame_duck.store(step + 1, Ordering::Relaxed);
+        self.mailboxes.wake_all();
+    }
+
     /// Stops accepting, notifies every client of the shutdown, and waits for the workers to finish,
     /// which takes at most two seconds.
     pub fn drain(self) {

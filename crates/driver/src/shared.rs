@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use model::budget::MemoryBudget;
@@ -23,6 +23,9 @@ use crate::transport::memory::MemoryPolls;
 
 /// The value of [`Settings::stalled_max`] that the server uses.
 pub const STALLED_MAX: Duration = Duration::from_secs(300);
+
+/// The number of steps in which lame duck mode disconnects the clients.
+pub(crate) const LAME_DUCK_STEPS: usize = 10_000;
 
 /// The driver's startup settings.
 #[derive(Clone)]
@@ -72,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) limiter: ConnectionLimiter,
     pub(crate) draining: AtomicBool,
+    /// 0 outside lame duck mode, and otherwise one more than the current step.
+    pub(crate) lame_duck: AtomicUsize,
     pub(crate) counters: Arc<Counters>,
     pub(crate) loads: WorkerLoads,
     pub(crate) large: LargeConnections,
@@ -87,6 +92,7 @@ impl Shared {
             settings,
             limiter,
             draining: AtomicBool::new(false),
+            lame_duck: AtomicUsize::new(0),
             counters: Arc::new(counters),
             loads: WorkerLoads::new(workers),
             large: LargeConnections::default(),

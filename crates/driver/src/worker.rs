@@ -5,6 +5,7 @@ mod close;
 mod event_loop;
 mod handshake;
 mod io;
+mod lame_duck;
 #[cfg(feature = "memory-transport")]
 mod memory_poll;
 mod requests;
@@ -52,6 +53,7 @@ pub(crate) struct Worker<R: BrokerApi> {
     incoming: Vec<WorkerMessage<R::Completion>>,
     /// The time at which the shutdown started.
     draining: Option<Instant>,
+    lame_duck: Option<Box<lame_duck::LameDuck>>,
     /// The time slice of the connection that is being processed.
     slice: TimeSlice,
     /// The length of the time slices in this iteration, and its upper bound.
@@ -95,6 +97,7 @@ impl<R: BrokerApi> Worker<R> {
             acceptor,
             incoming: Vec::new(),
             draining: None,
+            lame_duck: None,
             slice: TimeSlice::default(),
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,

@@ -323,6 +323,7 @@ impl Session for KafkaSession {
             Input::Notice(
                 Notice::SessionTakenOver
                 | Notice::ConsumerCancelled(_)
+                | Notice::LameDuck
                 | Notice::PublishingBlocked(_)
                 | Notice::PermissionsReduced(_)
                 | Notice::PublishDenied(_)

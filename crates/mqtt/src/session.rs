@@ -436,6 +436,7 @@ impl Session {
             Notice::ConsumerCancelled(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
+            | Notice::LameDuck
             | Notice::PublishDenied(_) => return Ok(()),
         };
         match &self.state {

@@ -196,6 +196,9 @@ pub struct Info {
     /// Whether TLS is required.
     #[serde(skip_serializing_if = "is_false")]
     pub tls_required: bool,
+    /// Whether the client must present a certificate.
+    #[serde(skip_serializing_if = "is_false")]
+    pub tls_verify: bool,
     /// TLS is offered.
     #[serde(skip_serializing_if = "is_false")]
     pub tls_available: bool,

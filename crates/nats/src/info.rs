@@ -7,7 +7,7 @@ use crate::auth;
 
 /// The server version to report, which clients use for feature detection. It is the version of
 /// nats-server that the tests compare against, not the version of RobustMQ.
-const NATS_SERVER_VERSION: &str = "2.12.0";
+pub const NATS_SERVER_VERSION: &str = "2.12.0";
 
 /// The value of the `go` field. nats.swift and the Crystal clients reject an INFO without it.
 const LANGUAGE: &str = "rust";
@@ -15,12 +15,17 @@ const LANGUAGE: &str = "rust";
 /// The name of nats-server's global account, which is reported to every client.
 const ACCOUNT: &str = "$G";
 
+/// Returns the id of a connection. It has 53 bits, which JavaScript clients can represent exactly.
+pub(crate) fn client_id(peer: &Peer) -> u64 {
+    peer.seed.short_value(0) >> 11
+}
+
 /// Builds the first INFO of a connection.
 pub(crate) fn initial(peer: &Peer) -> Info {
     let node = &peer.node;
     Info {
         server_id: node.cluster_id.clone(),
-        server_name: format!("robustmq-{}", node.id),
+        server_name: node.name.clone(),
         version: NATS_SERVER_VERSION.to_owned(),
         proto: 1,
         go: Some(LANGUAGE.to_owned()),
@@ -33,10 +38,10 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         api_lvl: Some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
+        tls_verify: peer.encrypted && node.requires_client_certificate,
         nonce: Some(auth::nonce(peer)),
         max_payload: node.limits.payload_limit().bytes as u64,
-        // Keep the ID within 53 bits, which JavaScript clients can represent exactly.
-        client_id: Some(peer.seed.short_value(0) >> 11),
+        client_id: Some(client_id(peer)),
         client_ip: Some(peer.remote.ip().to_string()),
         ..Info::default()
     }

@@ -7,6 +7,7 @@
 //! deliver        encodes deliveries as MSG and HMSG
 //! field_map      converts between headers and record fields
 //! info           builds INFO
+//! activity       counts messages for monitoring
 //! auth           extracts the credentials from CONNECT
 //! ```
 //!
@@ -14,6 +15,7 @@
 //! does the routing. Core NATS messages are transient unless a stream captures their subject. With
 //! the feature `jetstream`, a session also serves the JetStream API through the crate of that name.
 
+mod activity;
 mod auth;
 mod deliver;
 mod field_map;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use model::record::Exchange;
 use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 
+pub use crate::info::NATS_SERVER_VERSION;
 use crate::session::NatsSession;
 
 /// The time to wait for a client that starts with TLS before INFO is sent in plaintext.

@@ -24,9 +24,10 @@ use model::render;
 use nats_codec::{ClientDecoder, ClientOp, Connect, DecodeError, Limits, encode, headers};
 use protocol::{
     Authenticate, Close, Input, Notice, Now, Outbox, Peer, Publish, Reply, Request, RequestError,
-    RequestId, SendRetained, Session, Subscribe, SubscriptionGroup,
+    RequestId, SendRetained, Session, SessionStats, Subscribe, SubscriptionGroup,
 };
 
+use crate::activity::Activity;
 use crate::auth;
 use crate::deliver::{Receiver, unsubscribe};
 use crate::info;
@@ -65,6 +66,9 @@ pub(crate) struct NatsSession {
     /// Whether an operation arrived in the current ping interval.
     active: bool,
     pings_out: u8,
+    /// Whether the client has been told that the server is shutting down.
+    lame_duck_sent: bool,
+    activity: Activity,
     /// The state of the JetStream API, once the client has used it.
     #[cfg(feature = "jetstream")]
     jetstream: Option<Box<JetStream>>,
@@ -144,6 +148,8 @@ impl NatsSession {
             deadline: now.instant + timeout,
             active: false,
             pings_out: 0,
+            lame_duck_sent: false,
+            activity: Activity::new(now),
             #[cfg(feature = "jetstream")]
             jetstream: None,
         }
@@ -187,7 +193,10 @@ impl NatsSession {
             self.deadline = now.instant + PING_INTERVAL;
         }
         match op {
-            ClientOp::Publish(op) => self.publish(now, op, out),
+            ClientOp::Publish(op) => {
+                self.activity.on_publish(now);
+                self.publish(now, op, out)
+            }
             ClientOp::Subscribe(op) => self.subscribe(&op, out),
             ClientOp::Unsubscribe(op) => {
                 if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
@@ -230,6 +239,7 @@ impl NatsSession {
             unsubscribe(ids, out);
         }
         self.options = Options::from(connect);
+        self.activity.on_connect(connect);
         let credentials = auth::credentials(&connect.text, &self.peer)
             .ok_or_else(|| close_with_error("Authorization Violation", out))?;
         if !credentials.is_none() || self.peer.auth_required {
@@ -546,14 +556,23 @@ impl NatsSession {
         Ok(())
     }
 
+    /// Tells the client once that it should reconnect elsewhere, if it supports asynchronous INFO.
+    fn announce_lame_duck(&mut self, out: &mut Outbox) {
+        let is_connected = matches!(self.stage, Stage::Connected | Stage::InfoSent);
+        if is_connected && self.options.async_info && !self.lame_duck_sent {
+            self.lame_duck_sent = true;
+            encode::info(out.buffer(), &info::lame_duck(&self.peer));
+        }
+    }
+
     fn notice(&mut self, notice: &Notice, out: &mut Outbox) -> Result<(), Close> {
         match notice {
+            Notice::LameDuck => {
+                self.announce_lame_duck(out);
+                Ok(())
+            }
             Notice::Draining => {
-                if self.options.async_info
-                    && matches!(self.stage, Stage::Connected | Stage::InfoSent)
-                {
-                    encode::info(out.buffer(), &info::lame_duck(&self.peer));
-                }
+                self.announce_lame_duck(out);
                 Err(Close::Draining)
             }
             Notice::Kicked => {
@@ -596,6 +615,7 @@ impl Session for NatsSession {
             }
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
             Input::Deliveries(deliveries) => {
+                self.activity.on_deliveries(now, deliveries.len());
                 let receiver = Receiver { private: &self.private, headers: self.options.headers };
                 receiver.deliver(now, deliveries, &mut self.subscriptions, out);
             }
@@ -613,12 +633,17 @@ impl Session for NatsSession {
         Some(self.deadline)
     }
 
+    fn stats(&self) -> Option<SessionStats> {
+        Some(self.activity.stats(info::client_id(&self.peer), self.subscriptions.len()))
+    }
+
     fn memory(&self) -> usize {
         #[cfg(feature = "jetstream")]
         let api = self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory());
         #[cfg(not(feature = "jetstream"))]
         let api = 0;
         api + self.subscriptions.memory()
+            + self.activity.memory()
             + self.pending.capacity() * size_of::<(RequestId, PendingReply)>()
     }
 }

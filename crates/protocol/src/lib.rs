@@ -50,7 +50,7 @@ pub use retention::{
 };
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Handover, Input, Node, Notice, Now, Peer, Protocol,
-    RequestId, Scope, Session, SlowReceiver,
+    RequestId, Scope, Session, SessionStats, SlowReceiver,
 };
 pub use stream::{
     Consumption, FoundRecord, FoundRecords, GetRecords, InspectStreams, LAST_PER_SUBJECT_MAX,

@@ -47,6 +47,32 @@ pub trait Session: Send {
     fn close_reason(&self) -> Option<Close> {
         None
     }
+
+    /// Returns the client's activity for monitoring, if the session records it.
+    fn stats(&self) -> Option<SessionStats> {
+        None
+    }
+}
+
+/// What a session knows about its client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionStats {
+    /// The number that the session announced to the client as the connection's id.
+    pub id: u64,
+    /// The name that the client gave itself, or empty.
+    pub name: String,
+    /// The programming language of the client library, or empty.
+    pub language: String,
+    /// The version of the client library, or empty.
+    pub version: String,
+    /// The number of subscriptions.
+    pub subscriptions: usize,
+    /// The number of messages that the client published.
+    pub messages_in: u64,
+    /// The number of messages that were delivered to the client.
+    pub messages_out: u64,
+    /// The time of the last message or else of the connect, in milliseconds since the Unix epoch.
+    pub last_activity_ms: i64,
 }
 
 /// An input to a session.
@@ -79,6 +105,9 @@ pub enum Notice {
     /// The broker has ended a consumer or subscription, because its source was deleted or its
     /// permission was revoked. Contains the number from `Consume`, `OpenCursor` or `Subscribe`.
     ConsumerCancelled(u32),
+    /// The server accepts no more connections, and [`Notice::Draining`] will follow. The session
+    /// continues, and can tell the client to reconnect elsewhere.
+    LameDuck,
     /// The server is shutting down. The session should close the connection gracefully.
     Draining,
     /// Publishing is blocked because disk space or memory is low (`true`), or has resumed
@@ -188,6 +217,8 @@ impl fmt::Debug for Handover {
 pub struct Node {
     /// The node's number in the cluster (Kafka's broker id), 1 on a single node.
     pub id: i32,
+    /// The name that the operator gave the node.
+    pub name: String,
     /// The cluster's id: 22 characters, random, persistent.
     pub cluster_id: String,
     /// The product's version.
@@ -203,6 +234,8 @@ pub struct Node {
     pub advertised_address: Option<(String, u16)>,
     /// The host and port advertised to clients that connected over TLS.
     pub tls_advertised_address: Option<(String, u16)>,
+    /// `true` if a TLS handshake fails without a client certificate.
+    pub requires_client_certificate: bool,
     /// If set, clients are redirected to this `host:port` instead of being served (MQTT Server
     /// Reference).
     pub server_reference: Option<String>,
@@ -217,6 +250,7 @@ impl Default for Node {
     fn default() -> Self {
         Self {
             id: 1,
+            name: "robustmq-1".to_owned(),
             cluster_id: String::new(),
             version: "0.0.0",
             limits: Limits::default(),
@@ -224,6 +258,7 @@ impl Default for Node {
             auto_create_streams: true,
             advertised_address: None,
             tls_advertised_address: None,
+            requires_client_certificate: false,
             server_reference: None,
             auto_subscribe: Vec::new(),
             clients: ClientRules::default(),

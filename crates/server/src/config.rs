@@ -128,12 +128,31 @@ pub struct Config {
 /// `[node]`.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
+    /// The name that is announced to clients.
+    pub name: String,
     /// Number of I/O threads; 0 derives it from the number of cores.
     pub workers: u32,
     /// Log filter.
     pub log_level: String,
     /// Format of log lines.
     pub log_format: LogFormat,
+    /// Time after which lame duck mode starts to disconnect clients.
+    pub lame_duck_grace_period: ConfigDuration,
+    /// Maximum duration of lame duck mode.
+    pub lame_duck_duration: ConfigDuration,
+}
+
+impl Default for NodeConfig {
+    fn default() -> Self {
+        Self {
+            name: protocol::Node::default().name,
+            workers: 0,
+            log_level: "info".to_owned(),
+            log_format: LogFormat::Text,
+            lame_duck_grace_period: ConfigDuration(10_000),
+            lame_duck_duration: ConfigDuration(120_000),
+        }
+    }
 }
 
 /// `[limits]`.
@@ -342,11 +361,7 @@ impl Config {
     pub fn defaults(sections: &[ProtocolSection]) -> Self {
         Self {
             data_dir: PathBuf::from("./data"),
-            node: NodeConfig {
-                workers: 0,
-                log_level: "info".to_owned(),
-                log_format: LogFormat::Text,
-            },
+            node: NodeConfig::default(),
             limits: LimitsConfig {
                 max_message_bytes: ByteSize(16 << 20),
                 max_record_bytes: ByteSize(1 << 20),

@@ -6,6 +6,7 @@
 //!  cli         the command line
 //!  startup     the startup and shutdown sequences
 //!  sys_topics  publishes statistics on the `$SYS` topics
+//!  lame_duck   disconnects the clients gradually before a shutdown
 //!  http        health probes, metrics and the admin API
 //!  reload      changes the configuration of a running server
 //!  auth        authenticates clients
@@ -23,6 +24,7 @@ pub mod auth;
 pub mod cli;
 pub mod config;
 pub mod http;
+mod lame_duck;
 pub mod monitor;
 pub mod net;
 pub mod os;

@@ -128,6 +128,16 @@ impl ConfigManager {
         self.loaded.lock().expect("no panic under this lock")
     }
 
+    /// Returns the settings that new sessions get.
+    pub fn node(&self) -> Arc<Node> {
+        self.targets.node.get().clone()
+    }
+
+    /// Returns the connection limit that is in effect.
+    pub fn max_connections(&self) -> usize {
+        self.targets.limits.max_connections.load(Ordering::Relaxed)
+    }
+
     /// Returns all keys, in the order of the reference page.
     pub fn entries(&self) -> Vec<ConfigEntry> {
         let loaded = self.lock();
@@ -268,7 +278,13 @@ impl ConfigManager {
     fn apply(&self, loaded: &LoadedConfig, mut validated: ValidatedConfig) {
         loaded.fit_to_budget(&mut validated.limits, budget_bytes(&self.started.config));
         let ReloadTargets { tenants, monitor, node: current, limits, .. } = &self.targets;
-        let node = node(&loaded.config, &validated, current.get().cluster_id.clone());
+        let before = self.node();
+        let node = Node {
+            // These keys require a restart.
+            name: before.name.clone(),
+            requires_client_certificate: before.requires_client_certificate,
+            ..node(&loaded.config, &validated, before.cluster_id.clone())
+        };
         apply_connection_limits(limits, &loaded.config, &node.limits);
         current.set(node);
         logging::set_filter(validated.log);
@@ -287,6 +303,7 @@ pub fn budget_bytes(config: &Config) -> u64 {
 pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) -> Node {
     Node {
         id: 1,
+        name: config.node.name.clone(),
         cluster_id,
         version: VERSION,
         limits: validated.limits,
@@ -294,6 +311,8 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         auto_create_streams: config.catalog.auto_create_topics,
         advertised_address: validated.advertised_address.clone(),
         tls_advertised_address: validated.tls_advertised_address.clone(),
+        requires_client_certificate: config.tls.client_certificates
+            == config::ClientCertificates::Required,
         server_reference: validated.server_reference.clone(),
         auto_subscribe: config.clients.auto_subscribe.clone(),
         clients: validated.clients.clone(),

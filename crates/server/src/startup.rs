@@ -3,6 +3,7 @@
 //! ```text
 //!  startup   bind ports -> serve HTTP (not ready) -> open engine -> brokers -> workers -> ready
 //!  SIGHUP    reload the configuration and certificates
+//!  SIGUSR2   not ready -> refuse connections -> disconnect clients gradually -> shutdown
 //!  shutdown  not ready -> notify clients and close connections -> close engine
 //! ```
 
@@ -20,7 +21,7 @@ use driver::{
 };
 use model::budget::MemoryBudget;
 use protocol::{CurrentNode, Node, Protocol, Seed, StreamDeclaration};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 use tokio::runtime::Handle;
 
@@ -30,6 +31,7 @@ use crate::config::{
     ValidatedConfig, ValueSource,
 };
 use crate::http::{self, ServerStatus, Services, Stage};
+use crate::lame_duck;
 use crate::monitor::{self, HealthMonitor, MonitorSources};
 use crate::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "quic")]
@@ -96,7 +98,7 @@ fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |error| StartError::System { context, error }
 }
 
-/// Runs the server until SIGTERM or SIGINT. `began` is the start time of the process.
+/// Runs the server until SIGTERM, SIGINT or SIGUSR2. `began` is the start time of the process.
 ///
 /// # Errors
 ///
@@ -108,7 +110,7 @@ pub fn run(
 ) -> Result<(), StartError> {
     let purge_delay_ms = allocator::set_purge_delay(0);
     // Register the handlers before any other thread exists that could receive a signal.
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
     let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
@@ -197,8 +199,7 @@ pub fn run(
         http_runtime.spawn(sys_topics::publish(status.clone(), interval));
     }
     announce_ready(&status, began, purge_delay_ms)?;
-    wait_for_shutdown(&mut signals, &manager);
-    status.set_stage(Stage::Draining);
+    wait_for_shutdown(&mut signals, &manager, &status, &config.node, &driver);
     systemd::stopping();
     driver.drain();
     tenants.flush(read_clocks());
@@ -237,16 +238,30 @@ fn announce_ready(
     Ok(())
 }
 
-/// Waits for a shutdown signal. SIGHUP reloads the configuration and certificates meanwhile.
-fn wait_for_shutdown(signals: &mut Signals, manager: &ConfigManager) {
-    for signal in signals.forever() {
-        if signal != SIGHUP {
-            tracing::info!(signal, "shutting down");
-            return;
+/// Waits for a shutdown signal, and for the end of lame duck mode if that signal is SIGUSR2. SIGHUP
+/// reloads the configuration and certificates meanwhile.
+fn wait_for_shutdown<C: Send>(
+    signals: &mut Signals,
+    manager: &ConfigManager,
+    status: &ServerStatus,
+    node: &config::NodeConfig,
+    driver: &Driver<C>,
+) {
+    let is_shutdown = |signal: &i32| {
+        if *signal == SIGHUP {
+            // `reload` logs its errors.
+            let _ = manager.reload();
         }
-        // `reload` logs its errors.
-        let _ = manager.reload();
+        *signal != SIGHUP
+    };
+    let signal = signals.forever().find(is_shutdown);
+    status.set_stage(Stage::Draining);
+    if signal == Some(SIGUSR2) {
+        let is_interrupted = || signals.pending().filter(is_shutdown).any(|next| next != SIGUSR2);
+        let disconnect = |fraction| driver.lame_duck(fraction);
+        lame_duck::run(node, &driver.counters(), disconnect, is_interrupted);
     }
+    tracing::info!(signal, "shutting down");
 }
 
 /// Opens the storage engine, and makes the time that it trusts the wall clock of the process.

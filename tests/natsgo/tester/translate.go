@@ -13,6 +13,7 @@ type block = map[string]any
 
 // The options that have a key with the same meaning.
 var directKeys = map[string]string{
+	"server_name":       "node.name",
 	"max_payload":       "nats.max_message_bytes",
 	"max_pending":       "nats.max_pending_bytes",
 	"max_connections":   "limits.max_connections",
@@ -21,7 +22,7 @@ var directKeys = map[string]string{
 
 // The options that are translated separately, or that need no translation.
 var otherOptions = []string{
-	"server_name", "port", "client_advertise", "log_file", "jetstream", "tls", "websocket",
+	"port", "client_advertise", "log_file", "jetstream", "tls", "websocket",
 	"authorization", "accounts", "system_account", "no_auth_user",
 }
 

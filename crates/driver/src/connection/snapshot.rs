@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use broker::TenantId;
-use protocol::ConnId;
+use protocol::{ConnId, SessionStats};
 use tokio::sync::oneshot;
 
 use crate::connection::Connection;
@@ -41,6 +41,8 @@ pub struct ConnectionSnapshot {
     pub sent: u64,
     /// Bytes that wait for the client, in the write buffer and in the session.
     pub pending_bytes: usize,
+    /// The client's activity, if its session records it.
+    pub stats: Option<Box<SessionStats>>,
 }
 
 impl ConnectionSnapshot {
@@ -55,6 +57,7 @@ impl ConnectionSnapshot {
             received: connection.received,
             sent: connection.sent,
             pending_bytes: connection.backlog(),
+            stats: connection.session.as_ref().and_then(|session| session.stats()).map(Box::new),
         }
     }
 }

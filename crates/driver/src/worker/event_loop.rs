@@ -87,6 +87,7 @@ impl<R: BrokerApi> Worker<R> {
             #[cfg(feature = "memory-transport")]
             self.poll_memory();
             self.shed_incomplete();
+            self.check_lame_duck();
             self.accept();
             self.receive();
             self.expire();
@@ -192,6 +193,9 @@ impl<R: BrokerApi> Worker<R> {
     /// Registers a new connection with this worker. It is dropped if the peer has already
     /// disconnected.
     fn adopt(&mut self, mut stream: Socket, info: ListenerInfo, bridged: Option<Box<BridgedPeer>>) {
+        if self.lame_duck.is_some() {
+            return self.release_slot(info.admission);
+        }
         let (slot, generation) = self.table.slab.vacant();
         let conn = protocol::ConnId { worker: self.table.worker, slot, generation };
         let registered = stream.register(self.poll.registry(), conn);

@@ -268,6 +268,7 @@ impl<R: BrokerApi> Worker<R> {
                         Notice::SessionTakenOver
                         | Notice::ConsumerCancelled(_)
                         | Notice::Draining
+                        | Notice::LameDuck
                         | Notice::PermissionsReduced(_)
                         | Notice::PublishDenied(_)
                         | Notice::PublishingBlocked(_)

@@ -92,6 +92,15 @@ pub const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
+        String,
+        "node",
+        "name",
+        node.name,
+        "Name of this server, which NATS clients and `/varz` show as `server_name`. It has up \
+             to 255 bytes and no spaces."
+    ),
+    key!(
+        Config,
         u32,
         "node",
         "workers",
@@ -116,6 +125,24 @@ pub const KEYS: &[Key<Config>] = &[
         node.log_format,
         "Log format. `json` writes one object per line, with `timestamp`, `level`, \
              `target`, `message` and the fields of the event."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "node",
+        "lame_duck_grace_period",
+        node.lame_duck_grace_period,
+        "Time after SIGUSR2 during which the server refuses new connections, but disconnects \
+             no client."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "node",
+        "lame_duck_duration",
+        node.lame_duck_duration,
+        "Time after SIGUSR2 by which the server has gradually disconnected all clients, and \
+             exits. It includes the grace period."
     ),
     key!(
         Config,

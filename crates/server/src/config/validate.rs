@@ -72,6 +72,7 @@ impl LoadedConfig {
         self.check_message_size()?;
         self.check_tls(sections)?;
         self.check_transport()?;
+        self.check_node()?;
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),
             given => given,
@@ -121,6 +122,20 @@ impl LoadedConfig {
             otlp_endpoint: self.endpoint()?,
             remote: self.remote(sections),
         })
+    }
+
+    /// Validates the name and the times of lame duck mode.
+    fn check_node(&self) -> Result<(), ConfigError> {
+        let node = &self.config.node;
+        let has_space = node.name.contains(|one: char| one.is_whitespace() || one.is_control());
+        if has_space || !(1..=255).contains(&node.name.len()) {
+            return Err(self.invalid("node.name", "expected 1 to 255 bytes without spaces"));
+        }
+        if node.lame_duck_duration.0 < node.lame_duck_grace_period.0 {
+            let message = "expected at least node.lame_duck_grace_period, which it includes";
+            return Err(self.invalid("node.lame_duck_duration", message));
+        }
+        Ok(())
     }
 
     fn check_console(&self) -> Result<(), ConfigError> {

@@ -9,6 +9,7 @@
 //! cursors          opaque cursors that hide scanned keys
 //! response_memory  limits the memory of large responses
 //! subject_scan     an ordered scan over stored and retained subjects
+//! monitoring       /varz, /connz and /healthz; small builds omit them
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! audit_hook       records changes in the audit log
@@ -27,6 +28,8 @@ mod cursors;
 mod encoding;
 mod error;
 mod extract;
+#[cfg(feature = "monitoring")]
+mod monitoring;
 mod ndjson;
 #[cfg(feature = "openapi")]
 mod openapi;
@@ -65,7 +68,10 @@ const ROOT: &str = "/api/v1";
 
 /// Returns the router of the admin API.
 pub(super) fn router(memory: Arc<ResponseMemory>) -> Router<Arc<ServerStatus>> {
-    serve(resources())
+    let router = serve(resources());
+    #[cfg(feature = "monitoring")]
+    let router = router.merge(monitoring::router());
+    router
         .layer(map_response_with_state(memory, response_memory::charge_response))
         .layer(from_fn(browser::response_headers))
 }

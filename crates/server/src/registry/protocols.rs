@@ -59,6 +59,25 @@ pub fn websocket_handshakes(
     protocols.iter().map(|protocol| rules(&**protocol)).collect()
 }
 
+/// The protocol whose clients `/varz` and `/connz` describe.
+#[cfg(feature = "monitoring")]
+pub const MONITORED: &str = "nats";
+
+/// Returns the fields of `/varz` that depend on what that protocol announces to its clients.
+#[cfg(feature = "monitoring")]
+pub fn monitored_server(node: &protocol::Node) -> serde_json::Value {
+    serde_json::json!({
+        "server_id": node.cluster_id,
+        "server_name": node.name,
+        "version": nats::NATS_SERVER_VERSION,
+        "proto": 1,
+        "tls_verify": node.requires_client_certificate,
+        "max_payload": node.limits.payload_limit().bytes,
+        "max_pending": node.limits.slow_consumer_bytes,
+        "max_subscriptions": node.limits.max_subscriptions,
+    })
+}
+
 /// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
 

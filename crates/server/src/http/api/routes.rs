@@ -33,6 +33,9 @@ mod tokens;
 mod trace;
 mod users;
 
+#[cfg(feature = "monitoring")]
+pub(super) use connections::{ConnectionScan, client_infos};
+
 use super::context::ApiContext;
 use super::error::{ApiResult, HttpError};
 #[cfg(feature = "openapi")]

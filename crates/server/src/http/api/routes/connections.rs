@@ -42,19 +42,19 @@ pub(super) fn read_id(id: &str) -> Option<ConnId> {
 }
 
 /// A batched scan over all connections, ordered by worker and slot.
-pub(super) struct ConnectionScan<'a> {
+pub(in crate::http::api) struct ConnectionScan<'a> {
     services: &'a Services,
     worker: u16,
     slot: u32,
 }
 
 impl<'a> ConnectionScan<'a> {
-    pub(super) fn from(services: &'a Services, worker: u16, slot: u32) -> Self {
+    pub(in crate::http::api) fn from(services: &'a Services, worker: u16, slot: u32) -> Self {
         Self { services, worker, slot }
     }
 
     /// Returns the next batch, which can be empty, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Option<Vec<ConnectionSnapshot>> {
+    pub(in crate::http::api) async fn next(&mut self) -> Option<Vec<ConnectionSnapshot>> {
         if self.worker >= self.services.local_clients.workers() {
             return None;
         }
@@ -187,7 +187,7 @@ impl ConnectionMatcher {
 }
 
 /// Returns the tenant, user and client id of each connection.
-pub(super) fn client_infos(
+pub(in crate::http::api) fn client_infos(
     services: &Services,
     seen: &[ConnectionSnapshot],
 ) -> Vec<PerTenant<ClientInfo>> {
