@@ -80,7 +80,9 @@ func (s *server) configure() (block, error) {
 	settings := translate(options)
 	settings["data_dir"] = filepath.Join(s.dir, "data")
 	settings["http.listen"] = []string{s.adminAddress}
-	settings["http_auth.url"] = s.users.URL + "/"
+	if hasAuthentication(options) {
+		settings["http_auth.url"] = s.users.URL + "/"
+	}
 	s.users.set(usersOf(options))
 	var text bytes.Buffer
 	for key, value := range settings {

@@ -72,7 +72,7 @@ func translate(options block) block {
 			settings["tls.client_ca_file"], settings["tls.client_certificates"] = tls["ca_file"], "required"
 		}
 	}
-	if (len(usersOf(options)) > 0 || options["operator"] != nil) && options["no_auth_user"] == nil {
+	if hasAuthentication(options) && options["no_auth_user"] == nil {
 		settings["security.anonymous"] = "never"
 	}
 
@@ -89,6 +89,10 @@ func translate(options block) block {
 		}
 	}
 	return settings
+}
+
+func hasAuthentication(options block) bool {
+	return len(usersOf(options)) > 0 || options["operator"] != nil || options["trusted_keys"] != nil
 }
 
 // usersOf returns all users in a stable order. The users of all accounts share one tenant.
