@@ -84,6 +84,20 @@ def test_connz_lists_sorts_and_pages_nats_clients(start):
     other_protocol.wire.close()
 
 
+def test_jsz_counts_stored_messages(start):
+    server = start(more='[[stream]]\nname = "orders.eu"\nfilters = ["orders/#"]\n')
+    with RawClient(server.address("nats")) as client:
+        client.send("PUB orders.1 2\r\nhi\r\n" * 3).ping()
+    wait_until(lambda: get(server, "/jsz")["messages"] == 3, "the messages are stored")
+    assert "account_details" not in get(server, "/jsz")
+    jsz = get(server, "/jsz?streams=true")
+    [account] = jsz["account_details"]
+    state = next(one["state"] for one in account["stream_detail"] if one["name"] == "orders~eu")
+    assert (state["messages"], state["first_seq"], state["last_seq"]) == (3, 1, 3)
+    assert jsz["streams"] == len(account["stream_detail"]) and jsz["storage"] == state["bytes"] > 0
+    assert server.http("/jsz?consumers=true")[0] == 400
+
+
 def test_monitoring_requires_permissions(start, tmp_path):
     password = init_admin(tmp_path)
     server = start(more='[security]\nanonymous = "never"\n')
@@ -94,11 +108,11 @@ def test_monitoring_requires_permissions(start, tmp_path):
         headers[area] = Api(server, area, "secret").headers
 
     def statuses(headers):
-        return [server.http(path, headers)[0] for path in ("/healthz", "/varz", "/connz")]
+        return [server.http(path, headers)[0] for path in ("/healthz", "/varz", "/connz", "/jsz")]
 
-    assert statuses(None) == [200, 401, 401]
-    assert statuses(headers["metrics"]) == [200, 200, 403]
-    assert statuses(headers["connections"]) == [200, 403, 200]
+    assert statuses(None) == [200, 401, 401, 401]
+    assert statuses(headers["metrics"]) == [200, 200, 403, 200]
+    assert statuses(headers["connections"]) == [200, 403, 200, 403]
     with RawClient(server.address("nats"), user="admin", **{"pass": password}).ping():
         [plain], [with_user] = (
             get(server, path, admin.headers)["connections"] for path in ("/connz", "/connz?auth=true")

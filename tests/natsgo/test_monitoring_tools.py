@@ -16,9 +16,10 @@ from harness.waiting import wait_until
 @pytest.fixture
 def server(tmp_path):
     """A server with one client, which has published three messages."""
-    server = Server(tmp_path, sections={"node": ['name = "edge-7"']})
+    server = Server(tmp_path, sections={"node": ['name = "edge-7"']}, more='[[stream]]\nname = "a"\n')
     with contextlib.closing(server), RawClient(server.address("nats"), name="meter") as client:
         client.send("SUB b 1\r\n" + "PUB a 0\r\n\r\n" * 3).ping()
+        wait_until(lambda: '"messages":3' in server.http("/jsz")[1], "the messages are stored")
         yield server
 
 
@@ -39,7 +40,7 @@ def test_prometheus_exporter_exports_metrics(server):
             return page.read().decode()
 
     command = [cache() / "bin/prometheus-nats-exporter", "-addr", "127.0.0.1", "-port", str(port)]
-    command += ["-varz", "-connz_detailed", "-healthz", f"http://127.0.0.1:{server.ports['http']}"]
+    command += ["-varz", "-connz_detailed", "-healthz", "-jsz", "streams", f"http://127.0.0.1:{server.ports['http']}"]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL) as exporter:
         try:
             wait_until(scrape, "the exporter listens")
@@ -50,6 +51,7 @@ def test_prometheus_exporter_exports_metrics(server):
         r"gnatsd_varz_in_msgs{.*} 3",
         r"gnatsd_varz_connections{.*} 1",
         r'gnatsd_connz_subscriptions{.*name="meter".*} 1',
+        r'jetstream_stream_total_messages{.*stream_name="a".*} 3',
         r'gnatsd_healthz_status_value{.*value="ok"} 1',
     ):
         assert re.search(f"^{sample}$", text, re.MULTILINE), text

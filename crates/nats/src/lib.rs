@@ -26,6 +26,8 @@ mod subscriptions;
 
 use std::time::Duration;
 
+#[cfg(feature = "jetstream")]
+pub use jetstream::StreamName;
 use model::record::Exchange;
 use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 

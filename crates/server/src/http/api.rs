@@ -9,7 +9,7 @@
 //! cursors          opaque cursors that hide scanned keys
 //! response_memory  limits the memory of large responses
 //! subject_scan     an ordered scan over stored and retained subjects
-//! monitoring       /varz, /connz and /healthz; small builds omit them
+//! monitoring       /varz, /connz, /jsz and /healthz; small builds omit them
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! audit_hook       records changes in the audit log

@@ -78,6 +78,12 @@ pub fn monitored_server(node: &protocol::Node) -> serde_json::Value {
     })
 }
 
+/// Returns the name under which that protocol's clients know a partition of a stream.
+#[cfg(feature = "monitoring")]
+pub fn monitored_stream_name(details: &protocol::StreamDetails) -> String {
+    nats::StreamName::of(details).to_string()
+}
+
 /// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
 

@@ -1,8 +1,10 @@
-//! `/varz`, `/connz` and `/healthz` in the JSON shapes of nats-server, so that its monitoring tools
+//! `/varz`, `/connz`, `/jsz` and `/healthz` in the JSON shapes of nats-server, so that its tools
 //! work unchanged. They describe the clients of the protocol that the registry names.
 //!
 //! A field without an equivalent is omitted. `/varz` is authorized like `/metrics`, and `/connz`
 //! like the list of connections. `/healthz` is open, like the other health probes.
+
+mod jsz;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -28,8 +30,8 @@ use crate::registry::protocols;
 
 /// The number of connections in a response without `limit`, as in nats-server.
 const DEFAULT_LIMIT: usize = 1024;
-/// Maximum of `offset` plus `limit`, which bounds the memory for sorting.
-const SORTED_MAX: usize = 10_000;
+/// Maximum number of streams in a response, and of connections that are kept for sorting.
+const LISTED_MAX: usize = 10_000;
 /// The shortest time over which the CPU use is averaged.
 const CPU_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,6 +39,7 @@ pub(super) fn router() -> Router<Arc<ServerStatus>> {
     Router::new()
         .route("/varz", get(varz).layer(Extension(Arc::new(Mutex::new(CpuUse::new())))))
         .route("/connz", get(connz))
+        .route("/jsz", get(jsz::show))
         .route("/healthz", get(healthz))
 }
 
@@ -44,6 +47,11 @@ pub(super) fn router() -> Router<Arc<ServerStatus>> {
 fn protocol_index(services: &Services) -> usize {
     let index = services.protocols.iter().position(|name| *name == protocols::MONITORED);
     index.expect("the monitoring feature enables its protocol")
+}
+
+/// Returns `true` if a query parameter has a value that Go parses as true.
+fn is_set(value: &str) -> bool {
+    matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE")
 }
 
 fn timestamp(unix_ms: i64) -> String {
@@ -286,8 +294,8 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
     let services = cx.require_describe("connections")?;
     let limit = if query.limit == 0 { DEFAULT_LIMIT } else { query.limit };
     let kept = query.offset.saturating_add(limit);
-    if kept > SORTED_MAX {
-        let text = format!("offset and limit together must not exceed {SORTED_MAX}");
+    if kept > LISTED_MAX {
+        let text = format!("offset and limit together must not exceed {LISTED_MAX}");
         return Err(HttpError::invalid(text).hint("GET /api/v1/connections lists all connections"));
     }
     let keep_first = |found: &mut Vec<OpenConnection>| {
@@ -312,7 +320,7 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
         }
     }
     keep_first(&mut found);
-    let (now_ms, with_user) = (read_clocks().unix_ms, matches!(&*query.auth, "true" | "1"));
+    let (now_ms, with_user) = (read_clocks().unix_ms, is_set(&query.auth));
     let page = found.into_iter().skip(query.offset);
     let connections: Vec<_> = page.map(|one| ConnInfo::new(one, now_ms, with_user)).collect();
     permit.respond(&Connz {
