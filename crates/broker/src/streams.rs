@@ -4,6 +4,7 @@ pub(crate) mod commits;
 pub(crate) mod compaction;
 pub(crate) mod contents;
 pub(crate) mod delayed_fetch;
+pub(crate) mod expiry;
 pub(crate) mod offset_lookup;
 pub(crate) mod producer_ids;
 pub(crate) mod purge;
@@ -26,6 +27,7 @@ use storage::LogId;
 
 use self::compaction::{CompactionRun, StepResult};
 use self::delayed_fetch::FetchResult;
+use self::expiry::ExpiryPass;
 use self::offset_lookup::LoadedStep;
 use self::purge::PendingPurge;
 use self::tail::{TailKey, TailRead};
@@ -54,6 +56,10 @@ pub(crate) enum StreamEvent {
     RereadLoaded(ReplyTo, Vec<Arc<Message>>),
     /// A load has executed a step of the running compaction.
     CompactionLoaded(Box<CompactionRun>, Option<StepResult>),
+    /// A pass has selected the expired records of a log.
+    ExpirySelected(Box<ExpiryPass>),
+    /// The deletion of these records has succeeded (`true`) or failed.
+    ExpiryDeleted(Box<ExpiryPass>, bool),
     /// A purge continues with its next page.
     Purge(Box<PendingPurge>),
 }

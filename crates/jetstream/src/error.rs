@@ -46,6 +46,9 @@ impl ErrorCode {
     pub const STREAM_PURGE: Self = Self::new(500, 10110, "failed to purge the stream");
     pub const ROLLUP_INVALID: Self = Self::new(500, 10111, "rollup value invalid");
     pub const PEDANTIC: Self = Self::new(400, 10157, "pedantic mode");
+    pub const TTL_INVALID: Self = Self::new(400, 10165, "invalid per-message TTL");
+    pub const TTL_NEVER: Self =
+        Self::new(400, 10165, "the TTL \"never\" is not supported by RobustMQ yet");
     pub const TTL_DISABLED: Self = Self::new(400, 10166, "per-message TTL is disabled");
     pub const COUNTERS_DISABLED: Self = Self::new(400, 10168, "message counters is disabled");
     pub const ATOMIC_DISABLED: Self = Self::new(400, 10174, "atomic publish is disabled");

@@ -11,6 +11,7 @@
 //! messages   $JS.API.STREAM.MSG and $JS.API.DIRECT.GET
 //! publish    the headers and the acknowledgement of a published message
 //! consumers  $JS.API.CONSUMER, $JS.ACK and $JS.FC
+//! advisory   $JS.EVENT.ADVISORY
 //! call       the input and output of a handler
 //! name       stream names and sequence numbers
 //! json       request parsing, times and durations
@@ -18,6 +19,7 @@
 //! ```
 
 mod account;
+mod advisory;
 mod api;
 mod call;
 mod consumers;

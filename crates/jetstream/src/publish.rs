@@ -21,8 +21,9 @@ pub struct PublishHeaders {
 
 impl PublishHeaders {
     /// Reads the header block of a message to `subject`. As in nats-server, names are compared with
-    /// their case, and the first header of a name counts.
-    pub fn parse(block: &Bytes, subject: &Subject) -> Self {
+    /// their case, and the first header of a name counts. `ttl_ms` is the record's TTL, which
+    /// the session has read from `Nats-TTL`.
+    pub fn parse(block: &Bytes, subject: &Subject, ttl_ms: Option<i64>) -> Self {
         let mut write = StreamWrite::default();
         let (mut invalid, mut subject_end, mut filter) = (None, None, None);
         for line in block.rsplit(|byte| *byte == b'\n') {
@@ -52,7 +53,10 @@ impl PublishHeaders {
                 (b"Rollup", b"sub") => write.rollup = Some(Rollup::Subject),
                 (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
                 (b"Rollup", _) => invalid = Some(&ErrorCode::ROLLUP_INVALID),
-                (b"TTL", _) => write.has_ttl = true,
+                (b"TTL", b"0" | b"0s") => {}
+                (b"TTL", b"never") => invalid = Some(&ErrorCode::TTL_NEVER),
+                (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
+                (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
                 (b"Batch-Id", _) => invalid = Some(&ErrorCode::ATOMIC_DISABLED),
                 (b"Schedule", _) => invalid = Some(&ErrorCode::SCHEDULES_DISABLED),
@@ -149,7 +153,7 @@ mod tests {
 
     fn parse(fields: &str) -> PublishHeaders {
         let subject = Subject::from_tokens(["a"]).unwrap();
-        PublishHeaders::parse(&format!("NATS/1.0\r\n{fields}\r\n\r\n").into(), &subject)
+        PublishHeaders::parse(&format!("NATS/1.0\r\n{fields}\r\n\r\n").into(), &subject, None)
     }
 
     #[test]

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use self::config::StreamConfig;
 use self::info::stream_info;
+use crate::advisory::{StreamAction, stream_action};
 use crate::call::{ApiRequest, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{parse, parse_filter};
@@ -199,7 +200,10 @@ pub(crate) fn resume(
 ) -> Result<Next<Step>, ApiError> {
     let now_ms = cx.connection.now.unix_ms;
     match (step, reply) {
-        (Step::Create(name, _), Reply::Declared(_)) => Ok(respond_with_info(name, true)),
+        (Step::Create(name, _), Reply::Declared(_)) => {
+            stream_action(cx.connection, &name, StreamAction::Create);
+            Ok(respond_with_info(name, true))
+        }
         (Step::Create(name, config), Reply::Error(RequestError::Exists)) => {
             Ok(Next::Request(describe(&name), Step::Compare(name, config)))
         }
@@ -220,7 +224,10 @@ pub(crate) fn resume(
             };
             Ok(Next::Request(Request::Alter(alter), Step::Update(name)))
         }
-        (Step::Update(name), Reply::Declared(_)) => Ok(respond_with_info(name, false)),
+        (Step::Update(name), Reply::Declared(_)) => {
+            stream_action(cx.connection, &name, StreamAction::Update);
+            Ok(respond_with_info(name, false))
+        }
         (Step::Update(name), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE)),
         (Step::Info { name, did_create, subjects_offset }, reply) => {
             let (_, details) = described(&name, reply)?;
@@ -256,7 +263,10 @@ pub(crate) fn resume(
                 Step::Delete(name),
             ))
         }
-        (Step::Delete(_), Reply::Deleted(_)) => Ok(Next::Json(json!({ "success": true }))),
+        (Step::Delete(name), Reply::Deleted(_)) => {
+            stream_action(cx.connection, &name, StreamAction::Delete);
+            Ok(Next::Json(json!({ "success": true })))
+        }
         (Step::Delete(name), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_DELETE)),
         (Step::Purge(..), Reply::StreamPurged(purged)) => {
             Ok(Next::Json(json!({ "success": true, "purged": purged.records })))

@@ -841,7 +841,12 @@ mod tests {
             allow_direct: true,
             deny_delete: true,
             no_ack: true,
-            message_ttl: protocol::MessageTtl::Reject,
+            message_ttl: protocol::MessageTtl::Remove,
+            markers: Some(Box::new(protocol::DeleteMarkers {
+                ttl_ms: 5,
+                headers: vec![("a".into(), "b".into())],
+                recognized_by: Vec::new(),
+            })),
             first_offset: 3,
             private_exchange: Some(Exchange::named("private")),
             metadata: Bytes::from_static(b"{}"),

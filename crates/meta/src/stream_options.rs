@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{Consumption, MessageTtl, StreamOptions};
+use protocol::{Consumption, DeleteMarkers, MessageTtl, StreamOptions};
 
 use crate::row::{DecodeError, Reader, Writer};
 
@@ -28,6 +28,7 @@ pub(crate) fn write_extension(
     let message_ttl = match options.message_ttl {
         MessageTtl::Skip => 0,
         MessageTtl::Reject => 1,
+        MessageTtl::Remove => 2,
     };
     let exchange = options.private_exchange.as_ref().and_then(Exchange::name);
     let mut row = Writer::default()
@@ -52,6 +53,13 @@ pub(crate) fn write_extension(
     for filter in former {
         row = row.bytes(&filter.to_bytes());
     }
+    if let Some(markers) = &options.markers {
+        row = row.number(markers.ttl_ms);
+        for headers in [&markers.headers, &markers.recognized_by] {
+            row = row.number(headers.len() as u64);
+            row = headers.iter().fold(row, |row, (name, value)| row.bytes(name).bytes(value));
+        }
+    }
     row.finish()
 }
 
@@ -72,12 +80,13 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
     let message_ttl = match row.number()? {
         0 => MessageTtl::Skip,
         1 => MessageTtl::Reject,
+        2 => MessageTtl::Remove,
         _ => return Err(DecodeError),
     };
     let first_offset = row.number()?;
     let exchange = row.bytes()?;
     let exchange = std::str::from_utf8(&exchange).map_err(|_| DecodeError)?;
-    let options = StreamOptions {
+    let mut options = StreamOptions {
         consumption,
         max_consumers,
         dedup_window_ms,
@@ -89,6 +98,7 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
         deny_purge,
         no_ack,
         message_ttl,
+        markers: None,
         first_offset,
         private_exchange: (!exchange.is_empty()).then(|| Exchange::named(exchange)),
         metadata: row.bytes()?,
@@ -96,5 +106,14 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
     let former_filters = (0..row.number()?)
         .map(|_| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))
         .collect::<Result<_, _>>()?;
+    if !row.is_done() {
+        let ttl_ms = row.number()?;
+        let (headers, recognized_by) = (read_headers(&mut row)?, read_headers(&mut row)?);
+        options.markers = Some(Box::new(DeleteMarkers { ttl_ms, headers, recognized_by }));
+    }
     Ok(Extension { options, created_ms, former_filters })
+}
+
+fn read_headers(row: &mut Reader) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+    (0..row.number()?).map(|_| Ok((row.bytes()?, row.bytes()?))).collect()
 }

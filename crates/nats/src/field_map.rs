@@ -81,7 +81,8 @@ fn ttl_ms(text: &str) -> Option<i64> {
     let mut rest = text;
     let mut total: i64 = 0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).filter(|digits| *digits > 0)?;
+        let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+        let digits = rest.find(|c| !is_numeric(c)).filter(|digits| *digits > 0)?;
         let (number, tail) = rest.split_at_checked(digits)?;
         let unit = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at_checked(unit)?;
@@ -92,7 +93,10 @@ fn ttl_ms(text: &str) -> Option<i64> {
             "ms" => 1,
             _ => return None,
         };
-        total = total.checked_add(i64::from(number.parse::<u32>().ok()?).checked_mul(factor)?)?;
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let thousandths: i64 = format!("{fraction:0<3.3}").parse().ok()?;
+        let ms = i64::from(whole.parse::<u32>().ok()?) * factor + thousandths * factor / 1000;
+        total = total.checked_add(ms)?;
         rest = tail;
     }
     (total > 0).then_some(total)
@@ -189,6 +193,8 @@ mod tests {
             ("1h30m", Some(5_400_000)),
             ("500ms", Some(500)),
             ("2s5ms", Some(2005)),
+            ("1m1.5s", Some(61_500)),
+            ("1.0009s", Some(1000)),
             ("0", None),
             ("0s", None),
             ("never", None),

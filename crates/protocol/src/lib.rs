@@ -53,9 +53,9 @@ pub use session::{
     RequestId, Scope, Session, SessionStats, SlowReceiver,
 };
 pub use stream::{
-    Consumption, FoundRecord, FoundRecords, GetRecords, InspectStreams, LAST_PER_SUBJECT_MAX,
-    LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordSelector, Rollup,
-    STREAM_METADATA_BYTES_MAX, Stored, StreamDetail, StreamDetails, StreamOptions, StreamPage,
-    StreamSelector, StreamUsage, StreamViolation, StreamWrite,
+    Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,
+    LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordSelector,
+    Rollup, STREAM_METADATA_BYTES_MAX, Stored, StreamDetail, StreamDetails, StreamOptions,
+    StreamPage, StreamSelector, StreamUsage, StreamViolation, StreamWrite,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};

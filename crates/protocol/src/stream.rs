@@ -43,6 +43,9 @@ pub struct StreamOptions {
     pub no_ack: bool,
     /// The handling of messages that have an expiry time.
     pub message_ttl: MessageTtl,
+    /// The records that replace the last record of a subject when it expires. They need
+    /// [`MessageTtl::Remove`] and `allow_rollup`.
+    pub markers: Option<Box<DeleteMarkers>>,
     /// The offset of the first record. It applies only when the stream is created.
     pub first_offset: u64,
     /// The exchange on which filters that start with `$` capture. Without one, they capture nothing.
@@ -71,6 +74,19 @@ pub enum MessageTtl {
     Skip,
     /// Like `Skip`, but a write with [`StreamWrite::has_ttl`] is rejected.
     Reject,
+    /// An expired record is removed from the stream, about once per second.
+    Remove,
+}
+
+/// The empty records that tell readers that a subject's last record has expired by its TTL or age.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeleteMarkers {
+    /// The TTL of a marker in milliseconds.
+    pub ttl_ms: u64,
+    /// The names and values of a marker's headers.
+    pub headers: Vec<(Bytes, Bytes)>,
+    /// A record with one of these headers counts as a marker, so it expires without another one.
+    pub recognized_by: Vec<(Bytes, Bytes)>,
 }
 
 /// The conditions and effects of a publish in the stream that captures it. They have no effect on

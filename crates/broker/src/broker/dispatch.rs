@@ -367,6 +367,10 @@ impl BrokerHandle {
                 let state = &mut *self.broker.lock();
                 state.compactor.end_step(cx, &mut state.timers, run, result);
             }
+            StreamEvent::ExpirySelected(pass) => self.on_expiry_selected(cx, pass),
+            StreamEvent::ExpiryDeleted(pass, is_deleted) => {
+                self.broker.lock().finish_expiry(cx, *pass, is_deleted)
+            }
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
         }
     }

@@ -15,6 +15,7 @@ pub(crate) mod commit;
 pub(crate) mod connection;
 pub(crate) mod dead_letter;
 pub(crate) mod deadline;
+pub(crate) mod expire;
 pub(crate) mod fetch;
 pub(crate) mod inspect;
 pub(crate) mod list_offset;

@@ -42,6 +42,7 @@ use crate::sessions::Sessions;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::compaction::Compactor;
 use crate::streams::delayed_fetch::DelayedFetches;
+use crate::streams::expiry::RecordExpiry;
 use crate::streams::producer_ids::ProducerIds;
 use crate::streams::retention::AgeRetention;
 use crate::streams::tail::TailReaders;
@@ -65,6 +66,7 @@ pub(crate) struct BrokerState {
     pub(super) tail_readers: TailReaders,
     pub(super) producers: ProducerIds,
     pub(super) retention: AgeRetention,
+    pub(super) expiry: RecordExpiry,
     pub(super) compactor: Compactor,
     pub(super) pins: PinLimiter,
     pub(super) cleanup: CleanupQueue,
@@ -114,6 +116,7 @@ impl BrokerState {
             tail_readers: TailReaders::new(partitions.clone()),
             producers: ProducerIds::default(),
             retention: AgeRetention::default(),
+            expiry: RecordExpiry::default(),
             compactor: Compactor::default(),
             pins: PinLimiter::default(),
             cleanup: CleanupQueue::default(),

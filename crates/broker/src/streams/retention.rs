@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use meta::{Catalog, Stream};
-use protocol::Retention;
+use protocol::{MessageTtl, Retention};
 use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
 
 use crate::context::Context;
@@ -23,8 +23,10 @@ pub(crate) struct AgeRetention {
 }
 
 impl AgeRetention {
-    /// Applies the age limit to the next logs.
-    pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) {
+    /// Applies the age limit to the next logs. Returns those of their streams whose records also
+    /// expire individually.
+    pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) -> Vec<Bytes> {
+        let mut with_ttl = Vec::new();
         let engine = cx.engine();
         let mut looked_at = 0;
         let from = self.last_stream.take();
@@ -32,7 +34,11 @@ impl AgeRetention {
             if looked_at >= LOGS_PER_TICK {
                 break;
             }
-            let age = max_age(&stream.retention);
+            let has_ttl = stream.options.message_ttl == MessageTtl::Remove;
+            with_ttl.extend(has_ttl.then(|| stream.name.clone()));
+            // A trim would leave no markers.
+            let has_markers = has_ttl && stream.options.markers.is_some();
+            let age = max_age(&stream.retention).filter(|_| !has_markers);
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
             let Some(age) = age else { continue };
@@ -48,6 +54,7 @@ impl AgeRetention {
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
         }
+        with_ttl
     }
 }
 

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::Exchange;
 use protocol::{
-    Consumption, Durability, MessageTtl, PER_SUBJECT_MAX, Retention, StreamDeclaration,
-    StreamDetails, StreamOptions,
+    Consumption, DeleteMarkers, Durability, MessageTtl, PER_SUBJECT_MAX, Retention,
+    StreamDeclaration, StreamDetails, StreamOptions,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -184,12 +185,20 @@ impl StreamConfig {
         self.check_supported()?;
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
         self.check_values()?;
-        if std::mem::take(&mut self.pedantic)
+        let is_pedantic = std::mem::take(&mut self.pedantic);
+        if is_pedantic
             && self.duplicate_window == 0
             && (1..DEFAULT_DUPLICATE_WINDOW).contains(&self.max_age)
         {
             return Err(ErrorCode::PEDANTIC
                 .with("pedantic mode: duplicate window limits are higher than current max age"));
+        }
+        if self.subject_delete_marker_ttl > 0 {
+            if is_pedantic && !(self.allow_msg_ttl && self.allow_rollup_hdrs) {
+                return Err(ErrorCode::PEDANTIC
+                    .with("pedantic mode: subject delete markers need message TTLs and roll-ups"));
+            }
+            (self.allow_msg_ttl, self.allow_rollup_hdrs, self.deny_purge) = (true, true, false);
         }
         if self.duplicate_window == 0 {
             self.duplicate_window =
@@ -229,8 +238,6 @@ impl StreamConfig {
             (self.consumer_limits != ConsumerLimits::default(), "consumer_limits"),
             (self.max_msgs_per_subject > PER_SUBJECT_MAX.into(), "max_msgs_per_subject above 64"),
             (self.compression != Compression::None, "compression"),
-            (self.allow_msg_ttl, "allow_msg_ttl"),
-            (self.subject_delete_marker_ttl != 0, "subject_delete_marker_ttl"),
             (is_placed, "placement"),
             (!self.mirror.is_null(), "mirror"),
             (self.mirror_direct, "mirror_direct"),
@@ -260,6 +267,10 @@ impl StreamConfig {
             (self.num_replicas < 0, "replicas count cannot be negative"),
             (age < 0, "max age can not be negative"),
             ((1..DURATION_MIN).contains(&age), "max age needs to be >= 100ms"),
+            (
+                self.subject_delete_marker_ttl != 0 && self.subject_delete_marker_ttl < 1_000 * MS,
+                "subject delete marker TTL must be at least 1 second",
+            ),
             (window < 0, "duplicates window can not be negative"),
             (age > 0 && window > age, "duplicates window can not be larger then max age"),
             ((1..DURATION_MIN).contains(&window), "duplicates window needs to be >= 100ms"),
@@ -296,6 +307,7 @@ impl StreamConfig {
             (old.sealed && !self.sealed, "unseal a sealed stream"),
             (old.deny_delete && !self.deny_delete, "cancel deny message deletes"),
             (old.deny_purge && !self.deny_purge, "cancel deny purge"),
+            (old.allow_msg_ttl && !self.allow_msg_ttl, "disable message TTLs"),
         ];
         if let Some((_, change)) = conditions.iter().find(|(is_met, _)| *is_met) {
             return Err(invalid(format_args!("stream configuration update can not {change}")));
@@ -375,7 +387,8 @@ impl StreamConfig {
             deny_delete: self.deny_delete,
             deny_purge: self.deny_purge,
             no_ack: self.no_ack,
-            message_ttl: MessageTtl::Reject,
+            message_ttl: if self.allow_msg_ttl { MessageTtl::Remove } else { MessageTtl::Reject },
+            markers: nanos_to_ms(self.subject_delete_marker_ttl).map(delete_markers),
             first_offset: self.first_seq.saturating_sub(1),
             private_exchange: Some(private.clone()),
             metadata: serde_json::to_vec(&stored).unwrap_or_default().into(),
@@ -457,10 +470,20 @@ impl StreamConfig {
     }
 }
 
+/// Returns the definition of subject delete markers (NATS ADR-43).
+fn delete_markers(ttl_ms: u64) -> Box<DeleteMarkers> {
+    let reason: (Bytes, Bytes) = ("Nats-Marker-Reason".into(), "MaxAge".into());
+    Box::new(DeleteMarkers {
+        ttl_ms,
+        headers: vec![reason.clone(), ("Nats-Rollup".into(), "sub".into())],
+        recognized_by: vec![reason, ("KV-Operation".into(), "PURGE".into())],
+    })
+}
+
 /// Returns the NATS subjects that stand for a filter. `a/#` of MQTT needs two, `a` and `a.>`. An
 /// inner `#` of AMQP has no equivalent, so the subject ends there with `>`.
 fn subjects_of(filter: &Filter) -> Vec<String> {
-    let text = |bytes: bytes::Bytes| String::from_utf8_lossy(&bytes).into_owned();
+    let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
     if let Ok(subject) = filter.to_nats() {
         return vec![text(subject)];
     }

@@ -21,8 +21,10 @@ impl NatsSession {
         headers: Option<&Bytes>,
         out: &mut Outbox,
     ) {
+        let expires_at_ms = publish.record.properties.as_ref().and_then(|of| of.expires_at_ms);
+        let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(publish.record.timestamp_ms));
         let PublishHeaders { write, invalid } = match (headers, &publish.to) {
-            (Some(block), Address::Subject(_, to)) => PublishHeaders::parse(block, to),
+            (Some(block), Address::Subject(_, to)) => PublishHeaders::parse(block, to, ttl_ms),
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
         publish.stream_write = write;

@@ -7,7 +7,7 @@ use protocol::{
     StreamDeclaration, StreamDetail, StreamDetails, StreamPage, StreamRef, StreamSelector,
     StreamViolation,
 };
-use security::{Action, Permissions};
+use security::{Action, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
 use crate::auth::permissions::can_receive;
@@ -49,7 +49,7 @@ impl BrokerHandle {
     /// Returns `Some` if a client can describe a stream because it could have created it.
     fn check_creator(&self, permissions: &Permissions, stream: &StreamRef) -> Option<()> {
         let name = stream_name(&self.broker.lock().catalog, stream)?.clone();
-        super::authorize::check_describe(permissions, security::ResourceKind::Stream, &name).ok()
+        super::authorize::check_describe(permissions, ResourceKind::Stream, &name).ok()
     }
 
     /// Checks a read of records. It needs permission to consume the stream or, if it names one
@@ -64,12 +64,14 @@ impl BrokerHandle {
             else {
                 return Err(denied);
             };
-            match filter.as_literal() {
-                Some(subject) if can_receive(permissions, &subject) => {
-                    self.check_tail(permissions, &get.stream, filter)
-                }
-                Some(_) | None => Err(denied),
-            }
+            let Some(subject) = filter.as_literal() else { return Err(denied) };
+            let name = stream_name(&self.broker.lock().catalog, &get.stream).cloned();
+            let is_granted = can_receive(permissions, &subject)
+                || name.is_some_and(|name| {
+                    permissions.allows(Action::Consume, ResourceKind::Stream, &name)
+                });
+            // This check applies the denies for the subject and for the stream.
+            if is_granted { self.check_tail(permissions, &get.stream, filter) } else { Err(denied) }
         })
     }
 

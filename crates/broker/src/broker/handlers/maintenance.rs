@@ -125,6 +125,7 @@ impl BrokerState {
         let budget = cx.shared.resources.budget();
         let cursors = self.memory_usage.sessions
             + self.sessions.buffered_memory()
+            + self.expiry.memory()
             + self.timers.len() * TIMER;
         let routing =
             self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
@@ -158,7 +159,9 @@ impl BrokerState {
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
-        self.retention.expire(cx, &self.catalog);
+        for name in self.retention.expire(cx, &self.catalog) {
+            self.start_expiry(cx, &name);
+        }
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {
             let remove = |key| Op::Remove { table: table::RETAINED, key };
             let ops = keys.into_iter().map(remove).collect();

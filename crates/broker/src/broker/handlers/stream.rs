@@ -474,6 +474,7 @@ impl BrokerState {
             for log in &stream.logs {
                 self.compactor.forget_log(LogId(*log));
                 self.pins.forget_log(LogId(*log));
+                self.expiry.forget_log(LogId(*log));
             }
         }
         names
