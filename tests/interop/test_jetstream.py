@@ -537,7 +537,9 @@ def test_grants_and_denies_apply_to_the_api(tmp_path):
         grant("allow consume subject open", "deny consume stream s")
         assert ada.direct("s", last_by_subj="open")[0] == "403"
 
-        grant("allow all stream s")
+        grant("allow all stream s", "deny publish subject $JS/API/STREAM/DELETE/**")
+        ada.send("$JS.API.STREAM.DELETE.s")
+        assert b'Permissions Violation for Publish to "$JS.API.STREAM.DELETE.s"' in ada.raw.next_line()
         assert is_denied("STREAM.UPDATE.s", config | {"subjects": ["open", "others.>"]})
         # A response is not published where the client could not publish.
         ada.raw.send("PUB $JS.API.INFO open 0\r\n\r\n")

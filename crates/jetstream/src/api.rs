@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nats_codec::Publish;
+use model::record::{Address, Record};
+use model::subject::Subject;
 use nats_codec::headers::Headers;
-use protocol::{Reply, RequestId};
+use nats_codec::{Publish, encode};
+use protocol::{Reply, Request, RequestId};
 use serde_json::{Value, json};
 
 use crate::call::{ApiRequest, Connection, Context, Next};
@@ -20,6 +22,8 @@ const ID_BIT: u64 = 1 << 63;
 const STREAM_CALLS_MAX: usize = 64;
 /// Maximum number of calls in flight. Consumer calls can wait for long, so further ones fail.
 const CALLS_MAX: usize = 65_536;
+/// The prefixes of the frequent requests that read messages.
+const DATA_SUBJECTS: [&[u8]; 2] = [b"$JS.API.DIRECT.GET.", b"$JS.API.CONSUMER.MSG.NEXT."];
 /// Maximum number of headers of a request that are examined.
 const HEADERS_MAX: usize = 64;
 
@@ -53,6 +57,8 @@ impl Call {
 /// The handler of a call in flight, and its state.
 #[derive(Debug)]
 enum Step {
+    /// The broker checks that no deny grant forbids the subject of the request.
+    Denies(Box<Publish>, Subject),
     Account,
     Stream(streams::Step),
     Message(messages::Step),
@@ -84,6 +90,42 @@ impl JetStream {
 
     /// Starts the call that a message asks for.
     pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
+        // An acknowledgement is not an API request, and must not be overtaken.
+        if !message.subject.starts_with(b"$JS.API.") {
+            return self.dispatch(connection, message);
+        }
+        let name = std::str::from_utf8(&message.subject).ok();
+        let Some(subject) = name.and_then(|name| Subject::from_tokens(name.split('.')).ok()) else {
+            return;
+        };
+        let to = Address::Subject(connection.private.clone(), subject.clone());
+        let step = Step::Denies(Box::new(message.clone()), subject);
+        let call = Call { reply_to: None, schema: "" };
+        self.advance(connection, call, Ok(Next::Request(Request::CheckPublishDenies(to), step)));
+    }
+
+    /// Continues with a request whose subject the broker has checked.
+    fn on_checked(
+        &mut self,
+        connection: &mut Connection<'_>,
+        (message, subject): (&Publish, Subject),
+        reply: &Reply,
+    ) {
+        if !matches!(reply, Reply::Done) {
+            let subject = String::from_utf8_lossy(&message.subject);
+            let text = format!("Permissions Violation for Publish to \"{subject}\"");
+            return encode::err(connection.out.buffer(), &text);
+        }
+        // Subscribers can observe the management requests, but cannot answer them.
+        if !DATA_SUBJECTS.iter().any(|prefix| message.subject.starts_with(prefix)) {
+            let record = Record { value: Some(message.payload.clone()), ..Record::default() };
+            let to = Address::Subject(connection.private.clone(), subject);
+            connection.out.send_oneway(Request::PublishSystem(protocol::Publish::new(to, record)));
+        }
+        self.dispatch(connection, message);
+    }
+
+    fn dispatch(&mut self, connection: &mut Connection<'_>, message: &Publish) {
         let subject = String::from_utf8_lossy(&message.subject);
         let tokens: Vec<&str> = subject.split('.').skip(1).collect();
         let request = ApiRequest { tokens: &tokens, payload: &message.payload };
@@ -102,6 +144,9 @@ impl JetStream {
         self.reply_bytes -= call.memory();
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
+            Step::Denies(message, subject) => {
+                return self.on_checked(cx.connection, (&*message, subject), &reply);
+            }
             Step::Account => account::resume(reply).map(|next| next.map(|()| Step::Account)),
             Step::Stream(step) => {
                 streams::resume(cx, step, reply).map(|next| next.map(Step::Stream))

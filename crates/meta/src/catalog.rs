@@ -19,6 +19,7 @@ use protocol::{
 use crate::memory::{binding_memory, exchange_memory, stream_memory, view_memory};
 use crate::queue::{Queue, read_queue, write_queue};
 use crate::row::{DecodeError, Reader, Writer};
+use crate::stream_index::PrefixIndex;
 use crate::stream_options::{Extension, read_extension, write_extension};
 
 /// Maximum number of partitions per stream.
@@ -121,7 +122,7 @@ pub struct Catalog {
     /// The names of the streams that have only filters without wildcards, by captured subject.
     literal_streams: SubjectTree<Bytes>,
     /// The names of the other streams.
-    wildcard_streams: BTreeSet<Bytes>,
+    wildcard_streams: PrefixIndex,
     /// The subject and the name of each view.
     view_subjects: BTreeSet<(Bytes, Bytes)>,
     next_log: u64,
@@ -191,7 +192,7 @@ impl Catalog {
                 self.literal_streams.insert(&subject, stream.name.clone());
             }
         } else {
-            self.wildcard_streams.insert(stream.name.clone());
+            self.wildcard_streams.insert(&stream.name, &stream.filters);
         }
         self.streams.insert(stream.name.clone(), stream);
     }
@@ -200,7 +201,8 @@ impl Catalog {
         let stream = self.streams.remove(name)?;
         self.memory -= stream.memory();
         self.by_id.remove(&stream.id);
-        if !self.wildcard_streams.remove(name) {
+        self.wildcard_streams.remove(&stream.name, &stream.filters);
+        if stream.filters.iter().all(Filter::is_literal) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
                 self.literal_streams.remove(&subject);
             }
@@ -252,7 +254,10 @@ impl Catalog {
     /// Returns the streams that capture a subject that `filter` matches, in name order.
     pub fn streams_overlapping(&self, filter: &Filter) -> Vec<&Stream> {
         let literal = self.literal_streams.matching(filter, None).map(|(_, name)| name);
-        let wildcard = self.wildcard_streams.iter().filter_map(|name| self.streams.get(name));
+        let mut candidates = self.wildcard_streams.candidates(filter);
+        candidates.sort_unstable();
+        candidates.dedup();
+        let wildcard = candidates.into_iter().filter_map(|name| self.streams.get(name));
         let mut streams: Vec<&Stream> = wildcard
             .filter(|stream| stream.filters.iter().any(|captured| captured.overlaps(filter)))
             .chain(literal.filter_map(|name| self.streams.get(name)))

@@ -14,6 +14,7 @@ pub mod catalog;
 pub mod memory;
 mod queue;
 pub mod row;
+mod stream_index;
 mod stream_options;
 
 pub use catalog::{Catalog, RowChange, Stream, View};

@@ -23,6 +23,9 @@ pub enum Request {
     /// Publishes a server-generated event about the connection. The client needs no permission for
     /// it.
     PublishSystem(Publish),
+    /// Checks that no deny grant forbids publishing to an address. A session asks this before it
+    /// serves a message itself. Reply: `Done` or `Error`.
+    CheckPublishDenies(Address),
     /// Appends a record batch to one partition. Reply: `Appended` or `Error`.
     Append(Append),
     /// Reads batches from partitions, with optional long polling. Reply: `Read`.

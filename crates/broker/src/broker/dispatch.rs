@@ -89,6 +89,7 @@ impl BrokerHandle {
             Request::Read(read) => return self.read(cx, reply_to, read),
             Request::Tail(tail) => return self.tail(cx, reply_to, tail),
             Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
+            Request::CheckPublishDenies(_) => return cx.reply(reply_to, Reply::Done),
             Request::InspectStreams(inspect) => return self.inspect_streams(cx, reply_to, inspect),
             Request::GetRecords(get) => return self.get_records(cx, reply_to, get),
             Request::ListOffset(stream, partition, position) => {
@@ -457,6 +458,7 @@ impl BrokerState {
             | Request::Reread(_)
             | Request::ListOffset(..)
             | Request::PurgeStream(_)
+            | Request::CheckPublishDenies(_)
             | Request::InspectStreams(_)
             | Request::GetRecords(_)
             | Request::DescribePolicy

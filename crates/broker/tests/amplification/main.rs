@@ -88,6 +88,7 @@ cases! {
     Request::DescribeStreams { .. } => describe_streams_is_accounted: [
         created_streams, capture_leases, views
     ];
+    Request::CheckPublishDenies(_) => check_publish_denies_is_accounted: [check_publish_denies];
     Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
     Request::GetRecords(_) => get_records_is_accounted: [get_records];
     Request::DescribeQueue(_) => describe_queue_is_accounted: [describe_queue];

@@ -524,6 +524,10 @@ pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
     send(Request::Declare(Declare::Stream(declaration)))
 }
 
+pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
+    send(Request::CheckPublishDenies(model::record::Address::Queue(step.name(SHORT_STRING))))
+}
+
 pub fn inspect_streams(step: &mut Step<'_>) -> Sent {
     let subjects = Some((filter(step.text(SHORT_STRING)), 0));
     let detail = protocol::StreamDetail::Contents { subjects, deleted: true };

@@ -127,6 +127,8 @@ pub(crate) fn request(request: &Request) -> String {
             let names: Vec<_> = streams.iter().take(10).map(stream).collect();
             format!("describe streams {}", names.join(", "))
         }
+        Request::CheckPublishDenies(Address::Subject(_, subject)) => format!("call {subject}"),
+        Request::CheckPublishDenies(Address::Queue(name)) => format!("call queue {}", text(name)),
         Request::InspectStreams(_) => "inspect streams".to_owned(),
         Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
         Request::DescribeQueue(name) => format!("describe queue {}", text(name)),

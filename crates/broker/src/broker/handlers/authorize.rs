@@ -51,6 +51,9 @@ impl BrokerHandle {
             Request::Alter(alter) => self
                 .check_stream(&permissions, Action::Alter, &alter.stream)
                 .and_then(|()| self.check_added_captures(&permissions, alter)),
+            Request::CheckPublishDenies(to) => {
+                denies::check_address(&permissions, Action::Publish, to)
+            }
             Request::InspectStreams(inspect) => self.check_inspect(&permissions, inspect),
             Request::GetRecords(get) => self.check_get(&permissions, get),
             Request::OpenCursor(open) => self

@@ -20,9 +20,9 @@ impl BrokerState {
             else {
                 continue;
             };
-            cx.load_event(PASS_BYTES, move |engine, cache| {
+            cx.load(PASS_BYTES, move |engine, cache| {
                 pass.run(engine, cache, unix_ms);
-                StreamEvent::ExpirySelected(Box::new(pass)).into()
+                StreamEvent::ExpirySelected(Box::new(pass))
             });
         }
     }

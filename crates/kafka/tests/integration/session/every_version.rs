@@ -126,6 +126,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::Declare(Declare::Exchange(_) | Declare::Queue(_))
         | Request::Bind(_)
         | Request::Unbind(_)
+        | Request::CheckPublishDenies(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::DescribeQueue(_)

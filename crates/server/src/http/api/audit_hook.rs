@@ -99,6 +99,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Settle(_)
         | Request::Delete(Delete::ExclusiveQueues)
         | Request::DescribeStreams { .. }
+        | Request::CheckPublishDenies(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::DescribeQueue(_)
