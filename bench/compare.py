@@ -67,8 +67,8 @@ def nats(name, title, load, syncs="neither", group=""):
     return Scenario(name, title, "nats-server", load, syncs, 26, group)
 
 
-JETSTREAM_PUBLISH = loads.Nats("js pub async subject --create --maxbytes 10GB", 400_000)
-KV_GET = loads.Nats(f"kv get --clients 8 --randomize {loads.KV_KEYS}", 40_000, prepare="kv put")
+JETSTREAM_PUBLISH = loads.Nats("js pub async subject", 400_000, "stream add benchstream --subjects subject --defaults")
+KV_GET = loads.Nats("kv get --clients 8 --randomize 2000", 40_000, "bench kv put --msgs 2000 --no-progress")
 KAFKA_PRODUCE = loads.KafkaProduce("", 2_000_000)
 AMQP_TRANSIENT = loads.PerfTest("", 200_000)
 AMQP_QUORUM = loads.PerfTest("--quorum-queue --queue bench --flag persistent", 120_000)

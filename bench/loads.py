@@ -12,7 +12,6 @@ from environment import CACHE
 
 NATS = CACHE / "bin" / "nats"
 KAFKA_TOPIC = "bench"
-KV_KEYS = 2_000
 # The time after which a load generator is considered stuck, in seconds.
 TIMEOUT = 100
 
@@ -27,7 +26,7 @@ def output(*command, timeout=TIMEOUT):
         [str(part) for part in command], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout
     )
     if done.returncode != 0:
-        raise LoadError(f"exit status {done.returncode}: {(done.stderr or done.stdout).strip()[-500:]}")
+        raise LoadError(f"exit status {done.returncode}: {(done.stderr or done.stdout).strip()[-250:]}")
     return done.stdout
 
 
@@ -104,7 +103,7 @@ class Counted:
 
 
 class Nats(Counted):
-    """`nats bench` with the given subcommand. `prepare` is an earlier subcommand, which creates the data."""
+    """`nats bench` with the given subcommand. `prepare` is a `nats` command that creates the stream or the data."""
 
     tool = "nats"
 
@@ -114,10 +113,11 @@ class Nats(Counted):
         self.command = f"nats bench {arguments}"
 
     @staticmethod
-    def words(server, arguments, count):
-        address = f"nats://127.0.0.1:{server.port}"
-        command = [NATS, "--no-context", "--server", address, "bench", *arguments.split(), "--no-progress"]
-        return [str(part) for part in [*command, "--msgs", count]]
+    def cli(server, arguments):
+        return [NATS, "--no-context", "--server", f"nats://127.0.0.1:{server.port}", *arguments.split()]
+
+    def words(self, server, arguments, count):
+        return self.cli(server, f"bench {arguments} --no-progress --msgs {count}")
 
     @staticmethod
     def rate_in(text):
@@ -144,7 +144,7 @@ class Nats(Counted):
 
     def warm_up(self, server, options):
         if self.prepare:
-            output(*self.words(server, self.prepare, KV_KEYS))
+            output(*self.cli(server, self.prepare))
         super().warm_up(server, options)
 
     def run(self, server, count):
@@ -198,6 +198,12 @@ class JetStreamConsume(Reread, Nats):
     def __init__(self, arguments, writer):
         super().__init__(arguments, writer.warm_up_count)
         self.writer = writer
+
+    def run(self, server, count):
+        result = super().run(server, count)
+        # The tool would continue with this durable consumer in the next round.
+        output(*self.cli(server, "consumer rm benchstream nats-bench --force"))
+        return result
 
 
 def java(jars, main, *arguments):
