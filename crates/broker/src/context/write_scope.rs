@@ -166,7 +166,7 @@ mod tests {
         let subject = model::subject::Subject::default();
         let body = Body::Record(StoredRecord { subject, timestamp_ms: 0, tail: Bytes::new() });
         let targets = vec![RefTarget { record: 0, queue: LogId(5), priority: 0 }; references];
-        Op::Append(Append { log: LogId(log), body, targets, dedup_id: None })
+        Op::Append(Append { log: LogId(log), body, targets, dedup_id: None, rules: None })
     }
 
     fn trim(log: u64) -> Op {
