@@ -44,6 +44,7 @@ use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
 use crate::log_owners::{LogOwner, log_owners};
 use crate::pins::{ConsumerBacklog, DroppedRecords};
+use crate::publish_batch::PublishBatch;
 use crate::publish_order::PublishOrder;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
@@ -128,6 +129,7 @@ impl Broker {
             broadcast_bytes: AtomicUsize::new(0),
 
             default_stream,
+            default_discards_new: default_row.retention.discard_new.into(),
             protocols: options.protocols,
             shared_subscriptions: options.shared_subscriptions,
             paused: PausedConnections::default(),
@@ -198,6 +200,7 @@ impl Broker {
             routes,
             permissions,
             order: PublishOrder::default(),
+            batch: PublishBatch::default(),
             fan_outs: FanOuts::default(),
             broadcasts: Broadcasts::default(),
             suspended: HashSet::new(),

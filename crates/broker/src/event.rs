@@ -19,6 +19,7 @@ use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::limits::LimitEvent;
 use crate::pending::{PendingAppend, PendingCreate, PendingFlush, PendingPublish};
 use crate::pins::{PinEvent, PinTimer};
+use crate::publish_batch::CommittedBatch;
 use crate::publish_order::WriteTicket;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::retained::RetainedEvent;
@@ -88,6 +89,8 @@ pub(crate) enum EventKind {
     Published(Box<PendingPublish>),
     /// The subjects of a publish's condition were looked up, so it can be submitted again.
     RetryPublish(Box<PendingPublish>),
+    /// The write of a batch of publishes has completed.
+    PublishedBatch(Box<CommittedBatch>),
     /// The append of a record batch has completed.
     Appended(Box<PendingAppend>),
     /// The next slice of a batch of this log can be delivered.

@@ -62,6 +62,11 @@ impl FanOuts {
         self.waiting_bytes
     }
 
+    /// Returns `true` if the commits of a log must wait.
+    pub(crate) fn is_suspended(&self, log: LogId) -> bool {
+        self.logs.contains_key(&log)
+    }
+
     /// Returns the commit if it can be handled now. Otherwise the commit waits for its turn.
     pub(crate) fn admit(&mut self, commit: LogCommit) -> Option<LogCommit> {
         let Some(log) = self.logs.get_mut(&commit.log()) else { return Some(commit) };

@@ -42,6 +42,7 @@ mod node;
 mod partitions;
 mod pending;
 mod pins;
+mod publish_batch;
 mod publish_order;
 mod queues;
 mod reorder;

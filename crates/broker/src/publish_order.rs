@@ -48,6 +48,11 @@ impl<T> PublishOrder<T> {
         self.publishers.get(&conn).is_some_and(is_behind)
     }
 
+    /// Returns `true` if messages of the publisher are held and not attached to a write.
+    pub(crate) fn has_held(&self, conn: ConnId) -> bool {
+        self.bytes > 0 && self.publishers.get(&conn).is_some_and(|of| !of.held.is_empty())
+    }
+
     /// Returns `true` if a message of the publisher has not been delivered yet.
     pub(crate) fn is_pending(&self, conn: ConnId) -> bool {
         self.publishers.contains_key(&conn)

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 
 use model::record::Exchange;
 use model::subject::Subject;
@@ -51,6 +51,8 @@ pub(crate) struct SharedState {
     /// The memory of the broadcasts in progress and of the messages that wait for them, in bytes.
     pub(crate) broadcast_bytes: AtomicUsize,
     pub(crate) default_stream: Arc<TargetStream>,
+    /// The default stream rejects new records at its limits. This can change at run time.
+    pub(crate) default_discards_new: AtomicBool,
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,
     pub(crate) paused: PausedConnections,

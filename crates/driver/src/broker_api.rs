@@ -38,6 +38,12 @@ pub trait BrokerApi: Send + 'static {
         port: &mut dyn ConnectionSink,
     );
 
+    /// Allows the broker to delay the writes of publishes until [`BrokerApi::end_batch`].
+    fn begin_batch(&mut self) {}
+
+    /// Submits the delayed writes. The worker calls it before it waits.
+    fn end_batch(&mut self, _port: &mut dyn ConnectionSink) {}
+
     /// Handles an event from the mailbox, such as a completed write.
     fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink);
 
@@ -115,6 +121,14 @@ impl BrokerApi for TenantDispatcher {
         port: &mut dyn ConnectionSink,
     ) {
         Self::request(self, now, conn, token, request, port);
+    }
+
+    fn begin_batch(&mut self) {
+        Self::begin_batch(self);
+    }
+
+    fn end_batch(&mut self, port: &mut dyn ConnectionSink) {
+        Self::end_batch(self, port);
     }
 
     fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink) {

@@ -56,10 +56,8 @@ pub enum RenderError {
 fn extend_replaced(out: &mut BytesMut, text: &[u8], from: u8, to: u8) {
     let start = out.len();
     out.extend_from_slice(text);
-    for byte in out.iter_mut().skip(start) {
-        if *byte == from {
-            *byte = to;
-        }
+    for byte in out.get_mut(start..).unwrap_or_default() {
+        *byte = if *byte == from { to } else { *byte };
     }
 }
 

@@ -36,6 +36,41 @@ pub const INBOX: &[u8] = b"_INBOX";
 pub(crate) const CANONICAL: Escape =
     Escape::new(b"%", b"25", |byte| matches!(byte, b'/' | b'+' | b'#'));
 
+/// The bytes that are invalid in a subject, or valid only as part of a UTF-8 sequence.
+static NEEDS_CHECK: ByteSet = ByteSet::of(b"\0+#").with_non_ascii();
+
+/// A set of bytes that is searched without a branch per byte.
+#[derive(Debug)]
+pub(crate) struct ByteSet([bool; 256]);
+
+impl ByteSet {
+    pub(crate) const fn of(mut bytes: &[u8]) -> Self {
+        let mut set = [false; 256];
+        while let [first, rest @ ..] = bytes {
+            set[*first as usize] = true;
+            bytes = rest;
+        }
+        Self(set)
+    }
+
+    const fn with_non_ascii(mut self) -> Self {
+        let mut byte = 0x80;
+        while byte < self.0.len() {
+            self.0[byte] = true;
+            byte += 1;
+        }
+        self
+    }
+
+    pub(crate) fn contains_any(&self, text: &[u8]) -> bool {
+        let mut found = false;
+        for &byte in text {
+            found |= self.0[usize::from(byte)];
+        }
+        found
+    }
+}
+
 /// The reason why a text is not a valid subject or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SubjectError {
@@ -85,6 +120,10 @@ impl Subject {
     /// Returns [`SubjectError`] if the bytes are not UTF-8, contain NUL or an unescaped `+` or `#`,
     /// or exceed the limits.
     pub fn from_canonical(bytes: Bytes) -> Result<Self, SubjectError> {
+        // A short text cannot exceed the limits, so one pass accepts the usual subject.
+        if bytes.len() < SUBJECT_LEVELS_MAX && !NEEDS_CHECK.contains_any(&bytes) {
+            return Ok(Self(bytes));
+        }
         check_text(&bytes)?;
         if bytes.iter().any(|byte| matches!(byte, b'+' | b'#')) {
             return Err(SubjectError::Wildcard);
@@ -269,6 +308,20 @@ mod tests {
 
     fn subject(text: &'static str) -> Subject {
         Subject::from_canonical(Bytes::from_static(text.as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn short_subject_is_checked_like_a_long_one() {
+        for byte in 0..=u8::MAX {
+            let check = |length| {
+                let text = [&vec![b'a'; length][..], &[byte]].concat();
+                Subject::from_canonical(text.into()).map(drop)
+            };
+            assert_eq!(check(1), check(SUBJECT_LEVELS_MAX), "{byte:#x}");
+        }
+        let separators = |count| Subject::from_canonical(vec![b'/'; count].into()).map(drop);
+        assert_eq!(separators(SUBJECT_LEVELS_MAX - 1), Ok(()));
+        assert_eq!(separators(SUBJECT_LEVELS_MAX), Err(SubjectError::TooManyLevels));
     }
 
     #[test]

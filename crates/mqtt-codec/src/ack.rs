@@ -57,22 +57,25 @@ impl Ack {
         version: Version,
         out: &mut BytesMut,
     ) -> Result<(), EncodeError> {
-        let body = AckBody { ack: self, version };
+        if !version.is_v5() || (self.code == ReasonCode::Success && self.properties.is_none()) {
+            let [high, low] = self.packet_id.get().to_be_bytes();
+            out.extend_from_slice(&[packet.first_byte(), 2, high, low]);
+            return Ok(());
+        }
+        let body = AckBody { ack: self };
         sink::write_packet(packet.first_byte(), &body, out)
     }
 }
 
+/// The body of an MQTT 5 acknowledgement.
 struct AckBody<'a> {
     ack: &'a Ack,
-    version: Version,
 }
 
 impl Body for AckBody<'_> {
     fn write<S: Sink>(&self, sink: &mut S) {
         sink.packet_id(self.ack.packet_id);
-        if self.version.is_v5() {
-            write_outcome(self.ack.code, self.ack.properties.as_deref(), sink);
-        }
+        write_outcome(self.ack.code, self.ack.properties.as_deref(), sink);
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::num::NonZeroU16;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 
 use crate::frame::{self, Frame};
 use crate::reader::Reader;
 use crate::sink;
 use crate::{
     Ack, Auth, ConnAck, Connect, DecodeError, Disconnect, EncodeError, Limits, PacketType, Publish,
-    SubAck, Subscribe, UnsubAck, Unsubscribe, Version,
+    ReasonCode, SubAck, Subscribe, UnsubAck, Unsubscribe, Version,
 };
 
 /// Packet identifier; zero is not a valid one on the wire [MQTT-2.2.1-3].
@@ -94,6 +94,14 @@ pub fn decode(
     version: Version,
     limits: &Limits,
 ) -> Result<Option<Packet>, DecodeError> {
+    // The usual PUBACK is read in place, because it needs no slice of the buffer.
+    if let Some(&[0x40, 2, high, low]) = buffer.first_chunk()
+        && let Some(packet_id) = PacketId::new(u16::from_be_bytes([high, low]))
+        && limits.packet_bytes_max >= 4
+    {
+        buffer.advance(4);
+        return Ok(Some(Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))));
+    }
     let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
     let Frame { packet, flags, body, .. } = frame.checked(version)?;
     let body = &mut Reader::new(body);

@@ -237,7 +237,7 @@ impl<'a> PublishParts<'a> {
         sink::write_header(self.first_byte(), remaining, head + reserve, out)?;
         out.field(self.topic);
         let at = self.qos.packet_id().map(|id| {
-            out.put_u16(id.get());
+            out.packet_id(id);
             out.len() - 2
         });
         if version.is_v5() {

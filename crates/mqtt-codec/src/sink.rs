@@ -3,7 +3,7 @@
 //! The remaining length precedes the body, so every body is first written to a [`SizeCounter`].
 //! Counting and writing use the same code and cannot disagree.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 use crate::{Binary, EncodeError, MqttString, PacketId};
 
@@ -73,8 +73,10 @@ impl Sink for SizeCounter {
 }
 
 impl Sink for BytesMut {
+    // Unlike `put_slice`, this is inlined, so that a field of fixed size needs no call of `memcpy`.
+    #[inline(always)]
     fn put(&mut self, bytes: &[u8]) {
-        self.put_slice(bytes);
+        self.extend_from_slice(bytes);
     }
 }
 
@@ -112,7 +114,7 @@ pub(crate) fn write_header(
         return Err(EncodeError::TooLarge(remaining));
     }
     out.reserve(reserve.saturating_add(5));
-    out.put_u8(first);
+    out.u8(first);
     out.var_int(remaining);
     Ok(())
 }

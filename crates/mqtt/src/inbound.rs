@@ -32,7 +32,7 @@ pub(crate) const TOPIC_ALIAS_MAXIMUM: u16 = 64;
 const DELAY_SECS_MAX: u64 = 4_294_967;
 
 /// Capacity that the acknowledgement queue keeps while it is empty.
-const MIN_ACK_CAPACITY: usize = 4;
+const MIN_ACK_CAPACITY: usize = 16;
 
 /// An acknowledgement that waits to be sent in order.
 #[derive(Debug)]

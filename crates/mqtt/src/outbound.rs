@@ -120,6 +120,8 @@ pub(crate) struct Outbound {
     /// The lower of the client's Receive Maximum and [`WINDOW_MAX`].
     window: u16,
     last_id: u16,
+    /// Number of identifiers after `last_id` that are known to be unused.
+    unused_ids: u16,
     /// Number of in-flight messages that count against the window.
     window_used: u16,
     /// Total size of the in-flight messages that the broker does not pace.
@@ -281,6 +283,7 @@ impl Outbound {
         Self {
             window,
             last_id: 0,
+            unused_ids: 0,
             window_used: 0,
             window_bytes: 0,
             storing: 0,
@@ -315,6 +318,14 @@ impl Outbound {
                     send_once(delivery, &options, self.aliases.as_deref_mut(), writer, cx);
                     return Ok(());
                 }
+                Some(options)
+                    if self.has_window()
+                        && !self.has_unsent()
+                        && !delivery.message.record.is_expired(cx.now.unix_ms) =>
+                {
+                    self.start(Outgoing::new(delivery, options), writer, cx);
+                    return Ok(());
+                }
                 Some(options) => self.enqueue(delivery, options, limits, cx)?,
             }
         }
@@ -325,6 +336,11 @@ impl Outbound {
     /// Returns `true` if a message that is sent now would overtake an earlier one.
     fn has_unsent(&self) -> bool {
         !self.pending.is_empty() || self.storing > 0 || self.next_resend().is_some()
+    }
+
+    /// Returns `true` if the window has capacity for another message.
+    fn has_window(&self) -> bool {
+        self.window_used < self.window && self.window_bytes < WINDOW_BYTES
     }
 
     /// Returns the index of the first message that waits to be resent.
@@ -514,7 +530,7 @@ impl Outbound {
     /// Takes the first queued message if it can be sent. While a QoS 2 message waits for its state
     /// row, only messages that also wait for one can follow it.
     fn take_sendable(&mut self) -> Option<Outgoing> {
-        let has_window = self.window_used < self.window && self.window_bytes < WINDOW_BYTES;
+        let has_window = self.has_window();
         let is_storing = self.storing > 0;
         self.pending.pop_if(|next| match next.options.qos {
             Qos::AtMostOnce => !is_storing,
@@ -530,9 +546,13 @@ impl Outbound {
         }
         loop {
             self.last_id = self.last_id.wrapping_add(1);
-            if let Some(id) = PacketId::new(self.last_id)
-                && self.find(id).is_none()
-            {
+            if self.unused_ids == 0 {
+                let distance = |sent: &InFlight| sent.id.get().wrapping_sub(self.last_id);
+                self.unused_ids = self.in_flight.iter().map(distance).min().unwrap_or(u16::MAX);
+            }
+            let Some(rest) = self.unused_ids.checked_sub(1) else { continue };
+            self.unused_ids = rest;
+            if let Some(id) = PacketId::new(self.last_id) {
                 return id;
             }
         }
@@ -731,7 +751,9 @@ impl Outbound {
 
     /// Completes an exchange: settles the message and frees its packet identifier.
     fn finish(&mut self, index: usize, cx: &mut Context<'_>) {
-        let Some(sent) = self.in_flight.remove(index) else { return };
+        let sent =
+            if index == 0 { self.in_flight.pop_front() } else { self.in_flight.remove(index) };
+        let Some(sent) = sent else { return };
         self.window_used -= u16::from(sent.state.occupies_window());
         self.window_bytes -= sent.bytes;
         self.storing -= u16::from(sent.state == SendState::Storing);
@@ -790,7 +812,7 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        self.last_id = takeover.last_id;
+        (self.last_id, self.unused_ids) = (takeover.last_id, 0);
         self.in_flight = takeover.in_flight.into();
         self.pending = takeover.pending;
         // Sort by tag: identifiers restart after a crash, so they do not reflect the message order.

@@ -41,7 +41,8 @@ fn detach_address(address: &mut Address) {
     }
 }
 
-fn detach_record(record: &mut Record) {
+/// Copies the fields of a record so that it does not reference a read buffer.
+pub fn detach_record(record: &mut Record) {
     record.key.iter_mut().chain(&mut record.value).for_each(detach_bytes);
     for header in &mut record.headers {
         detach_bytes(&mut header.name);

@@ -28,7 +28,7 @@ mod tail;
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
-pub use detach::{detach, detached, detached_address};
+pub use detach::{detach, detach_record, detached, detached_address};
 pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
 pub use outbox::Outbox;
 pub use random::{SecureRandom, Seed};

@@ -242,6 +242,7 @@ impl WalWriter {
             return batch;
         }
         let data = batch.writes.split_off(batch.controls);
+        batch.requests = batch.controls;
         self.finished.data_bytes += std::mem::take(&mut batch.data_bytes);
         for (_, done) in data {
             Metrics::count(&self.status.metrics.rejected_full);
@@ -256,6 +257,7 @@ impl WalWriter {
         group.reserve(batch.data_bytes + batch.control_bytes);
         let mut in_flight = InFlightGroup {
             results: Vec::with_capacity(batch.writes.len()),
+            requests: batch.requests,
             controls: batch.controls,
             group,
             urgent: batch.urgent,
@@ -518,10 +520,9 @@ impl WalWriter {
     }
 
     fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
-        let InFlightGroup { results, mut group, since, bytes, .. } = in_flight;
+        let InFlightGroup { results, requests, mut group, since, bytes, .. } = in_flight;
         let metrics = &self.status.metrics;
-        let writes = results.len();
-        metrics.group_writes.record(writes as u64);
+        metrics.group_writes.record(requests as u64);
         if self.finished.completed == 0 {
             // Read this first, because a client may submit again before the last callback runs.
             self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
@@ -542,7 +543,7 @@ impl WalWriter {
         }
         self.finished.data_bytes += bytes.0;
         self.finished.control_bytes += bytes.1;
-        self.finished.completed += writes;
+        self.finished.completed += requests;
         group.clear(BUFFER_BYTES);
         if self.spare.len() < 2 {
             self.spare.push(group);

@@ -226,6 +226,9 @@ pub struct RefState {
 pub enum Body {
     /// A single record. The engine combines the single records of a log into one batch per commit.
     Record(StoredRecord),
+    /// One or more single records, which get consecutive offsets. They are stored like
+    /// [`Body::Record`], but planned in one step, and cannot have targets or rules (ADR 48).
+    Records(Vec<StoredRecord>),
     /// A client's batch, stored as it is. The caller must validate it with [`crate::batch::check`].
     Batch {
         /// Record batch v2. The engine sets the base offset and leader epoch.

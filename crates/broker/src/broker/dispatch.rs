@@ -66,6 +66,10 @@ impl BrokerHandle {
             }
             return cx.reject(reply_to, error);
         }
+        // A settlement needs no order with the publishes, because it can overtake queued writes.
+        if !matches!(request, Request::Publish(_) | Request::Settle(_)) {
+            self.submit_batch(cx.sink);
+        }
         match request {
             Request::Publish(publish) => {
                 self.publish(cx, Some(reply_to), publish);
@@ -136,12 +140,14 @@ impl BrokerHandle {
 
     /// Handles an event from the storage engine or from another worker.
     pub fn on_event(&mut self, now: Now, event: BrokerEvent, sink: &mut dyn ConnectionSink) {
+        self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let cx = &mut cx;
         match event.0 {
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Published(pending) => self.on_log_commit(cx, LogCommit::Publish(pending)),
+            EventKind::PublishedBatch(batch) => self.on_batch_committed(cx, *batch),
             EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
@@ -207,6 +213,7 @@ impl BrokerHandle {
     /// Cleans up after a closed connection: requeues its unacknowledged messages and deletes its
     /// exclusive resources.
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let mut state = broker.lock();
@@ -278,6 +285,7 @@ impl BrokerHandle {
 
     /// Fires the timers that are due.
     pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
+        self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         self.fire_timers(&mut cx);

@@ -10,6 +10,7 @@ use crate::auth::authorizer::PermissionCache;
 use crate::broadcast::Broadcasts;
 use crate::fan_out::FanOuts;
 use crate::pending::PendingPublish;
+use crate::publish_batch::PublishBatch;
 use crate::publish_order::PublishOrder;
 use crate::routing::cache::RouteCache;
 
@@ -21,6 +22,7 @@ pub struct BrokerHandle {
     pub(crate) routes: RouteCache,
     pub(crate) permissions: PermissionCache,
     pub(crate) order: PublishOrder<Box<PendingPublish>>,
+    pub(crate) batch: PublishBatch,
     pub(crate) fan_outs: FanOuts,
     pub(crate) broadcasts: Broadcasts,
     /// The publishers whose requests wait for broadcasts.

@@ -23,6 +23,8 @@ const KEPT_ROUTES: usize = 128;
 /// The cache is charged to the account in multiples of this many bytes, so that most misses do not
 /// touch the shared counters.
 const CHARGE_BYTES: usize = 16 * 1024;
+/// The memory of the reference count of a subject that a table and a route share.
+const SHARED_KEY_BYTES: usize = 32;
 /// The memory of one entry of a table.
 const SLOT_BYTES: usize = slot_bytes::<(Subject, Arc<Route>)>();
 
@@ -65,14 +67,16 @@ impl RouteCache {
         }
         // The first route of a private exchange also allocates a table.
         let table = if exchange.is_shared() { 0 } else { 3 * SLOT_BYTES + exchange.memory() };
-        let route = Arc::new(Route { epoch: self.epoch, ..compute() });
-        self.reserve(workers, route.memory() + heap_bytes(subject.as_bytes().len()) + table);
+        let key = subject.detached();
+        let route = Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch, ..compute() });
+        let key_bytes = heap_bytes(subject.as_bytes().len()) + SHARED_KEY_BYTES;
+        self.reserve(workers, route.memory() + key_bytes + table);
         let cache = if exchange.is_shared() {
             &mut self.shared
         } else {
             self.named.entry_ref(exchange).or_default()
         };
-        cache.insert(subject.detached(), route.clone());
+        cache.insert(key, route.clone());
         route
     }
 

@@ -117,6 +117,8 @@ pub(crate) struct Route {
     pub(crate) capture_lease: Option<Arc<AtomicI64>>,
     /// A publish has found that clients can publish to the exchange.
     pub(crate) exchange_checked: AtomicBool,
+    /// The subject of a cached route, which messages share instead of copying their own.
+    pub(crate) subject: Option<Subject>,
     /// The router epoch in which the route was computed.
     pub(crate) epoch: u64,
 }

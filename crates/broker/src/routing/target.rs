@@ -27,6 +27,8 @@ pub(crate) struct TargetStream {
     pub(crate) is_volatile: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
+    /// The engine can reject one record and accept the next, so publishes cannot share a write.
+    pub(crate) checks_each_record: bool,
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
     /// created.
     pub(crate) promoted: Option<PredecessorLog>,
@@ -116,6 +118,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         single_subject: stream.single_subject().is_some(),
         is_volatile: stream.durability == Durability::Memory,
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
+        checks_each_record: stream.retention.discard_new || append_rules(stream).is_some(),
         promoted: stream.predecessor,
         options: stream.options.clone(),
         rules: append_rules(stream),

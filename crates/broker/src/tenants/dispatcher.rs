@@ -34,6 +34,8 @@ pub struct TenantDispatcher {
     due: BTreeSet<(Instant, TenantId)>,
     /// The bytes that the non-default tenants hold behind their publishers' writes.
     waiting_bytes: usize,
+    /// While a batch is open, the non-default tenants that have joined it.
+    batch: Option<Vec<TenantId>>,
 }
 
 impl TenantDispatcher {
@@ -77,6 +79,10 @@ impl TenantDispatcher {
         }
         let other = self.others.get_mut(&tenant)?;
         self.waiting_bytes -= other.handle.order.bytes();
+        if let Some(joined) = self.batch.as_mut().filter(|_| !other.handle.batch.is_open) {
+            joined.push(tenant);
+            other.handle.begin_batch();
+        }
         let result = act(&mut other.handle);
         self.waiting_bytes += other.handle.order.bytes();
         let due = other.handle.deadline();
@@ -87,6 +93,22 @@ impl TenantDispatcher {
             }
         }
         Some(result)
+    }
+
+    /// Starts to collect the publishes of each tenant; see [`BrokerHandle::begin_batch`].
+    pub fn begin_batch(&mut self) {
+        self.first.begin_batch();
+        self.batch.get_or_insert_default();
+    }
+
+    /// Submits the publishes that were collected since [`Self::begin_batch`].
+    pub fn end_batch(&mut self, sink: &mut dyn ConnectionSink) {
+        self.first.end_batch(sink);
+        for tenant in self.batch.take().unwrap_or_default() {
+            if let Some(other) = self.others.get_mut(&tenant) {
+                other.handle.end_batch(sink);
+            }
+        }
     }
 
     /// Executes a request in the connection's tenant. Only the default tenant can read or change
@@ -481,6 +503,7 @@ impl Tenants {
             tenant_by_conn: HashMap::new(),
             due: BTreeSet::new(),
             waiting_bytes: 0,
+            batch: None,
         }
     }
 }

@@ -35,6 +35,7 @@ mod listing;
 mod order;
 mod pin_limit;
 mod publish;
+mod publish_batches;
 mod purge;
 mod queue_depths;
 mod queue_expiry;

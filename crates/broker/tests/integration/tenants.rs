@@ -277,3 +277,15 @@ fn tenant_selection_needs_admin_grant() {
     broker.publish(eve, "a", "from eve", DeliveryGuarantee::AtMostOnce);
     assert_eq!(broker.take(ada), ["from eve"]);
 }
+
+#[test]
+fn batch_submits_the_publishes_of_every_tenant() {
+    let (mut broker, [ada, ben, eve]) = setup();
+    broker.subscribe(ben, 1, "a", false);
+    broker.subscribe(eve, 1, "a", false);
+    let publish = |body| Request::Publish(message("a", body, DeliveryGuarantee::AtLeastOnce));
+    broker.start_batch([(ada, publish("1")), (eve, publish("2")), (ada, publish("3"))]);
+    broker.run_until_idle();
+    assert_eq!(broker.take(ben), ["1", "3"]);
+    assert_eq!(broker.take(eve), ["2"]);
+}

@@ -36,6 +36,9 @@ const TIMERS: usize = 512;
 /// Maximum number of inbox-draining rounds per iteration. Draining an inbox can fill others.
 const ROUNDS: usize = 8;
 
+/// The time after which the collected publishes are submitted, although more connections are ready.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
+
 /// Poll timeout while the worker must not read.
 const BACKOFF: Duration = Duration::from_millis(1);
 
@@ -327,6 +330,8 @@ impl<R: BrokerApi> Worker<R> {
     fn process_ready(&mut self) {
         self.slice_length = TimeSlice::length(self.table.ready.len(), self.slice_max);
         if !self.table.ready.is_empty() && !self.table.is_congested() {
+            self.broker.begin_batch();
+            let mut batch_due = self.now.instant + BATCH_DELAY_MAX;
             for _ in 0..self.table.ready.len() {
                 // Checked before each socket, because many sockets can fill the write queue in one
                 // iteration.
@@ -337,18 +342,26 @@ impl<R: BrokerApi> Worker<R> {
                 if let Some(connection) = self.table.slab.get(slot) {
                     connection.queued = false;
                 }
-                self.process(slot, true);
+                let started_at = Instant::now();
+                if started_at >= batch_due {
+                    self.broker.end_batch(&mut self.table);
+                    self.broker.begin_batch();
+                    batch_due = started_at + BATCH_DELAY_MAX;
+                }
+                self.process(slot, Some(started_at));
                 if self.table.should_drain() {
                     self.drain_inboxes(None);
                 }
             }
+            // The disk works while the inboxes are written to the sockets.
+            self.broker.end_batch(&mut self.table);
         }
         for _ in 0..ROUNDS {
             if self.table.with_inbox.is_empty() {
                 break;
             }
             for slot in self.table.take_ready() {
-                self.process(slot, false);
+                self.process(slot, None);
             }
         }
     }

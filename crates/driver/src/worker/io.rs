@@ -42,14 +42,16 @@ const DELIVERY_BATCH: usize = 256;
 const OUTBOX_BYTES: usize = 256 * 1024;
 
 impl<R: BrokerApi> Worker<R> {
-    /// Processes the pending work of a connection. The socket is read only if `reads` is `true`.
-    pub(super) fn process(&mut self, slot: u32, reads: bool) {
+    /// Processes the pending work of a connection. The socket is read only if `reads_from` gives the
+    /// start of its time slice.
+    pub(super) fn process(&mut self, slot: u32, reads_from: Option<Instant>) {
+        let reads = reads_from.is_some();
         let Some(connection) = self.table.slab.get(slot) else { return };
         let has_ended = connection.session.is_none() && connection.handshake_stage().is_none();
         if has_ended && !connection.has_deferred {
             return self.linger(slot);
         }
-        let slice = TimeSlice::new(self.slice_length, reads.then(Instant::now));
+        let slice = TimeSlice::new(self.slice_length, reads_from);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.slice.end_if(self.table.is_suspended(slot));
         self.depth += 1;
@@ -226,7 +228,7 @@ impl<R: BrokerApi> Worker<R> {
             if except == Some(slot) {
                 self.table.with_inbox.push(slot);
             } else {
-                self.process(slot, false);
+                self.process(slot, None);
             }
         }
     }

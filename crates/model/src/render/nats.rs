@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{extend_replaced, finish, read_dotted, write_dotted};
 use crate::escape::{Escape, WholeToken};
-use crate::subject::{CANONICAL, Subject, SubjectError, check_utf8};
+use crate::subject::{ByteSet, CANONICAL, Subject, SubjectError, check_utf8};
 
 /// The bytes that are escaped anywhere in a token.
 const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.' || is_blank(byte));
@@ -81,15 +81,13 @@ fn is_plain(name: &[u8]) -> bool {
 
 /// Returns `true` if replacing the slashes of `canonical` with dots gives its NATS name.
 fn needs_no_escape(canonical: &[u8]) -> bool {
-    let mut before = b'/';
+    static ESCAPED: ByteSet = ByteSet::of(b"%*>. \t\r\n");
+    let (mut follows_separator, mut has_empty_token) = (true, false);
     for &byte in canonical {
-        match byte {
-            b'/' if before == b'/' => return false,
-            b'%' | b'*' | b'>' | b'.' | b' ' | b'\t' | b'\r' | b'\n' => return false,
-            _ => before = byte,
-        }
+        has_empty_token |= follows_separator & (byte == b'/');
+        follows_separator = byte == b'/';
     }
-    before != b'/'
+    !(has_empty_token || follows_separator || ESCAPED.contains_any(canonical))
 }
 
 /// Appends the canonical form of one literal token, which must be UTF-8 without NUL.

@@ -432,3 +432,18 @@ fn retained_deliveries_apply_backpressure_instead_of_dropping() {
     }
     assert!(!script.near_capacity, "the queue is empty");
 }
+
+// covers: [MQTT-2.2.1-4]
+#[test]
+fn packet_identifiers_skip_those_in_use_when_they_wrap() {
+    let mut script = Script::open(V311);
+    script.subscribed("a", AtLeastOnce);
+    let delivery = [live("a", AtLeastOnce)];
+    let unacknowledged = [1, 2, 4];
+    for number in (1..=u16::MAX).chain([3, 5, 6]) {
+        assert_eq!(script.deliver(&delivery), format!("PUBLISH a q1 #{number}"));
+        if !unacknowledged.contains(&number) {
+            script.send_packet(Packet::PubAck(ack(number)));
+        }
+    }
+}

@@ -8,6 +8,10 @@
 use bytes::Bytes;
 use storage::{Body, LogId, Op, WriteBatch, WriteMode};
 
+/// The estimated memory of a queued write, and of each of its operations, without their data.
+const WRITE_BYTES: usize = 256;
+const OP_BYTES: usize = 128;
+
 /// Size and priority of a queued write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteClass {
@@ -17,18 +21,27 @@ pub(crate) struct WriteClass {
     pub(crate) control: bool,
     /// `true` if the write needs no fsync and appends nothing, so it may be delayed briefly.
     pub(crate) lazy: bool,
+    /// The number of requests that the write stands for. Each record of a list counts as one.
+    pub(crate) requests: usize,
 }
 
 impl WriteClass {
     pub(crate) fn of(write: &WriteBatch) -> Self {
         let lazy = write.mode != WriteMode::Durable;
         // A write without operations is a barrier: it only waits for earlier writes.
-        let mut class = Self { bytes: 256, control: true, lazy };
+        let mut class = Self { bytes: WRITE_BYTES, control: true, lazy, requests: 1 };
         for op in &write.ops {
             let (bytes, control, lazy) = match op {
                 Op::Append(append) => {
                     let body = match &append.body {
                         Body::Record(record) => record.tail.len(),
+                        Body::Records(records) => {
+                            // The caller keeps the state of one request per record.
+                            let further = records.len().saturating_sub(1);
+                            class.requests += further;
+                            let tails = records.iter().map(|record| record.tail.len());
+                            tails.sum::<usize>() + further * (WRITE_BYTES + OP_BYTES)
+                        }
                         Body::Batch { bytes, .. } => Bytes::len(bytes),
                     };
                     (body + 24 * append.targets.len(), false, false)
@@ -47,7 +60,7 @@ impl WriteClass {
                 }
                 Op::DropLog(_) | Op::Trim { .. } => (0, true, true),
             };
-            class.bytes += 128 + bytes;
+            class.bytes += OP_BYTES + bytes;
             class.control &= control;
             class.lazy &= lazy;
         }

@@ -14,6 +14,8 @@ use crate::writer::encode::EncodedStep;
 #[derive(Default)]
 pub(crate) struct WriteGroup {
     pub(crate) writes: Vec<(WriteBatch, CommitCallback)>,
+    /// The sum of [`WriteClass::requests`].
+    pub(crate) requests: usize,
     /// The number of leading control writes.
     pub(crate) controls: usize,
     /// The queue capacity that the control writes use, in bytes.
@@ -38,6 +40,7 @@ impl WriteGroup {
             false => self.data_bytes += class.bytes,
         }
         self.urgent |= !class.lazy;
+        self.requests += class.requests;
         self.writes.push(write);
     }
 
@@ -59,9 +62,9 @@ pub(crate) struct FinishedWrites {
     pub(crate) data_bytes: usize,
     /// The queue capacity that control writes released, in bytes.
     pub(crate) control_bytes: usize,
-    /// The number of completed writes. Their clients are likely to submit again soon.
+    /// The number of completed requests. Their clients are likely to submit again soon.
     pub(crate) completed: usize,
-    /// The number of writes that were queued when the first of them completed.
+    /// The number of requests that were queued when the first of them completed.
     pub(crate) waiting: usize,
 }
 
@@ -72,6 +75,8 @@ pub(crate) type WriteResult = Result<Committed, SubmitError>;
 #[derive(Default)]
 pub(crate) struct InFlightGroup {
     pub(crate) results: Vec<(WriteResult, CommitCallback)>,
+    /// The sum of [`WriteClass::requests`].
+    pub(crate) requests: usize,
     /// The number of leading control writes.
     pub(crate) controls: usize,
     pub(crate) group: GroupBuilder,

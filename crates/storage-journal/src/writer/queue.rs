@@ -76,6 +76,8 @@ struct Queues {
     last_sequence: u64,
     /// The bytes in both queues.
     waiting_bytes: usize,
+    /// The sum of [`WriteClass::requests`] in both queues.
+    waiting_requests: usize,
     /// The bytes of data writes and of control writes that are queued or being committed.
     data_bytes: usize,
     control_bytes: usize,
@@ -380,9 +382,9 @@ impl Queues {
         self.control.is_empty() && self.data.is_empty()
     }
 
-    /// Returns the number of writes in both queues.
+    /// Returns the number of requests in both queues.
     fn waiting(&self) -> usize {
-        self.control.len() + self.data.len()
+        self.waiting_requests
     }
 
     /// Returns `true` if more writes are expected and the group has capacity for them.
@@ -419,7 +421,8 @@ impl Queues {
     fn push(&mut self, mut waiting: QueuedWrite, overtakes: bool) {
         self.last_sequence += 1;
         waiting.sequence = self.last_sequence;
-        let WriteClass { bytes, control, lazy } = waiting.class;
+        let WriteClass { bytes, control, lazy, requests } = waiting.class;
+        self.waiting_requests += requests;
         self.waiting_bytes += bytes;
         self.urgent += usize::from(!lazy);
         if self.since.is_none() {
@@ -464,7 +467,7 @@ impl Queues {
 
     /// Takes the writes of the next group: control writes first, then data writes unless `paused`.
     fn take(&mut self, paused: bool) -> WriteGroup {
-        let writes = Vec::with_capacity(self.waiting().min(GROUP_WRITES));
+        let writes = Vec::with_capacity((self.control.len() + self.data.len()).min(GROUP_WRITES));
         let mut batch = WriteGroup { since: self.since, writes, ..WriteGroup::default() };
         while fits(&batch, self.control.front())
             && let Some(waiting) = self.control.pop_front()
@@ -499,6 +502,7 @@ impl Queues {
 
     fn move_to_group(&mut self, waiting: QueuedWrite, batch: &mut WriteGroup) {
         self.waiting_bytes -= waiting.class.bytes;
+        self.waiting_requests -= waiting.class.requests;
         self.urgent -= usize::from(!waiting.class.lazy);
         batch.push((waiting.write, waiting.done), waiting.class);
     }
@@ -579,8 +583,9 @@ mod tests {
     #[test]
     fn one_large_write_neither_fails_nor_fills_the_queue() {
         let mut queues = Queues::default();
-        let mut reserve =
-            |bytes| queues.reserve(WriteClass { bytes, control: false, lazy: false }, 100);
+        let mut reserve = |bytes| {
+            queues.reserve(WriteClass { bytes, control: false, lazy: false, requests: 1 }, 100)
+        };
         assert_eq!(
             [10, 500, 50, 40, 1, 500].map(&mut reserve),
             [true, true, true, true, false, false]

@@ -56,6 +56,25 @@ const FLAG_AT_MOST_ONCE: u8 = 8;
 ///
 /// A record without a key is stored with its subject in dotted form, or its queue name, as the key.
 pub fn encode(address: &Address, record: &Record) -> Bytes {
+    let mut out = BytesMut::new();
+    // Allocate the exact size, to avoid both reallocation and spare capacity.
+    put_tail(&mut out, 0, address, record);
+    out.freeze()
+}
+
+/// Like [`encode`], but splits the tail off `block`, so that many tails share one allocation. If
+/// the tail does not fit, `block` is replaced by one of at least `block_bytes` bytes.
+pub fn encode_in(
+    block: &mut BytesMut,
+    block_bytes: usize,
+    address: &Address,
+    record: &Record,
+) -> Bytes {
+    put_tail(block, block_bytes, address, record);
+    block.split().freeze()
+}
+
+fn put_tail(out: &mut BytesMut, block_bytes: usize, address: &Address, record: &Record) {
     let key = match (&record.key, address) {
         (Some(key), _) | (None, Address::Queue(key)) => Key::Given(key),
         (None, Address::Subject(_, subject)) => Key::Dotted(subject),
@@ -73,22 +92,22 @@ pub fn encode(address: &Address, record: &Record) -> Bytes {
     length += batch::varint_length(signed(key_length)) + key_length;
     length += bytes_length(record.value.as_deref());
     length += batch::varint_length(signed(count));
-    // Allocate the exact size, to avoid both reallocation and spare capacity.
-    let mut out = BytesMut::with_capacity(length);
-    batch::put_varint(&mut out, signed(key_length));
-    key.put(&mut out);
-    put_bytes(&mut out, record.value.as_deref());
-    batch::put_varint(&mut out, signed(count));
+    if out.capacity() < length {
+        *out = BytesMut::with_capacity(length.max(block_bytes));
+    }
+    batch::put_varint(out, signed(key_length));
+    key.put(out);
+    put_bytes(out, record.value.as_deref());
+    batch::put_varint(out, signed(count));
     for header in &record.headers {
-        put_parts(&mut out, stored_name(header));
-        put_bytes(&mut out, header.value.as_deref());
+        put_parts(out, stored_name(header));
+        put_bytes(out, header.value.as_deref());
     }
     each_reserved(address, record, |name, value| {
-        put_bytes(&mut out, Some(name));
-        put_parts(&mut out, value);
+        put_bytes(out, Some(name));
+        put_parts(out, value);
     });
     debug_assert_eq!(out.len(), length, "the computed length matches the encoding");
-    out.freeze()
 }
 
 /// Returns the two parts of the stored name of a publisher's header. The name is escaped if it
@@ -387,7 +406,7 @@ fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
 
 fn put_parts(out: &mut BytesMut, parts: [&[u8]; 2]) {
     batch::put_varint(out, signed(parts[0].len() + parts[1].len()));
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+    parts.iter().filter(|part| !part.is_empty()).for_each(|part| out.extend_from_slice(part));
 }
 
 /// Returns the number of bytes that [`put_bytes`] appends.

@@ -38,6 +38,7 @@ impl<P: Location> Planner<'_, P> {
         let subject = match &append.body {
             Body::Record(record) => &record.subject,
             Body::Batch { subject, .. } => subject,
+            Body::Records(_) => unreachable!("`check_append` rejects a list with rules"),
         };
         let present = self.counted_offsets(log, subject).len();
         if rules.supersedes.is_some() {

@@ -21,7 +21,7 @@ use super::{Location, State};
 use crate::conditions::Superseded;
 use crate::engine::{
     Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, PER_SUBJECT_MAX, Producer,
-    RefTarget, Subjects, SubmitError, WriteBatch, WriteMode,
+    RefTarget, StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
 };
 use crate::format::batch::BatchHeader;
 
@@ -183,9 +183,13 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Counts the single records in these writes, so that open batches can be preallocated.
     pub fn expect<'w>(&mut self, writes: impl Iterator<Item = &'w WriteBatch>) {
         for op in writes.flat_map(|write| &write.ops) {
-            if let Op::Append(Append { log, body: Body::Record(_), .. }) = op {
-                *self.expected.entry(*log).or_default() += 1;
-            }
+            let Op::Append(append) = op else { continue };
+            let records = match &append.body {
+                Body::Record(_) => 1,
+                Body::Records(records) => records.len(),
+                Body::Batch { .. } => continue,
+            };
+            *self.expected.entry(append.log).or_default() += records;
         }
     }
 
@@ -323,6 +327,16 @@ impl<'a, P: Location> Planner<'a, P> {
     fn check_append(&self, append: &Append, overlay: &mut WriteOverlay) -> Result<(), SubmitError> {
         let (count, bytes) = match &append.body {
             Body::Record(record) => (1, record.tail.len()),
+            Body::Records(records) => {
+                let has_conditions = append.dedup_id.is_some() || append.rules.is_some();
+                if records.is_empty() || !append.targets.is_empty() || has_conditions {
+                    return Err(SubmitError::Bound(
+                        "a list of records must not be empty or have targets, an id or rules",
+                    ));
+                }
+                let count = u32::try_from(records.len()).expect("`check_op` bounds the count");
+                (count, records.iter().map(|record| record.tail.len()).sum())
+            }
             Body::Batch { bytes, producer, .. } => {
                 let header = BatchHeader::decode(bytes)
                     .map_err(|_| SubmitError::Bound("the batch header is malformed"))?;
@@ -501,6 +515,7 @@ impl<'a, P: Location> Planner<'a, P> {
         let subject = match &append.body {
             Body::Record(record) => record.subject.clone(),
             Body::Batch { subject, .. } => subject.clone(),
+            Body::Records(_) => unreachable!("`check_append` rejects a list with rules"),
         };
         let log = append.log;
         let has_uncounted = self.has_uncounted(log, &subject);
@@ -534,8 +549,7 @@ impl<'a, P: Location> Planner<'a, P> {
                         queue_offsets,
                     };
                 }
-                let bytes =
-                    32 + record.tail.len() + record.subject.as_bytes().len() + 20 * targets.len();
+                let bytes = planned_bytes(&record) + 20 * targets.len();
                 let index = self.prepare_open_batch(log, bytes);
                 let base = self.assign(log, 1, durable);
                 let queue_offsets = self.assign_queue_offsets(&targets, durable);
@@ -571,6 +585,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     queue_offsets,
                 }
             }
+            Body::Records(records) => self.append_records(log, records, (durable, volatile)),
             Body::Batch { bytes, subject, producer } => {
                 if let Some(producer) = &producer
                     && let SequenceCheck::Duplicate(base, last) =
@@ -614,6 +629,33 @@ impl<'a, P: Location> Planner<'a, P> {
                 Appended { base, last, duplicate: false, has_superseded: false, queue_offsets }
             }
         }
+    }
+
+    /// Adds records without targets to the open batch of a log.
+    fn append_records(
+        &mut self,
+        log: LogId,
+        records: Vec<StoredRecord>,
+        (durable, volatile): (bool, bool),
+    ) -> Appended {
+        let (count, bytes) = (records.len() as u64, records.iter().map(planned_bytes).sum());
+        if self.prepare_open_batch(log, bytes) == 0 {
+            self.opened.push(log);
+        }
+        let base = self.assign(log, count, durable);
+        for (offset, record) in (base..).zip(&records) {
+            self.note_append(log, (offset, offset), planned_bytes(record) as u64, &record.subject);
+        }
+        let expected = &mut self.expected;
+        let new = || OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0);
+        let open_batch = self.open_batches.entry(log).or_insert_with(new);
+        open_batch.volatile = volatile;
+        open_batch.bytes += bytes;
+        for (offset, record) in (base..).zip(records) {
+            open_batch.records.push((offset, record.timestamp_ms, record.tail));
+            open_batch.subjects.push(record.subject);
+        }
+        Appended { base, last: base + count - 1, ..Appended::default() }
     }
 
     /// Assigns the queue offsets of an append's references. The result is `None` for a queue that
@@ -702,6 +744,11 @@ impl<'a, P: Location> Planner<'a, P> {
     }
 }
 
+/// Returns the approximate size of a single record in its batch, in bytes.
+fn planned_bytes(record: &StoredRecord) -> usize {
+    32 + record.tail.len() + record.subject.as_bytes().len()
+}
+
 /// Pairs the targets with their queue offsets, skipping deleted queues.
 fn batch_refs(
     targets: impl Iterator<Item = RefTarget>,
@@ -728,6 +775,7 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
         Op::Append(append) => {
             let bytes = match &append.body {
                 Body::Record(record) => record.tail.len() + record.subject.as_bytes().len(),
+                Body::Records(records) => records.iter().map(planned_bytes).sum(),
                 Body::Batch { bytes, subject, .. } => bytes.len() + subject.as_bytes().len(),
             };
             let targets = 20 * append.targets.len();

@@ -138,8 +138,14 @@ impl SubjectTable {
             Subjects::Each(subjects) => {
                 let none = Subject::NONE;
                 let subject = |index| subjects.get(index).unwrap_or(&none);
-                let slots: Vec<_> =
-                    (0..count).map(|index| self.acquire_slot(subject(index), 1)).collect();
+                // The records of one publisher are usually adjacent and have the same subject.
+                let mut slots = Vec::with_capacity(count);
+                while slots.len() < count {
+                    let first = subject(slots.len());
+                    let later = (slots.len() + 1..count).take_while(|at| subject(*at) == first);
+                    let run = 1 + later.count();
+                    slots.resize(slots.len() + run, self.acquire_slot(first, records(run)));
+                }
                 match slots.first() {
                     Some(first) if slots.iter().all(|slot| slot == first) => Column::One(*first),
                     _ => Column::Each(slots.into()),

@@ -185,14 +185,28 @@ impl Generator {
         Bytes::from(vec![b'k', u8::try_from(self.below(8)).unwrap_or_default()])
     }
 
+    fn record(&mut self, end: u64) -> StoredRecord {
+        StoredRecord {
+            subject: self.subject(),
+            timestamp_ms: (end * 10 + self.below(30)).cast_signed(),
+            tail: tail(&self.value()),
+        }
+    }
+
     fn append(&mut self, log: LogId, logs: &[LogId], end: u64) -> Op {
-        let (body, count) = if self.below(3) > 0 {
-            let record = StoredRecord {
-                subject: self.subject(),
-                timestamp_ms: (end * 10 + self.below(30)).cast_signed(),
-                tail: tail(&self.value()),
-            };
-            (Body::Record(record), 1)
+        let kind = self.below(6);
+        if kind == 5 {
+            let body = Body::Records((0..=self.below(4)).map(|_| self.record(end)).collect());
+            return Op::Append(Append {
+                log,
+                body,
+                targets: Vec::new(),
+                dedup_id: None,
+                rules: None,
+            });
+        }
+        let (body, count) = if kind > 1 {
+            (Body::Record(self.record(end)), 1)
         } else {
             let values: Vec<_> = (0..=self.below(4)).map(|_| self.value()).collect();
             let slices: Vec<_> = values.iter().map(|value| &value[..]).collect();

@@ -120,6 +120,7 @@ impl Model {
     ) -> Result<(), SubmitError> {
         let count = match &append.body {
             Body::Record(_) => 1,
+            Body::Records(records) => records.len() as u64,
             Body::Batch { bytes, .. } => BatchHeader::decode(bytes).map_or(0, |h| h.count.into()),
         };
         let deduplicating = self.logs.get(&append.log).filter(|log| log.policy.dedup_window_ms > 0);
@@ -342,6 +343,13 @@ impl Model {
                 log.dedup_ids.extend(dedup_id.map(|id| (id, base)));
                 let one = [(base, record.timestamp_ms, &record.tail)];
                 (batch::build(one, true), &record.subject)
+            }
+            Body::Records(records) => {
+                for record in records {
+                    self.append(&Append { body: Body::Record(record.clone()), ..append.clone() })?;
+                }
+                let last = base + records.len() as u64 - 1;
+                return Ok(Appended { base, last, ..Appended::default() });
             }
             Body::Batch { bytes, subject, producer } => {
                 if let Some(producer) = producer {

@@ -34,7 +34,7 @@ const READ_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of one reply as a percentage of the memory budget. A reply always has one batch.
 const READ_SHARE: u64 = 3;
 /// An upper bound of a stored record's size without its key, value and headers.
-const RECORD_BYTES: usize = 100;
+pub(super) const RECORD_BYTES: usize = 100;
 
 /// The partitions of a fetch, each with its source or the reason why it cannot be read.
 type FetchItems = [(ReadItem, Result<PartitionSource, RequestError>)];

@@ -10,10 +10,12 @@
 //! queues only           route -> persist (spool) -> deliver   non-durable queues keep it in memory
 //! ```
 //!
+//! [`batch`] runs steps 2 and 3 for many messages at once, if each only needs a record in a stream.
 //! [`reject`] handles messages that cannot be stored. [`order`] keeps each publisher's order on the
 //! way to subscribers, and [`reorder`] on the way into queues. [`broadcast`] delivers to very many
 //! subscribers in slices. Wills, delayed messages and dead letters join the same path.
 
+pub(crate) mod batch;
 pub(crate) mod broadcast;
 pub(crate) mod conditional;
 pub(crate) mod delayed;

@@ -514,6 +514,10 @@ impl BrokerState {
             store_stream(&mut self.catalog, &stream, &mut ops);
             self.open_added_cursors(cx, (&old, &stream), &mut ops);
             Self::register_capture(cx, &stream);
+            if stream.name == cx.shared.default_stream.name {
+                let discards_new = stream.retention.discard_new;
+                cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);
+            }
         }
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(

@@ -267,6 +267,18 @@ impl TestBroker {
         self.last_request_id
     }
 
+    /// Sends requests as one event-loop iteration does, without handling the resulting events.
+    /// Returns the request ids.
+    pub fn start_batch(
+        &mut self,
+        requests: impl IntoIterator<Item = (ConnId, Request)>,
+    ) -> Vec<u64> {
+        self.dispatchers.iter_mut().for_each(TenantDispatcher::begin_batch);
+        let ids = requests.into_iter().map(|(conn, request)| self.start(conn, request)).collect();
+        self.dispatchers.iter_mut().for_each(|dispatcher| dispatcher.end_batch(&mut self.sink));
+        ids
+    }
+
     /// Sends a request that expects no reply, and runs until idle.
     pub fn send_oneway(&mut self, conn: ConnId, request: Request) {
         self.sink.worker = conn.worker;

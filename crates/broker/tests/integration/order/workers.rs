@@ -54,6 +54,8 @@ struct Sink {
     inbox: VecDeque<(ConnId, Output)>,
     /// Output for other workers that is not flushed yet.
     outgoing: Vec<(ConnId, Output)>,
+    /// The worker has begun a batch of publishes and not ended it.
+    has_batch: bool,
 }
 
 impl Sink {
@@ -149,7 +151,7 @@ impl Server {
         engine.hold_writes();
         let worker = |worker| {
             let (mailboxes, inbox, outgoing) = (mailboxes.clone(), VecDeque::new(), Vec::new());
-            (broker.handle(worker), Sink { worker, mailboxes, inbox, outgoing })
+            (broker.handle(worker), Sink { worker, mailboxes, inbox, outgoing, has_batch: false })
         };
         let workers = (0..workers).map(worker).collect();
         let (random, connections) = (Random::new(seed.into()), BTreeMap::new());
@@ -214,6 +216,11 @@ impl Server {
         let result = connection.session.handle(self.now, input, &mut out);
         assert!(out.dropped.is_empty(), "the session dropped {:?}", out.dropped);
         connection.sent.extend_from_slice(&out.take_bytes());
+        if !out.requests.is_empty() && self.random.chance(50) {
+            // The batch stays open until a later step ends the worker's iteration.
+            handle.begin_batch();
+            sink.has_batch = true;
+        }
         for (request_id, request) in out.requests.drain(..) {
             self.rereads += usize::from(matches!(request, Request::Reread(_)));
             handle.request(self.now, conn, request_id, request, sink);
@@ -236,6 +243,7 @@ impl Server {
         let (handle, sink) = &mut self.workers[worker];
         match action {
             0 => sink.flush(),
+            3 if std::mem::take(&mut sink.has_batch) => handle.end_batch(sink),
             1 | 2 if self.engine.pending_writes() > 0 => self.engine.commit(overtaking),
             1..7 => {
                 let mail = self.mailboxes.0[worker].lock().unwrap().pop_front();
@@ -257,9 +265,8 @@ impl Server {
     pub fn is_idle(&self) -> bool {
         self.engine.pending_writes() == 0
             && self.mailboxes.0.iter().all(|mailbox| mailbox.lock().unwrap().is_empty())
-            && self
-                .workers
-                .iter()
-                .all(|(_, sink)| sink.inbox.is_empty() && sink.outgoing.is_empty())
+            && self.workers.iter().all(|(_, sink)| {
+                sink.inbox.is_empty() && sink.outgoing.is_empty() && !sink.has_batch
+            })
     }
 }

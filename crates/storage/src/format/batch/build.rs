@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::iter::{RecordView, put_varint, put_varlong, records, varlong_bytes};
+use super::iter::{RecordView, put_varint, records, varlong_bytes, write_varlong};
 use super::{BROKER_BUILT, BatchError, BatchHeader, CONTROL, HEADER_BYTES, LENGTH_FROM, crc};
 
 /// Builds an uncompressed batch from `(offset, timestamp, tail)` triples in ascending offset order.
@@ -126,10 +126,13 @@ fn put_batch<T: AsRef<[u8]>>(
 fn put_record(out: &mut impl BufMut, timestamp_delta: i64, offset_delta: i32, tail: &[u8]) {
     let length =
         1 + varlong_bytes(timestamp_delta) + varlong_bytes(offset_delta.into()) + tail.len();
-    put_varint(out, i32::try_from(length).expect("a record is bounded far below 2 GiB"));
-    out.put_u8(0);
-    put_varlong(out, timestamp_delta);
-    put_varint(out, offset_delta);
+    // The length, the attributes and the two deltas take at most 5, 1, 10 and 5 bytes.
+    let mut head = [0; 21];
+    let length = i32::try_from(length).expect("a record is bounded far below 2 GiB");
+    let mut end = write_varlong(&mut head, 0, length.into()) + 1;
+    end = write_varlong(&mut head, end, timestamp_delta);
+    end = write_varlong(&mut head, end, offset_delta.into());
+    out.put_slice(head.get(..end).unwrap_or_default());
     out.put_slice(tail);
 }
 

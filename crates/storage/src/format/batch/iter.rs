@@ -263,6 +263,21 @@ pub fn put_varlong(out: &mut impl BufMut, number: i64) {
     put_unsigned(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
+/// Writes a zigzag number into `out` at position `at`, and returns the position after it.
+pub(super) fn write_varlong(out: &mut [u8], mut at: usize, number: i64) -> usize {
+    let mut rest = ((number << 1) ^ (number >> 63)).cast_unsigned();
+    while let Some(byte) = out.get_mut(at) {
+        at += 1;
+        *byte = (rest & 0x7F) as u8;
+        rest >>= 7;
+        if rest == 0 {
+            break;
+        }
+        *byte |= 0x80;
+    }
+    at
+}
+
 fn put_unsigned(out: &mut impl BufMut, mut number: u64) {
     while number >= 0x80 {
         out.put_u8(number as u8 | 0x80);

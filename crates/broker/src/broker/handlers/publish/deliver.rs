@@ -137,7 +137,7 @@ impl BrokerHandle {
     }
 
     /// Delivers a message to non-durable subscriptions and groups.
-    fn deliver_live(
+    pub(super) fn deliver_live(
         &mut self,
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
@@ -225,7 +225,7 @@ impl BrokerHandle {
 impl BrokerState {
     /// Delivers a message to the durable sessions of a route, and returns their number. `from` is
     /// the session that published it.
-    fn deliver_to_sessions(
+    pub(super) fn deliver_to_sessions(
         &mut self,
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,

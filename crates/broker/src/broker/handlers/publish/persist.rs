@@ -47,6 +47,20 @@ impl BrokerHandle {
         {
             return self.handle_no_capacity(cx, routed, options, rejection);
         }
+        match self.batch_target(cx, &routed, &options) {
+            Some(target) => self.add_to_batch(cx, target, routed, &options),
+            None => self.persist_alone(cx, routed, options),
+        }
+    }
+
+    /// Gives a message a write of its own.
+    fn persist_alone(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        routed: RoutedPublish,
+        options: PublishOptions,
+    ) {
+        self.submit_batch(cx.sink);
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
             let rejection = RequestError::Limit("retained messages");
             return reject_publish(cx, routed.reply_to, rejection);
@@ -219,13 +233,13 @@ impl BrokerHandle {
     }
 
     /// Returns the session of a publisher.
-    fn session_of(&self, conn: Option<ConnId>) -> Option<SessionId> {
+    pub(super) fn session_of(&self, conn: Option<ConnId>) -> Option<SessionId> {
         conn.and_then(|conn| self.broker.lock().session_of(conn))
     }
 
     /// Returns a hash that identifies a publisher. For a client with a session it is stable across
     /// reconnects.
-    fn publisher_hash(&self, conn: ConnId) -> u64 {
+    pub(super) fn publisher_hash(&self, conn: ConnId) -> u64 {
         self.broker.lock().client_hash(conn).unwrap_or_else(|| connection_hash(conn))
     }
 }

@@ -9,7 +9,7 @@ use hashbrown::HashSet;
 use model::limits::SizeLimit;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
-use protocol::{Message, Publish, RequestError};
+use protocol::{Message, Publish, RequestError, detach_record};
 
 use super::reply::{STREAM_SIZE_SETTING, reject_publish, too_large};
 use crate::auth::permissions::is_inbox;
@@ -119,7 +119,7 @@ impl BrokerHandle {
         let persistent = guarantee > DeliveryGuarantee::AtMostOnce;
         if persistent || retain || shared.stream.is_some() || !queues.is_empty() {
             // The message outlives this call: it waits for the disk, is queued or is retained.
-            detach(&mut message);
+            detach_routed(&mut message, &route);
         }
         let message = Arc::new(message);
         let routed =
@@ -212,6 +212,15 @@ impl BrokerHandle {
             .reply_alias
             .get_or_init(|| cx.shared.aliases.create(cx.now.unix_ms, target, cx.budget()));
     }
+}
+
+/// Like [`detach`], but shares the route's copy of the subject.
+fn detach_routed(message: &mut Message, route: &Route) {
+    if let (Address::Subject(_, subject), Some(shared)) = (&mut message.address, &route.subject) {
+        subject.clone_from(shared);
+        return detach_record(&mut message.record);
+    }
+    detach(message);
 }
 
 /// Evaluates the header bindings of a route. Returns all target queues and the routes of the
