@@ -182,7 +182,7 @@ def measure_footprint(running, options):
     """Measures the memory of new servers: idle, per idle connection and per retained message."""
     connections = raise_descriptor_limit(1_500 if options.quick else CONNECTIONS)
     retained = 2_000 if options.quick else RETAINED
-    found = {"connections": connections, "retained": retained, "binary_bytes": options.server.stat().st_size}
+    found = {"connections": connections, "retained": retained}
     try:
         for peer in ("mosquitto", "nats-server"):
             protocol = PEERS[peer][0]
@@ -202,6 +202,8 @@ def measure_footprint(running, options):
             before = server.rss()
             write_retained(server, retained)
             found["mqtt"][side]["retained"] = (server.rss() - before) / retained
+        run("strip", "-o", running.scratch / "stripped", options.server)
+        found["binary_bytes"] = (running.scratch / "stripped").stat().st_size
         found["ready_ms"] = time_to_ready(running.get("retained", "mosquitto", OURS))
     except Exception as error:
         log_progress(f"{FOOTPRINT} FAILED with {describe(error)}")

@@ -15,6 +15,8 @@ started=()
 cleanup() {
     for pid in "${started[@]}"; do kill "$pid" 2>/dev/null || true; done
     wait
+    # RabbitMQ leaves the port mapper of Erlang running.
+    "$conda/bin/epmd" -port 24369 -kill >/dev/null || true
     rm -rf "$scratch"
 }
 trap cleanup EXIT
