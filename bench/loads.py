@@ -13,7 +13,7 @@ from environment import CACHE
 NATS = CACHE / "bin" / "nats"
 KAFKA_TOPIC = "bench"
 # The time after which a load generator is considered stuck, in seconds.
-TIMEOUT = 100
+TIMEOUT = 150
 
 
 class LoadError(Exception):
@@ -219,18 +219,23 @@ def kafka_tool(name, server, count, *arguments):
 
 
 class KafkaProduce(Counted):
-    """Kafka's producer with its defaults: idempotent, `acks=all`, batches of 16 KiB."""
+    """Kafka's producer with its defaults: idempotent, `acks=all`, batches of 16 KiB.
+
+    The rate excludes the first third of the records, during which the tool itself warms up.
+    """
 
     tool = "kafka"
-    length = 1.5
-    command = "ProducerPerformance --throughput -1 --payload-file FILE_OF_1_KIB"
+    length = 1.7
+    command = "ProducerPerformance --throughput -1 --payload-file FILE_OF_1_KIB --warmup-records A_THIRD"
 
     def run(self, server, count):
         # With --record-size, the tool spends most of its time on random bytes.
         payload = server.scratch / "payload"
         payload.write_text(os.urandom(512).hex())
-        text = kafka_tool("ProducerPerformance", server, count, "--throughput", -1, "--payload-file", payload)
-        sent, rate = last_match(r"(\d+) records sent, ([\d.]+) records/sec.* 99\.9th", text)
+        arguments = ["--throughput", -1, "--payload-file", payload, "--warmup-records", count // 3]
+        text = kafka_tool("ProducerPerformance", server, count, *arguments)
+        sent = last_match(r"(\d+) records sent, .* 99\.9th", text)
+        rate = last_match(r"steady state records sent, ([\d.]+) records/sec.* 99\.9th", text)
         if int(sent) != count:
             raise LoadError(f"only {sent} of {count} records were acknowledged")
         return count, float(rate)
