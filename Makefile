@@ -9,6 +9,8 @@ PROGRAMS := robust-server robust-ctl robust-bench
 PYTEST := $(CACHE)/venv/bin/pytest
 # `cargo test` builds these binaries together with the unit tests.
 WITH_TEST_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/debug/robust-server
+# The test build then encodes and decodes all traffic between the sessions and the broker (ADR 45).
+WITH_ROUND_TRIPS := ROBUST_TEST_ROUND_TRIP=1
 WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
 
@@ -81,7 +83,7 @@ unit: toolchain ## the tests of all crates
 	cargo test -q --workspace --locked --no-fail-fast
 
 interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
-	$(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance" $(PYTEST_ARGS)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance" $(PYTEST_ARGS)
 
 interop-auth: test-build clients ## the protocol tests with authenticated clients
 	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(PROTOCOL_TESTS:%=tests/interop/test_%.py) \

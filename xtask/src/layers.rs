@@ -9,7 +9,17 @@ use toml::{Table, Value};
 
 /// Crates by layer, lowest first.
 pub(crate) const LAYERS: &[&[&str]] = &[
-    &["model", "security", "mqtt-codec", "kafka-codec", "nats-codec", "amqp-codec", "websocket"],
+    &[
+        "model",
+        "security",
+        "mqtt-codec",
+        "kafka-codec",
+        "nats-codec",
+        "amqp-codec",
+        "websocket",
+        "wire",
+        "wire-derive",
+    ],
     &["protocol", "storage", "admin-api"],
     &["jetstream"],
     &["mqtt", "kafka", "nats", "amqp", "storage-journal"],
@@ -27,6 +37,9 @@ const PROTOCOL_PARTS: &[(&str, &str)] = &[("jetstream", "nats")];
 
 /// Crates that are clients of every protocol.
 const CLIENTS: &[&str] = &["cli"];
+
+/// The crates that encode the types of other crates. Their own layer may use them too.
+const ENCODING: &[&str] = &["wire", "wire-derive"];
 
 /// Checks every manifest under `crates/`.
 pub(crate) fn findings(root: &Path) -> Vec<String> {
@@ -71,7 +84,7 @@ fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
     collect_dependencies(&table, &mut used);
     for dependency in used {
         let Some(used_layer) = layer(&dependency) else { continue };
-        if used_layer >= own_layer {
+        if used_layer >= own_layer && !ENCODING.contains(&dependency.as_str()) {
             found.push(format!("{name} must not depend on {dependency}"));
         } else if let Some(protocol) = dependency.strip_suffix(CODEC_SUFFIX)
             && protocol != name

@@ -46,6 +46,8 @@ pub enum Code {
     Internal,
     /// 503: the server is temporarily unavailable; retry later.
     Unavailable,
+    /// 500: the request may or may not have taken effect; check before repeating it.
+    UnknownOutcome,
 }
 
 impl Code {
@@ -60,7 +62,7 @@ impl Code {
             Self::Conflict => 409,
             Self::TooLarge => 413,
             Self::Limit => 429,
-            Self::Internal => 500,
+            Self::Internal | Self::UnknownOutcome => 500,
             Self::Unavailable => 503,
         }
     }

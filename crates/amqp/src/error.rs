@@ -220,6 +220,9 @@ impl Resource<'_> {
                 ReplyCode::ResourceError,
                 "storage is read-only after an fsync failure; restart the server",
             ),
+            RequestError::UnknownOutcome => {
+                AmqpError::new(ReplyCode::InternalError, rejection.to_string())
+            }
             RequestError::Exists
             | RequestError::DifferentQueue(_)
             | RequestError::DifferentExchange(_)

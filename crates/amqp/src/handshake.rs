@@ -51,7 +51,7 @@ impl ClientInfo {
     /// Builds the authentication request for connection.update-secret.
     pub(crate) fn reauthenticate(&self, secret: &LongStr) -> Authenticate {
         let login = SaslResponse::new(&self.user, &secret.0);
-        Authenticate { credentials: login.credentials(), client: self.name.clone() }
+        Authenticate::new(login.credentials(), self.name.clone())
     }
 
     /// Returns `true` if `user` is this client's user or is empty (anonymous).
@@ -145,7 +145,7 @@ pub(crate) fn start_ok(ok: connection::StartOk) -> Result<(ClientInfo, Authentic
     };
     match sasl::read(ok.mechanism.as_bytes(), &ok.response) {
         Ok(login) => {
-            let request = Authenticate { credentials: login.credentials(), client: name.clone() };
+            let request = Authenticate::new(login.credentials(), name.clone());
             Ok((client(login.user), request))
         }
         Err(SaslError::Mechanism) => {

@@ -17,7 +17,9 @@ use amqp_codec::{
     decode_protocol_header, protocol_header,
 };
 use bytes::{BufMut, Bytes, BytesMut};
-use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Session};
+use protocol::{
+    Close, Input, Notice, Now, Outbox, Peer, Reply, Request, RequestError, RequestId, Session,
+};
 
 use crate::connection::OpenConnection;
 use crate::error::AmqpError;
@@ -286,7 +288,7 @@ impl AmqpSession {
 
     fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match notice {
-            Notice::Draining => {
+            Notice::Draining | Notice::BrokerClosed => {
                 if let Stage::Open(open_connection) = &mut self.stage {
                     open_connection.release(cx);
                 }
@@ -398,6 +400,11 @@ impl Session for AmqpSession {
             Input::Bytes(buffer) => {
                 self.last_received = now.instant;
                 self.bytes(&mut cx, buffer)
+            }
+            // A basic.nack would tell the publisher that the message was not stored.
+            Input::Reply(_, Reply::Error(error @ RequestError::UnknownOutcome)) => {
+                self.fail(&mut cx, AmqpError::new(ReplyCode::InternalError, error.to_string()));
+                Err(Close::Rejected(error.to_string()))
             }
             Input::Reply(token, reply) => {
                 let result = match &mut self.stage {

@@ -43,6 +43,7 @@ use crate::fan_out::FanOuts;
 use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::ResourceMonitor;
 use crate::log_owners::{LogOwner, log_owners};
+use crate::peers::Peers;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 use crate::publish_batch::PublishBatch;
 use crate::publish_order::PublishOrder;
@@ -81,6 +82,16 @@ impl Broker {
         engine: Arc<dyn Engine>,
         events: Arc<dyn EventSender>,
         options: BrokerOptions,
+    ) -> Result<Arc<Self>, OpenError> {
+        Self::open_with_peers(engine, events, options, Arc::default())
+    }
+
+    /// Opens the broker of a tenant, which shares the table of connections with the other tenants.
+    pub(crate) fn open_with_peers(
+        engine: Arc<dyn Engine>,
+        events: Arc<dyn EventSender>,
+        options: BrokerOptions,
+        peers: Arc<Peers>,
     ) -> Result<Arc<Self>, OpenError> {
         let mut catalog = Catalog::new();
         each_row(&*engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
@@ -132,6 +143,7 @@ impl Broker {
             default_discards_new: default_row.retention.discard_new.into(),
             protocols: options.protocols,
             shared_subscriptions: options.shared_subscriptions,
+            peers,
             paused: PausedConnections::default(),
             member_limits: MemberLimits::default(),
             spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),

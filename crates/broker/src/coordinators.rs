@@ -8,6 +8,7 @@ use protocol::{
 use storage::{Op, WriteMode};
 
 use crate::context::sink::ReplyTo;
+use crate::context::tables::write_error;
 use crate::context::timers::{TimerId, Timers};
 use crate::context::{Context, EventContext};
 
@@ -48,7 +49,7 @@ impl Coordinators {
     ) {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
-        let Some(index) = self.0.iter().position(|m| m.coordinator.name() == command.coordinator)
+        let Some(index) = self.0.iter().position(|m| command.coordinator == m.coordinator.name())
         else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
@@ -120,8 +121,9 @@ impl Coordinators {
             // fail.
             cx.submit(ops, WriteMode::Durable, cx.worker(), |result| match result {
                 Ok(_) => CoordinatorEvent::Replies(effects.replies),
-                Err(_) => CoordinatorEvent::WriteFailed(
+                Err(error) => CoordinatorEvent::WriteFailed(
                     effects.replies.into_iter().map(|(to, _)| to).collect(),
+                    write_error(&error),
                 ),
             });
         }
@@ -163,8 +165,8 @@ struct HostedCoordinator {
 pub(crate) enum CoordinatorEvent {
     /// The rows are durable, so the replies can be sent.
     Replies(Vec<(Requester, Bytes)>),
-    /// The write failed, so these requests are rejected.
-    WriteFailed(Vec<Requester>),
+    /// The write failed, so these requests get the error.
+    WriteFailed(Vec<Requester>, RequestError),
 }
 
 impl CoordinatorEvent {
@@ -176,10 +178,9 @@ impl CoordinatorEvent {
                     cx.sink().reply(to.conn, to.request_id, Reply::Coordinator(reply));
                 }
             }
-            Self::WriteFailed(requesters) => {
+            Self::WriteFailed(requesters, error) => {
                 for to in requesters {
-                    let reply = Reply::Error(RequestError::StorageUnavailable);
-                    cx.sink().reply(to.conn, to.request_id, reply);
+                    cx.sink().reply(to.conn, to.request_id, Reply::Error(error.clone()));
                 }
             }
         }

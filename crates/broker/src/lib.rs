@@ -40,6 +40,7 @@ mod limits;
 mod log_owners;
 mod node;
 mod partitions;
+mod peers;
 mod pending;
 mod pins;
 mod publish_batch;

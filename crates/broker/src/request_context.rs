@@ -68,7 +68,7 @@ impl<'a> RequestContext<'a> {
 impl RequestContext<'_> {
     /// Returns the identity and address of a connection, for an administrative action.
     pub(crate) fn actor(&mut self, conn: ConnId) -> Actor {
-        let address = self.sink.peer_info(conn).remote.map(|remote| remote.ip());
+        let address = self.shared.peers.address(conn);
         let principal = self.shared.authorizer.principal(conn);
         let anonymous = || Arc::new(Identity::anonymous());
         let identity = principal.map_or_else(anonymous, |principal| principal.identity.clone());
@@ -77,7 +77,7 @@ impl RequestContext<'_> {
 
     /// Records a denied request in the audit log.
     pub(crate) fn deny(&mut self, conn: ConnId, action: String) {
-        let address = self.sink.peer_info(conn).remote.map(|remote| remote.ip());
+        let address = self.shared.peers.address(conn);
         self.deny_principal(&self.shared.authorizer.principal(conn), address, action);
     }
 

@@ -22,6 +22,7 @@ use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::limits::LimitEvent;
 use crate::limits::resources::ResourceMonitor;
 use crate::partitions::Partitions;
+use crate::peers::Peers;
 use crate::retained::store::RetainedStore;
 use crate::routing::groups::SharedSubscriptionConfig;
 use crate::routing::member_limits::MemberLimits;
@@ -55,6 +56,8 @@ pub(crate) struct SharedState {
     pub(crate) default_discards_new: AtomicBool,
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,
+    /// The connections of all tenants.
+    pub(crate) peers: Arc<Peers>,
     pub(crate) paused: PausedConnections,
     pub(crate) member_limits: MemberLimits,
     pub(crate) spools: Vec<LogId>,

@@ -24,6 +24,7 @@ use crate::broker::options::BrokerOptions;
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::log_owners::next_log;
+use crate::peers::Peers;
 
 /// Maximum number of tenants besides the default tenant.
 const TENANTS_MAX: usize = 10_000;
@@ -114,8 +115,9 @@ impl Tenants {
         ports: TenantPorts,
         options: OptionsFactory,
     ) -> Result<Arc<Self>, OpenError> {
-        let first =
-            Broker::open(engine.clone(), Arc::new(TenantSender(events.clone(), 0)), options())?;
+        let sender = Arc::new(TenantSender(events.clone(), 0));
+        let peers = Arc::new(Peers::new(workers));
+        let first = Broker::open_with_peers(engine.clone(), sender, options(), peers)?;
         first.set_workers(workers);
         let mut known = Vec::new();
         each_row(&*engine, table::TENANTS, |name, number| {
@@ -223,7 +225,8 @@ impl Tenants {
         // Streams from the configuration belong to the default tenant only.
         let options =
             BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
-        let broker = Broker::open(engine, events, options)?;
+        let broker =
+            Broker::open_with_peers(engine, events, options, self.first.shared.peers.clone())?;
         broker.set_workers(self.workers);
         self.first.share_policy_with(&broker);
         let mut others = self.write_others();

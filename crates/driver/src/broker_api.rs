@@ -18,10 +18,10 @@ pub trait BrokerApi: Send + 'static {
     /// The event type that the storage engine's thread posts to the worker's mailbox.
     type Completion: Send + 'static;
 
-    /// Registers a new connection on a local port. If `login` is `true`, the connection must
+    /// Registers a new connection from `address` to a local port. If `login` is `true`, the connection must
     /// authenticate before any request is served. Returns `false` if the port currently accepts no
     /// connections.
-    fn on_connect(&mut self, _conn: ConnId, _port: u16, _login: bool) -> bool {
+    fn on_connect(&mut self, _conn: ConnId, _address: IpAddr, _port: u16, _login: bool) -> bool {
         true
     }
 
@@ -104,8 +104,8 @@ pub trait BrokerApi: Send + 'static {
 impl BrokerApi for TenantDispatcher {
     type Completion = TenantEvent;
 
-    fn on_connect(&mut self, conn: ConnId, port: u16, login: bool) -> bool {
-        Self::on_connect(self, conn, port, login)
+    fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
+        Self::on_connect(self, conn, address, port, login)
     }
 
     fn mark_over_limit(&mut self, conn: ConnId) {

@@ -111,7 +111,7 @@ mod tests {
         let login = |user: &'static str, client: &'static str| {
             let credentials =
                 Credentials::Password { user: user.into(), password: Secret("x".into()) };
-            Request::Authenticate(Authenticate { credentials, client: client.into() })
+            Request::Authenticate(Authenticate::new(credentials, client.into()))
         };
         trace.add(conn(1));
         trace.identify(conn(2), &login("ada", "x"));

@@ -6,7 +6,6 @@ mod memory;
 mod query;
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -25,6 +24,7 @@ use crate::connection::{Connection, Inbox, InboxEvent};
 use crate::connection_table::memory::MemoryLedger;
 use crate::limits::rate::{RateLimiter, RateLimiters};
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage};
+use crate::round_trip::RoundTrip;
 use crate::shared::Shared;
 
 /// Bytes charged per delivery in an inbox, in addition to the record.
@@ -85,6 +85,7 @@ pub(crate) struct ConnectionTable<C> {
     last_paced: Option<ConnId>,
     /// Limits the log lines about dropped messages.
     drop_log: LogThrottle,
+    pub(crate) round_trip: RoundTrip,
 }
 
 impl<C> ConnectionTable<C> {
@@ -120,6 +121,7 @@ impl<C> ConnectionTable<C> {
             delivered: 0,
             last_paced: None,
             drop_log: LogThrottle::new(1),
+            round_trip: RoundTrip::new(),
         }
     }
 
@@ -342,6 +344,7 @@ impl<C> ConnectionSink for ConnectionTable<C> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
         self.delivered = self.delivered.wrapping_add(1);
         if conn.worker == self.worker {
+            let delivery = self.round_trip.delivery(delivery);
             self.push_delivery(conn, delivery);
         } else {
             let bytes = MESSAGE_OVERHEAD + delivery.message.record.size();
@@ -356,7 +359,7 @@ impl<C> ConnectionSink for ConnectionTable<C> {
                 let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
                 self.full |= batches.map(|batch| batch.len()).sum::<usize>() > INBOX_BYTES;
             }
-            self.push_event(conn, InboxEvent::Reply(token, reply));
+            self.push_event(conn, InboxEvent::Reply(token, self.round_trip.reply(reply)));
         } else {
             let message = WorkerMessage::Reply(conn, token, Box::new(reply));
             self.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
@@ -365,7 +368,7 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         if conn.worker == self.worker {
-            self.push_event(conn, InboxEvent::Notice(notice));
+            self.push_event(conn, InboxEvent::Notice(self.round_trip.notice(notice)));
         } else {
             self.post(
                 usize::from(conn.worker),
@@ -377,15 +380,6 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn flush(&mut self) {
         self.flush_to_mailboxes();
-    }
-
-    fn peer_info(&mut self, conn: ConnId) -> PeerInfo {
-        let Some(connection) = self.slab.find(conn) else { return PeerInfo::default() };
-        PeerInfo {
-            remote: connection.remote(),
-            encrypted: connection.is_encrypted(),
-            certificate: connection.certificate(),
-        }
     }
 
     fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota) {
@@ -418,19 +412,6 @@ impl<C> ConnectionSink for ConnectionTable<C> {
             totals.count_routed(to_streams, to_queues);
         }
     }
-
-    fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        let mut found = Vec::new();
-        for slot in self.slab.slots() {
-            let Some(connection) = self.slab.get(slot) else { continue };
-            let remote = connection.remote();
-            if connection.session.is_some() && remote.is_some_and(|remote| matches(remote.ip())) {
-                let generation = self.slab.generation(slot);
-                found.push(ConnId { worker: self.worker, slot, generation });
-            }
-        }
-        found
-    }
 }
 
 impl<C> ConnectionTable<C> {
@@ -442,6 +423,16 @@ impl<C> ConnectionTable<C> {
             self.shared.counters.backpressure.fetch_add(1, Ordering::Relaxed);
         }
         behind
+    }
+
+    /// Returns the peer address and TLS details of a connection.
+    pub(crate) fn peer_info(&mut self, conn: ConnId) -> PeerInfo {
+        let Some(connection) = self.slab.find(conn) else { return PeerInfo::default() };
+        PeerInfo {
+            remote: connection.remote(),
+            encrypted: connection.is_encrypted(),
+            certificate: connection.certificate(),
+        }
     }
 
     /// Takes all messages from this worker's mailbox.

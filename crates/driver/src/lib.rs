@@ -17,6 +17,7 @@
 //!  transport         TLS, PROXY protocol, WebSocket state, read and write buffers
 //!  limits            connection limits, rate limits, time slices, memory and load shedding
 //!  telemetry         metrics and OpenTelemetry tracing
+//!  round_trip        a test mode that encodes and decodes the broker API
 //!  clock             the monotonic clock and the wall clock
 //! ```
 //!
@@ -42,6 +43,7 @@ mod local_client;
 mod mailbox;
 #[cfg(feature = "memory-transport")]
 mod memory_network;
+mod round_trip;
 mod shared;
 mod telemetry;
 mod transport;
@@ -178,5 +180,6 @@ impl<C: Send + 'static> Driver<C> {
                 tracing::error!("I/O worker thread panicked");
             }
         }
+        round_trip::RoundTrip::log_counts();
     }
 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use broker::{BrokerHandle, ConnectionSink, Quota, TenantDispatcher, Tenants};
-use bytes::Bytes;
 use protocol::{
     ConnId, Delivery, Notice, PeerInfo, Reply, Request, RequestError, RequestId, Scope,
 };
@@ -24,6 +23,7 @@ use crate::client_trace::{TraceEvent, TraceFilter};
 use crate::clock::read_clocks;
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage, trace_event_size};
+use crate::round_trip::RoundTrip;
 use crate::telemetry::metrics::ProtocolTotals;
 
 /// Maximum time to wait for a reply.
@@ -55,6 +55,7 @@ struct LocalSink {
     free: Vec<u32>,
     mailboxes: Arc<Mailboxes<TenantEvent>>,
     totals: Arc<ProtocolTotals>,
+    round_trip: RoundTrip,
 }
 
 #[derive(Debug, Default)]
@@ -126,8 +127,14 @@ impl LocalClients {
         let worker = u16::try_from(mailboxes.local_index()).unwrap_or(u16::MAX);
         let (slots, free) = (Vec::new(), Vec::new());
         let totals = Arc::<ProtocolTotals>::default();
-        let sink =
-            LocalSink { worker, slots, free, mailboxes: mailboxes.clone(), totals: totals.clone() };
+        let sink = LocalSink {
+            worker,
+            slots,
+            free,
+            mailboxes: mailboxes.clone(),
+            totals: totals.clone(),
+            round_trip: RoundTrip::new(),
+        };
         let state = Mutex::new(LocalState { dispatcher: tenants.admin_dispatcher(worker), sink });
         Arc::new(Self { state, mailboxes, totals })
     }
@@ -218,8 +225,9 @@ impl LocalClients {
     pub fn connect(self: &Arc<Self>, peer: PeerInfo, identity: Identity) -> Option<LocalClient> {
         let waker = Arc::new(Notify::new());
         let LocalState { dispatcher, sink } = &mut *self.lock();
+        let address = peer.remote.map(|remote| remote.ip());
         let conn = sink.insert(peer, waker.clone());
-        if dispatcher.set_authenticated(read_clocks(), conn, identity, Bytes::new()) {
+        if dispatcher.set_authenticated(read_clocks(), conn, address, identity) {
             return Some(LocalClient { clients: self.clone(), conn, waker });
         }
         sink.remove(conn);
@@ -248,6 +256,7 @@ impl LocalClient {
             client.next_request_id += 1;
             let token = RequestId(client.next_request_id);
             client.replies.insert(token, sender);
+            let request = sink.round_trip.request(request);
             dispatcher.request(read_clocks(), self.conn, Some(token), request, sink);
         }
         match tokio::time::timeout(REQUEST_TIMEOUT, receiver).await {
@@ -353,7 +362,8 @@ impl ClientState {
         let bytes = &mut self.bytes;
         self.events.retain(|event| {
             let LocalEvent::Delivery(delivery) = event else { return true };
-            let permitted = delivery.message.subject().is_none_or(|subject| (scope.0)(subject));
+            let permitted =
+                delivery.message.subject().is_none_or(|subject| scope.contains(subject));
             if !permitted {
                 *bytes -= size_of_delivery(delivery);
             }
@@ -459,6 +469,7 @@ impl ConnectionSink for LocalSink {
             self.post(conn, WorkerMessage::Deliver(conn, delivery), bytes);
             return;
         }
+        let delivery = self.round_trip.delivery(delivery);
         self.totals.count_deliveries(std::slice::from_ref(&delivery));
         if let Some(client) = self.find(conn) {
             client.push(LocalEvent::Delivery(delivery), bytes);
@@ -470,14 +481,21 @@ impl ConnectionSink for LocalSink {
             self.post(conn, WorkerMessage::Reply(conn, token, Box::new(reply)), MESSAGE_OVERHEAD);
         } else if let Some(sender) = self.find(conn).and_then(|w| w.replies.remove(&token)) {
             // The receiver is gone if the request has timed out.
-            let _ = sender.send(reply);
+            let _ = sender.send(self.round_trip.reply(reply));
         }
     }
 
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         if conn.worker != self.worker {
-            self.post(conn, WorkerMessage::Notice(conn, notice), MESSAGE_OVERHEAD);
-        } else if let Some(client) = self.find(conn) {
+            return self.post(conn, WorkerMessage::Notice(conn, notice), MESSAGE_OVERHEAD);
+        }
+        let notice = self.round_trip.notice(notice);
+        if let Some(client) = self.find(conn) {
+            if notice == Notice::BrokerClosed {
+                for (_, sender) in client.replies.drain() {
+                    let _ = sender.send(Reply::Error(RequestError::UnknownOutcome));
+                }
+            }
             if let Notice::PermissionsReduced(scope) = &notice {
                 // Reduced permissions also apply to deliveries that are already buffered.
                 return client.retain_permitted(scope);
@@ -486,27 +504,14 @@ impl ConnectionSink for LocalSink {
         }
     }
 
-    fn peer_info(&mut self, conn: ConnId) -> PeerInfo {
-        self.find(conn).map(|client| client.peer.clone()).unwrap_or_default()
-    }
-
     // Rate limits do not apply: a local client lives for one HTTP request.
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
-        if conn.worker == self.worker && self.peer_info(conn).remote.is_some() {
+        if conn.worker == self.worker
+            && self.find(conn).is_some_and(|client| client.peer.remote.is_some())
+        {
             self.totals.count_routed(to_streams, to_queues);
         }
-    }
-
-    fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        let has_address =
-            |client: &ClientState| client.peer.remote.is_some_and(|remote| matches(remote.ip()));
-        let matching = (0..)
-            .zip(&self.slots)
-            .filter(|(_, entry)| entry.client.as_ref().is_some_and(has_address));
-        matching
-            .map(|(slot, entry)| ConnId { worker: self.worker, slot, generation: entry.generation })
-            .collect()
     }
 }

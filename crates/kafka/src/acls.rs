@@ -459,13 +459,17 @@ pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
         ChangeError::Invalid(_) | ChangeError::Ban(_) => ErrorCode::InvalidRequest,
         ChangeError::Policy(_) => ErrorCode::PolicyViolation,
         ChangeError::Storage(_) => ErrorCode::KafkaStorageError,
+        ChangeError::UnknownOutcome => ErrorCode::RequestTimedOut,
     };
     (code, error.to_string())
 }
 
 /// Maps the rejection of a whole policy request to a Kafka error code and message.
 pub(crate) fn policy_request_error(reply: Reply) -> (i16, Option<Text>) {
-    let (code, text) = if crate::error::from_reply(reply) == RequestError::PermissionDenied {
+    let error = crate::error::from_reply(reply);
+    let (code, text) = if error == RequestError::UnknownOutcome {
+        (ErrorCode::RequestTimedOut, "the outcome of the request is unknown")
+    } else if error == RequestError::PermissionDenied {
         (
             ErrorCode::ClusterAuthorizationFailed,
             "permission denied: managing users, ACLs and quotas requires an admin grant",

@@ -29,6 +29,7 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
         RequestError::ResourceExhausted | RequestError::StorageUnavailable => {
             ErrorCode::KafkaStorageError
         }
+        RequestError::UnknownOutcome => ErrorCode::RequestTimedOut,
         RequestError::PermissionDenied => ErrorCode::TopicAuthorizationFailed,
         RequestError::DifferentQueue(_)
         | RequestError::DifferentExchange(_)
@@ -67,9 +68,10 @@ pub(crate) fn config_code(error: &RequestError, stream: &StreamRef) -> ErrorCode
 pub(crate) fn message(error: &RequestError) -> Option<String> {
     match error {
         RequestError::InvalidRecord(detail) => Some((*detail).to_owned()),
-        RequestError::Limit(_) | RequestError::OverQuota | RequestError::MissingKeys(_) => {
-            Some(error.to_string())
-        }
+        RequestError::Limit(_)
+        | RequestError::OverQuota
+        | RequestError::MissingKeys(_)
+        | RequestError::UnknownOutcome => Some(error.to_string()),
         RequestError::Overlap(other) => Some(format!(
             "the subject is already captured by topic {}",
             String::from_utf8_lossy(other)

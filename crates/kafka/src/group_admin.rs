@@ -48,7 +48,12 @@ fn build_command<M: Message>(
     command.put_nullable(None::<&Text>);
     command.put_slice(&request.encode(version));
     let key = Bytes::copy_from_slice(group.as_bytes());
-    CoordinatorCommand { coordinator: GROUP_MODULE, key, operation, command: command.into_bytes() }
+    CoordinatorCommand {
+        coordinator: GROUP_MODULE.into(),
+        key,
+        operation,
+        command: command.into_bytes(),
+    }
 }
 
 fn decode_response<M: Message>(response: Bytes, version: i16) -> Result<M, RequestError> {

@@ -33,6 +33,8 @@ pub(crate) const UNAVAILABLE: ErrorCode = ErrorCode::CoordinatorNotAvailable;
 pub(crate) fn coordinator_error(reply: &Reply) -> ErrorCode {
     if let Reply::Error(RequestError::PermissionDenied) = reply {
         ErrorCode::GroupAuthorizationFailed
+    } else if let Reply::Error(RequestError::UnknownOutcome) = reply {
+        ErrorCode::RequestTimedOut
     } else {
         UNAVAILABLE
     }
@@ -162,7 +164,7 @@ pub(crate) fn submit_command(
     command.put_nullable(cx.header.client_id.as_ref());
     command.put_slice(body);
     let request = CoordinatorCommand {
-        coordinator: GROUP_MODULE,
+        coordinator: GROUP_MODULE.into(),
         key: group.bytes().clone(),
         operation: operation_of(api),
         command: command.into_bytes(),

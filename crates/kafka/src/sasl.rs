@@ -76,7 +76,7 @@ pub(crate) fn authenticate(
     *cx.sasl = SaslState::Verifying(mechanism);
     let client = cx.header.client_id.as_ref().map(|id| Bytes::copy_from_slice(id.as_bytes()));
     let client = client.unwrap_or_default();
-    cx.submit(0, Request::Authenticate(Authenticate { credentials, client }));
+    cx.submit(0, Request::Authenticate(Authenticate::new(credentials, client)));
     HandlerResult::pending(PendingSaslAuthenticate)
 }
 
@@ -102,7 +102,10 @@ fn credentials(mechanism: &'static str, message: &Bytes) -> Option<Credentials> 
             let token = fields.find_map(|field| field.strip_prefix(b"auth=Bearer "))?;
             Some(Credentials::Token(Secret(Bytes::copy_from_slice(token))))
         }
-        mechanism => Some(Credentials::Sasl { mechanism, message: Secret(message.clone()) }),
+        mechanism => Some(Credentials::Sasl {
+            mechanism: mechanism.into(),
+            message: Secret(message.clone()),
+        }),
     }
 }
 

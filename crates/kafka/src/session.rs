@@ -317,6 +317,8 @@ impl Session for KafkaSession {
                     return Err(Close::Timeout);
                 }
             }
+            // Clients treat the requests in flight on a closed connection as timed out.
+            Input::Notice(Notice::BrokerClosed) => return Err(Close::Draining),
             Input::Notice(Notice::Kicked) => {
                 return Err(Close::Rejected("disconnected by the server".to_owned()));
             }

@@ -8,6 +8,7 @@
 /// The protocol, and therefore the encoding, of a raw property block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum SourceProtocol {
     /// MQTT 5.0 PUBLISH properties.
     Mqtt = 1,

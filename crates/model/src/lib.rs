@@ -18,6 +18,8 @@
 //! This crate contains no protocol packets, I/O, clocks or locks.
 
 pub mod budget;
+#[cfg(feature = "wire")]
+mod encoding;
 mod escape;
 pub mod fields;
 pub mod filter;

@@ -16,6 +16,7 @@ use crate::subject::Subject;
 ///
 /// A named exchange is isolated: messages reach it only through its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Exchange(Option<Arc<str>>);
 
 impl Exchange {
@@ -45,6 +46,7 @@ impl Exchange {
 
 /// The destination of a published message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Address {
     /// A subject in an exchange. The message is routed to all matching subscribers.
     Subject(Exchange, Subject),
@@ -71,6 +73,7 @@ impl Address {
 
 /// The delivery guarantee that the publisher requested. A delivery never has a stronger guarantee.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum DeliveryGuarantee {
     /// Delivered only to connected subscribers (MQTT QoS 0, core NATS, AMQP transient).
     #[default]
@@ -83,6 +86,7 @@ pub enum DeliveryGuarantee {
 
 /// A message header. Names can repeat, and a null value differs from an empty one.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Header {
     /// The name, with its original case.
     pub name: Bytes,
@@ -92,6 +96,7 @@ pub struct Header {
 
 /// A message as it is stored and delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Record {
     /// The key given by the publisher, if its protocol has one.
     pub key: Option<Bytes>,
@@ -165,6 +170,7 @@ impl Record {
 
 /// The properties that the field map carries between protocols; all are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Properties {
     /// MIME type of the payload.
     pub content_type: Option<Bytes>,
@@ -197,6 +203,7 @@ pub const DEATHS_MAX: usize = 256;
 /// The time-to-live of a message in queues. It uses the engine clock, so unlike
 /// [`Properties::expires_at_ms`] it is not affected by changes of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct QueueTtl {
     /// The arrival time on the engine clock, in milliseconds.
     pub since_ms: i64,
@@ -207,6 +214,7 @@ pub struct QueueTtl {
 /// The reason for which a queue dead-lettered a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum DeadLetterReason {
     /// A consumer rejected the message.
     Rejected = 1,
@@ -229,6 +237,7 @@ impl DeadLetterReason {
 
 /// One entry of the dead-letter history, as in RabbitMQ's `x-death` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Death {
     /// The queue that dead-lettered the message.
     pub queue: Bytes,
@@ -248,6 +257,7 @@ pub struct Death {
 
 /// Message properties in the encoding of the publisher's protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct RawProperties {
     /// The protocol that encoded the block.
     pub protocol: crate::fields::SourceProtocol,

@@ -6,9 +6,8 @@ use std::time::Instant;
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
 use protocol::{
-    Close, Delivery, DetachSession, DurableSubscription, Expiry, Handover, Matched, Outbox,
-    PutSessionState, Reply, Request, RequestError, RequestId, SendRetained, SessionAttached,
-    TailBatch,
+    Close, Delivery, DetachSession, DurableSubscription, Expiry, Matched, Outbox, PutSessionState,
+    Reply, Request, RequestError, RequestId, SendRetained, SessionAttached, TailBatch,
 };
 
 use crate::aliases::OutboundAliases;
@@ -16,8 +15,8 @@ use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
 use crate::inbound::Inbound;
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{self, Outbound, Outgoing};
-use crate::resume::{self, StateRow, TakeoverState};
+use crate::outbound::{self, Outbound, Outgoing, TakeoverState};
+use crate::resume::{self, StateRow};
 use crate::stream_subscription::{
     self, MAX_QUEUED, MAX_STREAMS, StreamSubscription, StreamSubscriptions,
 };
@@ -149,8 +148,7 @@ impl Connected {
                 cx.out.send_oneway(Request::Unsubscribe(number));
             }
         }
-        let takeover = handover.and_then(|handover| handover.0.downcast::<TakeoverState>().ok());
-        let mut takeover = takeover.map(|takeover| *takeover).unwrap_or_default();
+        let mut takeover = handover.and_then(TakeoverState::decode).unwrap_or_default();
         // The takeover state is more recent than the stored rows.
         let mut streams = std::mem::take(&mut takeover.streams);
         let mut sent = Vec::new();
@@ -588,10 +586,9 @@ impl Connected {
             let streams = self.streams.as_slice().iter().map(offset).collect();
             let takeover =
                 self.outbound.as_mut().map(|inner| inner.take_state()).unwrap_or_default();
-            let state = TakeoverState { streams, ..takeover };
-            let bytes = state.memory();
-            Handover(Box::new(state), bytes)
+            TakeoverState { streams, ..takeover }
         });
+        let handover = handover.and_then(|state| state.encode());
         let (expiry, discard_will) = (Some(self.expiry), self.has_discarded_will());
         let detach = Request::DetachSession(DetachSession { expiry, discard_will, handover, keep });
         if discard_will {

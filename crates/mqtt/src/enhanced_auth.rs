@@ -61,8 +61,8 @@ impl EnhancedAuth {
         let Some(data) = data else { return self.challenge(Bytes::new(), writer, cx) };
         self.state = AuthStep::Verifying;
         let message = Secret(Bytes::copy_from_slice(data.as_bytes()));
-        let credentials = Credentials::Sasl { mechanism: self.method, message };
-        let request = Authenticate { credentials, client: self.client.clone() };
+        let credentials = Credentials::Sasl { mechanism: self.method.into(), message };
+        let request = Authenticate::new(credentials, self.client.clone());
         cx.out.send_request(RequestKind::Auth.request_id(0), Request::Authenticate(request));
     }
 

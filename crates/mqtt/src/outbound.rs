@@ -15,6 +15,7 @@
 //! sessions pass through the states without waiting.
 
 mod send_queue;
+mod takeover;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,10 +32,11 @@ use protocol::{
 use crate::aliases::OutboundAliases;
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::fields;
-use crate::resume::{self, TakeoverState};
+use crate::resume;
 use crate::stream_subscription;
 use crate::subscriptions::DeliveryOptions;
 pub(crate) use send_queue::SendQueue;
+pub(crate) use takeover::TakeoverState;
 
 /// Maximum number of QoS 1 and 2 messages in flight to a client, even if it allows more.
 pub(crate) const WINDOW_MAX: u16 = 256;
@@ -261,11 +263,6 @@ fn is_shared(
 }
 
 impl Outgoing {
-    /// Returns the approximate memory in bytes if no other receiver shares the message.
-    pub(crate) fn retained_bytes(&self) -> usize {
-        size_of::<Self>() + self.message.memory()
-    }
-
     pub(crate) fn new(delivery: &Delivery, options: DeliveryOptions) -> Self {
         let dup = delivery.redelivered && options.qos == Qos::AtLeastOnce;
         let message = Arc::clone(&delivery.message);
@@ -480,7 +477,8 @@ impl Outbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) {
-        let out = |message: &Message| !message.subject().is_none_or(|subject| (scope.0)(subject));
+        let out =
+            |message: &Message| !message.subject().is_none_or(|subject| scope.contains(subject));
         self.pending.retain(|waiting| {
             let drops = out(&waiting.message);
             if drops {
@@ -853,11 +851,6 @@ impl Outbound {
 }
 
 impl InFlight {
-    /// Returns the approximate memory of the exchange and its message in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>() + self.outgoing.as_ref().map_or(0, Outgoing::retained_bytes)
-    }
-
     /// Converts the entry to the state in which the next connection inherits it, or drops it.
     fn into_inherited(mut self) -> Option<Self> {
         self.state = match self.state {

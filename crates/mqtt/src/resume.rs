@@ -12,41 +12,15 @@
 //!
 //! While the server keeps running, a [`TakeoverState`] also passes from one connection to the next.
 //! It holds the state that has no row: QoS 1 packet identifiers and transient messages.
+//!
+//! [`TakeoverState`]: crate::outbound::TakeoverState
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mqtt_codec::PacketId;
 use protocol::{DeliveryTag, PartitionOffset};
 
-use crate::outbound::{InFlight, SendQueue};
 use crate::stream_subscription;
 use crate::subscriptions::GrantedOptions;
-
-/// The in-memory state that a connection leaves to the next connection of its session.
-#[derive(Debug, Default)]
-pub(crate) struct TakeoverState {
-    pub(crate) in_flight: Vec<InFlight>,
-    /// Transient messages that were still waiting for the window.
-    pub(crate) pending: SendQueue,
-    pub(crate) last_id: u16,
-    /// The number and next offsets of each stream subscription.
-    pub(crate) streams: Vec<(u32, Vec<PartitionOffset>)>,
-}
-
-impl TakeoverState {
-    /// Returns the approximate memory of the state in bytes. Shared messages count in full, because
-    /// the other receivers can release them at any time.
-    pub(crate) fn memory(&self) -> usize {
-        let in_flight: usize = self.in_flight.iter().map(InFlight::memory).sum();
-        let pending: usize = self.pending.iter().map(|outgoing| outgoing.retained_bytes()).sum();
-        let offsets: usize = self.streams.iter().map(|(_, all)| size_of_val(&all[..])).sum();
-        size_of::<Self>() + in_flight + pending + offsets
-    }
-
-    /// Returns `true` if no QoS 1 or 2 message was ever sent or queued.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.last_id == 0 && self.in_flight.is_empty() && self.pending.is_empty()
-    }
-}
 
 /// A decoded session state row.
 #[derive(Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use mqtt_codec::{
 };
 use protocol::{
     AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox,
-    Peer, Reply, Request, Secret, Seed, Will,
+    Peer, Reply, Request, RequestError, Secret, Seed, Will,
 };
 
 use crate::client_events::ClientHooks;
@@ -159,6 +159,14 @@ impl Session {
         match input {
             Input::Opened => Ok(()),
             Input::Bytes(buffer) => self.bytes(buffer, cx),
+            // The client keeps an unacknowledged packet and sends it again when it reconnects.
+            Input::Reply(_, Reply::Error(RequestError::UnknownOutcome)) => {
+                let reason = "the outcome of a request is unknown";
+                if let State::Connected(connected) = &self.state {
+                    connected.writer().send_disconnect(ReasonCode::UnspecifiedError, reason, cx);
+                }
+                Err(DisconnectCause::Close(Close::Rejected(reason.to_owned())))
+            }
             Input::Reply(token, reply) => match &mut self.state {
                 State::Attaching(_) => self.on_handshake_reply(reply, cx),
                 State::Connected(connected) => connected.reply(token, reply, &self.node.limits, cx),
@@ -415,7 +423,7 @@ impl Session {
                 "session taken over by another connection",
                 Close::SessionTakenOver,
             ),
-            Notice::Draining => {
+            Notice::Draining | Notice::BrokerClosed => {
                 (ReasonCode::ServerShuttingDown, "server is shutting down", Close::Draining)
             }
             Notice::Kicked => {
@@ -524,7 +532,7 @@ impl Attaching {
             );
         } else if password || login {
             self.step = HandshakeStep::Login { password };
-            let request = Authenticate { credentials, client: self.name.clone() };
+            let request = Authenticate::new(credentials, self.name.clone());
             cx.out.send_request(RequestKind::Attach.request_id(0), Request::Authenticate(request));
         } else {
             self.attach(cx);

@@ -245,7 +245,7 @@ impl NatsSession {
         if !credentials.is_none() || self.peer.auth_required {
             let client = connect.text.name.clone().unwrap_or_default().into();
             self.authenticating = true;
-            let request = Request::Authenticate(Authenticate { credentials, client });
+            let request = Request::Authenticate(Authenticate::new(credentials, client));
             self.submit(PendingReply::Authenticate, request, out);
             return Ok(());
         }
@@ -575,6 +575,7 @@ impl NatsSession {
                 self.announce_lame_duck(out);
                 Err(Close::Draining)
             }
+            Notice::BrokerClosed => Err(Close::Draining),
             Notice::Kicked => {
                 encode::err(out.buffer(), "User Authentication Revoked");
                 Err(Close::Rejected("disconnected by the server".to_owned()))
@@ -609,6 +610,10 @@ impl Session for NatsSession {
         match input {
             Input::Opened => encode::info(out.buffer(), &info::initial(&self.peer)),
             Input::Bytes(buffer) => self.bytes(now, buffer, out)?,
+            // No -ERR is sent, because clients do not reconnect after one.
+            Input::Reply(_, Reply::Error(error @ RequestError::UnknownOutcome)) => {
+                return Err(Close::Rejected(error.to_string()));
+            }
             #[cfg(feature = "jetstream")]
             Input::Reply(id, reply) if is_jetstream(id) => {
                 self.with_jetstream(now, out, |api, cx| api.on_reply(cx, id, reply));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 /// Secret bytes, which `Debug` does not print.
 #[derive(Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Secret(pub Bytes);
 
 impl fmt::Debug for Secret {
@@ -18,15 +19,26 @@ impl fmt::Debug for Secret {
 
 /// A request to authenticate the connection.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Authenticate {
     /// The credentials that the client presented.
     pub credentials: Credentials,
     /// The client id, which replaces `${client}` in grants. It can be empty.
     pub client: Bytes,
+    /// The facts about the transport. The driver overwrites what the session has put here.
+    pub peer: PeerInfo,
+}
+
+impl Authenticate {
+    /// Creates the request as a session sends it.
+    pub fn new(credentials: Credentials, client: Bytes) -> Self {
+        Self { credentials, client, peer: PeerInfo::default() }
+    }
 }
 
 /// The credentials that a client presents.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Credentials {
     /// No credentials. A client certificate can still identify the client.
     None,
@@ -51,7 +63,7 @@ pub enum Credentials {
     /// One message of a multi-step SASL exchange.
     Sasl {
         /// The registered mechanism name, such as `SCRAM-SHA-256`.
-        mechanism: &'static str,
+        mechanism: Bytes,
         /// The client's message.
         message: Secret,
     },
@@ -66,6 +78,7 @@ impl Credentials {
 
 /// Transport facts about a connection. The driver supplies them, so a session cannot forge them.
 #[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct PeerInfo {
     /// The peer address, or `None` if the connection is already closed.
     pub remote: Option<SocketAddr>,
@@ -77,6 +90,7 @@ pub struct PeerInfo {
 
 /// The names in a client's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Certificate {
     /// The common name (CN) of the certificate's subject.
     pub common_name: Option<String>,
@@ -88,6 +102,7 @@ pub struct Certificate {
 
 /// The result of a successful authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Authenticated {
     /// The user's name.
     pub user: Bytes,

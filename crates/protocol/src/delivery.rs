@@ -10,6 +10,7 @@ use crate::ConnId;
 
 /// One message, shared by all its receivers.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Message {
     /// The address that the message was published to.
     pub address: Address,
@@ -82,9 +83,30 @@ impl FrameCache {
     }
 }
 
+/// The cache is local to a node, so it is never sent.
+#[cfg(feature = "wire")]
+impl wire::Wire for FrameCache {
+    fn encode(&self, out: &mut wire::Encoder) {
+        out.fields(&[]);
+    }
+
+    fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
+        input.skip().map(|()| Self::default())
+    }
+
+    fn absent() -> Option<Self> {
+        Some(Self::default())
+    }
+
+    fn is_absent(&self) -> bool {
+        true
+    }
+}
+
 /// Identifies a delivery for settlement. It is opaque to sessions and, for durable sessions, stable
 /// across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct DeliveryTag {
     /// The log or queue.
     pub source: u64,
@@ -95,6 +117,7 @@ pub struct DeliveryTag {
 /// The subscriptions or consumers that a delivery is for, identified by the numbers that the
 /// session chose.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Matched {
     /// A single subscription or consumer.
     One(u32),
@@ -114,6 +137,7 @@ impl Matched {
 
 /// One message for one connection.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Delivery {
     /// The message.
     pub message: Arc<Message>,
@@ -149,6 +173,7 @@ impl Delivery {
 /// A session that cannot buffer a delivery remembers only its [`Message::position`], and requests
 /// the message when the client has caught up (ADR 42).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Reread {
     /// The log.
     pub source: u64,
@@ -158,6 +183,7 @@ pub struct Reread {
 
 /// The reply to a [`Reread`] request. It can cover only the first of the requested offsets.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct RereadBatch {
     /// The number of requested offsets that this reply covers.
     pub covered: usize,

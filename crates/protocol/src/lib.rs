@@ -9,6 +9,9 @@
 //!                         '-- Input::Reply / Deliveries / Notice <------------------'
 //! ```
 //!
+//! Requests, replies, deliveries and notices are plain data. With the feature `wire` they implement
+//! `wire::Wire`, so every type inside them must derive it (ADR 45).
+//!
 //! This crate contains no sockets, files, threads, clocks or protocol packets.
 
 mod authentication;
@@ -16,11 +19,15 @@ mod coordinator;
 mod delivery;
 mod detach;
 mod group_admin;
+mod handover;
 mod outbox;
 mod random;
 mod reply;
 mod request;
 mod retention;
+#[cfg(feature = "wire")]
+mod round_trip;
+mod scope;
 mod session;
 mod stream;
 mod tail;
@@ -30,6 +37,7 @@ pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use detach::{detach, detach_record, detached, detached_address};
 pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
+pub use handover::Handover;
 pub use outbox::Outbox;
 pub use random::{SecureRandom, Seed};
 pub use reply::{
@@ -48,9 +56,12 @@ pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
     Retention,
 };
+#[cfg(feature = "wire")]
+pub use round_trip::{RoundTripCounts, RoundTrips};
+pub use scope::{Scope, can_receive};
 pub use session::{
-    ClientRules, Close, ConnId, CurrentNode, Handover, Input, Node, Notice, Now, Peer, Protocol,
-    RequestId, Scope, Session, SessionStats, SlowReceiver,
+    ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol, RequestId,
+    Session, SessionStats, SlowReceiver,
 };
 pub use stream::{
     Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,

@@ -15,6 +15,7 @@ use crate::{
 
 /// The reply to a [`crate::Request`].
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Reply {
     /// The request succeeded and has no result.
     Done,
@@ -72,11 +73,12 @@ pub enum Reply {
     PolicyChanged(Vec<Result<(), ChangeError>>),
 }
 
-/// The reason why the broker rejected a request.
+/// The reason why a request failed.
 ///
 /// Most variants do not identify the resource. The caller knows it from the request and should add
 /// it to any message that a user sees.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum RequestError {
     /// The resource does not exist.
     NotFound,
@@ -132,6 +134,10 @@ pub enum RequestError {
     Unmatched,
     /// The request violates a rule of the stream, or a condition of the write has failed.
     Stream(StreamViolation),
+    /// The request may or may not have taken effect, for example because an fsync failed after the
+    /// write. A session must report neither success nor rejection, and must not send the request
+    /// again (ADR 45).
+    UnknownOutcome,
 }
 
 impl fmt::Display for RequestError {
@@ -176,6 +182,9 @@ impl fmt::Display for RequestError {
             Self::PermissionDenied => "permission denied",
             Self::Stream(violation) => return violation.fmt(f),
             Self::Unmatched => "no matching subscribers",
+            Self::UnknownOutcome => {
+                "the outcome of the request is unknown: it may or may not have taken effect"
+            }
         };
         f.write_str(text)
     }
@@ -183,6 +192,7 @@ impl fmt::Display for RequestError {
 
 /// The result of a successful publish.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Published {
     /// The number of matching subscriptions, durable sessions and queues. The default stream is not
     /// counted.
@@ -193,6 +203,7 @@ pub struct Published {
 
 /// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Appended {
     /// The offset of the first record of the batch.
     pub base_offset: u64,
@@ -204,6 +215,7 @@ pub struct Appended {
 
 /// The result of reading one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ReadOutcome {
     /// The stream.
     pub stream: StreamRef,
@@ -221,6 +233,7 @@ pub struct ReadOutcome {
 
 /// The result of an offset lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Located {
     /// The offset.
     pub offset: u64,
@@ -230,6 +243,7 @@ pub struct Located {
 
 /// The state of a session that a connection has attached to.
 #[derive(Debug, Default)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct SessionAttached {
     /// `true` if the session already existed (MQTT Session Present).
     pub present: bool,
@@ -243,6 +257,7 @@ pub struct SessionAttached {
 
 /// A subscription restored from a durable session.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct DurableSubscription {
     /// The subscription number.
     pub number: u32,
@@ -256,6 +271,7 @@ pub struct DurableSubscription {
 
 /// The resource that a declaration created or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Declared {
     /// A stream that was created or altered.
     Stream(Box<StreamStatus>),
@@ -267,6 +283,7 @@ pub enum Declared {
 
 /// A stream or view as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamStatus {
     /// The reference from the request, or the name when all streams are listed.
     pub requested: StreamRef,
@@ -286,6 +303,7 @@ pub struct StreamStatus {
 
 /// The result of purging a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamPurged {
     /// The number of records removed.
     pub records: u64,
@@ -295,6 +313,7 @@ pub struct StreamPurged {
 
 /// The current status of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct QueueStatus {
     /// The declaration.
     pub declaration: QueueDeclaration,
@@ -306,6 +325,7 @@ pub struct QueueStatus {
 
 /// The current status of an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ExchangeStatus {
     /// The declaration.
     pub declaration: ExchangeDeclaration,
@@ -313,6 +333,7 @@ pub struct ExchangeStatus {
 
 /// One message, pulled from a queue.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Pulled {
     /// The delivery. Its `matched` list is empty.
     pub delivery: Delivery,

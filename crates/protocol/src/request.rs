@@ -12,6 +12,7 @@ use crate::{GetRecords, InspectStreams, StreamOptions, StreamWrite};
 /// A request from a session to the broker. If it has a request id, it receives exactly one
 /// [`crate::Reply`].
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Request {
     /// Authenticates the connection. Reply: `Authenticated`, `Challenge` (another step follows) or
     /// `Error`.
@@ -124,6 +125,7 @@ pub enum Request {
 
 /// The point at which a publish is acknowledged. It never lowers the durability of the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum AckLevel {
     /// After routing. The reply reports the number of matches.
     #[default]
@@ -137,6 +139,7 @@ pub enum AckLevel {
 
 /// A request to publish one message to an exchange or a queue.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Publish {
     /// The destination.
     pub to: Address,
@@ -187,6 +190,7 @@ impl Publish {
 
 /// A stream or view, by name or by id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum StreamRef {
     /// The name in dotted form.
     Name(Bytes),
@@ -196,6 +200,7 @@ pub enum StreamRef {
 
 /// A request to append a record batch (format v2) exactly as its producer built it.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Append {
     /// The stream.
     pub stream: StreamRef,
@@ -209,6 +214,7 @@ pub struct Append {
 
 /// A read over several partitions.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Read {
     /// The partitions to read. Earlier items take precedence when `max_bytes` is reached.
     pub items: Vec<ReadItem>,
@@ -222,6 +228,7 @@ pub struct Read {
 
 /// One partition to read.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ReadItem {
     /// The stream or view.
     pub stream: StreamRef,
@@ -235,6 +242,7 @@ pub struct ReadItem {
 
 /// A logical position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Position {
     /// The first offset.
     Earliest,
@@ -248,6 +256,7 @@ pub enum Position {
 
 /// A request to subscribe to the subjects that match a filter.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Subscribe {
     /// The subscription number, chosen by the session. It replaces any subscription with the same
     /// number.
@@ -277,6 +286,7 @@ pub struct Subscribe {
 
 /// A group of subscriptions across which messages are load-balanced.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum SubscriptionGroup {
     /// All subscriptions with this name, regardless of their filters (a NATS queue group). No
     /// messages are stored for them.
@@ -290,6 +300,7 @@ pub enum SubscriptionGroup {
 
 /// Selects whether a new subscription receives retained messages (MQTT Retain Handling).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum SendRetained {
     /// Do not send retained messages.
     Never,
@@ -301,6 +312,7 @@ pub enum SendRetained {
 
 /// The expiry of a session that has no connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Expiry {
     /// The session expires this many milliseconds after detaching. With 0 it is not durable and
     /// ends with the connection.
@@ -318,6 +330,7 @@ impl Expiry {
 
 /// A request to attach to a session. A previous connection receives `Notice::SessionTakenOver`.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct AttachSession {
     /// The session name (a client id). A protocol with several kinds of sessions adds a prefix.
     pub name: Bytes,
@@ -333,6 +346,7 @@ pub struct AttachSession {
 
 /// A request to detach from the attached session.
 #[derive(Debug, Default)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct DetachSession {
     /// A new expiry, if it changed.
     pub expiry: Option<Expiry>,
@@ -348,6 +362,7 @@ pub struct DetachSession {
 /// A message that the broker publishes when a connection ends without discarding it, also if the
 /// server has crashed (ADR 47). Attaching the session again within the delay cancels it.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Will {
     /// The will delay in milliseconds. The will is published earlier if the session expires first.
     pub delay_ms: u64,
@@ -358,6 +373,7 @@ pub struct Will {
 
 /// An update of the key-value state of a session.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct PutSessionState {
     /// The keys and their new values. `None` removes a key.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
@@ -375,6 +391,7 @@ impl PutSessionState {
 
 /// The outcome of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Settlement {
     /// The message was processed.
     Ack,
@@ -396,6 +413,7 @@ pub enum Settlement {
 
 /// Settles deliveries of this connection.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Settle {
     /// The deliveries to settle.
     pub tags: Vec<DeliveryTag>,
@@ -405,6 +423,7 @@ pub struct Settle {
 
 /// A resource to create.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Declare {
     /// A stream.
     Stream(StreamDeclaration),
@@ -416,6 +435,7 @@ pub enum Declare {
 
 /// The declaration of a stream: a partitioned log that captures subjects.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamDeclaration {
     /// The name in dotted form.
     pub name: Bytes,
@@ -436,6 +456,7 @@ pub struct StreamDeclaration {
 
 /// A request to change the settings of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Alter {
     /// The stream.
     pub stream: StreamRef,
@@ -451,6 +472,7 @@ pub struct Alter {
 
 /// The declaration of an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ExchangeDeclaration {
     /// The name.
     pub name: Bytes,
@@ -470,6 +492,7 @@ pub struct ExchangeDeclaration {
 
 /// The declaration of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct QueueDeclaration {
     /// The name.
     pub name: Bytes,
@@ -510,6 +533,7 @@ impl QueueDeclaration {
 
 /// The limits and dead-letter settings of a queue. Times use the engine clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct QueueOptions {
     /// The message TTL. An expired message is removed when it reaches the head of its priority
     /// level.
@@ -545,6 +569,7 @@ pub struct QueueOptions {
 
 /// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Overflow {
     /// The message at the head of the queue is dead-lettered.
     #[default]
@@ -558,6 +583,7 @@ pub enum Overflow {
 
 /// The destination of dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum DeadLetter {
     /// A fixed address.
     To(Address),
@@ -574,6 +600,7 @@ pub enum DeadLetter {
 
 /// A request to remove records from a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct PurgeStream {
     /// The stream or view.
     pub stream: StreamRef,
@@ -585,6 +612,7 @@ pub struct PurgeStream {
 
 /// Selects the records that a purge removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum PurgeSelector {
     /// All records below this offset, or all current records for `None`.
     Below(Option<u64>),
@@ -606,6 +634,7 @@ pub const OFFSETS_MAX: usize = 10_000;
 
 /// A resource to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Delete {
     /// A stream and its records.
     Stream(StreamRef),
@@ -631,6 +660,7 @@ pub enum Delete {
 
 /// The destination of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum BindTarget {
     /// A queue.
     Queue(Bytes),
@@ -640,6 +670,7 @@ pub enum BindTarget {
 
 /// A binding from an exchange to a queue or to another exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Binding {
     /// The source exchange.
     pub source: Exchange,
@@ -657,6 +688,7 @@ pub struct Binding {
 
 /// A condition on [`Publish::routing_headers`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct HeaderMatch {
     /// Selects whether all headers or any header must match.
     pub mode: HeaderMatchMode,
@@ -666,6 +698,7 @@ pub struct HeaderMatch {
 
 /// The number of headers that must match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum HeaderMatchMode {
     /// All of them.
     All,
@@ -675,6 +708,7 @@ pub enum HeaderMatchMode {
 
 /// A consumer of a queue.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Consume {
     /// The consumer number, chosen by the session.
     pub number: u32,
@@ -692,6 +726,7 @@ pub struct Consume {
 
 /// A request to take one message from a queue.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Pull {
     /// The queue.
     pub queue: Bytes,
@@ -702,6 +737,7 @@ pub struct Pull {
 /// A request to join a shared cursor on one partition. Each record is delivered to one member at a
 /// time.
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct OpenCursor {
     /// The member's consumer number, chosen by the session.
     pub number: u32,
@@ -719,6 +755,7 @@ pub struct OpenCursor {
 
 /// The delivery settings of a shared cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct CursorPolicy {
     /// A record that is not settled within this time on the engine clock is redelivered. With
     /// `None` it stays with its member.
@@ -737,6 +774,7 @@ pub struct CursorPolicy {
 
 /// A request for more records from a shared cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct PullCursor {
     /// The member's number.
     pub number: u32,
@@ -747,6 +785,7 @@ pub struct PullCursor {
 
 /// A request to leave a shared cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct CloseCursor {
     /// The member's number.
     pub number: u32,
@@ -756,9 +795,10 @@ pub struct CloseCursor {
 
 /// A command for a [`crate::Coordinator`].
 #[derive(Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct CoordinatorCommand {
     /// The name of the coordinator.
-    pub coordinator: &'static str,
+    pub coordinator: Bytes,
     /// The object that the command applies to, such as a group name.
     pub key: Bytes,
     /// The kind of access, which the broker uses for authorization.
@@ -769,6 +809,7 @@ pub struct CoordinatorCommand {
 
 /// The kind of access that a coordinator command needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Operation {
     /// Participates in the object, for example by joining a group.
     Use,

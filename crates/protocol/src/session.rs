@@ -1,8 +1,6 @@
 //! The session interface. A session consumes bytes, replies and deliveries, and emits frames and
 //! requests.
 
-use std::any::Any;
-use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,9 +10,8 @@ use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
 use model::record::Address;
-use model::subject::Subject;
 
-use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply, Seed};
+use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply, Scope, Seed};
 
 /// One client connection as a state machine: no sockets, no clock, no tasks.
 pub trait Session: Send {
@@ -99,6 +96,7 @@ pub enum Input<'a> {
 
 /// An unsolicited event for a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Notice {
     /// Another connection attached to this session. The session must detach and then close.
     SessionTakenOver,
@@ -127,25 +125,11 @@ pub enum Notice {
     /// ([`SlowReceiver::Close`]). The session should notify the client. The connection closes after
     /// this input in any case.
     SlowReceiver,
+    /// The connection's broker was closed. Every request in flight has an unknown outcome, as with
+    /// [`crate::RequestError::UnknownOutcome`], and gets no reply. The client can connect again. The
+    /// connection closes after this input in any case.
+    BrokerClosed,
 }
-
-/// A predicate that returns `true` for the subjects that a client is allowed to receive.
-#[derive(Clone)]
-pub struct Scope(pub Arc<dyn Fn(&Subject) -> bool + Send + Sync>);
-
-impl fmt::Debug for Scope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Scope")
-    }
-}
-
-impl PartialEq for Scope {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for Scope {}
 
 /// The handling of at-most-once deliveries to a peer that does not read fast enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -161,10 +145,12 @@ pub enum SlowReceiver {
 /// Correlates a request with its reply. The session chooses it, and it must be unique among the
 /// session's requests in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct RequestId(pub u64);
 
 /// Identifies a connection within this server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ConnId {
     /// The I/O worker that owns the connection.
     pub worker: u16,
@@ -200,16 +186,6 @@ pub enum Close {
     Rejected(String),
     /// The server is shutting down.
     Draining,
-}
-
-/// State passed from one connection to the next connection of the same session. It is opaque to the
-/// broker. The second field is its approximate memory in bytes.
-pub struct Handover(pub Box<dyn Any + Send>, pub usize);
-
-impl fmt::Debug for Handover {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Handover")
-    }
 }
 
 /// The server identity and settings that sessions need.

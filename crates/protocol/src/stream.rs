@@ -19,6 +19,7 @@ pub const LAST_PER_SUBJECT_MAX: usize = 1_024;
 
 /// The settings of a stream other than its limits. They apply to every protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamOptions {
     /// The effect of acknowledgements by shared consumers on the records. It cannot be changed.
     pub consumption: Consumption,
@@ -56,6 +57,7 @@ pub struct StreamOptions {
 
 /// The effect of acknowledgements by shared consumers on the records of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Consumption {
     /// Only the limits remove records.
     #[default]
@@ -68,6 +70,7 @@ pub enum Consumption {
 
 /// The handling of messages that have an expiry time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum MessageTtl {
     /// An expired record stays in the stream, and subscribers skip it.
     #[default]
@@ -80,6 +83,7 @@ pub enum MessageTtl {
 
 /// The empty records that tell readers that a subject's last record has expired by its TTL or age.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct DeleteMarkers {
     /// The TTL of a marker in milliseconds.
     pub ttl_ms: u64,
@@ -95,6 +99,7 @@ pub struct DeleteMarkers {
 /// The conditions are evaluated when the offset is assigned, after all earlier writes, committed or
 /// not. A duplicate is acknowledged without evaluating them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamWrite {
     /// The id by which duplicates are detected within [`StreamOptions::dedup_window_ms`].
     pub message_id: Option<Bytes>,
@@ -117,6 +122,7 @@ pub struct StreamWrite {
 
 /// The older records that a new record replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Rollup {
     /// The records with the same subject.
     Subject,
@@ -126,6 +132,7 @@ pub enum Rollup {
 
 /// The position of a published message in the stream that has captured it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Stored {
     /// The name of the stream.
     pub stream: Bytes,
@@ -144,6 +151,7 @@ pub struct Stored {
 
 /// The rule of a stream that a request has violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum StreamViolation {
     /// See [`StreamOptions::sealed`].
     Sealed,
@@ -199,6 +207,7 @@ impl fmt::Display for StreamViolation {
 
 /// A request for the settings and contents of partitions. Views are not included.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct InspectStreams {
     /// The partitions.
     pub selector: StreamSelector,
@@ -208,6 +217,7 @@ pub struct InspectStreams {
 
 /// Selects partitions of streams.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum StreamSelector {
     /// One partition of a stream.
     One(StreamRef, u32),
@@ -225,6 +235,7 @@ pub enum StreamSelector {
 
 /// The information that [`InspectStreams`] collects.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum StreamDetail {
     /// The declarations, and the offsets and sizes that are known without reading.
     Bounds,
@@ -242,6 +253,7 @@ pub enum StreamDetail {
 
 /// The reply to [`InspectStreams`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamPage {
     /// The number of partitions on all pages.
     pub total: u64,
@@ -253,6 +265,7 @@ pub struct StreamPage {
 
 /// The resources that a set of partitions uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamUsage {
     /// The bytes in streams with [`crate::Durability::Memory`].
     pub memory_bytes: u64,
@@ -264,6 +277,7 @@ pub struct StreamUsage {
 
 /// One partition of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct StreamDetails {
     /// The current definition of the stream.
     pub declaration: StreamDeclaration,
@@ -278,6 +292,7 @@ pub struct StreamDetails {
 /// The records of a partition. The fields from `first_timestamp_ms` on are empty unless
 /// [`StreamDetail::Contents`] asks for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct PartitionContents {
     /// The offset of the first record, or `end` if there is none.
     pub first: u64,
@@ -305,6 +320,7 @@ pub struct PartitionContents {
 
 /// A request for individual records of a partition's own log.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct GetRecords {
     /// The stream.
     pub stream: StreamRef,
@@ -323,6 +339,7 @@ pub struct GetRecords {
 
 /// Selects the records of a [`GetRecords`] request.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum RecordSelector {
     /// The record at an offset.
     Offset(u64),
@@ -343,6 +360,7 @@ pub enum RecordSelector {
 
 /// A position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum RecordBound {
     /// An offset.
     Offset(u64),
@@ -352,6 +370,7 @@ pub enum RecordBound {
 
 /// The reply to [`GetRecords`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct FoundRecords {
     /// The records in offset order.
     pub records: Vec<FoundRecord>,
@@ -363,6 +382,7 @@ pub struct FoundRecords {
 
 /// A record with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct FoundRecord {
     /// The offset.
     pub offset: u64,

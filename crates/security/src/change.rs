@@ -12,6 +12,7 @@ use crate::{
 
 /// The user, role or tenant that a grant or quota applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Grantee {
     /// A role.
     Role(String),
@@ -52,6 +53,7 @@ impl fmt::Display for Grantee {
 
 /// A change to the users, roles or quotas.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Change {
     /// Adds or replaces a user.
     PutUser(User),
@@ -82,6 +84,7 @@ pub enum Change {
 
 /// The reason why a change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum ChangeError {
     /// The described object does not exist.
     #[error("{0} not found")]
@@ -98,6 +101,9 @@ pub enum ChangeError {
     /// The change could not be persisted.
     #[error("failed to store the change: {0}")]
     Storage(String),
+    /// The write failed after it had started, so the change may be in effect after a restart.
+    #[error("a storage failure left the outcome of the change unknown; check it after a restart")]
+    UnknownOutcome,
 }
 
 impl fmt::Display for Change {

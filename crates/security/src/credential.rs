@@ -27,6 +27,7 @@ const ARGON2: (u32, u32, u32) = (7168, 5, 1);
 
 /// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Mechanism {
     /// SCRAM-SHA-256 (RFC 7677).
     #[serde(rename = "SCRAM-SHA-256")]
@@ -101,6 +102,7 @@ mod base64_bytes {
 /// A stored credential of a user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Credential {
     /// A password, stored as an argon2id hash in PHC format.
     Password {

@@ -73,6 +73,7 @@ impl FromStr for Action {
 
 /// A set of actions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Actions(u8);
 
 impl Actions {
@@ -282,6 +283,17 @@ impl TryFrom<String> for Grant {
 
     fn try_from(text: String) -> Result<Self, GrantError> {
         text.parse()
+    }
+}
+
+#[cfg(feature = "wire")]
+impl wire::Wire for Grant {
+    fn encode(&self, out: &mut wire::Encoder) {
+        out.text(&self.to_string());
+    }
+
+    fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
+        input.text()?.parse().map_err(|error| wire::DecodeError::invalid("grant", error))
     }
 }
 

@@ -250,6 +250,7 @@ fn is_valid_substitution(id: &[u8]) -> bool {
 
 /// A pattern with its variables and separator bound, ready for matching.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub(crate) struct Glob {
     /// The literal prefix of every match.
     prefix: Box<[u8]>,
@@ -259,6 +260,7 @@ pub(crate) struct Glob {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 enum Atom {
     Byte(u8),
     Run,

@@ -44,6 +44,7 @@ pub struct Permissions {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 struct KindRules {
     /// A bit set of the actions that are allowed for every name and denied for none.
     unrestricted: u8,
@@ -54,6 +55,7 @@ struct KindRules {
 }
 
 #[derive(Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 struct Rule {
     grant: Grant,
     /// The actions of the grant, and those that it implies.
@@ -134,6 +136,23 @@ impl<'a> PermissionsBuilder<'a> {
     pub(crate) fn finish(mut self) -> Permissions {
         self.permissions.kinds.iter_mut().for_each(KindRules::summarize);
         self.permissions
+    }
+}
+
+#[cfg(feature = "wire")]
+impl wire::Wire for Permissions {
+    fn encode(&self, out: &mut wire::Encoder) {
+        out.list(&self.kinds);
+    }
+
+    /// A resource kind that the sender does not know has no rules.
+    fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
+        let mut permissions = Self::default();
+        for (kind, rules) in permissions.kinds.iter_mut().zip(input.list()?) {
+            *kind = rules;
+            kind.summarize();
+        }
+        Ok(permissions)
     }
 }
 

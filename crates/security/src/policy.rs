@@ -73,6 +73,7 @@ impl Identity {
 
 /// The reason why the policy rejected a change.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum PolicyError {
     /// The `admin` role cannot be changed.
     #[error("the built-in role admin cannot be changed")]
@@ -348,6 +349,32 @@ impl Policy {
             rules.add(&format!("user {}", user.name), &user.grants);
         }
         rules.finish()
+    }
+}
+
+/// The encoding lists the users, roles and quotas. Decoding builds the indexes again.
+#[cfg(feature = "wire")]
+impl wire::Wire for Policy {
+    fn encode(&self, out: &mut wire::Encoder) {
+        let users: Vec<_> = self.users.values().cloned().collect();
+        let roles: Vec<_> = self.roles.values().cloned().collect();
+        let quotas: Vec<_> = self.quotas().map(|(of, quota)| (of.clone(), *quota)).collect();
+        out.fields(&[("users", &users), ("roles", &roles), ("quotas", &quotas)]);
+    }
+
+    fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
+        let (mut users, mut roles, mut quotas) = (None::<Vec<_>>, None::<Vec<_>>, None::<Vec<_>>);
+        input.fields(&mut [
+            ("users", &mut users),
+            ("roles", &mut roles),
+            ("quotas", &mut quotas),
+        ])?;
+        let invalid = |error| wire::DecodeError::invalid("policy", error);
+        let mut policy = Self::default();
+        users.into_iter().flatten().try_for_each(|user| policy.put_user(user)).map_err(invalid)?;
+        roles.into_iter().flatten().try_for_each(|role| policy.put_role(role)).map_err(invalid)?;
+        quotas.into_iter().flatten().for_each(|(of, quota)| policy.put_quota(of, quota));
+        Ok(policy)
     }
 }
 

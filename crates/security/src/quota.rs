@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 /// per-user limits apply to all its users combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Quota {
     /// Maximum number of concurrent connections per user.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -17,6 +17,7 @@ pub(crate) const CREDENTIALS_MAX: usize = 16;
 /// A named list of grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Role {
     /// The role name.
     pub name: String,
@@ -28,6 +29,7 @@ pub struct Role {
 /// A built-in user account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct User {
     /// The user name.
     pub name: String,
@@ -54,6 +56,7 @@ fn default_enabled() -> bool {
 
 /// The reason why a user or role is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum UserError {
     /// The name is empty, too long or contains control characters.
     #[error("invalid name: use 1 to {NAME_MAX} bytes without control characters")]

@@ -236,8 +236,11 @@ impl AuthService {
 
 impl Authenticator for AuthService {
     fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
-        let AuthRequest { conn, peer, request, policy } = attempt;
-        submit(&self.pool, AuthAttempt::new(Some(conn), peer, request.credentials, policy, done));
+        let AuthRequest { conn, request, policy } = attempt;
+        submit(
+            &self.pool,
+            AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done),
+        );
     }
 
     fn on_disconnect(&self, conn: ConnId) {

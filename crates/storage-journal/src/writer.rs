@@ -532,7 +532,7 @@ impl WalWriter {
                 Ok(()) => planned,
                 // A rejection may be based on state that is now lost, so do not reveal it.
                 Err(SubmitError::Poisoned) if planned != Err(SubmitError::Full) => {
-                    Err(SubmitError::Poisoned)
+                    Err(SubmitError::InDoubt)
                 }
                 // The write's own error is more specific than the error of its group.
                 Err(error) => planned.and_then(|_| Err(error.clone())),

@@ -346,7 +346,8 @@ pub struct Appended {
     pub queue_offsets: Vec<Option<u64>>,
 }
 
-/// The reason why a write was rejected. None of its operations become visible.
+/// The reason why a write failed. Except for [`SubmitError::InDoubt`], none of its operations ever
+/// become visible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
     /// The log does not exist.
@@ -377,6 +378,10 @@ pub enum SubmitError {
     /// restart.
     #[error("storage is read-only after a write or fsync failure; restart the server")]
     Poisoned,
+    /// The write or fsync of this write's own commit group failed. The write is not visible, but
+    /// recovery can find it on the disk. Later writes fail with [`SubmitError::Poisoned`].
+    #[error("a write or fsync failed, so the outcome is unknown; restart the server")]
+    InDoubt,
 }
 
 /// The reason why a read failed.

@@ -141,7 +141,8 @@ fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed,
         | SubmitError::Bound(_)
         | SubmitError::Busy
         | SubmitError::Full
-        | SubmitError::Poisoned => error,
+        | SubmitError::Poisoned
+        | SubmitError::InDoubt => error,
     })
 }
 

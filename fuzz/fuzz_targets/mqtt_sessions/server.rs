@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -51,13 +51,7 @@ impl ConnectionSink for Events {
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.0.push_back((conn, Event::Notice(notice)));
     }
-    fn peer_info(&mut self, _: ConnId) -> protocol::PeerInfo {
-        protocol::PeerInfo::default()
-    }
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
-    fn connections_from(&mut self, _: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        Vec::new()
-    }
 }
 
 struct Connection {

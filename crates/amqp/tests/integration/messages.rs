@@ -104,6 +104,17 @@ fn confirms_start_at_one_and_can_be_out_of_order() {
 }
 
 #[test]
+fn unknown_outcome_closes_without_confirm() {
+    let mut harness = Harness::channel();
+    harness.send(1, confirm::Select { nowait: true });
+    harness.publish(to("", "q"), &PERSISTENT, b"x");
+    let (token, _) = harness.take_awaited();
+    harness.reply_to(token, rejected(RequestError::UnknownOutcome));
+    harness.connection_error(541, &format!("INTERNAL_ERROR - {}", RequestError::UnknownOutcome));
+    harness.nothing_sent();
+}
+
+#[test]
 fn unroutable_mandatory_message_is_returned_before_its_confirm() {
     let mut harness = Harness::channel();
     harness.send(1, confirm::Select { nowait: true });

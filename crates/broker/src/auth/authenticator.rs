@@ -1,7 +1,7 @@
 //! The interface to the service that verifies credentials.
 
 use bytes::Bytes;
-use protocol::{Authenticate, ConnId, PeerInfo};
+use protocol::{Authenticate, ConnId};
 use security::{Identity, Policy};
 
 use crate::context::sink::ReplyTo;
@@ -11,9 +11,7 @@ use crate::context::sink::ReplyTo;
 pub struct AuthRequest {
     /// The client's connection.
     pub conn: ConnId,
-    /// The peer address and TLS details.
-    pub peer: PeerInfo,
-    /// The credentials and client id.
+    /// The credentials, the client id and the facts about the transport.
     pub request: Authenticate,
     /// A snapshot of the users and roles.
     pub policy: Policy,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use meta::Stream;
 use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
-use model::subject::Subject;
+pub(crate) use protocol::can_receive;
 use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
 
 use super::denies::{check_queue, overlapping_deny};
@@ -132,16 +132,6 @@ pub(crate) fn contents_deny(
 /// Formats a required permission in the syntax of grants.
 pub(crate) fn describe_permission((action, kind, name): RequiredPermission<'_>) -> String {
     format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(name))
-}
-
-/// Returns `true` if a message with this subject can be delivered. Inbox subjects need no grant
-/// here, because only the owner of an inbox receives its messages.
-pub(crate) fn can_receive(permissions: &Permissions, subject: &Subject) -> bool {
-    match permissions.decide(Action::Consume, ResourceKind::Subject, subject.as_bytes()) {
-        Decision::Allowed => true,
-        Decision::Denied => false,
-        Decision::NoMatch => subject.is_inbox(),
-    }
 }
 
 /// Returns `true` if a queue can be consumed. For the queue of a shared subscription, permission

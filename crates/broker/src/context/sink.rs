@@ -1,12 +1,12 @@
 //! The output from the broker towards connections.
 
-use std::net::IpAddr;
-
-use protocol::{ConnId, Delivery, Notice, PeerInfo, Reply, RequestId};
+use protocol::{ConnId, Delivery, Notice, Reply, RequestId};
 use security::Quota;
 
 /// The broker's output on one I/O worker. Output reaches each connection in order, on whichever
 /// worker it lives. Output to a closed connection is discarded.
+///
+/// No method returns a value, because the connection can be on another node (ADR 45).
 pub trait ConnectionSink {
     /// Delivers a message to a connection.
     fn deliver(&mut self, conn: ConnId, delivery: Delivery);
@@ -17,12 +17,8 @@ pub trait ConnectionSink {
     /// Forwards the output that is batched for other workers, so that it arrives before anything
     /// that is sent or posted to them afterwards, by any thread.
     fn flush(&mut self) {}
-    /// Returns the peer address and TLS details of a connection of this worker.
-    fn peer_info(&mut self, conn: ConnId) -> PeerInfo;
     /// Sets the rate limits of a connection of this worker.
     fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota);
-    /// Returns the connections of this worker whose peer address satisfies a predicate.
-    fn connections_from(&mut self, matches: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId>;
     /// Suspends or resumes the requests of a connection of this worker. Its input waits meanwhile.
     fn suspend_requests(&mut self, _conn: ConnId, _is_suspended: bool) {}
     /// Counts messages that a connection of this worker has published to streams and to queues.
@@ -36,13 +32,7 @@ impl ConnectionSink for NullSink {
     fn deliver(&mut self, _: ConnId, _: Delivery) {}
     fn reply(&mut self, _: ConnId, _: RequestId, _: Reply) {}
     fn notice(&mut self, _: ConnId, _: Notice) {}
-    fn peer_info(&mut self, _: ConnId) -> PeerInfo {
-        PeerInfo::default()
-    }
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
-    fn connections_from(&mut self, _: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        Vec::new()
-    }
 }
 
 /// The destination of the reply to a request.

@@ -3,6 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use meta::RowChange;
 use protocol::{RequestError, StreamViolation};
+use security::ChangeError;
 use storage::{Engine, FailedCondition, Op, SubmitError, WriteBatch, WriteMode};
 use thiserror::Error;
 
@@ -177,5 +178,15 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         SubmitError::Bound(_) => RequestError::Limit("bytes per write"),
         SubmitError::Busy | SubmitError::Full => RequestError::ResourceExhausted,
         SubmitError::Poisoned => RequestError::StorageUnavailable,
+        SubmitError::InDoubt => RequestError::UnknownOutcome,
+    }
+}
+
+/// Converts the error of a write to the error of the policy change that it stores.
+pub(crate) fn change_error(error: impl Into<OpenError>) -> ChangeError {
+    let error = error.into();
+    match matches!(error, OpenError::Storage(SubmitError::InDoubt)) {
+        true => ChangeError::UnknownOutcome,
+        false => ChangeError::Storage(error.to_string()),
     }
 }

@@ -102,7 +102,7 @@ impl Sessions {
         // The messages in a handover are not authorized again, so a restricted client receives them
         // only if the policy has not changed since.
         let left = session.handover.take();
-        self.memory.adjust(left.as_ref().map_or(0, |left| left.1.1), 0);
+        self.memory.adjust(left.as_ref().map_or(0, |left| left.1.memory()), 0);
         let left =
             left.filter(|left| left.0 == authorizer.epoch() || !authorizer.is_restricted(conn));
         reply.handover = left.map(|left| left.1);

@@ -76,7 +76,7 @@ impl Session {
     /// Estimates the memory of the session's cursors, will and handover.
     pub(super) fn attachment_memory(&self) -> usize {
         let will = self.will.as_deref().map_or(0, SessionWill::memory);
-        let handover = self.handover.as_ref().map_or(0, |left| left.1.1);
+        let handover = self.handover.as_ref().map_or(0, |left| left.1.memory());
         self.cursors.len() * CURSOR_BYTES + will + handover
     }
 }

@@ -57,9 +57,9 @@ impl TenantDispatcher {
     }
 
     /// Returns this worker's connections that are in a tenant.
-    fn clients(&self, tenant: TenantId, sink: &mut dyn ConnectionSink) -> Vec<ConnId> {
+    fn clients(&self, tenant: TenantId) -> Vec<ConnId> {
         if tenant == 0 {
-            let all = sink.connections_from(&|_| true).into_iter();
+            let all = self.tenants.first.shared.peers.matching(self.worker, |_| true).into_iter();
             return all.filter(|conn| !self.tenant_by_conn.contains_key(conn)).collect();
         }
         self.tenant_by_conn.iter().filter(|(_, of)| **of == tenant).map(|(conn, _)| *conn).collect()
@@ -170,7 +170,7 @@ impl TenantDispatcher {
             .authorizer
             .principal(conn)
             .ok_or(RequestError::PermissionDenied)?;
-        self.on_disconnect(now, conn, sink);
+        self.leave_tenant(now, conn, sink);
         let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
         let entered = self
             .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
@@ -200,7 +200,7 @@ impl TenantDispatcher {
             }
         }
         if matches!(event.0, EventKind::Limit(LimitEvent::PublishingBlocked)) {
-            for conn in self.clients(tenant, sink) {
+            for conn in self.clients(tenant) {
                 self.notify_publishing_blocked(conn, sink);
             }
             return;
@@ -231,7 +231,7 @@ impl TenantDispatcher {
             let failure = login.into_auth_failure();
             return self.on_event(now, (from, failure), sink);
         };
-        self.on_disconnect(now, conn, sink);
+        self.leave_tenant(now, conn, sink);
         self.assign(conn, to, |handle| {
             handle.mark_authenticating(conn);
             handle.on_event(now, login, sink);
@@ -262,14 +262,16 @@ impl TenantDispatcher {
         &mut self,
         now: Now,
         conn: ConnId,
+        address: Option<IpAddr>,
         identity: Identity,
-        client: Bytes,
     ) -> bool {
+        let client = Bytes::new();
         let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
         let entered = self
             .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
-        if entered != Some(true) {
-            self.remove_connection(conn);
+        match entered {
+            Some(true) => self.tenants.first.shared.peers.insert(conn, address),
+            Some(false) | None => self.remove_connection(conn),
         }
         entered == Some(true)
     }
@@ -300,7 +302,7 @@ impl TenantDispatcher {
             return;
         }
         drop(registered);
-        for conn in self.clients(tenant, sink) {
+        for conn in self.clients(tenant) {
             sink.notice(conn, Notice::Kicked);
         }
         self.drop_removed_tenant(tenant);
@@ -323,6 +325,12 @@ impl TenantDispatcher {
 
     /// Cleans up after a closed connection.
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        self.leave_tenant(now, conn, sink);
+        self.tenants.first.shared.peers.remove(conn);
+    }
+
+    /// Removes the state of a connection from its tenant.
+    fn leave_tenant(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
         self.with_connection(conn, |handle| handle.on_disconnect(now, conn, sink));
         self.remove_connection(conn);
     }
@@ -350,8 +358,8 @@ impl TenantDispatcher {
 
     /// Registers a new connection on a listener port. If `login` is set, it must authenticate
     /// before it is served. Returns `false` if the port's tenant does not exist.
-    pub fn on_connect(&mut self, conn: ConnId, sink: u16, login: bool) -> bool {
-        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == sink) {
+    pub fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
+        let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == port) {
             None => Some(0),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
@@ -360,7 +368,11 @@ impl TenantDispatcher {
                 handle.require_authentication(conn);
             }
         };
-        tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some()
+        let is_added = tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some();
+        if is_added {
+            self.tenants.first.shared.peers.insert(conn, Some(address));
+        }
+        is_added
     }
 
     /// Marks a connection as exceeding its listener's connection limit, so that its authentication

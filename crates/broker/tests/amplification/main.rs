@@ -150,6 +150,7 @@ fn run(test: &str, case: Case, size: Size) -> Usage {
         ..TestConfig::default()
     };
     let mut broker = TestBroker::with(Arc::new(harness::memory()), config);
+    broker.sink.is_direct = true;
     requests::declare_resources(&mut broker);
     let measure = |broker: &mut TestBroker| {
         // The periodic measurement runs on every tenth tick.

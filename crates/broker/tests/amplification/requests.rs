@@ -165,7 +165,7 @@ impl Step<'_> {
         }
         command.extend(body);
         send(Request::Coordinator(CoordinatorCommand {
-            coordinator: kafka::GROUP_MODULE,
+            coordinator: kafka::GROUP_MODULE.into(),
             key: self.name(1024),
             operation: Operation::Use,
             command: wire(command),
@@ -185,7 +185,7 @@ fn send(request: Request) -> Sent {
 pub fn client_ids(step: &mut Step<'_>) -> Sent {
     // The driver limits the number of connections.
     step.limit = step.pick(2_000, 20);
-    let request = Authenticate { credentials: Credentials::None, client: step.name(STRING) };
+    let request = Authenticate::new(Credentials::None, step.name(STRING));
     (conn(step.number), Request::Authenticate(request))
 }
 
@@ -401,7 +401,7 @@ pub fn connected_wills(step: &mut Step<'_>) -> Sent {
 
 pub fn handovers(step: &mut Step<'_>) -> Sent {
     let bytes = step.pick(64, 256 * 1024);
-    let handover = Some(Handover(Box::new(vec![0_u8; bytes]), bytes));
+    let handover = Some(Handover::new(vec![0_u8; bytes].into(), Vec::new()));
     detach(step, None, DetachSession { handover, ..DetachSession::default() })
 }
 

@@ -87,7 +87,7 @@ pub fn log_in(
         password: Secret(Bytes::from_static(password.as_bytes())),
     };
     let client = Bytes::from_static(b"pump-7");
-    broker.request(conn, Request::Authenticate(Authenticate { credentials, client })).unwrap()
+    broker.request(conn, Request::Authenticate(Authenticate::new(credentials, client))).unwrap()
 }
 
 /// Returns a broker with the standard resources, and a connection of ada with these grants.
@@ -538,7 +538,7 @@ fn authentication_result_is_dropped_after_disconnect() {
     let conn = conn(1);
     let credentials =
         Credentials::Password { user: bytes("ada"), password: Secret(bytes("secret")) };
-    let asked = Authenticate { credentials, client: Bytes::new() };
+    let asked = Authenticate::new(credentials, Bytes::new());
     let request_id = broker.start(conn, Request::Authenticate(asked));
     broker.disconnect(conn);
     assert!(!broker.sink.replies.contains_key(&request_id));

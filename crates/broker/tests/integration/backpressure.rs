@@ -79,8 +79,7 @@ fn full_disk_rejects_only_stored_publishes_and_recovers() {
 #[test]
 fn clients_are_notified_when_publishing_blocks_and_resumes() {
     let (engine, mut broker) = setup();
-    // The test sink treats only connections that have received a notice as connected.
-    broker.sink.notices.push((conn(1), Notice::PublishingBlocked(false)));
+    assert!(broker.on_connect(conn(1), 1883, false));
     for full in [true, false] {
         engine.set_full(full);
         broker.publish(conn(2), "a", "x", AtLeastOnce);

@@ -88,3 +88,15 @@ fn address_ban_rejects_the_whole_network() {
     ban(&broker, "address:10.1.0.0/16", None);
     assert!(!is_allowed("10.1.2.3") && !is_allowed("::ffff:10.1.2.3") && is_allowed("10.2.0.1"));
 }
+
+#[test]
+fn address_ban_kicks_only_open_connections_of_the_network() {
+    let mut broker = setup();
+    for number in 1..=4 {
+        assert!(broker.on_connect(conn(number), 1883, false));
+    }
+    broker.disconnect(conn(3));
+    ban(&broker, "address:10.0.0.0/30", None);
+    broker.run_until_idle();
+    assert_eq!(broker.sink.notices, [(conn(2), Notice::Kicked), (conn(1), Notice::Kicked)]);
+}

@@ -78,8 +78,12 @@ fn append(broker: &mut TestBroker, partition: u32) -> Reply {
 
 fn commit_offset(broker: &mut TestBroker, position: u8) {
     let (key, command) = (Bytes::from_static(b"t"), Bytes::copy_from_slice(&[position]));
-    let request =
-        CoordinatorCommand { coordinator: "readers", key, operation: Operation::Use, command };
+    let request = CoordinatorCommand {
+        coordinator: "readers".into(),
+        key,
+        operation: Operation::Use,
+        command,
+    };
     assert!(matches!(
         broker.request(conn(9), Request::Coordinator(request)),
         Some(Reply::Coordinator(_))

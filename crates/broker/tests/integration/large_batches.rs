@@ -93,6 +93,7 @@ fn resuming_sessions_share_one_accounted_copy_of_large_message() {
     let config = TestConfig::default();
     let budget = config.budget.clone();
     let mut broker = with_offline_sessions(config, &["a", "b"]);
+    broker.sink.is_direct = true;
     broker.publish(conn(2), "t", &"x".repeat(SIZE), AtLeastOnce);
 
     let [first, second] = [(3, "a"), (4, "b")].map(|(number, session)| {

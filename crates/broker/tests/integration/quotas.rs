@@ -183,10 +183,9 @@ fn tenant_storage_quota_blocks_only_that_tenant() {
     broker.inner.change_policy(acme(Some(1_000)), "root", 1).unwrap();
     let [ada, eve] = [conn(1), conn(2)];
     for (conn, name) in [(ada, "ada"), (eve, "eve")] {
+        assert!(broker.on_connect(conn, 1883, false));
         assert!(matches!(log_in(&mut broker, conn, name, "secret"), Reply::Authenticated(_)));
     }
-    // The test sink treats only connections that have received a notice as connected.
-    broker.sink.notices.push((eve, Notice::PublishingBlocked(false)));
     let is_blocked = |broker: &TestBroker, conn| {
         broker.sink.notices.contains(&(conn, Notice::PublishingBlocked(true)))
     };

@@ -168,7 +168,7 @@ fn revocation_drops_messages_buffered_for_receive_window() {
         Notice::PermissionsReduced(scope) if *to == ada => {
             let message = message("s/secret", "", DeliveryGuarantee::AtMostOnce);
             let Address::Subject(_, secret) = message.to else { return false };
-            !(scope.0)(&secret) && (scope.0)(first[0].message.subject().unwrap())
+            !scope.contains(&secret) && scope.contains(first[0].message.subject().unwrap())
         }
         _ => false,
     };

@@ -265,21 +265,21 @@ fn session_takeover_notifies_old_connection_and_passes_handover() {
     assert_eq!(broker.sink.notices.pop(), Some((conn(1), Notice::SessionTakenOver)));
     broker.run_until_idle();
     assert!(!broker.sink.replies.contains_key(&request_id), "the old connection must detach first");
-    let handover = Some(Handover(Box::new(42_u8), 1));
+    let handover = Some(Handover::new("state".into(), Vec::new()));
     let release = DetachSession { handover, ..DetachSession::default() };
     broker.request(conn(1), Request::DetachSession(release));
     let Some(Reply::SessionAttached(attached)) = broker.sink.replies.remove(&request_id) else {
         panic!()
     };
-    let left = attached.handover.unwrap().0.downcast::<u8>().unwrap();
-    assert_eq!((attached.present, *left), (true, 42));
+    let left = attached.handover.unwrap().into_parts().0;
+    assert_eq!((attached.present, left), (true, "state".into()));
 }
 
 #[test]
 fn session_handover_survives_takeover_of_unanswered_attach() {
     let mut broker = TestBroker::new();
     broker.attach(conn(1), "s", true, 10);
-    let handover = Some(Handover(Box::new(42_u8), 1));
+    let handover = Some(Handover::new("state".into(), Vec::new()));
     broker.request(
         conn(1),
         Request::DetachSession(DetachSession { handover, ..DetachSession::default() }),
@@ -298,7 +298,7 @@ fn session_handover_survives_takeover_of_unanswered_attach() {
     let Some(Reply::SessionAttached(attached)) = broker.sink.replies.remove(&request_id) else {
         panic!()
     };
-    assert_eq!(*attached.handover.unwrap().0.downcast::<u8>().unwrap(), 42);
+    assert_eq!(attached.handover.unwrap().into_parts().0, "state");
 }
 
 #[test]

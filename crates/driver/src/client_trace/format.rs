@@ -48,7 +48,7 @@ fn authenticate(auth: &Authenticate) -> String {
         Credentials::Password { user, .. } => format!("as {}", text(user)),
         Credentials::Token(_) => "with a token".to_owned(),
         Credentials::Nkey { key, .. } => format!("with nkey {}", text(key)),
-        Credentials::Sasl { mechanism, .. } => format!("with {mechanism}"),
+        Credentials::Sasl { mechanism, .. } => format!("with {}", text(mechanism)),
     };
     let client = text(&auth.client);
     let named = if client.is_empty() { client } else { format!(", client {client}") };
@@ -147,7 +147,7 @@ pub(crate) fn request(request: &Request) -> String {
         Request::PullCursor(_) => "pull records from a cursor".to_owned(),
         Request::CloseCursor(_) => "close a cursor".to_owned(),
         Request::Coordinator(propose) => {
-            format!("{:?} {} {}", propose.operation, propose.coordinator, text(&propose.key))
+            format!("{:?} {} {}", propose.operation, text(&propose.coordinator), text(&propose.key))
                 .to_lowercase()
         }
         Request::InitProducerId => "request a producer id".to_owned(),

@@ -410,7 +410,7 @@ fn reason_label(error: &RequestError) -> ReasonLabel {
             ReasonLabel::Limit
         }
         RequestError::ResourceExhausted => ReasonLabel::ResourceExhausted,
-        RequestError::StorageUnavailable => ReasonLabel::Unavailable,
+        RequestError::StorageUnavailable | RequestError::UnknownOutcome => ReasonLabel::Unavailable,
         RequestError::Unmatched => ReasonLabel::Unmatched,
     }
 }

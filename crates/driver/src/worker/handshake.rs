@@ -253,7 +253,7 @@ impl<R: BrokerApi> Worker<R> {
         let over_limit = info.admission.over_limit;
         let auth_required =
             info.requires_auth || over_limit || (is_remote && settings.remote_login);
-        if !self.broker.on_connect(conn, port, auth_required) {
+        if !self.broker.on_connect(conn, remote.ip(), port, auth_required) {
             shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }

@@ -267,6 +267,7 @@ impl<R: BrokerApi> Worker<R> {
                         Notice::Kicked => Err(CloseReason::Closed(Close::Rejected(
                             "kicked by the server".to_owned(),
                         ))),
+                        Notice::BrokerClosed => Err(CloseReason::Closed(Close::Draining)),
                         Notice::SessionTakenOver
                         | Notice::ConsumerCancelled(_)
                         | Notice::Draining

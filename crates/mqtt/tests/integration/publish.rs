@@ -120,6 +120,17 @@ fn rejected_publish_is_reported_per_version() {
 }
 
 #[test]
+fn unknown_outcome_closes_without_acknowledgement() {
+    for (version, expected) in [(V5, "DISCONNECT 80; close rejected"), (V311, "close rejected")] {
+        for qos in [AtLeastOnce, ExactlyOnce] {
+            let mut script = Script::open(version);
+            script.send_packet(publish("a", qos, 1));
+            assert_eq!(script.reply(Reply::Error(RequestError::UnknownOutcome)), expected);
+        }
+    }
+}
+
+#[test]
 fn publish_forwards_retain_and_expiry() {
     let mut script = Script::open(V5);
     let mut packet = plain_publish("a", AtLeastOnce, 1);

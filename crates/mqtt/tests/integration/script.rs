@@ -508,6 +508,7 @@ fn show_request(request: &Request) -> String {
         }
         Request::Authenticate(login) => match &login.credentials {
             Credentials::Sasl { mechanism, message } => {
+                let mechanism = String::from_utf8_lossy(mechanism);
                 format!("login {mechanism}:{}", String::from_utf8_lossy(&message.0))
             }
             Credentials::None => "login".to_owned(),

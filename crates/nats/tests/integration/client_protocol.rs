@@ -502,6 +502,16 @@ fn broker_errors_use_nats_server_texts() {
 }
 
 #[test]
+fn unknown_outcome_closes_without_error_or_pong() {
+    let mut broker = TestBroker::new();
+    broker.open("a");
+    broker.reject_with = Some(RequestError::UnknownOutcome);
+    broker.run("a> SUB a 1\na> PING");
+    let reason = RequestError::UnknownOutcome.to_string();
+    assert_eq!(broker.closed("a"), Some(&Close::Rejected(reason)));
+}
+
+#[test]
 fn first_operation_can_be_late_when_authentication_is_not_required() {
     let mut broker = TestBroker::new();
     broker.open("a");

@@ -60,14 +60,14 @@ impl BuiltinAuthenticator {
                 let (user, known) = attempt.policy.user_with_token(&token.0, unix_ms())?;
                 Some(Ok(self.accept(attempt, &token.0, user, known)))
             }
-            Credentials::Sasl { mechanism, message } => {
-                Some(Ok(match (Mechanism::of(mechanism), attempt.conn) {
+            Credentials::Sasl { mechanism, message } => Some(Ok(
+                match (str::from_utf8(mechanism).ok().and_then(Mechanism::of), attempt.conn) {
                     (Some(mechanism), Some(conn)) => {
                         self.scram(attempt, conn, (mechanism, &message.0))
                     }
                     _ => AuthResult::Failure(None),
-                }))
-            }
+                },
+            )),
             Credentials::Nkey { key, nonce, signature } => {
                 Some(Ok(match attempt.policy.user_with_nkey(key, nonce, signature) {
                     Some((user, known)) => self.accept(attempt, key, user, known),
@@ -479,7 +479,7 @@ mod tests {
             let message = Secret(Bytes::from_static(message));
             decide(
                 &builtin,
-                &attempt(Credentials::Sasl { mechanism: "SCRAM-SHA-256", message }, &policy),
+                &attempt(Credentials::Sasl { mechanism: "SCRAM-SHA-256".into(), message }, &policy),
             )
         };
         for user in [&b"n,,n=ada,r=abc"[..], b"n,,n=nobody,r=abc"] {

@@ -149,7 +149,10 @@ impl FakeSession {
                 send(out, b'B', &body);
                 return Err(Close::Done);
             }
-            b'C' => out.send_oneway(Request::Unsubscribe(1)),
+            b'C' => out.send_oneway(Request::Authenticate(protocol::Authenticate::new(
+                protocol::Credentials::None,
+                Bytes::new(),
+            ))),
             b'L' => send(out, b'L', &[u8::from(self.login)]),
             b'X' => panic!("the test requested a panic"),
             _ => {
@@ -289,8 +292,8 @@ impl BrokerApi for FakeBroker {
             Request::Cancel(_) => {
                 self.shared.subscribers.lock().unwrap().insert(conn);
             }
-            Request::Unsubscribe(_) => {
-                let origin = sink.peer_info(conn);
+            Request::Authenticate(authenticate) => {
+                let origin = authenticate.peer;
                 let text =
                     format!("{} {:?} {:?}", origin.encrypted, origin.certificate, origin.remote);
                 let record = Record { value: Some(text.into()), ..Record::default() };

@@ -139,18 +139,24 @@ impl Oracle {
             states.iter().any(|state: &Fold| state.results_on_failure(&answer) == results)
         };
         let full = results.contains(&Err(SubmitError::Full));
-        let poisoned = results.contains(&Err(SubmitError::Poisoned));
+        let in_doubt = results.contains(&Err(SubmitError::InDoubt));
+        let poisoned = in_doubt || results.contains(&Err(SubmitError::Poisoned));
         // A failure before anything is written is reported like a full disk.
         let excused = faults.full || faults.failed;
         if full && !excused || poisoned && !faults.failed {
             return Err(format!("got {results:?} on a healthy disk"));
         }
-        // A lost group may only report `Full` or `Poisoned`. Any other rejection would reveal state
-        // that may be lost too.
-        let lost =
-            |observed: &Outcome| *observed == FULL || *observed == Err(SubmitError::Poisoned);
+        // A lost group may only report `Full`, `Poisoned` or `InDoubt`. Any other rejection would
+        // reveal state that may be lost too.
+        let lost = |observed: &Outcome| {
+            matches!(
+                observed,
+                Err(SubmitError::Full | SubmitError::Poisoned | SubmitError::InDoubt)
+            )
+        };
         if poisoned && results.iter().all(lost) {
-            if self.in_doubt.is_empty() || before == GroupOutcome::Poisoned {
+            // A group that was rejected with `Poisoned` must not be found by recovery.
+            if in_doubt && (self.in_doubt.is_empty() || before == GroupOutcome::Poisoned) {
                 self.in_doubt.push(states.into_iter().map(|state| state.done).collect());
             }
             return Ok(GroupOutcome::Poisoned);

@@ -364,7 +364,7 @@ fn failed_sync_rejects_writes_and_keeps_reads() {
     let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options()).expect("opens");
     suite::commit(&journal, put(1)).expect("syncs");
     sim.inject(Fault::SyncFails, 0);
-    assert_eq!(suite::commit(&journal, put(2)), Err(SubmitError::Poisoned));
+    assert_eq!(suite::commit(&journal, put(2)), Err(SubmitError::InDoubt));
     assert_eq!(
         suite::commit(&journal, put(3)),
         Err(SubmitError::Poisoned),

@@ -278,13 +278,10 @@ fn pipelined_groups_both_fail_when_first_sync_fails() {
         let results = journal.commit_overlapped(groups);
         let good: Vec<_> = results.iter().flatten().map(Result::is_ok).collect();
         assert_eq!(good, if after == 0 { [false; 3] } else { [true, false, false] });
-        assert!(
-            results
-                .iter()
-                .flatten()
-                .filter_map(|one| one.as_ref().err())
-                .all(|error| { *error == SubmitError::Poisoned })
-        );
+        // Two groups are in flight, so at most one more was written when the sync failed.
+        let errors: Vec<_> = results.into_iter().flatten().filter_map(Result::err).collect();
+        assert_eq!(errors[..2], [SubmitError::InDoubt, SubmitError::InDoubt]);
+        assert!(errors[2..].iter().all(|error| *error == SubmitError::Poisoned));
         assert_eq!(journal.bounds(LOG).map(|bounds| bounds.end), Some(after));
         assert_eq!(journal.health().0, Health::Poisoned);
     }

@@ -10,7 +10,7 @@ use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::policy_store::grantee_rows;
 use crate::broker::Broker;
 use crate::broker::handlers::authenticate::login_action;
-use crate::context::tables::write_blocking;
+use crate::context::tables::{change_error, write_blocking};
 use crate::limits::memory;
 
 impl Broker {
@@ -72,8 +72,7 @@ impl Broker {
         let stored = allowed.and_then(|()| {
             let event = |action| shared.audit.add(AuditEvent::done(actor, unix_ms, action));
             ops.extend(done.into_iter().map(event));
-            write_blocking(&*shared.engine, ops)
-                .map_err(|error| ChangeError::Storage(error.to_string()))
+            write_blocking(&*shared.engine, ops).map_err(change_error)
         });
         if let Err(failed) = stored {
             return results.into_iter().map(|result| result.and(Err(failed.clone()))).collect();
@@ -141,7 +140,7 @@ impl Broker {
         let event = AuditEvent::done(&actor.into(), unix_ms, action.to_owned());
         let noted =
             self.shared.audit.record(event, |row| write_blocking(&*self.shared.engine, vec![row]));
-        noted.map_err(|error| ChangeError::Storage(error.to_string()))
+        noted.map_err(change_error)
     }
 
     /// Records the failed authentication of a client that has no broker connection, such as an HTTP

@@ -200,7 +200,7 @@ impl BrokerState {
     pub(crate) fn admit_detach(&self, cx: &RequestContext<'_>, detach: &mut DetachSession) {
         // The admission of a session covers a small handover.
         let is_too_large = |bytes: usize| bytes > 2 * ROW_BYTES && !self.can_keep(cx, bytes);
-        let discarded = detach.handover.take_if(|handover| is_too_large(handover.1));
+        let discarded = detach.handover.take_if(|handover| is_too_large(handover.memory()));
         add(&cx.shared.counters.session_states_discarded, usize::from(discarded.is_some()));
     }
 

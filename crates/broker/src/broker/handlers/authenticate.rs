@@ -104,8 +104,7 @@ impl BrokerHandle {
         self.authenticating.insert(conn);
         let (events, worker) = (cx.shared.events.clone(), cx.worker);
         let client = Bytes::copy_from_slice(&request.client);
-        let peer = cx.sink.peer_info(conn);
-        let auth_request = AuthRequest { conn, peer, request, policy };
+        let auth_request = AuthRequest { conn, request, policy };
         authenticator.authenticate(
             auth_request,
             Box::new(move |result| {
@@ -175,7 +174,7 @@ impl BrokerHandle {
         let authorizer = &cx.shared.authorizer;
         let banned: Vec<ConnId> = match target {
             BanTarget::Address(network) => {
-                cx.sink.connections_from(&|address| network.contains(address))
+                cx.shared.peers.matching(worker, |address| network.contains(address))
             }
             BanTarget::User(user) => {
                 authorizer.connections_of(|principal| *principal.identity.user == **user)
@@ -199,7 +198,7 @@ impl BrokerHandle {
 fn deny_login(cx: &mut RequestContext<'_>, conn: ConnId, client: Bytes, user: Option<&str>) {
     let anonymous = || Arc::new(Principal { identity: Arc::new(Identity::anonymous()), client });
     let actor = Some(cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous));
-    let address = cx.sink.peer_info(conn).remote.map(|remote| remote.ip());
+    let address = cx.shared.peers.address(conn);
     cx.deny_principal(&actor, address, login_action(user));
 }
 

@@ -10,8 +10,6 @@
 //! bindings                        are deleted if their creator is denied
 //! ```
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -23,7 +21,7 @@ use crate::auth::authorizer::AffectedConnections;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
-use crate::auth::permissions::{PermissionChecks, can_consume, can_receive, describe_permission};
+use crate::auth::permissions::{PermissionChecks, can_consume, describe_permission};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
@@ -92,8 +90,7 @@ impl BrokerHandle {
             }
             let permissions = self.permissions.get(&shared.authorizer, conn);
             if !permissions.allows_all(Action::Consume, ResourceKind::Subject) {
-                let scope = Scope(Arc::new(move |subject| can_receive(&permissions, subject)));
-                cx.sink.notice(conn, Notice::PermissionsReduced(scope));
+                cx.sink.notice(conn, Notice::PermissionsReduced(Scope(permissions)));
             }
         }
     }

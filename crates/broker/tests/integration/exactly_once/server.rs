@@ -52,13 +52,7 @@ impl ConnectionSink for Events {
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.0.push_back((conn, Event::Notice(notice)));
     }
-    fn peer_info(&mut self, _: ConnId) -> protocol::PeerInfo {
-        protocol::PeerInfo::default()
-    }
     fn set_rate_limit(&mut self, _: ConnId, _: &broker::Quota) {}
-    fn connections_from(&mut self, _: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<ConnId> {
-        Vec::new()
-    }
 }
 
 struct Connection {

@@ -1,4 +1,6 @@
 //! A broker on the in-memory engine, driven step by step, with a sink that records all output.
+//!
+//! Every request, reply, delivery and notice is encoded and decoded on its way (ADR 45).
 
 #[macro_use]
 mod delegate;
@@ -23,8 +25,8 @@ use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::render;
 use protocol::{
     AckLevel, AttachSession, ConnId, Coordinator, Delivery, DeliveryTag, Expiry, Message, Node,
-    Notice, Now, Peer, Protocol, Publish, Reply, Request, RequestId, SendRetained, Session,
-    SessionAttached, StreamDeclaration, Subscribe,
+    Notice, Now, Peer, Protocol, Publish, Reply, Request, RequestId, RoundTrips, SendRetained,
+    Session, SessionAttached, StreamDeclaration, Subscribe,
 };
 use security::Identity;
 use storage::Engine;
@@ -58,35 +60,38 @@ pub struct RecordingSink {
     pub attaches: Vec<(ConnId, u16)>,
     /// The connections whose requests are suspended.
     pub suspended: Vec<ConnId>,
+    /// Requests and deliveries skip the encoding, for tests of the memory that they share.
+    pub is_direct: bool,
+    round_trips: RoundTrips,
+}
+
+impl RecordingSink {
+    /// Returns a request as the broker receives it.
+    fn pass(&self, request: Request) -> Request {
+        if self.is_direct { request } else { self.round_trips.request(&request) }
+    }
 }
 
 impl ConnectionSink for RecordingSink {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+        let delivery = if self.is_direct { delivery } else { self.round_trips.delivery(delivery) };
         self.deliveries.push((conn, delivery));
     }
     fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply) {
         if let Reply::SessionAttached(_) = reply {
             self.attaches.push((conn, self.worker));
         }
-        let before = self.replies.insert(request_id.0, reply);
+        let before = self.replies.insert(request_id.0, self.round_trips.reply(&reply));
         assert!(before.is_none(), "a request got two replies");
     }
     fn notice(&mut self, conn: ConnId, notice: Notice) {
-        self.notices.push((conn, notice));
-    }
-    fn peer_info(&mut self, _: ConnId) -> protocol::PeerInfo {
-        protocol::PeerInfo::default()
+        self.notices.push((conn, self.round_trips.notice(&notice)));
     }
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
         self.suspended.retain(|other| *other != conn);
         self.suspended.extend(is_suspended.then_some(conn));
     }
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
-    fn connections_from(&mut self, matches: &dyn Fn(std::net::IpAddr) -> bool) -> Vec<ConnId> {
-        // Treat every connection that has received a notice as connected from localhost.
-        let known = self.notices.iter().map(|(conn, _)| *conn);
-        if matches(std::net::Ipv4Addr::LOCALHOST.into()) { known.collect() } else { Vec::new() }
-    }
 }
 
 /// A fake protocol. Its routing headers are the message headers, and its sessions store the tag of
@@ -162,6 +167,11 @@ impl Default for TestConfig {
 
 pub fn conn(number: u32) -> ConnId {
     ConnId { worker: u16::try_from(number % 2).unwrap(), slot: number, generation: 1 }
+}
+
+/// Returns the address that a connection comes from: 10.0.0.N for `conn(N)`.
+pub fn address(conn: ConnId) -> std::net::IpAddr {
+    std::net::Ipv4Addr::from(0x0A00_0000 + conn.slot).into()
 }
 
 pub fn node() -> Node {
@@ -261,7 +271,7 @@ impl TestBroker {
             self.now,
             conn,
             Some(RequestId(self.last_request_id)),
-            request,
+            self.sink.pass(request),
             &mut self.sink,
         );
         self.last_request_id
@@ -283,6 +293,7 @@ impl TestBroker {
     pub fn send_oneway(&mut self, conn: ConnId, request: Request) {
         self.sink.worker = conn.worker;
         let dispatcher = &mut self.dispatchers[usize::from(conn.worker)];
+        let request = self.sink.pass(request);
         dispatcher.request(self.now, conn, None, request, &mut self.sink);
         self.run_until_idle();
     }
@@ -303,7 +314,7 @@ impl TestBroker {
     /// Registers a connection on a port; 1884 belongs to tenant acme. Returns `false` if the port's
     /// tenant does not exist.
     pub fn on_connect(&mut self, conn: ConnId, port: u16, login: bool) -> bool {
-        self.dispatchers[usize::from(conn.worker)].on_connect(conn, port, login)
+        self.dispatchers[usize::from(conn.worker)].on_connect(conn, address(conn), port, login)
     }
 
     /// Authenticates a connection with an already verified identity. Returns `false` if it is
@@ -312,8 +323,8 @@ impl TestBroker {
         self.dispatchers[usize::from(conn.worker)].set_authenticated(
             self.now,
             conn,
+            Some(address(conn)),
             identity,
-            Bytes::new(),
         )
     }
 
@@ -471,6 +482,7 @@ pub struct DetachedWorker {
 impl DetachedWorker {
     pub fn start(&mut self, conn: ConnId, request_id: u64, request: Request) {
         assert_eq!(conn.worker, 0);
+        let request = self.sink.pass(request);
         self.handle.request(self.now, conn, Some(RequestId(request_id)), request, &mut self.sink);
     }
 

@@ -1,7 +1,7 @@
 //! Simulated I/O workers. Like the driver, each has a mailbox and batches its output for the others.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -12,8 +12,8 @@ use broker::{
 use bytes::BytesMut;
 use model::limits::Limits;
 use protocol::{
-    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, PeerInfo, Reply, Request, RequestId,
-    Session, StreamDeclaration,
+    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Session,
+    StreamDeclaration,
 };
 use storage_journal::random::Random;
 use storage_journal::sim::SimFs;
@@ -83,13 +83,7 @@ impl ConnectionSink for Sink {
             self.mailboxes.push(conn.worker, Mail::Output(conn, output));
         }
     }
-    fn peer_info(&mut self, _: ConnId) -> PeerInfo {
-        PeerInfo::default()
-    }
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
-    fn connections_from(&mut self, _: &dyn Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        Vec::new()
-    }
 }
 
 struct Connection {

@@ -58,7 +58,7 @@ fn command_carries_version_client_and_unchanged_body() {
     };
     client.send(request.clone(), 2).unwrap();
     let (token, command) = take_command(&mut client);
-    assert_eq!((command.coordinator, &command.key[..]), ("kafka-groups", &b"g"[..]));
+    assert_eq!((&command.coordinator[..], &command.key[..]), (&b"kafka-groups"[..], &b"g"[..]));
     let expected = b"\0\x0c\0\x02\0\x0a/127.0.0.1\0\x04test\0\x01g\0\0\0\x03\0\x01m";
     assert_eq!(&command.command[..], expected);
     let answer = HeartbeatResponse { error_code: 27, ..Default::default() };
@@ -76,6 +76,15 @@ fn rejected_command_returns_coordinator_not_available() {
     let (_, response) = TestClient::new().exchange(commit(&["t"]), 8, rejected());
     let AnyResponse::OffsetCommit(response) = response else { panic!() };
     assert_eq!(response.topics[0].partitions[0].error_code, UNAVAILABLE);
+}
+
+#[test]
+fn commit_with_unknown_outcome_returns_request_timed_out() {
+    let unknown = Reply::Error(RequestError::UnknownOutcome);
+    let (_, response) = TestClient::new().exchange(commit(&["t"]), 8, unknown);
+    let AnyResponse::OffsetCommit(response) = response else { panic!() };
+    let timed_out = ErrorCode::RequestTimedOut.number();
+    assert_eq!(response.topics[0].partitions[0].error_code, timed_out);
 }
 
 #[test]

@@ -189,6 +189,7 @@ fn idempotent_producer_gets_an_id_and_sequence_errors() {
         (RequestError::Fenced, ErrorCode::InvalidProducerEpoch),
         (RequestError::TooLarge(1 << 20), ErrorCode::MessageTooLarge),
         (RequestError::StorageUnavailable, ErrorCode::KafkaStorageError),
+        (RequestError::UnknownOutcome, ErrorCode::RequestTimedOut),
     ] {
         let (_, response) = client.exchange(produce(-1, &[batch(0, 10)]), 9, Reply::Error(cause));
         assert_eq!(error(response), code.number());

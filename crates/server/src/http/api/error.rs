@@ -129,6 +129,7 @@ impl From<RequestError> for HttpError {
             RequestError::Limit(_) | RequestError::OverQuota => Code::Limit,
             RequestError::ResourceExhausted | RequestError::StorageUnavailable => Code::Unavailable,
             RequestError::PermissionDenied => Code::PermissionDenied,
+            RequestError::UnknownOutcome => Code::UnknownOutcome,
         };
         let described = if error == RequestError::Limit("records per stream") {
             Self::new(code, "the stream is full and rejects new messages")
@@ -136,6 +137,9 @@ impl From<RequestError> for HttpError {
         } else if error == RequestError::Limit("messages per queue") {
             Self::new(code, "the queue is full and rejects new messages")
                 .hint("consume or purge its messages")
+        } else if error == RequestError::UnknownOutcome {
+            Self::new(code, error.to_string())
+                .hint("check the result when the server is healthy, before you repeat the request")
         } else if error == RequestError::Reserved {
             Self::new(code, error.to_string()).hint(
                 "queue names cannot start with $share/, $queue/ or _INBOX.; \
@@ -164,4 +168,16 @@ fn predicate(error: &RequestError) -> Option<&'static str> {
         RequestError::Reserved => "is managed by the server",
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_is_a_server_error_that_does_not_invite_a_retry() {
+        let error = HttpError::from(RequestError::UnknownOutcome);
+        assert!(format!("{error:?}").contains("may or may not have taken effect"));
+        assert_eq!(error.into_response().status(), 500);
+    }
 }

@@ -75,7 +75,10 @@ impl BrokerHandle {
         let Some(row) = will.row else { return };
         if *rejection == RequestError::ResourceExhausted {
             self.broker.lock().sessions.put_back_will(will);
-        } else if *rejection != RequestError::StorageUnavailable {
+        } else if !matches!(
+            rejection,
+            RequestError::StorageUnavailable | RequestError::UnknownOutcome
+        ) {
             tracing::warn!(?rejection, "dropping will message: publish rejected");
             self.remove_will(cx, row);
         }

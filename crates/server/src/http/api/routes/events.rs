@@ -180,7 +180,10 @@ impl EventStream {
                 Some(Some(Event::Disconnected { connection: id_of(conn) }))
             }
             driver::LocalEvent::Notice(
-                Notice::Kicked | Notice::Draining | Notice::ConsumerCancelled(_),
+                Notice::Kicked
+                | Notice::BrokerClosed
+                | Notice::Draining
+                | Notice::ConsumerCancelled(_),
             ) => None,
             driver::LocalEvent::Notice(_) | driver::LocalEvent::Trace(_) => Some(None),
         }

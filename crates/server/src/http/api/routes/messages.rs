@@ -128,6 +128,7 @@ async fn next(cx: &ApiContext, mut dropped: u64) -> Option<(Bytes, u64)> {
                 | protocol::Notice::ConsumerCancelled(_)
                 | protocol::Notice::Draining
                 | protocol::Notice::Kicked
+                | protocol::Notice::BrokerClosed
                 | protocol::Notice::SlowReceiver => return None,
             },
         }

@@ -52,6 +52,7 @@ pub(super) async fn commit_change(
             ChangeError::Invalid(_) | ChangeError::Ban(_) => Code::Invalid,
             ChangeError::Policy(_) => Code::Conflict,
             ChangeError::Storage(_) => Code::Unavailable,
+            ChangeError::UnknownOutcome => Code::UnknownOutcome,
         };
         HttpError::new(code, error.to_string())
     })

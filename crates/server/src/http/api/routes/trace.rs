@@ -96,7 +96,9 @@ async fn next(cx: &ApiContext, end: Instant, mut dropped: u64) -> Option<(Bytes,
         match event {
             LocalEvent::Dropped(more) => dropped += more,
             LocalEvent::Trace(event) => return Some((line(*event, dropped)?, 0)),
-            LocalEvent::Notice(Notice::Kicked | Notice::Draining) => return None,
+            LocalEvent::Notice(Notice::Kicked | Notice::BrokerClosed | Notice::Draining) => {
+                return None;
+            }
             LocalEvent::Notice(_)
             | LocalEvent::Delivery(_)
             | LocalEvent::Connected(_)
