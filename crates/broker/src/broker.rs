@@ -4,6 +4,7 @@
 //! the components in [`state`].
 
 pub(crate) mod admin;
+pub(crate) mod close;
 pub(crate) mod dispatch;
 pub(crate) mod handle;
 pub(crate) mod handlers;
@@ -12,7 +13,7 @@ pub(crate) mod recovery;
 pub(crate) mod state;
 
 use std::fmt;
-use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use hashbrown::HashSet;
@@ -138,6 +139,7 @@ impl Broker {
             workers: AtomicU16::new(1),
             handles: AtomicU16::new(1),
             broadcast_bytes: AtomicUsize::new(0),
+            closed: AtomicBool::new(false),
 
             default_stream,
             default_discards_new: default_row.retention.discard_new.into(),

@@ -85,6 +85,7 @@ pub(crate) enum EventKind {
     Cleanup(CleanupEvent),
     /// A load has returned this event. The permit is held until the event has been handled.
     Loaded(Box<BrokerEvent>, LoadPermit),
+    Lifecycle(LifecycleEvent),
     /// The write of a publish has completed.
     Published(Box<PendingPublish>),
     /// The subjects of a publish's condition were looked up, so it can be submitted again.
@@ -127,7 +128,7 @@ pub(crate) enum EventKind {
     CursorsPersisted(Box<PendingFlush>, Option<SubmitError>),
     /// The next timers that are due can fire.
     ResumeTimers,
-    /// The next timer has changed, or a tenant was added or removed.
+    /// The next timer has changed, or a tenant was added.
     Tick,
     /// A write whose result is not needed has completed.
     Noop,
@@ -138,6 +139,17 @@ impl EventKind {
     pub(crate) fn create_failed(create: PendingCreate, error: &SubmitError) -> Self {
         Self::CreateFailed(Box::new(create), write_error(error))
     }
+}
+
+/// The events that open and close brokers in a running process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LifecycleEvent {
+    /// The host is opening its tenants. All earlier events belong to closed brokers.
+    Opening,
+    /// The host has a dispatcher for this worker.
+    Opened,
+    /// A broker was closed. The worker ends its connections, from this slot on.
+    Closed { from_slot: u32 },
 }
 
 /// The events that keep a publisher's messages in order.

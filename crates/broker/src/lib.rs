@@ -8,7 +8,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `tenants` | One broker per tenant, and the choice of the tenant for each connection |
+//! | `tenants` | One broker per tenant, the choice of a connection's tenant, opening and closing |
 //! | `broker` | Dispatch, handlers that coordinate components, recovery and admin queries |
 //! | `request_context`, `shared` | The context of a request, and the state outside the state lock |
 //! | `event`, `pending` | Events and timers, and operations that wait for a write |
@@ -83,5 +83,6 @@ pub use shared::Protocols;
 pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{SubjectPage, SubjectReader};
 pub use tenants::dispatcher::TenantDispatcher;
+pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

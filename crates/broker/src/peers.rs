@@ -16,10 +16,17 @@ struct Peer {
     address: Option<IpAddr>,
 }
 
+/// The open connections of one worker.
+#[derive(Debug, Default)]
+struct WorkerPeers {
+    slots: Vec<Option<Peer>>,
+    count: usize,
+}
+
 /// The open connections, by worker and slot. The connection limit bounds the number of slots. No
 /// other lock is taken under these locks.
 #[derive(Debug, Default)]
-pub(crate) struct Peers(Box<[Mutex<Vec<Option<Peer>>>]>);
+pub(crate) struct Peers(Box<[Mutex<WorkerPeers>]>);
 
 impl Peers {
     /// Creates the table for the I/O workers and the in-process clients.
@@ -27,40 +34,61 @@ impl Peers {
         Self((0..=workers).map(|_| Mutex::default()).collect())
     }
 
-    fn slots(&self, worker: u16) -> Option<MutexGuard<'_, Vec<Option<Peer>>>> {
+    fn of(&self, worker: u16) -> Option<MutexGuard<'_, WorkerPeers>> {
         Some(self.0.get(usize::from(worker))?.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn insert(&self, conn: ConnId, address: Option<IpAddr>) {
-        let Some(mut slots) = self.slots(conn.worker) else { return };
+        let Some(mut peers) = self.of(conn.worker) else { return };
         let slot = conn.slot as usize;
-        if slots.len() <= slot {
-            slots.resize(slot + 1, None);
+        if peers.slots.len() <= slot {
+            peers.slots.resize(slot + 1, None);
         }
-        slots[slot] = Some(Peer { generation: conn.generation, address });
+        if peers.slots[slot].replace(Peer { generation: conn.generation, address }).is_none() {
+            peers.count += 1;
+        }
     }
 
     pub(crate) fn remove(&self, conn: ConnId) {
-        if let Some(mut slots) = self.slots(conn.worker)
-            && let Some(slot) = slots.get_mut(conn.slot as usize)
+        if let Some(mut peers) = self.of(conn.worker)
+            && let Some(slot) = peers.slots.get_mut(conn.slot as usize)
+            && slot.take_if(|peer| peer.generation == conn.generation).is_some()
         {
-            slot.take_if(|peer| peer.generation == conn.generation);
+            peers.count -= 1;
         }
+    }
+
+    /// Returns `true` if a worker has no connections.
+    pub(crate) fn is_empty(&self, worker: u16) -> bool {
+        self.of(worker).is_none_or(|peers| peers.count == 0)
     }
 
     /// Returns the address of a connection, or `None` if it has none or is closed.
     pub(crate) fn address(&self, conn: ConnId) -> Option<IpAddr> {
-        let peer = (*self.slots(conn.worker)?.get(conn.slot as usize)?)?;
+        let peer = (*self.of(conn.worker)?.slots.get(conn.slot as usize)?)?;
         peer.address.filter(|_| peer.generation == conn.generation)
+    }
+
+    /// Returns the connections of a worker in `count` slots, and the next slot unless they were the
+    /// last.
+    pub(crate) fn page(&self, worker: u16, from: u32, count: u32) -> (Vec<ConnId>, Option<u32>) {
+        let Some(peers) = self.of(worker) else { return (Vec::new(), None) };
+        let next = from.saturating_add(count);
+        let conn = |slot: u32| {
+            let peer = (*peers.slots.get(slot as usize)?)?;
+            Some(ConnId { worker, slot, generation: peer.generation })
+        };
+        let has_more = (next as usize) < peers.slots.len();
+        ((from..next).filter_map(conn).collect(), has_more.then_some(next))
     }
 
     /// Returns the connections of a worker whose address satisfies a predicate.
     pub(crate) fn matching(&self, worker: u16, matches: impl Fn(IpAddr) -> bool) -> Vec<ConnId> {
-        let Some(slots) = self.slots(worker) else { return Vec::new() };
+        let Some(peers) = self.of(worker) else { return Vec::new() };
         let conn = |(slot, peer): (u32, &Option<Peer>)| {
             let peer = peer.filter(|peer| peer.address.is_some_and(&matches))?;
             Some(ConnId { worker, slot, generation: peer.generation })
         };
-        (0..).zip(slots.iter()).filter_map(conn).collect()
+        (0..).zip(&peers.slots).filter_map(conn).collect()
     }
 }

@@ -51,6 +51,8 @@ pub(crate) struct SharedState {
     pub(crate) handles: AtomicU16,
     /// The memory of the broadcasts in progress and of the messages that wait for them, in bytes.
     pub(crate) broadcast_bytes: AtomicUsize,
+    /// The broker was closed, so it handles no more requests, events and timers.
+    pub(crate) closed: AtomicBool,
     pub(crate) default_stream: Arc<TargetStream>,
     /// The default stream rejects new records at its limits. This can change at run time.
     pub(crate) default_discards_new: AtomicBool,

@@ -6,11 +6,13 @@
 //! roles and bans of all tenants.
 
 pub(crate) mod dispatcher;
+pub(crate) mod host;
 pub(crate) mod overview;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -20,9 +22,10 @@ use storage::{Engine, Op, SubmitError, TenantEngine};
 use thiserror::Error;
 
 use crate::broker::Broker;
+use crate::broker::close::ClosedBroker;
 use crate::broker::options::BrokerOptions;
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
-use crate::event::{BrokerEvent, EventKind, EventSender};
+use crate::event::{BrokerEvent, EventKind, EventSender, LifecycleEvent};
 use crate::log_owners::next_log;
 use crate::peers::Peers;
 
@@ -135,8 +138,7 @@ impl Tenants {
             if number & DELETING == 0 {
                 tenants.open_tenant(name, number)?;
             } else {
-                let removed =
-                    RemovedTenant { name, number: number & !DELETING, broker: Weak::new() };
+                let removed = RemovedTenant { name, number: number & !DELETING, broker: None };
                 tenants.write_others().removed.push(removed);
             }
         }
@@ -196,6 +198,9 @@ impl Tenants {
     pub fn create(&self, name: &str) -> Result<(), TenantError> {
         check_name(name)?;
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
+        if self.first.shared.closed.load(Ordering::Relaxed) {
+            return Err(OpenError::Closed.into());
+        }
         {
             let others = self.read_others();
             // A tenant that is being removed keeps its name until its data is deleted.
@@ -262,33 +267,54 @@ impl Tenants {
         let mut others = self.write_others();
         others.names.remove(&name);
         if let Some(broker) = others.brokers.remove(&number) {
-            others.removed.push(RemovedTenant { name, number, broker: Arc::downgrade(&broker) });
+            others.removed.push(RemovedTenant {
+                name,
+                number,
+                broker: Some(ClosedBroker::close(broker)),
+            });
         }
         drop(others);
-        // The index after the last I/O worker belongs to the in-process clients.
-        for worker in 0..=self.workers {
-            self.events.post(worker, number, BrokerEvent(EventKind::Tick));
-        }
+        announce(&*self.events, self.workers, number, LifecycleEvent::Closed { from_slot: 0 });
         Ok(())
     }
 
-    /// Deletes the data of removed tenants whose last client has disconnected. Returns `true` if no
-    /// removed tenant is left. The next start deletes any remainder. Blocks for its writes.
+    /// Closes the brokers of all tenants. Waits for a tenant change that is in progress.
+    fn close(&self) -> Vec<ClosedBroker> {
+        let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
+        let OtherTenants { brokers, removed, .. } = std::mem::take(&mut *self.write_others());
+        let open = std::iter::once(self.first.clone()).chain(brokers.into_values());
+        let mut closed: Vec<_> = open.map(ClosedBroker::close).collect();
+        closed.extend(removed.into_iter().filter_map(|removed| removed.broker));
+        announce(&*self.events, self.workers, 0, LifecycleEvent::Closed { from_slot: 0 });
+        closed
+    }
+
+    /// Frees the removed tenants whose clients have disconnected and whose writes have completed,
+    /// and deletes their data. Returns `true` if no removed tenant is left. The next start deletes
+    /// any remainder. Blocks for its writes.
     ///
     /// # Errors
     ///
     /// Returns [`OpenError`] if a read or write fails.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an earlier tenant change panicked.
     pub fn clear_removed(&self) -> Result<bool, OpenError> {
-        loop {
-            let unused = |removed: &RemovedTenant| removed.broker.strong_count() == 0;
-            let mut others = self.write_others();
-            let Some(index) = others.removed.iter().position(unused) else {
-                return Ok(others.removed.is_empty());
-            };
-            let RemovedTenant { name, number, .. } = others.removed.swap_remove(index);
-            drop(others);
-            self.clear(&name, number)?;
-        }
+        let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
+        // Workers take the read lock, so no broker is freed under the write lock.
+        let mut removed = std::mem::take(&mut self.write_others().removed);
+        let mut result = Ok(());
+        removed.retain_mut(|tenant| {
+            if result.is_err() || !tenant.broker.as_mut().is_none_or(ClosedBroker::release) {
+                return true;
+            }
+            result = self.clear(&tenant.name, tenant.number);
+            result.is_err()
+        });
+        let is_done = removed.is_empty();
+        self.write_others().removed = removed;
+        result.map(|()| is_done)
     }
 
     /// Deletes all data of a tenant, and then its row.
@@ -335,8 +361,15 @@ pub(crate) struct OtherTenants {
 struct RemovedTenant {
     name: Arc<str>,
     number: TenantId,
-    /// Workers keep the broker alive until their last connection to it has closed.
-    broker: Weak<Broker>,
+    /// `None` if the tenant was removed before the restart.
+    broker: Option<ClosedBroker>,
+}
+
+/// Posts an event to the I/O workers and to the in-process clients, which have the next index.
+fn announce(events: &dyn TenantEventSender, workers: u16, tenant: TenantId, event: LifecycleEvent) {
+    for worker in 0..=workers {
+        events.post(worker, tenant, BrokerEvent(EventKind::Lifecycle(event)));
+    }
 }
 
 fn tenant_row(name: &[u8], number: Option<u32>) -> Op {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{BrokerEvent, ConnectionSink, Quota, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, ConnectionSink, HostedDispatcher, Quota, TenantDispatcher, TenantId};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Now, Request, RequestId, StreamRef};
@@ -101,15 +101,18 @@ pub trait BrokerApi: Send + 'static {
     fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink);
 }
 
-impl BrokerApi for TenantDispatcher {
+/// While the host has no tenants, the worker has no connections and refuses new ones.
+impl BrokerApi for HostedDispatcher {
     type Completion = TenantEvent;
 
     fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
-        Self::on_connect(self, conn, address, port, login)
+        self.get_mut().is_some_and(|tenants| tenants.on_connect(conn, address, port, login))
     }
 
     fn mark_over_limit(&mut self, conn: ConnId) {
-        Self::mark_over_limit(self, conn);
+        if let Some(tenants) = self.get_mut() {
+            tenants.mark_over_limit(conn);
+        }
     }
 
     fn request(
@@ -120,15 +123,21 @@ impl BrokerApi for TenantDispatcher {
         request: Request,
         port: &mut dyn ConnectionSink,
     ) {
-        Self::request(self, now, conn, token, request, port);
+        if let Some(tenants) = self.get_mut() {
+            tenants.request(now, conn, token, request, port);
+        }
     }
 
     fn begin_batch(&mut self) {
-        Self::begin_batch(self);
+        if let Some(tenants) = self.get_mut() {
+            tenants.begin_batch();
+        }
     }
 
     fn end_batch(&mut self, port: &mut dyn ConnectionSink) {
-        Self::end_batch(self, port);
+        if let Some(tenants) = self.get_mut() {
+            tenants.end_batch(port);
+        }
     }
 
     fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink) {
@@ -140,46 +149,52 @@ impl BrokerApi for TenantDispatcher {
     }
 
     fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn ConnectionSink) {
-        Self::set_paused(self, now, conn, paused, port);
+        if let Some(tenants) = self.get_mut() {
+            tenants.set_paused(now, conn, paused, port);
+        }
     }
 
     fn is_congested(&self) -> bool {
-        Self::is_congested(self)
+        self.get().is_some_and(TenantDispatcher::is_congested)
     }
 
     fn is_publishing_blocked(&self, conn: ConnId) -> bool {
-        Self::is_publishing_blocked(self, conn)
+        self.get().is_some_and(|tenants| tenants.is_publishing_blocked(conn))
     }
 
     fn set_overloaded(&self, overloaded: bool) {
-        Self::set_overloaded(self, overloaded);
+        if let Some(tenants) = self.get() {
+            tenants.set_overloaded(overloaded);
+        }
     }
 
     fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
-        Self::is_address_allowed(self, address, unix_ms)
+        self.get().is_some_and(|tenants| tenants.is_address_allowed(address, unix_ms))
     }
 
     fn quota(&self, conn: ConnId) -> Quota {
-        Self::quota(self, conn)
+        self.get().map(|tenants| tenants.quota(conn)).unwrap_or_default()
     }
 
     fn tenant(&self, conn: ConnId) -> TenantId {
-        self.tenant_of(conn)
+        self.get().map_or(0, |tenants| tenants.tenant_of(conn))
     }
 
     fn memory_account(&self, conn: ConnId) -> Option<&Arc<MemoryAccount>> {
-        Some(Self::memory_account(self, conn))
+        Some(self.get()?.memory_account(conn))
     }
 
     fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
-        Self::stream_name(self, conn, stream)
+        self.get()?.stream_name(conn, stream)
     }
 
     fn deadline(&self) -> Option<Instant> {
-        Self::deadline(self)
+        self.get()?.deadline()
     }
 
     fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink) {
-        Self::on_timeout(self, now, port);
+        if let Some(tenants) = self.get_mut() {
+            tenants.on_timeout(now, port);
+        }
     }
 }

@@ -54,7 +54,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use broker::TenantDispatcher;
+use broker::HostedDispatcher;
 
 pub use broker_api::BrokerApi;
 pub use client_trace::{TraceEvent, TraceFilter};
@@ -104,7 +104,7 @@ impl Driver<TenantEvent> {
     pub fn serve(
         settings: Settings,
         mailboxes: (Polls, Arc<Mailboxes<TenantEvent>>),
-        brokers: Vec<TenantDispatcher>,
+        brokers: Vec<HostedDispatcher>,
         listeners: Vec<Listener>,
     ) -> io::Result<Self> {
         Self::start(settings, mailboxes, brokers, listeners)

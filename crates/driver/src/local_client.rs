@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use broker::{BrokerHandle, ConnectionSink, Quota, TenantDispatcher, Tenants};
+use broker::{BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, Quota, TenantDispatcher};
 use protocol::{
     ConnId, Delivery, Notice, PeerInfo, Reply, Request, RequestError, RequestId, Scope,
 };
@@ -43,8 +43,16 @@ pub struct LocalClients {
 
 #[derive(Debug)]
 struct LocalState {
-    dispatcher: TenantDispatcher,
+    dispatcher: HostedDispatcher,
     sink: LocalSink,
+}
+
+impl LocalState {
+    /// Returns the dispatcher and the sink for a connected client.
+    fn of_client(&mut self) -> (&mut TenantDispatcher, &mut LocalSink) {
+        let dispatcher = self.dispatcher.get_mut();
+        (dispatcher.expect("a dispatcher stays until its last client is dropped"), &mut self.sink)
+    }
 }
 
 /// The sink through which the broker reaches the local clients.
@@ -123,7 +131,7 @@ pub struct LocalClient {
 
 impl LocalClients {
     /// Creates an empty registry.
-    pub fn new(tenants: &Arc<Tenants>, mailboxes: Arc<Mailboxes<TenantEvent>>) -> Arc<Self> {
+    pub fn new(host: &Arc<BrokerHost>, mailboxes: Arc<Mailboxes<TenantEvent>>) -> Arc<Self> {
         let worker = u16::try_from(mailboxes.local_index()).unwrap_or(u16::MAX);
         let (slots, free) = (Vec::new(), Vec::new());
         let totals = Arc::<ProtocolTotals>::default();
@@ -135,7 +143,7 @@ impl LocalClients {
             totals: totals.clone(),
             round_trip: RoundTrip::new(),
         };
-        let state = Mutex::new(LocalState { dispatcher: tenants.admin_dispatcher(worker), sink });
+        let state = Mutex::new(LocalState { dispatcher: host.dispatcher(worker), sink });
         Arc::new(Self { state, mailboxes, totals })
     }
 
@@ -217,7 +225,9 @@ impl LocalClients {
 
     /// Returns `true` unless the address is banned.
     pub fn is_address_allowed(&self, address: IpAddr) -> bool {
-        self.lock().dispatcher.is_address_allowed(address, read_clocks().unix_ms)
+        let is_allowed =
+            |of: &TenantDispatcher| of.is_address_allowed(address, read_clocks().unix_ms);
+        self.lock().dispatcher.get().is_none_or(is_allowed)
     }
 
     /// Connects a client whose identity has already been verified. Returns `None` if the broker
@@ -225,6 +235,7 @@ impl LocalClients {
     pub fn connect(self: &Arc<Self>, peer: PeerInfo, identity: Identity) -> Option<LocalClient> {
         let waker = Arc::new(Notify::new());
         let LocalState { dispatcher, sink } = &mut *self.lock();
+        let dispatcher = dispatcher.get_mut()?;
         let address = peer.remote.map(|remote| remote.ip());
         let conn = sink.insert(peer, waker.clone());
         if dispatcher.set_authenticated(read_clocks(), conn, address, identity) {
@@ -245,7 +256,8 @@ impl LocalClient {
     pub async fn request(&self, request: Request) -> Result<Reply, CallError> {
         let (sender, receiver) = oneshot::channel();
         {
-            let LocalState { dispatcher, sink } = &mut *self.clients.lock();
+            let mut state = self.clients.lock();
+            let (dispatcher, sink) = state.of_client();
             let Some(client) = sink.find(self.conn) else { return Err(CallError::Timeout) };
             let requests = [(None, request)];
             // The server's own clients, such as the publisher of its statistics, have no address.
@@ -272,26 +284,29 @@ impl LocalClient {
     ///
     /// Returns a permission error if it may not.
     pub fn authorize(&self, action: Action, area: &str) -> Result<(), RequestError> {
-        let LocalState { dispatcher, sink } = &mut *self.clients.lock();
+        let mut state = self.clients.lock();
+        let (dispatcher, sink) = state.of_client();
         dispatcher.authorize_admin(read_clocks(), self.conn, (action, area), sink)
     }
 
     /// Returns `true` if the client may perform `action` on the area. Unlike [`Self::authorize`], a
     /// denial is not audited.
     pub fn has_permission(&self, action: Action, area: &str) -> bool {
-        self.clients.lock().dispatcher.can_administer(self.conn, action, area)
+        self.clients.lock().of_client().0.can_administer(self.conn, action, area)
     }
 
     /// Deletes a session of the client's tenant. Returns `false` if the session does not exist.
     pub fn delete_session(&self, session: u64) -> bool {
-        let LocalState { dispatcher, sink } = &mut *self.clients.lock();
+        let mut state = self.clients.lock();
+        let (dispatcher, sink) = state.of_client();
         dispatcher.delete_session(read_clocks(), self.conn, session, sink)
     }
 
     /// Removes a subscription from a session of the client's tenant. Returns `false` if the
     /// subscription does not exist.
     pub fn end_subscription(&self, session: u64, number: u32) -> bool {
-        let LocalState { dispatcher, sink } = &mut *self.clients.lock();
+        let mut state = self.clients.lock();
+        let (dispatcher, sink) = state.of_client();
         dispatcher.delete_subscription(read_clocks(), self.conn, (session, number), sink)
     }
 
@@ -318,7 +333,7 @@ impl LocalClient {
 
     /// Runs a query on the broker handle of the client's tenant, with the client's connection id.
     pub fn with_handle<R>(&self, query: impl FnOnce(&mut BrokerHandle, ConnId) -> R) -> R {
-        self.clients.lock().dispatcher.with_handle(self.conn, |handle| query(handle, self.conn))
+        self.clients.lock().of_client().0.with_handle(self.conn, |handle| query(handle, self.conn))
     }
 
     /// Waits for the next event. This method is cancel safe.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use mio::Poll;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
-use protocol::{ConnId, Now, Outbox};
+use protocol::{Now, Outbox};
 
 use crate::broker_api::BrokerApi;
 use crate::clock::read_clocks;
@@ -80,10 +80,7 @@ impl<R: BrokerApi> Worker<R> {
             acceptor.register(poll.registry())?;
         }
         let tracing = shared.settings.tracer.clone().map(WorkerTracer::new);
-        // The broker knows no connection yet, so it returns the default tenant's account.
-        let account = broker.memory_account(ConnId { worker: number, slot: 0, generation: 0 });
-        let own = || Arc::new(MemoryAccount::new(shared.settings.budget.clone()));
-        let account = account.cloned().unwrap_or_else(own);
+        let account = Arc::new(MemoryAccount::new(shared.settings.budget.clone()));
         Ok(Self {
             poll,
             broker,

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker::{Authenticator, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants};
+use broker::{
+    Authenticator, BrokerHost, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants,
+};
 use driver::otel::{Endpoint, Tracer};
 use driver::{
     Admission, ConnectionLimits, Driver, InjectConnection, Listener, ListenerInfo, LocalClients,
@@ -151,17 +153,18 @@ pub fn run(
     };
     let factory = options((seed, auth.clone()), settings.clone(), loaded, validated.streams);
     let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
-    let tenants = Tenants::open(engine.clone(), mailboxes.clone(), workers, ports, factory)?;
+    let host = BrokerHost::new(mailboxes.clone(), workers);
+    let tenants = host.open(engine.clone(), ports, factory)?;
     let has_users = auth.has_users(&tenants.first().policy());
     check_authentication(&loaded.config.security, &validated.remote, has_users)?;
-    let dispatchers = (0..validated.workers).map(|worker| tenants.dispatcher(worker)).collect();
+    let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
     let (datagrams, bound): (Vec<_>, Vec<_>) = bound
         .into_iter()
         .partition(|(_, socket): &(ListenerInfo, BoundSocket)| socket.transport().is_quic());
     let listener =
         |(info, socket): (_, BoundSocket)| Ok(Listener { socket: socket.listen()?, info });
     let listeners = bound.into_iter().map(listener).collect::<Result<_, BindError>>()?;
-    let local_clients = LocalClients::new(&tenants, mailboxes.clone());
+    let local_clients = LocalClients::new(&host, mailboxes.clone());
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector(), &budget)?;

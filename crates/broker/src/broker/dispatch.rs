@@ -52,6 +52,9 @@ impl BrokerHandle {
         request: Request,
         sink: &mut dyn ConnectionSink,
     ) {
+        if self.is_closed() {
+            return sink.notice(conn, Notice::BrokerClosed);
+        }
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let cx = &mut cx;
@@ -140,6 +143,9 @@ impl BrokerHandle {
 
     /// Handles an event from the storage engine or from another worker.
     pub fn on_event(&mut self, now: Now, event: BrokerEvent, sink: &mut dyn ConnectionSink) {
+        if self.is_closed() {
+            return;
+        }
         self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
@@ -202,6 +208,8 @@ impl BrokerHandle {
                 self.publish_wills(cx);
             }
             EventKind::Limit(LimitEvent::CheckStorageHealth) => broker.lock().check_resources(cx),
+            // The dispatcher handles these.
+            EventKind::Lifecycle(_) => {}
             EventKind::Limit(LimitEvent::RetryBlocked) => self.retry_blocked(cx),
             EventKind::Limit(LimitEvent::PublishingBlocked) | EventKind::Tick | EventKind::Noop => {
             }
@@ -213,6 +221,9 @@ impl BrokerHandle {
     /// Cleans up after a closed connection: requeues its unacknowledged messages and deletes its
     /// exclusive resources.
     pub fn on_disconnect(&mut self, now: Now, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        if self.is_closed() {
+            return self.clear_auth(conn);
+        }
         self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
@@ -245,6 +256,9 @@ impl BrokerHandle {
         paused: bool,
         sink: &mut dyn ConnectionSink,
     ) {
+        if self.is_closed() {
+            return;
+        }
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let tail_readers = {
@@ -280,11 +294,18 @@ impl BrokerHandle {
 
     /// Returns when `on_timeout` must be called next. Worker 0 runs all timers.
     pub fn deadline(&self) -> Option<Instant> {
-        if self.worker == 0 { self.broker.lock().timers.deadline() } else { None }
+        if self.worker == 0 && !self.is_closed() {
+            self.broker.lock().timers.deadline()
+        } else {
+            None
+        }
     }
 
     /// Fires the timers that are due.
     pub fn on_timeout(&mut self, now: Now, sink: &mut dyn ConnectionSink) {
+        if self.is_closed() {
+            return;
+        }
         self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);

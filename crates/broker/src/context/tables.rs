@@ -61,6 +61,12 @@ pub enum OpenError {
     /// A storage write failed.
     #[error("failed to write to storage: {0}")]
     Storage(#[from] SubmitError),
+    /// The tenants were closed.
+    #[error("the broker is closed; retry when it has opened again")]
+    Closed,
+    /// The previous tenants of the host are open, or have not been released.
+    #[error("the previous broker is still in use; close it and wait until it is released")]
+    InUse,
     /// A stored row is corrupt or has an unknown version.
     #[error("failed to decode a row of table {0}: it is corrupt or was written by a newer version")]
     Row(&'static str),

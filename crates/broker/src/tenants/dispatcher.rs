@@ -16,8 +16,11 @@ use crate::broker::Broker;
 use crate::broker::dispatch::HELD_BYTES_MAX;
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ConnectionSink;
-use crate::event::{BrokerEvent, EventKind};
+use crate::event::{BrokerEvent, EventKind, LifecycleEvent};
 use crate::limits::LimitEvent;
+
+/// The number of connection slots that a worker checks per iteration after a broker was closed.
+const CLOSE_SLOTS: u32 = 256;
 
 /// One worker's entry point to all tenants. It forwards each connection's requests to the handle of
 /// its tenant.
@@ -121,7 +124,9 @@ impl TenantDispatcher {
         request: Request,
         sink: &mut dyn ConnectionSink,
     ) {
-        if let Request::SelectTenant(name) = &request {
+        if let Request::SelectTenant(name) = &request
+            && !self.handle(conn).is_closed()
+        {
             let reply = match self.select_tenant(now, conn, name, sink) {
                 Ok(()) => Reply::Done,
                 Err(error) => Reply::Error(error),
@@ -186,7 +191,16 @@ impl TenantDispatcher {
         (tenant, event): (TenantId, BrokerEvent),
         sink: &mut dyn ConnectionSink,
     ) {
-        if let Some((conn, identity)) = event.authenticated_identity() {
+        if let EventKind::Lifecycle(event) = event.0 {
+            if let LifecycleEvent::Closed { from_slot } = event {
+                self.end_closed_connections(tenant, from_slot, sink);
+            }
+            return;
+        }
+        // A connection must not leave a closed broker, because it may be the next one to be ended.
+        if let Some((conn, identity)) = event.authenticated_identity()
+            && !self.handle(conn).is_closed()
+        {
             let own = self.tenants.tenant_of(identity);
             // An external user without a tenant stays in the tenant of its port.
             let destination = if own == Some(0) && !identity.builtin { Some(tenant) } else { own };
@@ -208,11 +222,7 @@ impl TenantDispatcher {
         if tenant == 0 {
             return self.first.on_event(now, event, sink);
         }
-        let ticks = matches!(event.0, EventKind::Tick);
         self.with_tenant(tenant, |handle| handle.on_event(now, event, sink));
-        if ticks {
-            self.kick_removed_tenant(tenant, sink);
-        }
     }
 
     /// Moves a connection to the tenant of the user that it has just authenticated as.
@@ -232,25 +242,29 @@ impl TenantDispatcher {
             return self.on_event(now, (from, failure), sink);
         };
         self.leave_tenant(now, conn, sink);
-        self.assign(conn, to, |handle| {
+        let entered = self.assign(conn, to, |handle| {
             handle.mark_authenticating(conn);
             handle.on_event(now, login, sink);
         });
+        if entered.is_none() {
+            return sink.notice(conn, Notice::BrokerClosed);
+        }
         self.notify_publishing_blocked(conn, sink);
     }
 
     /// Adds a connection to a tenant and runs a closure on its handle. Returns `None` if the tenant
-    /// does not exist.
+    /// does not exist or is closed.
     fn assign<R>(
         &mut self,
         conn: ConnId,
         tenant: TenantId,
         enter: impl FnOnce(&mut BrokerHandle) -> R,
     ) -> Option<R> {
+        let enter = |handle: &mut BrokerHandle| (!handle.is_closed()).then(|| enter(handle));
         if tenant == 0 {
-            return Some(enter(&mut self.first));
+            return enter(&mut self.first);
         }
-        let entered = self.with_tenant(tenant, enter)?;
+        let entered = self.with_tenant(tenant, enter)??;
         self.others.get_mut(&tenant)?.connections += 1;
         self.tenant_by_conn.insert(conn, tenant);
         Some(entered)
@@ -295,25 +309,38 @@ impl TenantDispatcher {
         self.first.authorize_admin(now, conn, required, sink)
     }
 
-    /// Kicks the clients of a removed tenant, and drops its handle if it has none.
-    fn kick_removed_tenant(&mut self, tenant: TenantId, sink: &mut dyn ConnectionSink) {
-        let registered = self.tenants.read_others();
-        if registered.brokers.contains_key(&tenant) {
-            return;
+    /// Ends the connections of closed brokers in the next slots, and continues in a later iteration.
+    fn end_closed_connections(
+        &mut self,
+        tenant: TenantId,
+        from: u32,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        let (conns, next) = self.tenants.first.shared.peers.page(self.worker, from, CLOSE_SLOTS);
+        for conn in conns.into_iter().filter(|conn| self.handle(*conn).is_closed()) {
+            if !self.first.is_closed() {
+                // The tenant was removed, so its clients cannot connect again.
+                sink.notice(conn, Notice::Kicked);
+            }
+            sink.notice(conn, Notice::BrokerClosed);
         }
-        drop(registered);
-        for conn in self.clients(tenant) {
-            sink.notice(conn, Notice::Kicked);
+        if let Some(from_slot) = next {
+            let event = EventKind::Lifecycle(LifecycleEvent::Closed { from_slot });
+            self.tenants.events.post(self.worker, tenant, BrokerEvent(event));
         }
-        self.drop_removed_tenant(tenant);
+        self.drop_closed_tenant(tenant);
     }
 
-    /// Drops the handle of a removed tenant that has no connections on this worker.
-    fn drop_removed_tenant(&mut self, tenant: TenantId) {
-        let registered = self.tenants.read_others();
-        let unused = self.others.get(&tenant).is_some_and(|other| other.connections == 0);
-        if unused
-            && !registered.brokers.contains_key(&tenant)
+    /// Returns `true` if all tenants are closed and this worker has no connections left.
+    #[inline]
+    pub(super) fn is_finished(&self) -> bool {
+        self.first.is_closed() && self.tenants.first.shared.peers.is_empty(self.worker)
+    }
+
+    /// Drops the handle of a closed tenant that has no connections on this worker.
+    fn drop_closed_tenant(&mut self, tenant: TenantId) {
+        let is_unused = |other: &TenantHandle| other.connections == 0 && other.handle.is_closed();
+        if self.others.get(&tenant).is_some_and(is_unused)
             && let Some(TenantHandle { handle, due, .. }) = self.others.remove(&tenant)
         {
             self.waiting_bytes -= handle.order.bytes();
@@ -341,7 +368,7 @@ impl TenantDispatcher {
             if let Some(other) = self.others.get_mut(&tenant) {
                 other.connections -= 1;
             }
-            self.drop_removed_tenant(tenant);
+            self.drop_closed_tenant(tenant);
         }
     }
 

@@ -525,7 +525,7 @@ pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
-    send(Request::CheckPublishDenies(model::record::Address::Queue(step.name(SHORT_STRING))))
+    send(Request::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
 }
 
 pub fn inspect_streams(step: &mut Step<'_>) -> Sent {

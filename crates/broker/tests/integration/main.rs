@@ -32,6 +32,7 @@ mod exactly_once;
 mod exclusive;
 mod impersonation;
 mod large_batches;
+mod lifecycle;
 mod listing;
 mod order;
 mod pin_limit;

@@ -44,6 +44,7 @@ fn setup_on(engine: Arc<MemoryEngine>) -> (TestBroker, [ConnId; 3]) {
 fn log_in_all(broker: &mut TestBroker) -> [ConnId; 3] {
     let conns = [1, 2, 3].map(conn);
     for (conn, name) in conns.into_iter().zip(["ada", "ben", "eve"]) {
+        assert!(broker.on_connect(conn, 1883, false));
         let reply = log_in(broker, conn, name, "secret");
         assert!(matches!(reply, Reply::Authenticated(_)), "{name}: {reply:?}");
     }

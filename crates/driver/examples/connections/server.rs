@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broker::{BrokerEvent, BrokerOptions, DefaultStream, Protocols, TenantId, Tenants};
+use broker::{BrokerEvent, BrokerHost, BrokerOptions, DefaultStream, Protocols, TenantId};
 use driver::{ConnectionLimits, Driver, MemoryNetwork, Settings, read_clocks};
 use model::budget::MemoryBudget;
 use protocol::{Durability, Node, Protocol, Seed};
@@ -39,9 +39,9 @@ impl Server {
         let (polls, mailboxes) = driver::mailboxes(workers)?;
         let copy = settings.clone();
         let options = Box::new(move || broker_options(&copy));
-        let tenants =
-            Tenants::open(engine.clone(), mailboxes.clone(), workers, Vec::new(), options)?;
-        let dispatchers = (0..workers).map(|worker| tenants.dispatcher(worker)).collect();
+        let host = BrokerHost::new(mailboxes.clone(), workers);
+        host.open(engine.clone(), Vec::new(), options)?;
+        let dispatchers = (0..workers).map(|worker| host.dispatcher(worker)).collect();
         let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, Vec::new())?;
         let network = driver.memory_network();
         let longest_step_us = Arc::<AtomicU64>::default();

@@ -16,6 +16,8 @@ use crate::limits::memory::{FrameCharges, LARGE_BYTES, MemoryLimit};
 #[derive(Debug)]
 pub(crate) struct MemoryLedger {
     default_account: Arc<MemoryAccount>,
+    /// The account that is the default while no broker has one.
+    own_account: Arc<MemoryAccount>,
     /// The accounts of the connections that are not in the default tenant, by slot.
     accounts: HashMap<u32, Arc<MemoryAccount>>,
     /// The ranked sizes of the large connections, by slot.
@@ -30,6 +32,7 @@ impl MemoryLedger {
     pub(crate) fn new(default_account: Arc<MemoryAccount>) -> Self {
         let (accounts, large) = (HashMap::new(), HashMap::new());
         Self {
+            own_account: default_account.clone(),
             default_account,
             accounts,
             large,
@@ -41,6 +44,21 @@ impl MemoryLedger {
 }
 
 impl<C> ConnectionTable<C> {
+    /// Follows the default tenant to its current account, or to none, so that the account of a closed
+    /// broker is dropped. The connections that were charged to the previous one move along.
+    pub(crate) fn set_default_account(&mut self, account: Option<&Arc<MemoryAccount>>) {
+        let account = account.unwrap_or(&self.memory.own_account);
+        if Arc::ptr_eq(&self.memory.default_account, account) {
+            return;
+        }
+        let account = account.clone();
+        let is_default = |slot: &u32| !self.memory.accounts.contains_key(slot);
+        let slots: Vec<u32> = self.slab.slots().into_iter().filter(is_default).collect();
+        slots.iter().for_each(|slot| self.release_memory(*slot));
+        self.memory.default_account = account;
+        slots.iter().for_each(|slot| self.account(*slot));
+    }
+
     /// Moves the charge of a connection to another tenant's account, if it is not there yet. The
     /// caller must then call [`Self::account`].
     pub(crate) fn set_account(&mut self, slot: u32, account: &Arc<MemoryAccount>) {
@@ -58,7 +76,7 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn account(&mut self, slot: u32) {
         let conn = self.id(slot);
         let Some(connection) = self.slab.get(slot) else { return };
-        let MemoryLedger { default_account, accounts, large, frames, incomplete, grown } =
+        let MemoryLedger { default_account, accounts, large, frames, incomplete, grown, .. } =
             &mut self.memory;
         let account = accounts.get(&slot).unwrap_or(default_account);
         let shared = connection.write_buffer.as_mut().map_or(0, |output| {

@@ -62,6 +62,10 @@ impl<R: BrokerApi> Worker<R> {
     fn event_loop(&mut self) {
         let mut events = Events::with_capacity(EVENTS);
         loop {
+            // No connection has this slot, so the broker returns the default tenant's account.
+            let unknown =
+                protocol::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
+            self.table.set_default_account(self.broker.memory_account(unknown));
             let timeout = self.timeout();
             #[cfg(feature = "memory-transport")]
             let timeout = self.before_memory_poll(timeout);

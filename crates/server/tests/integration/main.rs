@@ -8,6 +8,8 @@ mod config;
 mod driver;
 mod fake_protocol;
 mod http;
+#[cfg(feature = "mqtt")]
+mod lifecycle;
 #[cfg(feature = "openapi")]
 mod openapi;
 mod proxy;

@@ -40,7 +40,7 @@ thread_local! {
 }
 
 #[derive(Default)]
-struct EventQueue(Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
+pub struct EventQueue(pub Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
 
 impl TenantEventSender for EventQueue {
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent) {
@@ -165,6 +165,28 @@ impl Default for TestConfig {
     }
 }
 
+impl TestConfig {
+    pub fn into_options(self, now: Now) -> broker::OptionsFactory {
+        Box::new(move || BrokerOptions {
+            node: node().into(),
+            seed: protocol::Seed([0; 32]),
+            default_stream: self.default_stream,
+            streams: self.streams.clone(),
+            protocols: Protocols(Arc::new([Box::new(HeaderProtocol) as Box<dyn Protocol>])),
+            builtins: Vec::new(),
+            coordinators: (self.coordinators)(),
+            authenticator: self.authenticator.clone(),
+            audit: self.audit,
+            quota: self.quota,
+            retained: self.retained,
+            shared_subscriptions: self.shares,
+            tenant: Arc::default(),
+            budget: self.budget.clone(),
+            now,
+        })
+    }
+}
+
 pub fn conn(number: u32) -> ConnId {
     ConnId { worker: u16::try_from(number % 2).unwrap(), slot: number, generation: 1 }
 }
@@ -207,30 +229,13 @@ impl TestBroker {
 
     fn open(engine: Arc<dyn Engine>, now: Now, config: TestConfig) -> Self {
         let events = Arc::new(EventQueue::default());
-        let options = move || BrokerOptions {
-            node: node().into(),
-            seed: protocol::Seed([0; 32]),
-            default_stream: config.default_stream,
-            streams: config.streams.clone(),
-            protocols: Protocols(Arc::new([Box::new(HeaderProtocol) as Box<dyn Protocol>])),
-            builtins: Vec::new(),
-            coordinators: (config.coordinators)(),
-            authenticator: config.authenticator.clone(),
-            audit: config.audit,
-            quota: config.quota,
-            retained: config.retained,
-            shared_subscriptions: config.shares,
-            tenant: Arc::default(),
-            budget: config.budget.clone(),
-            now,
-        };
         let is_cold = std::env::var_os(COLD_READS).is_some();
         let tenants = Tenants::open(
             if is_cold { Arc::new(ColdEngine::new(engine.clone())) } else { engine.clone() },
             events.clone(),
             2,
             vec![(1884, "acme".to_owned())],
-            Box::new(options),
+            config.into_options(now),
         )
         .unwrap();
         let inner = tenants.first().clone();
