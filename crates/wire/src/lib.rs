@@ -22,7 +22,7 @@
 
 mod decoder;
 mod encoder;
-mod types;
+mod primitives;
 
 use bytes::Bytes;
 

@@ -221,7 +221,7 @@ impl TestBroker {
         client.output.push_str(&String::from_utf8_lossy(&out.take_bytes()));
         client.paused = out.take_pause();
         client.closed = ended.err();
-        let (conn, resume) = (client.conn, was_paused && !client.paused);
+        let (conn, resume) = (client.conn, was_paused && !client.paused && client.closed.is_none());
         let mut events = Vec::new();
         for (token, request) in out.requests.drain(..) {
             self.request(conn, token, request, &mut events);

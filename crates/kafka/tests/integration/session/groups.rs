@@ -79,12 +79,11 @@ fn rejected_command_returns_coordinator_not_available() {
 }
 
 #[test]
-fn commit_with_unknown_outcome_returns_request_timed_out() {
+fn command_with_unknown_outcome_returns_request_timed_out() {
     let unknown = Reply::Error(RequestError::UnknownOutcome);
-    let (_, response) = TestClient::new().exchange(commit(&["t"]), 8, unknown);
-    let AnyResponse::OffsetCommit(response) = response else { panic!() };
-    let timed_out = ErrorCode::RequestTimedOut.number();
-    assert_eq!(response.topics[0].partitions[0].error_code, timed_out);
+    let (_, response) = TestClient::new().exchange(HeartbeatRequest::default(), 4, unknown);
+    let AnyResponse::Heartbeat(response) = response else { panic!() };
+    assert_eq!(response.error_code, ErrorCode::RequestTimedOut.number());
 }
 
 #[test]
