@@ -12,6 +12,7 @@ use protocol::{
 use super::backlog::Backlog;
 use super::clients::UnackedDelivery;
 use super::entry::{QueueEntry, load_entry};
+use super::expiry::EXPIRE_MAX;
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
@@ -330,7 +331,8 @@ impl Queues {
     }
 
     /// Takes the next deliverable message. Messages that have expired or exceeded the delivery
-    /// limit are dead-lettered on the way. Returns `None` if there is none or it is being loaded.
+    /// limit are dead-lettered on the way. Returns `None` if there is none, if it is being loaded,
+    /// or if the search continues when the queue's timer fires.
     fn next_entry(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -339,7 +341,7 @@ impl Queues {
         fresh: bool,
     ) -> Option<(QueueEntry, Arc<Message>)> {
         let mut fresh = fresh;
-        loop {
+        for _ in 0..EXPIRE_MAX {
             let queue = self.map.get_mut(&id)?;
             let options = queue.declaration.options();
             let (ttl, limit) = (options.message_ttl_ms, options.delivery_limit);
@@ -379,6 +381,8 @@ impl Queues {
             }
             return Some((entry, message));
         }
+        self.continue_expiry(cx, timers, id);
+        None
     }
 
     pub(crate) fn pull(

@@ -49,7 +49,7 @@ impl QueueLoads {
         }
     }
 
-    /// Makes a pull request wait for the load of its queue.
+    /// Makes a pull request wait for the load or the next expiry step of its queue.
     pub(super) fn delay_pull(
         &mut self,
         cx: &mut impl Context,
@@ -91,14 +91,19 @@ impl Queues {
             queue.backlog.supply(loaded);
         }
         // Only a connection's own worker delivers to it.
-        let mut workers = vec![cx.worker()];
+        self.wake_pulls(cx, id);
+        true
+    }
+
+    /// Makes the workers repeat their pull requests that wait for a queue.
+    pub(crate) fn wake_pulls(&self, cx: &impl EventContext<QueueEvent>, id: QueueId) {
+        let mut workers = Vec::new();
         for (_, reply_to, _) in self.loads.pulls.iter().filter(|(of, ..)| *of == id) {
             if !workers.contains(&reply_to.conn.worker) {
                 workers.push(reply_to.conn.worker);
                 cx.post(reply_to.conn.worker, QueueEvent::ResumePulls(id));
             }
         }
-        true
     }
 
     /// Takes this worker's pull requests that wait for a queue, so that they can be repeated.

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 use model::record::{Address, Exchange};
 use protocol::{
-    AttachSession, Binding, Declare, ExchangeDeclaration, Expiry, Publish, Pull, QueueDeclaration,
-    QueueOptions, Reply, Request, RequestError, StreamDeclaration,
+    AttachSession, Binding, Declare, Delete, ExchangeDeclaration, Expiry, Publish, Pull,
+    QueueDeclaration, QueueOptions, Reply, Request, RequestError, StreamDeclaration,
 };
 
 use crate::authorization::{is_permission_denied, log_in, put_user, setup_on, stream};
 use crate::harness::queues::{binding, create_queue, declare, exchange, with};
-use crate::harness::{TestBroker, conn, memory, message, subscription};
+use crate::harness::{TestBroker, conn, memory, message, payload, subscription};
 
 const TTL: Duration = Duration::from_millis(500);
 
@@ -64,6 +64,44 @@ fn long_queue_expires_in_steps() {
     broker.begin_advance(TTL);
     assert!(most_expired_per_step(&mut broker) <= 64 * 256);
     assert_eq!(broker.stats().queue_expired, 20_000);
+}
+
+/// Returns a broker whose queue `q` has 1,000 expired messages between two that do not expire, and
+/// the id of a pull request that follows the one for the first message.
+fn with_expired_messages_at_head() -> (TestBroker, u64) {
+    let mut broker = TestBroker::new();
+    create_queue(&mut broker, "q", QueueOptions::default());
+    for number in 0..=1_001 {
+        let body = number.to_string();
+        let mut publish =
+            Publish { to: Address::Queue("q".into()), ..message("a", &body, AtMostOnce) };
+        if (1..=1_000).contains(&number) {
+            publish.record.properties_mut().expires_at_ms = Some(broker.now.unix_ms + 100);
+        }
+        broker.request(conn(0), Request::Publish(publish));
+    }
+    broker.advance(TTL);
+    let pull = || Request::Pull(Pull { queue: "q".into(), no_ack: true });
+    broker.request(conn(1), pull());
+    let waiting = broker.start(conn(1), pull());
+    assert_eq!(broker.stats().queue_expired, 512, "each request takes one step");
+    (broker, waiting)
+}
+
+#[test]
+fn pull_waits_for_the_expiry_of_many_messages() {
+    let (mut broker, waiting) = with_expired_messages_at_head();
+    broker.advance(Duration::ZERO);
+    let Reply::Pulled(Some(pulled)) = &broker.sink.replies[&waiting] else { panic!("no message") };
+    assert_eq!(payload(&pulled.delivery), "1001");
+}
+
+#[test]
+fn pull_that_waits_for_expiry_fails_when_queue_is_deleted() {
+    let (mut broker, waiting) = with_expired_messages_at_head();
+    let delete = Delete::Queue { name: "q".into(), if_unused: false, if_empty: false };
+    broker.request(conn(0), Request::Delete(delete));
+    assert!(matches!(broker.sink.replies[&waiting], Reply::Error(RequestError::NotFound)));
 }
 
 #[test]

@@ -225,6 +225,7 @@ impl BrokerState {
         // No cached route may lead to the queue by the time its consumers learn that it is gone.
         cx.shared.router.invalidate();
         self.queues.delete(cx, &mut self.timers, id);
+        self.queues.wake_pulls(cx, id);
         (count as u64, ops)
     }
 
@@ -235,6 +236,7 @@ impl BrokerState {
 
     /// Handles a queue's timer.
     pub(crate) fn on_queue_timer(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
+        self.queues.wake_pulls(cx, id);
         let Some(unused) = self.queues.wake_delayed(cx, &mut self.timers, id) else { return };
         if unused && let Some(queue) = self.queues.get(id) {
             let name = queue.declaration.name.clone();
