@@ -211,8 +211,12 @@ impl DelayedFetches {
 pub(crate) fn fetch_memory(items: &[(ReadItem, Result<PartitionSource, RequestError>)]) -> usize {
     /// The memory of the fetch's entry in the state of a partition that has no other reader.
     const BY_LOG: usize = 384;
+    let log = |source: &Result<PartitionSource, RequestError>| {
+        source.as_ref().ok().map(PartitionSource::log)
+    };
+    let logs = items.chunk_by(|a, b| log(&a.1) == log(&b.1)).count();
     let names: usize = items.iter().map(|(item, _)| stream_ref_memory(&item.stream)).sum();
-    slot_bytes::<(u64, DelayedFetch)>() + size_of_val(items) + items.len() * BY_LOG + names
+    slot_bytes::<(u64, DelayedFetch)>() + size_of_val(items) + logs * BY_LOG + names
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ impl TailReader {
     pub(crate) fn memory(&self) -> usize {
         /// The memory of the reader's entry in the state of a partition that has no other reader.
         const BY_LOG: usize = 384;
-        let by_log = self.partitions.len() * BY_LOG;
+        let by_log = self.partitions.chunk_by(|a, b| a.0.log() == b.0.log()).count() * BY_LOG;
         slot_bytes::<(TailKey, Self)>()
             + stream_ref_memory(&self.stream)
             + self.filter.memory()
