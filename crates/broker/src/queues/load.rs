@@ -140,7 +140,7 @@ impl Queues {
                     wanted.extend(entry.stored_at());
                     bytes += entry.bytes();
                 }
-                read => entry.supply(read),
+                read @ (LoadResult::Found(..) | LoadResult::Missing) => entry.supply(read),
             }
         }
         (wanted, usize::try_from(bytes).unwrap_or(usize::MAX))

@@ -13,6 +13,7 @@ use protocol::{
 };
 
 use crate::harness::cold_engine::{COLD_READS, ColdEngine};
+use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{consume, create_queue, drain, send, settle, take};
 use crate::harness::{TestBroker, conn, memory};
 use crate::publish::{name, records};
@@ -103,6 +104,20 @@ fn fetch_that_expires_during_its_load_returns_the_loaded_records() {
     assert_eq!(engine.resume(), 1);
     broker.run_until_idle();
     assert_eq!(records(broker.sink.replies.remove(&id)).len(), BACKLOG.len());
+}
+
+#[test]
+fn long_poll_reads_its_partition_once_per_wake_up() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, "t", "t/#", Retention::default());
+    broker.publish(conn(2), "t/a", "small", AtLeastOnce);
+    engine.take_batches_read();
+    let id = broker.start(conn(3), fetch(1_000));
+    assert_eq!(engine.take_batches_read(), 1);
+    broker.publish(conn(2), "t/a", &"x".repeat(1_000), AtLeastOnce);
+    assert_eq!(records(broker.sink.replies.remove(&id)).len(), 2);
+    assert_eq!(engine.take_batches_read(), 2);
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! Queries on a thread that must not wait for the disk (ADR 46).
+//! Queries on a thread that must not wait for the disk (ADR 46), and reads of several WAL frames.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
 use model::subject::Subject;
 use storage::{
     Append, Body, Engine, LogId, NonBlocking, Op, ReadError, ReadLimits, StoredRecord, WriteBatch,
-    WriteMode, allow_blocking, suite,
+    WriteMode, allow_blocking, batch, suite,
 };
 use storage_journal::sim::SimFs;
 use storage_journal::vfs::{RealFs, Vfs};
@@ -88,4 +88,37 @@ fn damage_in_the_page_cache_is_quarantined_only_by_a_blocking_read() {
     assert!(allow_blocking(|| first_base(&journal, 0)).is_ok_and(|base| base > 0));
     assert_eq!(journal.damage().len(), 1);
     std::fs::remove_dir_all(dir).expect("a directory");
+}
+
+#[test]
+fn adjacent_wal_frames_take_one_read_and_damage_loses_only_one_of_them() {
+    let sim = SimFs::new(1);
+    let options = Options { segment_bytes: 1 << 20, tail_cache_bytes: 0, ..Options::default() };
+    let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a disk");
+    let commit = |op| suite::commit(&journal, WriteBatch { ops: vec![op], mode: WriteMode::Async });
+    commit(Op::CreateLog { log: LOG, mode: WriteMode::Async, first: 0 }).expect("space");
+    for letter in b'a'..=b'e' {
+        let mut tail = BytesMut::new();
+        batch::put_varint(&mut tail, -1);
+        batch::put_varint(&mut tail, 10_000);
+        tail.extend_from_slice(&[letter; 10_000]);
+        batch::put_varint(&mut tail, 0);
+        let record = StoredRecord { subject: subject(), timestamp_ms: 1, tail: tail.freeze() };
+        let (body, targets) = (Body::Record(record), Vec::new());
+        let append = Append { log: LOG, body, targets, dedup_id: None, rules: None };
+        commit(Op::Append(append)).expect("space");
+    }
+    let bases = || {
+        let read = journal.read(LOG, 0, ReadLimits { max_bytes: 1 << 20, ..ONE });
+        read.expect("readable").iter().map(|batch| batch.base).collect::<Vec<_>>()
+    };
+    let before = sim.counts().reads;
+    assert_eq!((bases(), sim.counts().reads - before), (vec![0, 1, 2, 3, 4], 1));
+    let mut segments = sim.list("").expect("a list").into_iter().filter(|n| n.ends_with(".seg"));
+    assert!(segments.any(|name| {
+        let bytes = sim.contents(&name).expect("a file");
+        let at = bytes.windows(100).position(|window| window == [b'c'; 100]);
+        at.is_some_and(|at| sim.flip_bit(&name, at, 0))
+    }));
+    assert_eq!((bases(), journal.damage().len()), (vec![0, 1, 3, 4], 1));
 }
