@@ -162,6 +162,25 @@ def test_update_changes_subjects_and_limits(js, token):
     assert code(js.update(token, storage="memory")) == 10052
 
 
+def test_raised_history_counts_existing_messages(js, token):
+    js.create(token, max_msgs_per_subject=1)
+    js.publish(f"{token}.a")
+    assert js.update(token, max_msgs_per_subject=2)["config"]["max_msgs_per_subject"] == 2
+    js.publish(f"{token}.a")
+    js.publish(f"{token}.a")
+    assert js.span(token) == (2, 2, 3)
+
+
+def test_server_starts_after_update_of_a_configured_stream(tmp_path):
+    server = Server(tmp_path, more='[[stream]]\nname = "s"\nfilters = ["a/#"]\n')
+    try:
+        assert JetStream(server).update("s", subjects=["b.>"])["config"]["subjects"] == ["b.>"]
+        server.kill_and_restart()
+        assert JetStream(server).publish("b.1") == {"stream": "s", "seq": 1}
+    finally:
+        server.close()
+
+
 def test_purge_and_delete_keep_the_state_exact(js, token):
     js.create(token, first_seq=11)
     for subject in "abababab":

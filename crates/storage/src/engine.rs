@@ -185,7 +185,7 @@ pub struct RetentionPolicy {
     /// its size.
     pub max_bytes: Option<u64>,
     /// Maximum number of visible records per subject, from 1 to [`PER_SUBJECT_MAX`]. Only records
-    /// appended after the limit was set are counted.
+    /// appended after the limit was set or lowered are counted.
     pub max_per_subject: Option<u32>,
     /// The behavior when `max_records` or `max_bytes` is exceeded.
     pub discard: DiscardPolicy,
@@ -195,6 +195,16 @@ pub struct RetentionPolicy {
     /// The time for which message ids ([`Append::dedup_id`]) are remembered, on the engine clock. 0
     /// disables deduplication.
     pub dedup_window_ms: u64,
+}
+
+impl RetentionPolicy {
+    /// Returns `true` if a change to `new` makes the limit per subject forget the existing records.
+    pub(crate) fn restarts_counting(&self, new: &Self) -> bool {
+        match (self.max_per_subject, new.max_per_subject) {
+            (Some(old), Some(new)) => new < old,
+            (old, new) => old != new,
+        }
+    }
 }
 
 /// The highest allowed value of [`RetentionPolicy::max_per_subject`].

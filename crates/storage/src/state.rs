@@ -423,7 +423,7 @@ impl<P: Location> State<P> {
         let log = self.log_mut(id);
         let next = log.row.next;
         let extra = log.extra_mut();
-        if extra.policy.max_per_subject != policy.max_per_subject {
+        if extra.policy.restarts_counting(policy) {
             extra.counted_from = next;
             let counted = log.subjects.clear_newest();
             self.dirty.extend(counted.into_iter().map(|subject| RowKey::Subject(id, subject)));

@@ -145,7 +145,15 @@ impl BrokerState {
         };
         let mut ops = Vec::new();
         if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
-            if !declaration.filters.is_empty() && stream.filters != declaration.filters {
+            let differs = !declaration.filters.is_empty() && stream.filters != declaration.filters;
+            // A client that updates a stream must not be able to prevent the next start.
+            if differs && stream.options != declaration.options {
+                tracing::warn!(
+                    "a client has changed the subjects of stream {:?}, so its configured filters \
+                     are ignored; update them in the configuration",
+                    String::from_utf8_lossy(&stream.name)
+                );
+            } else if differs {
                 return Err(OpenError::DifferentFilters {
                     name: String::from_utf8_lossy(&declaration.name).into_owned(),
                     stored: stream.filters.iter().map(ToString::to_string).collect(),

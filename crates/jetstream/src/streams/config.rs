@@ -313,10 +313,11 @@ impl StreamConfig {
             return Err(invalid(format_args!("stream configuration update can not {change}")));
         }
         // The storage engine would apply the new limit only to later messages.
-        let per_subject = self.max_msgs_per_subject;
-        if records > 0 && per_subject > 0 && per_subject != old.max_msgs_per_subject {
+        let is_lowered = limit::<u64>(self.max_msgs_per_subject)
+            .is_some_and(|new| limit::<u64>(old.max_msgs_per_subject).is_none_or(|old| new < old));
+        if records > 0 && is_lowered {
             return Err(ErrorCode::STREAM_INVALID_CONFIG
-                .unsupported("changing max_msgs_per_subject of a stream that has messages"));
+                .unsupported("lowering max_msgs_per_subject of a stream that has messages"));
         }
         Ok(())
     }

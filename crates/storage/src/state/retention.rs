@@ -106,7 +106,7 @@ impl<P: Location> Planner<'_, P> {
         let limits = pending
             .limits
             .get_or_insert_with(|| Box::new(RetentionState::new(RetentionPolicy::default(), 0)));
-        if limits.policy.max_per_subject != policy.max_per_subject {
+        if limits.policy.restarts_counting(&policy) {
             limits.counted_from = next;
             limits.newest.clear();
         }

@@ -15,6 +15,7 @@ pub(super) const ALL: &[Case] = &[
     condition_sees_uncommitted_plain_appends,
     condition_is_resolved_after_delete_of_last_record,
     rollup_expires_counted_records,
+    raised_subject_limit_counts_existing_records,
     duplicate_is_acknowledged_by_full_log,
 ];
 
@@ -98,6 +99,17 @@ fn rollup_expires_counted_records(engine: &dyn Engine) {
     assert_eq!(visible(engine), [1, 5]);
     commit_ok(engine, [rollup(Superseded::All)]);
     assert_eq!(visible(engine), [6]);
+}
+
+fn raised_subject_limit_counts_existing_records(engine: &dyn Engine) {
+    let policy = |max| RetentionPolicy { max_per_subject: Some(max), ..RetentionPolicy::default() };
+    open(engine, policy(1));
+    commit_ok(engine, [plain("a"), plain("b")]);
+    commit_ok(engine, [Op::SetRetention { log: LOG, policy: policy(2) }]);
+    commit_ok(engine, [plain("a")]);
+    assert_eq!(visible(engine), [0, 1, 2]);
+    commit_ok(engine, [plain("a")]);
+    assert_eq!(visible(engine), [1, 2, 3]);
 }
 
 fn duplicate_is_acknowledged_by_full_log(engine: &dyn Engine) {

@@ -214,7 +214,7 @@ impl Model {
             }
             Op::SetRetention { log: id, policy } => {
                 let log = self.log(*id)?;
-                if log.policy.max_per_subject != policy.max_per_subject {
+                if log.policy.restarts_counting(policy) {
                     log.counted.clear();
                 }
                 log.policy = policy.clone();

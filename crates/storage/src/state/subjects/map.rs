@@ -195,7 +195,9 @@ impl SubjectMap {
             entry.first = offset;
         }
         if limit > 1 {
-            let newest = entry.newest.get_or_insert_default();
+            // A limit that was raised from 1 continues with the record that it has counted.
+            let last = entry.last;
+            let newest = entry.newest.get_or_insert_with(|| Box::new(last.into_iter().collect()));
             newest.push_back(offset);
             if newest.len() > limit as usize {
                 newest.retain(|offset| !hidden.hides(*offset));
