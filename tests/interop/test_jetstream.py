@@ -444,7 +444,8 @@ def test_kafka_partitions_are_streams(robustmq, js, token):
     assert js.ok("STREAM.NAMES", {"subject": f"{token}.*"})["streams"] == names
     assert js.ok(f"STREAM.INFO.{names[1]}")["config"]["subjects"] == [f"{token}.eu"]
     assert js.get(names[1], seq=2) == (2, b"2")
-    assert "has 2 partitions" in js.call(f"STREAM.DELETE.{token}~eu")["error"]["description"]
+    for call in ("DELETE", "PURGE", "MSG.DELETE"):
+        assert "has 2 partitions" in js.call(f"STREAM.{call}.{token}~eu", {"seq": 1})["error"]["description"]
     ack = js.publish(f"{token}.eu", b"3")
     assert js.get(ack["stream"], seq=ack["seq"])[1] == b"3"
 

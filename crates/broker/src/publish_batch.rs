@@ -36,6 +36,8 @@ pub(crate) struct BatchedPublish {
     pub(crate) ticket: Option<WriteTicket>,
     /// [`PublishOptions::sequence`], if the publish blocks when its write fails.
     pub(crate) retry_sequence: Option<u64>,
+    /// See [`PendingPublish::reports_position`].
+    pub(crate) reports_position: bool,
 }
 
 impl BatchedPublish {
@@ -46,7 +48,7 @@ impl BatchedPublish {
         result: Result<Committed, SubmitError>,
     ) -> Box<PendingPublish> {
         let options = self.retry_sequence.map(|sequence| PublishOptions {
-            ack_level: AckLevel::Stored,
+            ack_level: if self.reports_position { AckLevel::Captured } else { AckLevel::Stored },
             block_when_full: true,
             sequence,
             ..PublishOptions::default()
@@ -57,6 +59,7 @@ impl BatchedPublish {
             log,
             ticket: self.ticket,
             delivered: false,
+            reports_position: self.reports_position,
             options,
             result,
             ..PendingPublish::unstored(self.message, self.route, Vec::new())

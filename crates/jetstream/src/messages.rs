@@ -17,7 +17,7 @@ use crate::call::{ApiRequest, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse, parse_filter};
 use crate::name::{StreamName, offset, sequence};
-use crate::streams::{failure, optional_filter};
+use crate::streams::{describe, described, failure, optional_filter};
 
 /// The headers that a direct get adds. They replace a publisher's headers of the same names.
 const SERVER_HEADERS: [&str; 6] = [
@@ -38,6 +38,8 @@ pub(crate) enum Step {
     Get { name: StreamName, no_headers: bool },
     /// Messages are being read for a direct get.
     Direct(DirectGet),
+    /// The stream is being described, so that the name cannot stand for a view or several partitions.
+    BeforeDelete(StreamName, u64),
     /// A message is being deleted.
     Delete(StreamName, u64),
 }
@@ -145,10 +147,8 @@ pub(crate) fn start(
         ["STREAM", "MSG", "DELETE", token] => {
             let (name, seq) =
                 (StreamName::parse(token), parse::<DeleteRequest>(request.payload)?.seq);
-            let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
-            let purge =
-                PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
-            Ok(Next::Request(Request::PurgeStream(purge), Step::Delete(name, seq)))
+            offset(seq).ok_or(ErrorCode::BAD_REQUEST)?;
+            Ok(Next::Request(describe(&name), Step::BeforeDelete(name, seq)))
         }
         ["DIRECT", "GET", token, subject @ ..] => Ok(start_direct(token, subject, request.payload)
             .unwrap_or_else(|description| {
@@ -211,6 +211,13 @@ pub(crate) fn resume(
         (Step::Direct(direct), reply) => {
             direct.fail(cx, &reply);
             Ok(Next::Done)
+        }
+        (Step::BeforeDelete(name, seq), reply) => {
+            described(&name, reply)?;
+            let selector = PurgeSelector::Offsets(offset(seq).into_iter().collect());
+            let purge =
+                PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
+            Ok(Next::Request(Request::PurgeStream(purge), Step::Delete(name, seq)))
         }
         (Step::Delete(_, seq), Reply::StreamPurged(purged)) if purged.records == 0 => {
             Err(ErrorCode::SEQUENCE_NOT_FOUND.with(format_args!("sequence {seq} not found")))

@@ -4,7 +4,7 @@
 //! CREATE   Declare -> InspectStreams
 //! UPDATE   InspectStreams -> Alter -> InspectStreams
 //! DELETE   InspectStreams -> Delete
-//! PURGE    PurgeStream
+//! PURGE    InspectStreams -> PurgeStream
 //! INFO, NAMES, LIST   InspectStreams
 //! ```
 
@@ -46,8 +46,9 @@ pub(crate) enum Step {
     Info { name: StreamName, did_create: bool, subjects_offset: Option<u64> },
     /// A page of streams is being described.
     Page { offset: u64, names_only: bool },
-    /// The stream is being described before it is deleted.
-    BeforeDelete(StreamName),
+    /// The stream is being described before a removal, which must not apply to a view or silently to
+    /// the first of several partitions.
+    BeforeRemoval(StreamName, Box<Next<Self>>),
     /// The stream is being deleted.
     Delete(StreamName),
     /// The stream is being purged of the records that match the filter.
@@ -141,6 +142,10 @@ fn respond_with_info(name: StreamName, did_create: bool) -> Next<Step> {
     Next::Request(inspect(&name, CONTENTS), Step::Info { name, did_create, subjects_offset: None })
 }
 
+fn before_removal(name: StreamName, removal: Next<Step>) -> Next<Step> {
+    Next::Request(describe(&name), Step::BeforeRemoval(name, Box::new(removal)))
+}
+
 /// Starts a call.
 pub(crate) fn start(
     cx: &mut Context<'_, '_>,
@@ -179,14 +184,16 @@ pub(crate) fn start(
         }
         ["DELETE", token] => {
             let name = whole_stream(token)?;
-            Ok(Next::Request(describe(&name), Step::BeforeDelete(name)))
+            let delete = Request::Delete(Delete::Stream(name.stream_ref()));
+            Ok(before_removal(name.clone(), Next::Request(delete, Step::Delete(name))))
         }
         ["PURGE", token] => {
             let PurgeRequest { seq, filter, keep } = parse(body)?;
             if seq > 0 && keep > 0 {
                 return Err(ErrorCode::BAD_REQUEST.into());
             }
-            Ok(purge(StreamName::parse(token), optional_filter(&filter)?, offset(seq), keep))
+            let (name, filter) = (StreamName::parse(token), optional_filter(&filter)?);
+            Ok(before_removal(name.clone(), purge(name, filter, offset(seq), keep)))
         }
         _ => Err(request.unsupported()),
     }
@@ -255,14 +262,7 @@ pub(crate) fn resume(
         (Step::Page { .. }, reply) => {
             Err(failure(&StreamName::parse("list"), &reply, ErrorCode::STREAM_GENERAL))
         }
-        // The description keeps the call from deleting a view or a stream with several partitions.
-        (Step::BeforeDelete(name), reply) => {
-            described(&name, reply)?;
-            Ok(Next::Request(
-                Request::Delete(Delete::Stream(name.stream_ref())),
-                Step::Delete(name),
-            ))
-        }
+        (Step::BeforeRemoval(name, next), reply) => described(&name, reply).map(|_| *next),
         (Step::Delete(name), Reply::Deleted(_)) => {
             stream_action(cx.connection, &name, StreamAction::Delete);
             Ok(Next::Json(json!({ "success": true })))

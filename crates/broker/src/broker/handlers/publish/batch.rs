@@ -12,7 +12,7 @@ use protocol::{AckLevel, Published, Reply};
 use storage::{Append, Appended, Body, Committed, LogId, Op};
 
 use super::persist::target_log;
-use super::reply::reject_publish;
+use super::reply::{position_reply, reject_publish};
 use super::route::RoutedPublish;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::fetch::RECORD_BYTES;
@@ -88,9 +88,14 @@ impl BrokerHandle {
             Some(stream) => stream.checks_each_record,
             None => cx.shared.default_discards_new.load(Ordering::Relaxed),
         };
+        let waits_for_commit = match ack_level {
+            AckLevel::Routed => false,
+            AckLevel::Stored => true,
+            AckLevel::Captured => route.stream.is_some(),
+        };
         let is_plain = (is_persistent || route.stream.is_some())
             && !checks_each_record
-            && (*ack_level == AckLevel::Stored || reply_to.request_id.is_none())
+            && (waits_for_commit || reply_to.request_id.is_none())
             && !message.record.retain
             && dead_letter.is_none()
             && routing_headers.is_empty()
@@ -135,7 +140,16 @@ impl BrokerHandle {
             session.or_else(|| self.session_of(Some(conn).filter(|_| !route.sessions.is_empty())));
         let retry_sequence = options.block_when_full.then_some(options.sequence);
         let subject = message.subject().cloned().unwrap_or_default();
-        let publish = BatchedPublish { reply_to, message, route, session, ticket, retry_sequence };
+        let reports_position = options.ack_level == AckLevel::Captured;
+        let publish = BatchedPublish {
+            reply_to,
+            message,
+            route,
+            session,
+            ticket,
+            retry_sequence,
+            reports_position,
+        };
         self.batch.push(log, subject, publish);
         if self.batch.is_due() {
             self.submit_batch(cx.sink);
@@ -216,7 +230,8 @@ impl BrokerHandle {
         (log, offset): (LogId, u64),
         delivered: &mut Delivered,
     ) {
-        let BatchedPublish { reply_to, message, route, session, ticket, .. } = publish;
+        let BatchedPublish { reply_to, message, route, session, ticket, reports_position, .. } =
+            publish;
         let stored = Some((log, offset));
         if let Some(last) = delivered.last
             && route.live.iter().any(|target| target.mode.follows_session)
@@ -236,7 +251,11 @@ impl BrokerHandle {
             state.commits.advance(log, offset);
         }
         let matched = count_receivers(&route, &[], 0);
-        cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
+        let position = reports_position.then(|| position_reply(&route, (log, offset), false));
+        cx.reply(
+            reply_to,
+            position.flatten().unwrap_or(Reply::Published(Published { matched, queues: 0 })),
+        );
         delivered.last = Some(offset);
         delivered.bytes += message.record.size() + RECORD_BYTES;
         delivered.tickets.extend(ticket);

@@ -65,14 +65,9 @@ impl BrokerHandle {
             let rejection = RequestError::Limit("retained messages");
             return reject_publish(cx, routed.reply_to, rejection);
         };
-        let retry_options = options.block_when_full
-            || options.will_of.is_some()
-            || options.stream_write.as_deref().is_some_and(can_retry);
-        let retry_options = retry_options.then(|| options.clone());
-        let PublishOptions {
-            ack_level, session_state, will_of, will_client, mut principal, ..
-        } = options;
-        let persistent = routed.is_persistent();
+        let retry_options = retry_options(&options);
+        let PublishOptions { ack_level, will_of, will_client, mut principal, .. } = options;
+        let (persistent, has_state) = (routed.is_persistent(), options.session_state.is_some());
         let RoutedPublish { mut reply_to, message, route, targets, chained_routes, dead_letter } =
             routed;
         let conn = reply_to.map(|to| to.conn);
@@ -81,13 +76,11 @@ impl BrokerHandle {
             || will_client.map(|of| of.hash).or_else(|| Some(self.publisher_hash(conn?)));
         let (log, mut mode) = target_log(cx, &message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
-        let rules =
-            match WriteRules::new(shared.stream.as_deref(), log, options.stream_write.as_deref()) {
-                Ok(rules) => rules,
-                Err(violation) => {
-                    return reject_publish(cx, reply_to, RequestError::Stream(violation));
-                }
-            };
+        let (stream, write) = (shared.stream.as_deref(), options.stream_write.as_deref());
+        let rules = match WriteRules::new(stream, log, write) {
+            Ok(rules) => rules,
+            Err(violation) => return reject_publish(cx, reply_to, RequestError::Stream(violation)),
+        };
         let reports_position = captured && ack_level == AckLevel::Captured;
         let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let (durable, transient) = split_targets(targets.accepted, is_stored);
@@ -100,7 +93,7 @@ impl BrokerHandle {
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
         // A dead letter or a delayed message replaces one that is already stored.
         if (conn.is_some() || will_client.is_some())
-            && let Err(rejection) = self.admit_stored(cx, &message, log, session_state.is_some())
+            && let Err(rejection) = self.admit_stored(cx, &message, log, has_state)
         {
             will_of.into_iter().for_each(|row| self.remove_will(cx, row));
             return reject_publish(cx, reply_to, rejection);
@@ -114,31 +107,19 @@ impl BrokerHandle {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
             ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
         }
-        if let Some((key, value)) = session_state {
+        if let Some((key, value)) = options.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
                 return reject_publish(cx, reply_to, RequestError::NotFound);
             };
-            let key = session_key(session, &key);
-            ops.push(Op::Put { table: table::SESSION_STATE, key, value });
+            ops.push(session_state_op(session, &key, value));
         }
         if !ops.is_empty() {
             ops.extend(dead_letter.as_deref().and_then(DeadLetterSource::settle_op));
         }
         ops.extend(will_of.map(remove_will_op));
-        // A non-persistent message is delivered without waiting for the disk, with two exceptions.
-        // If a stream captures it, its offset must not be visible before the commit. A retained
-        // message must not overtake an earlier one with the same subject.
-        let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
-        let delivering_worker = (persistent || captured).then_some(worker);
-        let (retained_order, delivering_worker) = match &retained {
-            Some((exchange, subject)) => {
-                cx.shared.retained.begin_write((exchange, subject), delivering_worker)
-            }
-            None => (0, delivering_worker),
-        };
-        let delivered = delivering_worker.is_none();
-        let worker = delivering_worker.filter(|_| log.is_none()).unwrap_or(worker);
+        let (retained_order, worker, delivered) =
+            begin_delivery(cx, log, retained.as_ref(), persistent || captured);
         if !delivered {
             prevent_overtaking(&mut ops);
         }
@@ -153,11 +134,10 @@ impl BrokerHandle {
         let waits = ack_level == AckLevel::Stored || reports_position;
         let replies_early = !waits && !is_held && !targets.must_store;
         let early = reply_to.as_mut().filter(|_| replies_early).and_then(|to| to.request_id.take());
+        let session = self.session_of(conn.filter(|_| route.may_reach_sessions()));
         let pending = Box::new(PendingPublish {
             reply_to,
-            session: self
-                .session_of(conn.filter(|_| route.may_reach_sessions()))
-                .or(will_client.map(|of| of.session)),
+            session: session.or(will_client.map(|of| of.session)),
             message,
             route,
             chained_routes,
@@ -242,6 +222,40 @@ impl BrokerHandle {
     pub(super) fn publisher_hash(&self, conn: ConnId) -> u64 {
         self.broker.lock().client_hash(conn).unwrap_or_else(|| connection_hash(conn))
     }
+}
+
+/// Returns a copy of the options if the publish can be retried after a failed write.
+fn retry_options(options: &PublishOptions) -> Option<PublishOptions> {
+    let is_conditional = options.stream_write.as_deref().is_some_and(can_retry);
+    (options.block_when_full || options.will_of.is_some() || is_conditional)
+        .then(|| options.clone())
+}
+
+fn session_state_op(session: SessionId, key: &[u8], value: Bytes) -> Op {
+    Op::Put { table: table::SESSION_STATE, key: session_key(session, key), value }
+}
+
+/// Returns the order of a message among the retained ones, the worker that handles its commit, and
+/// `true` if it is delivered before that.
+///
+/// A non-persistent message is delivered without waiting for the disk, with two exceptions. If a
+/// stream captures it (`must_wait`), its offset must not be visible before the commit. A retained
+/// message must not overtake an earlier one with the same subject.
+fn begin_delivery(
+    cx: &RequestContext<'_>,
+    log: Option<LogId>,
+    retained: Option<&(Exchange, Subject)>,
+    must_wait: bool,
+) -> (u64, u16, bool) {
+    let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
+    let delivering = must_wait.then_some(worker);
+    let (retained_order, delivering) = match retained {
+        Some((exchange, subject)) => {
+            cx.shared.retained.begin_write((exchange, subject), delivering)
+        }
+        None => (0, delivering),
+    };
+    (retained_order, delivering.filter(|_| log.is_none()).unwrap_or(worker), delivering.is_none())
 }
 
 /// Keeps a write that only clears a retained message behind the queued writes. The engine lets a

@@ -3,6 +3,7 @@
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use protocol::{Published, Reply, RequestError, RequestId, Stored};
+use storage::LogId;
 
 use super::route::shared_route;
 use crate::context::Context;
@@ -10,7 +11,7 @@ use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::pending::PendingPublish;
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{Route, count_receivers};
 
 /// Sends the result of a publish to the publisher.
 pub(super) fn reply_to_publisher(
@@ -38,14 +39,24 @@ pub(super) fn reply_to_publisher(
 /// Returns the reply with the position of a committed record, if its publisher has asked for it.
 pub(super) fn stored_reply(pending: &PendingPublish) -> Option<Reply> {
     let appended = pending.reports_position.then(|| pending.appended())??;
-    let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_ref()?;
-    let partition = stream.logs.iter().position(|log| *log == pending.log)?;
+    let route = shared_route(&pending.route, &pending.chained_routes);
+    position_reply(route, (pending.log, appended.base), appended.duplicate)
+}
+
+/// Returns the reply with the position of a record in the stream of its route.
+pub(super) fn position_reply(
+    route: &Route,
+    (log, offset): (LogId, u64),
+    duplicate: bool,
+) -> Option<Reply> {
+    let stream = route.stream.as_ref()?;
+    let partition = stream.logs.iter().position(|of| *of == log)?;
     Some(Reply::Stored(Stored {
         stream: stream.name.clone(),
         partition: u32::try_from(partition).ok()?,
         partitions: u32::try_from(stream.logs.len()).ok()?,
-        offset: appended.base,
-        duplicate: appended.duplicate,
+        offset,
+        duplicate,
         no_ack: stream.options.no_ack,
     }))
 }
