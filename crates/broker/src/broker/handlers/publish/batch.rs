@@ -151,6 +151,7 @@ impl BrokerHandle {
             reports_position,
         };
         self.batch.push(log, subject, publish);
+        self.limit_publisher(cx, conn);
         if self.batch.is_due() {
             self.submit_batch(cx.sink);
         }
