@@ -204,7 +204,10 @@ impl Resource<'_> {
             RequestError::InvalidName => {
                 precondition(format!("invalid name of {}", self.description()))
             }
-            RequestError::Limit(_) | RequestError::OverQuota | RequestError::Stream(_) => {
+            RequestError::Limit(_)
+            | RequestError::OverQuota
+            | RequestError::Stream(_)
+            | RequestError::Consumer(_) => {
                 precondition(format!("{}: {rejection}", self.description()))
             }
             RequestError::TooLarge(limit) => too_large(None, *limit),

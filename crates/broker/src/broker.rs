@@ -227,6 +227,7 @@ impl Broker {
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
+        self.lock().consumers.abandon_writes();
         self.lock().flush(&cx);
         while self.lock().sessions.has_dirty_cursors() {
             self.lock().flush(&cx);

@@ -14,8 +14,6 @@ use hashbrown::HashMap;
 use protocol::ConnId;
 use storage::LogId;
 
-use crate::context::ids::ConsumerId;
-
 /// The number of locks that the partitions are divided among.
 const LOCKS: usize = 16;
 
@@ -49,12 +47,13 @@ pub(crate) struct PartitionState {
     /// The delayed fetches, by id.
     pub(crate) fetches: BTreeMap<u64, MissingBytes>,
     pub(crate) tail_readers: BTreeSet<TailKey>,
-    pub(crate) consumers: BTreeSet<ConsumerId>,
+    /// A shared consumer waits for a record, or the stream has interest retention.
+    pub(crate) has_consumers: bool,
 }
 
 impl PartitionState {
     fn is_empty(&self) -> bool {
-        self.fetches.is_empty() && self.tail_readers.is_empty() && self.consumers.is_empty()
+        self.fetches.is_empty() && self.tail_readers.is_empty() && !self.has_consumers
     }
 }
 
@@ -88,7 +87,7 @@ impl Partitions {
             WokenReaders {
                 fetches: due.map(|(id, _)| *id).collect(),
                 tail_readers: partition.tail_readers.iter().copied().collect(),
-                has_consumers: !partition.consumers.is_empty(),
+                has_consumers: partition.has_consumers,
             }
         })
     }
@@ -96,11 +95,6 @@ impl Partitions {
     /// Returns the tail readers that wait on a partition.
     pub(crate) fn tail_readers(&self, log: LogId) -> Vec<TailKey> {
         self.read(log, |partition| partition.tail_readers.iter().copied().collect())
-    }
-
-    /// Returns the shared consumers of a partition.
-    pub(crate) fn consumers(&self, log: LogId) -> Vec<ConsumerId> {
-        self.read(log, |partition| partition.consumers.iter().copied().collect())
     }
 
     fn read<T: Default>(&self, log: LogId, read: impl FnOnce(&PartitionState) -> T) -> T {
@@ -123,7 +117,7 @@ mod tests {
         // These logs share a lock.
         let (read, other) = (LogId(1), LogId(1 + LOCKS as u64));
         partitions.update(read, |state| state.fetches.insert(7, MissingBytes::new(1)));
-        partitions.update(read, |state| state.consumers.insert(ConsumerId(3)));
+        partitions.update(read, |state| state.has_consumers = true);
         let woken = partitions.on_commit(other, 10);
         assert!(woken.fetches.is_empty() && !woken.has_consumers);
         let woken = partitions.on_commit(read, 10);
@@ -133,8 +127,8 @@ mod tests {
     #[test]
     fn partition_is_removed_with_its_last_reader() {
         let partitions = Partitions::default();
-        partitions.update(LogId(1), |state| state.consumers.insert(ConsumerId(3)));
-        partitions.update(LogId(1), |state| state.consumers.remove(&ConsumerId(3)));
+        partitions.update(LogId(1), |state| state.has_consumers = true);
+        partitions.update(LogId(1), |state| state.has_consumers = false);
         assert!(partitions.lock(LogId(1)).is_empty());
     }
 }

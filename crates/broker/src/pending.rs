@@ -6,14 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::DeadLetterReason;
 use model::subject::Subject;
 use protocol::{AckLevel, ConnId, Message, Publish, RequestId, StreamWrite};
 use storage::{Committed, LogId, Op, SubmitError};
 
 use crate::auth::principal::Principal;
-use crate::consumers::dead_letters::DeadLetterWrite;
-use crate::context::ids::{ConsumerId, QueueId, SessionId};
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
 use crate::publish_order::WriteTicket;
@@ -28,7 +26,6 @@ pub(crate) struct PendingFlush {
     pub(crate) flush: u64,
     pub(crate) sessions: Vec<SessionId>,
     /// The ids of shared consumers.
-    pub(crate) consumers: Vec<ConsumerId>,
     /// The operations on queue references.
     pub(crate) queues: Vec<Op>,
 }
@@ -55,7 +52,7 @@ pub(crate) struct PendingPublish {
     /// See [`Publish::report_queue_drops`].
     pub(crate) report_queue_drops: bool,
     /// The original, if this message is a dead letter.
-    pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
+    pub(crate) dead_letter: Option<Box<PendingDeadLetter>>,
     pub(crate) log: LogId,
     /// The spool that holds a second copy for the durable queues, if `log` is not on disk.
     pub(crate) spool: Option<LogId>,
@@ -207,41 +204,6 @@ impl PendingAppend {
     /// Returns the position of the batch, if the write has succeeded.
     pub(crate) fn appended(&self) -> Option<&storage::Appended> {
         self.result.as_ref().ok()?.appended.first()
-    }
-}
-
-/// The origin of a dead letter: a queue message or a record of a shared consumer.
-#[derive(Debug)]
-pub(crate) enum DeadLetterSource {
-    Queue(PendingDeadLetter),
-    Consumer(DeadLetterWrite),
-}
-
-impl DeadLetterSource {
-    /// Returns the operation that settles the original in the same write as the copy.
-    pub(crate) fn settle_op(&self) -> Option<Op> {
-        match self {
-            Self::Queue(dead) => {
-                let queue_offsets = vec![dead.entry.queue_offset()?];
-                Some(Op::Settle { queue: dead.queue.log(), queue_offsets })
-            }
-            Self::Consumer(write) => Some(write.settle_op()),
-        }
-    }
-
-    /// Returns `true` if the original is kept until a destination accepts the copy.
-    pub(crate) fn is_kept(&self) -> bool {
-        match self {
-            Self::Queue(dead) => dead.is_kept,
-            Self::Consumer(_) => false,
-        }
-    }
-
-    pub(crate) fn reason(&self) -> DeadLetterReason {
-        match self {
-            Self::Queue(dead) => dead.reason,
-            Self::Consumer(write) => write.reason,
-        }
     }
 }
 

@@ -22,8 +22,8 @@ const ID_BIT: u64 = 1 << 63;
 const STREAM_CALLS_MAX: usize = 64;
 /// Maximum number of calls in flight. Consumer calls can wait for long, so further ones fail.
 const CALLS_MAX: usize = 65_536;
-/// The prefixes of the frequent requests that read messages.
-const DATA_SUBJECTS: [&[u8]; 2] = [b"$JS.API.DIRECT.GET.", b"$JS.API.CONSUMER.MSG.NEXT."];
+/// The prefix of the frequent requests that read single messages.
+const DIRECT_GET: &[u8] = b"$JS.API.DIRECT.GET.";
 /// Maximum number of headers of a request that are examined.
 const HEADERS_MAX: usize = 64;
 
@@ -116,8 +116,8 @@ impl JetStream {
             let text = format!("Permissions Violation for Publish to \"{subject}\"");
             return encode::err(connection.out.buffer(), &text);
         }
-        // Subscribers can observe the management requests, but cannot answer them.
-        if !DATA_SUBJECTS.iter().any(|prefix| message.subject.starts_with(prefix)) {
+        // Subscribers can observe the other requests, but cannot answer them.
+        if !message.subject.starts_with(DIRECT_GET) {
             let record = Record { value: Some(message.payload.clone()), ..Record::default() };
             let to = Address::Subject(connection.private.clone(), subject);
             connection.out.send_oneway(Request::PublishSystem(protocol::Publish::new(to, record)));

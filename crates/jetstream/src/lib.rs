@@ -32,6 +32,7 @@ mod streams;
 
 pub use api::JetStream;
 pub use call::{Connection, Response};
+pub use consumers::output::{consumer_advisory, output_headers, output_size, write_reply_subject};
 pub use error::{ApiError, ErrorCode};
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
 pub use name::{StreamName, offset, sequence};

@@ -40,6 +40,7 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
         | RequestError::Limit(_)
         | RequestError::OverQuota
         | RequestError::Stream(_)
+        | RequestError::Consumer(_)
         | RequestError::Unmatched => ErrorCode::PolicyViolation,
     }
 }
@@ -100,6 +101,7 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
         | RequestError::StorageUnavailable
         | RequestError::PermissionDenied
         | RequestError::Stream(_)
+        | RequestError::Consumer(_)
         | RequestError::Unmatched => None,
     }
 }

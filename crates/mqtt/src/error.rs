@@ -48,6 +48,7 @@ impl ErrorClass {
             | RequestError::OutOfOrder
             | RequestError::Fenced
             | RequestError::Stream(_)
+            | RequestError::Consumer(_)
             | RequestError::InvalidNumber => Self::Other,
         }
     }

@@ -172,7 +172,7 @@ fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
 }
 
 /// Writes a number in decimal.
-fn put_number(out: &mut BytesMut, mut value: u64) {
+pub fn put_number(out: &mut BytesMut, mut value: u64) {
     let mut digits = [b'0'; DIGITS_MAX];
     let mut used = 0;
     for slot in digits.iter_mut().rev() {

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use model::record::{Address, Exchange};
 use model::render;
 use nats_codec::encode;
-use protocol::{Delivery, Message, Now, Outbox, Request};
+use protocol::{ConsumerOutput, Delivery, Message, Now, Outbox, Request};
 
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
 use crate::{field_map, publish};
@@ -39,8 +39,7 @@ impl Receiver<'_> {
             if message.record.properties.is_some() && message.record.is_expired(now.unix_ms) {
                 continue;
             }
-            let block =
-                if self.headers { field_map::block(message, now.unix_ms) } else { Bytes::new() };
+            let block = if self.headers { header_block(message, now) } else { Bytes::new() };
             let unescaped = unescaped_subject(message);
             let name = unescaped.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
             for number in delivery.matched.as_slice() {
@@ -67,6 +66,12 @@ impl Receiver<'_> {
             None => write_subject(message, out),
         };
         let write_reply = |out: &mut BytesMut| {
+            #[cfg(feature = "jetstream")]
+            if let Some(envelope) = &message.envelope
+                && jetstream::write_reply_subject(envelope, &message.record, out)
+            {
+                return out.extend_from_slice(b" ");
+            }
             if let Some(reply) = self.reply(message) {
                 render::nats::write(reply, out);
                 out.extend_from_slice(b" ");
@@ -122,7 +127,7 @@ struct SubjectCache {
 impl SubjectCache {
     /// Returns the formatted subject of the message, or `None` if `remember` is `false`.
     fn name(&mut self, message: &Message, remember: bool) -> Option<&[u8]> {
-        if !remember {
+        if !remember || message.envelope.is_some() {
             return None;
         }
         if self.address.as_ref() != Some(&message.address) {
@@ -141,7 +146,20 @@ fn unescaped_subject(message: &Message) -> Option<Vec<u8>> {
     Some(publish::unescape_wildcards(&render::nats::to_bytes(subject)))
 }
 
+fn header_block(message: &Message, now: Now) -> Bytes {
+    let own = field_map::block(message, now.unix_ms);
+    #[cfg(feature = "jetstream")]
+    if let Some(envelope) = &message.envelope {
+        return jetstream::output_headers(envelope, own);
+    }
+    own
+}
+
 fn write_subject(message: &Message, out: &mut BytesMut) {
+    // A record of a consumer keeps its stored subject, although it is sent to an inbox.
+    if let Some(ConsumerOutput::Record(record)) = message.envelope.as_ref().map(|of| &of.output) {
+        return render::nats::write(&record.subject, out);
+    }
     match &message.address {
         Address::Subject(_, subject) => render::nats::write(subject, out),
         // Subscriptions only match subjects. Sanitize the name anyway, so that the line is always

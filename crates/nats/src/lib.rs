@@ -72,6 +72,23 @@ impl Protocol for Nats {
         Some(TLS_FIRST)
     }
 
+    #[cfg(feature = "jetstream")]
+    fn envelope_size(&self, message: &protocol::Message, unix_ms: i64) -> Option<usize> {
+        let envelope = message.envelope.as_deref()?;
+        let own = field_map::block(message, unix_ms);
+        Some(jetstream::output_size(envelope, &message.record, own))
+    }
+
+    #[cfg(feature = "jetstream")]
+    fn consumer_advisory(
+        &self,
+        event: &protocol::ConsumerAdvisory,
+        id: [u8; 16],
+        unix_ms: i64,
+    ) -> Option<protocol::Publish> {
+        jetstream::consumer_advisory(event, (id, unix_ms), &self.private)
+    }
+
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {
         Box::new(NatsSession::new(now, peer, self.private.clone()))
     }

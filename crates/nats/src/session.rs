@@ -281,6 +281,7 @@ impl NatsSession {
         #[cfg(feature = "jetstream")]
         if JetStream::handles_subject(&op.subject) {
             self.ok(out);
+            self.echo_acknowledgement(now, &op, out);
             self.with_jetstream(now, out, |api, connection| api.on_request(connection, &op));
             return Ok(());
         }

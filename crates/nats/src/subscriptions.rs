@@ -23,6 +23,9 @@ pub(crate) struct Subscriptions {
     next: u32,
     /// The total length of the sids.
     sid_bytes: usize,
+    /// A subscription has named a subject below `$JS`.
+    #[cfg(feature = "jetstream")]
+    observes_jetstream: bool,
 }
 
 impl Default for Subscriptions {
@@ -33,6 +36,8 @@ impl Default for Subscriptions {
             by_filter: FilterIndex::seeded(RandomState::default().hash_one(0)),
             next: 0,
             sid_bytes: 0,
+            #[cfg(feature = "jetstream")]
+            observes_jetstream: false,
         }
     }
 }
@@ -125,6 +130,10 @@ impl Subscriptions {
         let sid = Bytes::copy_from_slice(sid);
         self.by_sid.insert(sid.clone(), base);
         let filter = if both { filter.with_scope(WildcardScope::All) } else { filter };
+        #[cfg(feature = "jetstream")]
+        if filter.tokens().next() == Some(model::filter::FilterToken::Literal(b"$JS")) {
+            self.observes_jetstream = true;
+        }
         if !grouped {
             self.by_filter.insert(&filter, base);
         }
@@ -192,6 +201,12 @@ impl Subscriptions {
         let mut numbers = Vec::new();
         self.by_filter.matches(subject, |number| numbers.push(*number));
         numbers
+    }
+
+    /// Returns `true` if a subscription has ever named a subject below `$JS`.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn observes_jetstream(&self) -> bool {
+        self.observes_jetstream
     }
 
     /// Returns the sid of the oldest subscription without a queue group that matches `reply`.

@@ -23,6 +23,8 @@ pub struct Message {
     pub reply_alias: OnceLock<Subject>,
     /// The log and offset of the message, once it is committed. See [`Reread`].
     pub position: OnceLock<DeliveryTag>,
+    /// Set if the message is the output of a shared consumer.
+    pub envelope: Option<Box<crate::ConsumerEnvelope>>,
     /// Encoded frames, shared by receivers with the same encoding.
     pub frames: FrameCache,
 }
@@ -36,6 +38,7 @@ impl Message {
             publisher,
             reply_alias: OnceLock::new(),
             position: OnceLock::new(),
+            envelope: None,
             frames: FrameCache::default(),
         }
     }

@@ -15,6 +15,7 @@
 //! This crate contains no sockets, files, threads, clocks or protocol packets.
 
 mod authentication;
+mod consumer;
 mod coordinator;
 mod delivery;
 mod detach;
@@ -33,6 +34,13 @@ mod stream;
 mod tail;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
+pub use consumer::{
+    AckOutcome, AckPolicy, Acknowledgement, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumedRecord,
+    ConsumerAdvisory, ConsumerConfig, ConsumerEnvelope, ConsumerError, ConsumerName,
+    ConsumerOperation, ConsumerOutput, ConsumerPage, ConsumerProgress, ConsumerRequest,
+    ConsumerStart, ConsumerStatus, DeliveryMode, FixedSetting, Inbox, PullConfig, PullEnd,
+    PullRequest, PullSelection, PushConfig, PutMode, WAITING_PULLS_MAX,
+};
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use detach::{detach, detach_record, detached, detached_address};
@@ -45,12 +53,12 @@ pub use reply::{
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,
 };
 pub use request::{
-    AckLevel, Alter, Append, AttachSession, BindTarget, Binding, CloseCursor, Consume,
-    CoordinatorCommand, CursorPolicy, DeadLetter, Declare, Delete, DetachSession,
-    ExchangeDeclaration, Expiry, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, OpenCursor, Operation,
-    Overflow, Position, Publish, Pull, PullCursor, PurgeSelector, PurgeStream, PutSessionState,
-    QueueDeclaration, QueueOptions, Read, ReadItem, Request, SendRetained, Settle, Settlement,
-    StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Will,
+    AckLevel, Alter, Append, AttachSession, BindTarget, Binding, Consume, CoordinatorCommand,
+    DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration, Expiry, HeaderMatch,
+    HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish, Pull, PurgeSelector,
+    PurgeStream, PutSessionState, QueueDeclaration, QueueOptions, Read, ReadItem, Request,
+    SendRetained, Settle, Settlement, StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup,
+    Will,
 };
 pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,

@@ -35,7 +35,7 @@ pub enum Reply {
     Read(Vec<ReadOutcome>),
     /// Reply to `ListOffset`. `None` means that no record matches.
     Located(Option<Located>),
-    /// Reply to `Subscribe`, `Consume` and `OpenCursor`.
+    /// Reply to `Subscribe` and `Consume`.
     Subscribed,
     /// Reply to `Tail`.
     TailBatch(TailBatch),
@@ -63,6 +63,8 @@ pub enum Reply {
     StreamPurged(StreamPurged),
     /// Reply to `Pull`. `None` means that the queue is empty.
     Pulled(Option<Box<Pulled>>),
+    /// Reply to `Consumer`.
+    Consumers(crate::ConsumerPage),
     /// Reply to `Coordinator`: the coordinator's opaque response.
     Coordinator(Bytes),
     /// Reply to `InitProducerId`.
@@ -130,6 +132,8 @@ pub enum RequestError {
     StorageUnavailable,
     /// The client lacks the required permission.
     PermissionDenied,
+    /// A shared consumer rejects the operation.
+    Consumer(crate::ConsumerError),
     /// A mandatory publish matched no subscriber or queue.
     Unmatched,
     /// The request violates a rule of the stream, or a condition of the write has failed.
@@ -181,6 +185,7 @@ impl fmt::Display for RequestError {
             }
             Self::PermissionDenied => "permission denied",
             Self::Stream(violation) => return violation.fmt(f),
+            Self::Consumer(error) => return error.fmt(f),
             Self::Unmatched => "no matching subscribers",
             Self::UnknownOutcome => {
                 "the outcome of the request is unknown: it may or may not have taken effect"

@@ -105,14 +105,8 @@ pub enum Request {
     },
     /// Takes one message from a queue without waiting. Reply: `Pulled` or `Error`.
     Pull(Pull),
-    /// Joins a shared cursor, creating it if necessary. Reply: `Subscribed` or `Error`.
-    OpenCursor(OpenCursor),
-    /// Requests more records from a shared cursor. Reply: `Done` or `Error`. Deliveries follow as
-    /// records become available.
-    PullCursor(PullCursor),
-    /// Leaves a shared cursor. The member's unsettled records become available for redelivery
-    /// immediately. Reply: `Done` or `Error`.
-    CloseCursor(CloseCursor),
+    /// Operates on a shared consumer. [`crate::ConsumerOperation`] lists the replies.
+    Consumer(Box<crate::ConsumerRequest>),
     /// Sends a command to a [`crate::Coordinator`]. Reply: `Coordinator`.
     Coordinator(CoordinatorCommand),
     /// Allocates a producer id. Reply: `ProducerId`.
@@ -404,11 +398,8 @@ pub enum Settlement {
     /// The subscription has ended. Acts as [`Self::RequeueUndelivered`] if other consumers can
     /// receive the message, and as [`Self::Ack`] for a session's own deliveries.
     Unsubscribed,
-    /// The message is dead-lettered ([`QueueOptions::dead_letter`], [`CursorPolicy::dead_letter`]).
+    /// The message is dead-lettered ([`QueueOptions::dead_letter`]).
     Reject,
-    /// The message is still being processed. Sets its acknowledgement deadline to this many
-    /// milliseconds from now. Only shared cursors have deadlines.
-    Extend(u64),
 }
 
 /// Settles deliveries of this connection.
@@ -732,65 +723,6 @@ pub struct Pull {
     pub queue: Bytes,
     /// `true` if the delivery is settled automatically when it is sent.
     pub no_ack: bool,
-}
-
-/// A request to join a shared cursor on one partition. Each record is delivered to one member at a
-/// time.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
-pub struct OpenCursor {
-    /// The member's consumer number, chosen by the session.
-    pub number: u32,
-    /// The cursor's name.
-    pub name: Bytes,
-    /// The stream or view. This and the following fields apply only when the cursor is created.
-    pub stream: StreamRef,
-    /// The partition.
-    pub partition: u32,
-    /// The start position.
-    pub start: Position,
-    /// The delivery settings.
-    pub policy: CursorPolicy,
-}
-
-/// The delivery settings of a shared cursor.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
-pub struct CursorPolicy {
-    /// A record that is not settled within this time on the engine clock is redelivered. With
-    /// `None` it stays with its member.
-    pub ack_wait_ms: Option<u64>,
-    /// A record that would be redelivered after this many deliveries is dead-lettered.
-    pub max_deliveries: Option<u32>,
-    /// Maximum number of delivered but unsettled records, from 1 to 4,095. Records that await
-    /// redelivery are included.
-    pub max_pending: u32,
-    /// Restricts the cursor to matching records. Other records count as acknowledged.
-    pub filter: Option<Filter>,
-    /// The destination of records that are rejected or exceed `max_deliveries`. Without one, they
-    /// are skipped.
-    pub dead_letter: Option<DeadLetter>,
-}
-
-/// A request for more records from a shared cursor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
-pub struct PullCursor {
-    /// The member's number.
-    pub number: u32,
-    /// The number of additional records. 0 cancels the outstanding credit, so that no deliveries
-    /// follow the reply.
-    pub records: u32,
-}
-
-/// A request to leave a shared cursor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
-pub struct CloseCursor {
-    /// The member's number.
-    pub number: u32,
-    /// `true` to delete the cursor for all its members.
-    pub delete: bool,
 }
 
 /// A command for a [`crate::Coordinator`].

@@ -101,7 +101,7 @@ pub enum Notice {
     /// Another connection attached to this session. The session must detach and then close.
     SessionTakenOver,
     /// The broker has ended a consumer or subscription, because its source was deleted or its
-    /// permission was revoked. Contains the number from `Consume`, `OpenCursor` or `Subscribe`.
+    /// permission was revoked. Contains the number from `Consume` or `Subscribe`.
     ConsumerCancelled(u32),
     /// The server accepts no more connections, and [`Notice::Draining`] will follow. The session
     /// continues, and can tell the client to reconnect elsewhere.
@@ -349,6 +349,23 @@ pub trait Protocol: Send + Sync {
     /// After a restart the session keeps that delivery, as with [`crate::DetachSession::keep`]. The
     /// row must therefore be removed before the message can go to another consumer.
     fn inflight_delivery(&self, _key: &[u8], _value: &[u8]) -> Option<DeliveryTag> {
+        None
+    }
+
+    /// Returns the size in bytes by which clients count a record of a shared consumer against
+    /// [`crate::PullRequest::bytes`], or `None` if the protocol has no such requests.
+    fn envelope_size(&self, _message: &Message, _unix_ms: i64) -> Option<usize> {
+        None
+    }
+
+    /// Returns the message that announces an event of a shared consumer, if the protocol has one.
+    /// `id` is random.
+    fn consumer_advisory(
+        &self,
+        _event: &crate::ConsumerAdvisory,
+        _id: [u8; 16],
+        _unix_ms: i64,
+    ) -> Option<crate::Publish> {
         None
     }
 

@@ -12,7 +12,6 @@ use super::handle::BrokerHandle;
 use super::handlers::admission::Lifetime;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
-use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::Context;
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::message::detached_address;
@@ -94,6 +93,7 @@ impl BrokerHandle {
             Request::SelectTenant(_) => return cx.reject(reply_to, RequestError::NotFound),
             Request::Append(append) => return self.append(cx, reply_to, append),
             Request::Read(read) => return self.read(cx, reply_to, read),
+            Request::Consumer(request) => return self.consumer_request(cx, reply_to, *request),
             Request::Tail(tail) => return self.tail(cx, reply_to, tail),
             Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
             Request::CheckPublishDenies(_) => return cx.reply(reply_to, Reply::Done),
@@ -124,9 +124,6 @@ impl BrokerHandle {
             | Request::Cancel(_)
             | Request::SetPrefetch { .. }
             | Request::Pull(_)
-            | Request::OpenCursor(_)
-            | Request::PullCursor(_)
-            | Request::CloseCursor(_)
             | Request::Coordinator(_)
             | Request::InitProducerId) => {
                 let mut state = broker.lock();
@@ -332,10 +329,7 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
-                TimerEvent::Consumer(ConsumerTimer(id)) => {
-                    let state = &mut *broker.lock();
-                    state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
-                }
+                TimerEvent::Consumer(timer) => broker.lock().consumers.on_timer(cx, timer),
                 TimerEvent::Coordinator(CoordinatorTimer(index)) => {
                     let state = &mut *broker.lock();
                     state.coordinators.on_timer(cx, &mut state.timers, index);
@@ -355,23 +349,6 @@ impl BrokerHandle {
             AuthEvent::Reauthorize(affected) => self.reauthorize(cx, &affected),
             AuthEvent::Banned(target) => self.kick_banned(cx, &target),
             AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
-        }
-    }
-
-    fn on_consumer_event(&mut self, cx: &mut RequestContext<'_>, event: ConsumerEvent) {
-        match event {
-            ConsumerEvent::Dispatch(id) => {
-                let state = &mut *self.broker.lock();
-                state.consumers.redeliver_due(cx, &mut state.timers, &state.connections, id);
-            }
-            ConsumerEvent::DeadLetter(id) => self.dead_letter_record(cx, id),
-            ConsumerEvent::Loaded(id, loaded) => {
-                let state = &mut *self.broker.lock();
-                state.consumers.on_loaded(cx, &mut state.timers, &state.connections, id, *loaded);
-            }
-            ConsumerEvent::StartLoaded(reply_to, open, start) => {
-                self.broker.lock().on_cursor_start_loaded(cx, reply_to, *open, start);
-            }
         }
     }
 
@@ -466,11 +443,6 @@ impl BrokerState {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
             Request::Pull(pull) => self.pull(cx, reply_to, &pull),
-            Request::OpenCursor(open) => self.open_cursor(cx, reply_to, open),
-            Request::PullCursor(pull) => {
-                self.consumers.pull(cx, &mut self.timers, &self.connections, reply_to, pull)
-            }
-            Request::CloseCursor(close) => self.close_cursor(cx, reply_to, close),
             Request::Coordinator(command) => {
                 let available = self.available_memory(cx, conn);
                 self.coordinators.set_available_memory(available);
@@ -484,6 +456,7 @@ impl BrokerState {
             | Request::Append(_)
             | Request::Read(_)
             | Request::Tail(_)
+            | Request::Consumer(_)
             | Request::Reread(_)
             | Request::ListOffset(..)
             | Request::PurgeStream(_)

@@ -16,7 +16,7 @@ use crate::context::ids::QueueId;
 use crate::context::random::next_random;
 use crate::context::sink::NullSink;
 use crate::context::tables::{
-    DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
+    DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, table, write_blocking,
 };
 use crate::event::TimerEvent;
 use crate::queues::shutdown::CleanShutdown;
@@ -81,8 +81,9 @@ impl BrokerState {
         let mut orphans = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(router);
-            self.restore_sessions_and_consumers(cx, router, &mut orphans)
+            self.restore_sessions(cx, router, &mut orphans)
         })?;
+        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&**engine, ops.to_vec())?;
         }
@@ -130,7 +131,6 @@ impl BrokerState {
             store_deadlines(cx, page, due);
         }
         self.deadlines.arm_timer(cx, &mut self.timers, clock);
-        self.consumers.arm_timers(cx, &mut self.timers);
     }
 
     /// Creates a stream from the configuration, or updates its retention if it exists.
@@ -168,6 +168,7 @@ impl BrokerState {
                 stream.retention = declaration.retention.clone();
                 store_stream(&mut self.catalog, &stream, &mut ops);
                 Self::register_capture(cx, &stream);
+                self.consumers.configure_stream(cx, &mut self.timers, &stream);
             }
         } else {
             self.create_stream(cx, declaration, &mut ops)
@@ -187,10 +188,10 @@ impl BrokerState {
         }
     }
 
-    /// Restores sessions with their wills, subscriptions and cursors, and the shared consumers.
+    /// Restores sessions with their wills, subscriptions and cursors.
     ///
     /// `orphans` receives the removal of rows that belong to no session.
-    fn restore_sessions_and_consumers(
+    fn restore_sessions(
         &mut self,
         cx: &RequestContext<'_>,
         router: &mut Router,
@@ -198,7 +199,7 @@ impl BrokerState {
     ) -> Result<(), OpenError> {
         let shared = cx.shared;
         let engine = &*shared.engine;
-        let Self { sessions, consumers, queues, deadlines, delayed, exclusive, groups, .. } = self;
+        let Self { sessions, queues, deadlines, delayed, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
         let mut rows = Vec::new();
         let on_delayed = |row: &Bytes| delayed.restore(row);
@@ -207,9 +208,7 @@ impl BrokerState {
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));
         sessions.restore_subscriptions(engine, router, exclusive, groups, orphans)?;
-        each_row(engine, table::CURSORS, |name, row| consumers.restore(name, row))?;
-        sessions
-            .restore_cursors(engine, orphans, |name, state| consumers.restore_state(name, state));
+        sessions.restore_cursors(engine, orphans);
         let sent = sessions.restore_session_state(engine, &shared.protocols.0, orphans)?;
         queues.hold_restored(&sent);
         Ok(())

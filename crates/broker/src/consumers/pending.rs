@@ -1,212 +1,214 @@
-//! The acknowledgement state of a shared consumer: pending records, redeliveries and the next
-//! offset.
+//! The records that a shared consumer has delivered and that are not settled.
 //!
-//! Below `next`, every record that is not pending is acknowledged. The acknowledged ranges of the
-//! stored form are therefore just the gaps between pending records.
+//! They are stored in pages of consecutive offsets, so a write contains only the pages that have
+//! changed, however many records are pending.
+//!
+//! ```text
+//! page = ([offset u64][sequence u64][deliveries u32][deadline i64])*    little endian
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use protocol::ConnId;
-use storage::{CursorState, PendingRecord};
+use bytes::{Buf, BufMut};
 
-/// Identifies a member by its connection and the consumer number that the connection chose.
-pub(super) type MemberId = (ConnId, u32);
+/// The number of offsets that one page covers.
+const PAGE_OFFSETS: u64 = 64;
+const ENTRY_BYTES: usize = 28;
+/// The stored deadline of a record that has reached the delivery limit.
+const EXHAUSTED: i64 = i64::MIN;
+/// The deadline of a record that is not redelivered on its own.
+pub(super) const NEVER: i64 = i64::MAX;
+/// The memory of one record in these collections.
+pub(super) const PENDING_BYTES: usize = 128;
 
-/// A record that was delivered and is not yet settled.
+/// A record that was delivered and is not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct UnackedRecord {
-    deliveries: u32,
-    /// The engine time at which the record is redelivered; 0 means never.
-    until_ms: i64,
-    member: Option<MemberId>,
+pub(super) struct UnackedRecord {
+    /// The consumer sequence of its first delivery.
+    pub(super) sequence: u64,
+    pub(super) deliveries: u32,
+    /// The engine time at which it is redelivered.
+    pub(super) deadline_ms: i64,
 }
 
-/// The pending records of one shared consumer.
+/// The unsettled records of one consumer.
 #[derive(Debug, Default)]
 pub(super) struct PendingAcks {
-    next: u64,
     pending: BTreeMap<u64, UnackedRecord>,
-    /// Pending records that are ready for redelivery.
-    redeliverable: BTreeSet<u64>,
-    /// Pending records that have a deadline, ordered by time.
-    due: BTreeSet<(i64, u64)>,
+    /// The pending records whose deadlines have not been handled, ordered by deadline.
+    deadlines: BTreeSet<(i64, u64)>,
+    /// The pending records that are ready for redelivery.
+    ready: BTreeSet<u64>,
+    /// Records that have reached the delivery limit. They are not pending, but they stay in a
+    /// stream that removes acknowledged records.
+    exhausted: BTreeMap<u64, UnackedRecord>,
+    /// The number of records that were delivered more than once.
+    redelivered: u64,
+    /// The pages that have changed, or `None` if the consumer is not stored.
+    changed: Option<BTreeSet<u64>>,
 }
 
 impl PendingAcks {
-    /// Creates the state of a consumer that starts at `next`.
-    pub(super) fn at(next: u64) -> Self {
-        Self { next, ..Self::default() }
-    }
-
-    /// Restores a stored state. The members are gone, so their records are redelivered at their
-    /// deadlines.
-    pub(super) fn restored(state: &CursorState) -> Self {
-        let done = state.acked.last().map_or(0, |range| range.end);
-        let pending = state.pending.last().map_or(0, |pending| pending.offset + 1);
-        let mut acks = Self::at(state.floor.max(done).max(pending));
-        for PendingRecord { offset, deliveries, deadline_ms } in state.pending.iter().copied() {
-            // A record without a deadline is due immediately.
-            let until_ms = deadline_ms.max(1);
-            acks.pending.insert(offset, UnackedRecord { deliveries, until_ms, member: None });
-            acks.due.insert((until_ms, offset));
-        }
-        acks
-    }
-
-    /// Returns the state to store, with the record `without` treated as acknowledged.
-    pub(super) fn state(&self, without: Option<u64>) -> CursorState {
-        let pending: Vec<PendingRecord> = self
-            .pending
-            .iter()
-            .filter(|(offset, _)| Some(**offset) != without)
-            .map(|(offset, record)| PendingRecord {
-                offset: *offset,
-                deliveries: record.deliveries,
-                deadline_ms: record.until_ms,
-            })
-            .collect();
-        let floor = pending.first().map_or(self.next, |first| first.offset);
-        let starts = pending.iter().map(|pending| pending.offset + 1);
-        let ends = pending.iter().skip(1).map(|pending| pending.offset).chain([self.next]);
-        let done: Vec<Range<u64>> = starts.zip(ends).map(|(a, b)| a..b).collect();
-        CursorState { floor, acked: done.into_iter().filter(|r| !r.is_empty()).collect(), pending }
-    }
-
-    /// Returns the offset of the first record that was never delivered.
-    pub(super) fn next(&self) -> u64 {
-        self.next
+    pub(super) fn new(is_stored: bool) -> Self {
+        Self { changed: is_stored.then(BTreeSet::new), ..Self::default() }
     }
 
     /// Returns the number of pending records.
-    pub(super) fn pending(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.pending.len()
     }
 
-    /// Returns the lowest offset that is ready for redelivery.
-    pub(super) fn next_redeliverable(&self) -> Option<u64> {
-        self.redeliverable.first().copied()
+    pub(super) fn redelivered(&self) -> u64 {
+        self.redelivered
     }
 
-    /// Returns the earliest deadline.
-    pub(super) fn next_due(&self) -> Option<i64> {
-        self.due.first().map(|(at, _)| *at)
+    pub(super) fn memory(&self) -> usize {
+        (self.pending.len() + self.exhausted.len()) * PENDING_BYTES
     }
 
-    /// Skips the undelivered records below `to`.
-    pub(super) fn skip(&mut self, to: u64) {
-        self.next = self.next.max(to);
+    /// Returns the pending record with the lowest offset.
+    pub(super) fn first(&self) -> Option<(u64, UnackedRecord)> {
+        self.pending.first_key_value().map(|(offset, record)| (*offset, *record))
     }
 
-    /// Records a delivery and returns the number of earlier deliveries.
-    pub(super) fn assign(&mut self, offset: u64, member: MemberId, until_ms: i64) -> u32 {
-        self.skip(offset + 1);
-        self.redeliverable.remove(&offset);
-        let record = UnackedRecord { deliveries: 0, until_ms, member: Some(member) };
-        let record = self.pending.entry(offset).or_insert(record);
-        let before = record.deliveries;
-        *record =
-            UnackedRecord { deliveries: before.saturating_add(1), until_ms, member: Some(member) };
-        if until_ms > 0 {
-            self.due.insert((until_ms, offset));
+    pub(super) fn get(&self, offset: u64) -> Option<UnackedRecord> {
+        self.pending.get(&offset).copied()
+    }
+
+    /// Returns the offsets of the pending records in a range, followed by those of the exhausted
+    /// ones.
+    pub(super) fn held(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
+        self.pending.range(range.clone()).chain(self.exhausted.range(range)).map(|(at, _)| *at)
+    }
+
+    /// Returns the lowest offset of a pending or exhausted record.
+    pub(super) fn lowest(&self) -> Option<u64> {
+        self.pending.keys().next().into_iter().chain(self.exhausted.keys().next()).min().copied()
+    }
+
+    /// Returns the offsets that are ready for redelivery, in order.
+    pub(super) fn ready(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.ready.iter().copied()
+    }
+
+    pub(super) fn is_ready(&self, offset: u64) -> bool {
+        self.ready.contains(&offset)
+    }
+
+    /// Returns the earliest and the latest deadline.
+    pub(super) fn deadlines(&self) -> Option<(i64, i64)> {
+        Some((self.deadlines.first()?.0, self.deadlines.last()?.0))
+    }
+
+    /// Records a delivery with the consumer sequence `sequence`.
+    pub(super) fn deliver(&mut self, offset: u64, sequence: u64, deadline_ms: i64) {
+        let new = UnackedRecord { sequence, deliveries: 0, deadline_ms: NEVER };
+        let record = self.pending.entry(offset).or_insert(new);
+        record.deliveries = record.deliveries.saturating_add(1);
+        self.redelivered += u64::from(record.deliveries == 2);
+        self.set_deadline(offset, deadline_ms);
+    }
+
+    /// Sets the time at which a pending record is redelivered.
+    pub(super) fn set_deadline(&mut self, offset: u64, deadline_ms: i64) {
+        let Some(record) = self.pending.get_mut(&offset) else { return };
+        let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
+        if before != NEVER && !self.deadlines.remove(&(before, offset)) {
+            self.ready.remove(&offset);
         }
-        before
-    }
-
-    /// Returns `true` if a connection can settle a record. It must hold the record, except that any
-    /// member can acknowledge a record that is waiting for redelivery.
-    pub(super) fn can_settle(&self, offset: u64, conn: ConnId, done: bool) -> bool {
-        let Some(record) = self.pending.get(&offset) else { return false };
-        let waits = || {
-            self.redeliverable.contains(&offset) || self.due.contains(&(record.until_ms, offset))
-        };
-        match record.member {
-            Some((member, _)) => member == conn,
-            None => done && waits(),
+        if deadline_ms != NEVER {
+            self.deadlines.insert((deadline_ms, offset));
         }
+        self.touch(offset);
     }
 
-    /// Returns how often a record has been delivered.
-    pub(super) fn deliveries(&self, offset: u64) -> u32 {
-        self.pending.get(&offset).map_or(0, |record| record.deliveries)
+    /// Makes the next record whose deadline has passed ready for redelivery, and returns it.
+    pub(super) fn take_due(&mut self, clock_ms: i64) -> Option<(u64, UnackedRecord)> {
+        self.deadlines.first().filter(|(deadline_ms, _)| *deadline_ms <= clock_ms)?;
+        let (_, offset) = self.deadlines.pop_first()?;
+        self.ready.insert(offset);
+        Some((offset, self.get(offset)?))
     }
 
-    /// Acknowledges a record.
-    pub(super) fn complete(&mut self, offset: u64) {
-        if let Some(record) = self.pending.remove(&offset) {
-            self.due.remove(&(record.until_ms, offset));
-            self.redeliverable.remove(&offset);
+    /// Removes a pending or exhausted record.
+    pub(super) fn remove(&mut self, offset: u64) -> Option<UnackedRecord> {
+        let record = self.pending.remove(&offset).or_else(|| self.exhausted.remove(&offset))?;
+        if !self.deadlines.remove(&(record.deadline_ms, offset)) {
+            self.ready.remove(&offset);
         }
+        self.redelivered -= u64::from(record.deliveries > 1);
+        self.touch(offset);
+        Some(record)
     }
 
-    /// Removes one delivery from a record's delivery count.
-    pub(super) fn uncount_delivery(&mut self, offset: u64) {
-        if let Some(record) = self.pending.get_mut(&offset) {
-            record.deliveries = record.deliveries.saturating_sub(1);
-        }
+    /// Stops the redelivery of a record without settling it.
+    pub(super) fn exhaust(&mut self, offset: u64) {
+        let Some(record) = self.remove(offset) else { return };
+        self.insert(offset, UnackedRecord { deadline_ms: EXHAUSTED, ..record });
     }
 
-    /// Moves the deadline of a record that a member holds.
-    pub(super) fn extend(&mut self, offset: u64, until_ms: i64) {
-        let Some(record) = self.pending.get_mut(&offset).filter(|record| record.member.is_some())
-        else {
+    fn insert(&mut self, offset: u64, record: UnackedRecord) {
+        self.redelivered += u64::from(record.deliveries > 1);
+        if record.deadline_ms == EXHAUSTED {
+            self.exhausted.insert(offset, record);
             return;
-        };
-        self.due.remove(&(record.until_ms, offset));
-        record.until_ms = until_ms;
-        self.due.insert((until_ms, offset));
+        }
+        if record.deadline_ms != NEVER {
+            self.deadlines.insert((record.deadline_ms, offset));
+        }
+        self.pending.insert(offset, record);
     }
 
-    /// Takes a record from its member and schedules its redelivery at `until_ms`.
-    pub(super) fn release(&mut self, offset: u64, until_ms: i64) {
-        let Some(record) = self.pending.get_mut(&offset) else { return };
-        self.due.remove(&(record.until_ms, offset));
-        (record.member, record.until_ms) = (None, until_ms);
-        self.redeliverable.remove(&offset);
-        self.due.insert((until_ms, offset));
+    fn touch(&mut self, offset: u64) {
+        self.mark_changed([offset / PAGE_OFFSETS]);
     }
 
-    /// Keeps a record pending without a member and without a scheduled redelivery.
-    pub(super) fn suspend(&mut self, offset: u64) {
-        let Some(record) = self.pending.get_mut(&offset) else { return };
-        self.due.remove(&(record.until_ms, offset));
-        record.member = None;
-        self.redeliverable.remove(&offset);
-    }
-
-    /// Makes a pending record ready for redelivery, in offset order.
-    pub(super) fn mark_redeliverable(&mut self, offset: u64) {
-        if self.pending.contains_key(&offset) {
-            self.redeliverable.insert(offset);
+    pub(super) fn mark_changed(&mut self, pages: impl IntoIterator<Item = u64>) {
+        if let Some(changed) = &mut self.changed {
+            changed.extend(pages);
         }
     }
 
-    /// Takes the next record whose deadline has passed from its member, and returns its offset.
-    pub(super) fn take_due(&mut self, clock_ms: i64) -> Option<u64> {
-        let (at, offset) = self.due.first().copied().filter(|(at, _)| *at <= clock_ms)?;
-        self.due.remove(&(at, offset));
-        if let Some(record) = self.pending.get_mut(&offset) {
-            record.member = None;
-        }
-        Some(offset)
+    /// Returns the pages that have changed since the last call.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<u64> {
+        self.changed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Returns the offsets held by the members that the predicate selects.
-    pub(super) fn assigned_to(&self, matches: impl Fn(MemberId) -> bool) -> Vec<u64> {
-        let assigned =
-            self.pending.iter().filter(|(_, record)| record.member.is_some_and(&matches));
-        assigned.map(|(offset, _)| *offset).collect()
+    /// Returns all pages that can have a row.
+    pub(super) fn stored_pages(&self) -> BTreeSet<u64> {
+        let changed = self.changed.iter().flatten().copied();
+        self.held(0..u64::MAX).map(|offset| offset / PAGE_OFFSETS).chain(changed).collect()
     }
 
-    /// Drops the pending records below the log's start offset `first`. Returns `true` if the state
-    /// changed.
-    pub(super) fn trim(&mut self, first: u64) -> bool {
-        let removed: Vec<u64> = self.pending.range(..first).map(|(offset, _)| *offset).collect();
-        let moved = !removed.is_empty() || self.next < first;
-        for offset in removed {
-            self.complete(offset);
+    /// Encodes a page. The result is empty if the page has no records.
+    pub(super) fn encode_page(&self, page: u64) -> Vec<u8> {
+        let range = page * PAGE_OFFSETS..=page * PAGE_OFFSETS + (PAGE_OFFSETS - 1);
+        let mut bytes = Vec::new();
+        for (offset, record) in self.pending.range(range.clone()).chain(self.exhausted.range(range))
+        {
+            bytes.put_u64_le(*offset);
+            bytes.put_u64_le(record.sequence);
+            bytes.put_u32_le(record.deliveries);
+            bytes.put_i64_le(record.deadline_ms);
         }
-        self.skip(first);
-        moved
+        bytes
+    }
+
+    /// Adds the records of a stored page. Returns `false` if it is malformed.
+    pub(super) fn restore_page(&mut self, bytes: &[u8]) -> bool {
+        for mut entry in bytes.chunks_exact(ENTRY_BYTES) {
+            let (offset, sequence) = (entry.get_u64_le(), entry.get_u64_le());
+            let (deliveries, deadline_ms) = (entry.get_u32_le(), entry.get_i64_le());
+            self.insert(offset, UnackedRecord { sequence, deliveries, deadline_ms });
+        }
+        bytes.len().is_multiple_of(ENTRY_BYTES)
+    }
+
+    /// Frees the nodes that empty collections keep, so that an idle consumer stays small.
+    pub(super) fn shrink(&mut self) {
+        if self.pending.is_empty() && self.exhausted.is_empty() {
+            *self = Self { changed: self.changed.take(), ..Self::default() };
+        }
     }
 }

@@ -41,7 +41,6 @@ impl SessionId {
     }
 }
 
-/// Identifies a shared consumer. It is allocated like a log id, so it differs from the source of
-/// every other delivery tag.
+/// Identifies a shared consumer. A new consumer with the same name has another id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ConsumerId(pub(crate) u64);

@@ -35,8 +35,10 @@ pub(crate) mod table {
     pub(crate) const DEADLINES: Table = "deadlines";
     /// Wills and delayed messages: key = session id.
     pub(crate) const WILLS: Table = "wills";
-    /// Shared consumers: key = name.
-    pub(crate) const CURSORS: Table = "cursors";
+    /// The configurations of shared consumers: key = log id, name.
+    pub(crate) const CONSUMERS: Table = "consumers";
+    /// Their positions and unsettled records: key = log id, consumer id, optional page.
+    pub(crate) const CONSUMER_STATE: Table = "consumer_state";
     /// Compaction checkpoints: key = log id.
     pub(crate) const COMPACTION: Table = "compaction";
     /// Users, roles and quotas: key = kind, name.

@@ -12,7 +12,7 @@ use storage::{LogId, Op, Table};
 use super::tables::table;
 
 /// The tables whose rows belong to a partition. Their keys start with the log id, in big endian.
-const PARTITION_TABLES: &[Table] = &[table::COMPACTION];
+const PARTITION_TABLES: &[Table] = &[table::COMPACTION, table::CONSUMERS, table::CONSUMER_STATE];
 /// The tables in which a publish can change rows together with its append.
 const PUBLISH_TABLES: &[Table] = &[table::RETAINED, table::SESSION_STATE, table::WILLS];
 
@@ -36,7 +36,7 @@ pub(crate) enum CrossScopeWrite {
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
     DeadLetter,
-    /// Creates, alters or deletes streams or shared consumers. It adds and expires no record.
+    /// Creates, alters or deletes streams. It adds and expires no record.
     Catalog,
 }
 
@@ -52,7 +52,7 @@ impl CrossScopeWrite {
             };
             is_spool_copy || table.is_some_and(|table| PUBLISH_TABLES.contains(table))
         };
-        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Cursor { .. });
+        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. });
         let changes_records = |op: &Op| {
             matches!(op, Op::Append(_) | Op::Trim { .. } | Op::Delete { .. } | Op::Unpin { .. })
         };

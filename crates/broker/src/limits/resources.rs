@@ -235,8 +235,6 @@ impl ResourceMonitor {
 /// Memory estimates that are expensive to compute and are therefore updated periodically.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MemoryUsage {
-    /// Bytes used by the buffered and unacknowledged messages of sessions and shared consumers.
-    pub(crate) sessions: usize,
     /// Bytes used by the unacknowledged deliveries of queues.
     pub(crate) unacked: usize,
     /// The number of rejected requests that has been logged.

@@ -43,9 +43,6 @@ impl Queues {
                 entry.redelivered = true;
                 after_ms
             }
-            Settlement::Extend(_) => {
-                unreachable!("only shared consumers have ack deadlines to extend")
-            }
         };
         let Some(queue) = self.get_mut(id) else {
             return self.acknowledge(id, &entry);

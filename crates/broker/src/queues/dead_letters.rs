@@ -62,6 +62,14 @@ pub(crate) struct PendingDeadLetter {
     number: u64,
 }
 
+impl PendingDeadLetter {
+    /// Returns the operation that settles the original in the same write as the copy.
+    pub(crate) fn settle_op(&self) -> Option<storage::Op> {
+        let queue_offsets = vec![self.entry.queue_offset()?];
+        Some(storage::Op::Settle { queue: self.queue.log(), queue_offsets })
+    }
+}
+
 /// The dead letters of all queues.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterBuffer {

@@ -159,9 +159,6 @@ impl Sessions {
                     cursor.returned.insert(tag.offset);
                     cursor.rewind_to_unsettled(processed(tag.source));
                 }
-                Settlement::Extend(_) => {
-                    unreachable!("only shared consumers have ack deadlines to extend")
-                }
             }
         }
         self.dirty.insert(id);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use protocol::{DeliveryTag, Expiry, Protocol};
-use storage::{CursorState, Engine, LogId, Op};
+use storage::{Engine, LogId, Op};
 
 use super::Sessions;
 use super::cursor::SessionCursor;
@@ -132,12 +132,7 @@ impl Sessions {
 
     /// Restores the cursors of sessions. `on_cursor` sees every cursor, also those of shared
     /// consumers.
-    pub(crate) fn restore_cursors(
-        &mut self,
-        engine: &dyn Engine,
-        orphan_ops: &mut Vec<Op>,
-        mut on_cursor: impl FnMut(&[u8], &CursorState),
-    ) {
+    pub(crate) fn restore_cursors(&mut self, engine: &dyn Engine, orphan_ops: &mut Vec<Op>) {
         let mut from: Vec<u8> = Vec::new();
         let mut orphans: Vec<(Bytes, LogId)> = Vec::new();
         loop {
@@ -145,7 +140,6 @@ impl Sessions {
             let Some((last, ..)) = page.last() else { break };
             let next = last.to_vec();
             for (name, log, state) in &page {
-                on_cursor(name, state);
                 let Some(id) = name[..].try_into().map(SessionId::from_be_bytes).ok() else {
                     continue;
                 };

@@ -99,9 +99,9 @@ cases! {
     Request::Cancel(_) => cancel_is_accounted: [cancel];
     Request::SetPrefetch { .. } => set_prefetch_is_accounted: [prefetch_windows];
     Request::Pull(_) => pull_is_accounted: [unacknowledged];
-    Request::OpenCursor(_) => open_cursor_is_accounted: [cursors];
-    Request::PullCursor(_) => pull_cursor_is_accounted: [pull_cursor];
-    Request::CloseCursor(_) => close_cursor_is_accounted: [close_cursor];
+    Request::Consumer(_) => consumer_is_accounted: [
+        stored_consumers, push_consumers, waiting_pulls, pending_records
+    ];
     Request::Coordinator(_) => coordinator_is_accounted: [committed_offsets, group_members];
     Request::InitProducerId => init_producer_id_is_accounted: [producer_ids];
     Request::DescribePolicy => describe_policy_is_accounted: [describe_policy];

@@ -7,13 +7,16 @@ use model::record::{Address, Exchange, Header, Record};
 use model::render;
 use model::subject::{SUBJECT_BYTES_MAX, SUBJECT_LEVELS_MAX};
 use protocol::{
-    AckLevel, Alter, Append, AttachSession, Authenticate, Binding, CloseCursor, ConnId, Consume,
-    CoordinatorCommand, Credentials, CursorPolicy, Declare, Delete, DetachSession, Durability,
-    ExchangeDeclaration, Expiry, Handover, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, OpenCursor,
-    Operation, PartitionOffset, Position, Publish, Pull, PullCursor, PurgeSelector, PurgeStream,
-    PutSessionState, QueueDeclaration, Read, ReadItem, Reply, Request, Reread, Retention, Settle,
-    Settlement, StartPosition, StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Tail,
-    Will,
+    AckLevel, Alter, Append, AttachSession, Authenticate, Binding, ConnId, Consume,
+    CoordinatorCommand, Credentials, Declare, Delete, DetachSession, Durability,
+    ExchangeDeclaration, Expiry, Handover, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation,
+    PartitionOffset, Position, Publish, Pull, PurgeSelector, PurgeStream, PutSessionState,
+    QueueDeclaration, Read, ReadItem, Reply, Request, Reread, Retention, Settle, Settlement,
+    StartPosition, StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Tail, Will,
+};
+use protocol::{
+    ConsumerConfig, ConsumerName, ConsumerOperation, ConsumerRequest, DeliveryMode, Inbox,
+    PullConfig, PullRequest, PushConfig, PutMode,
 };
 use security::{Change, User};
 
@@ -581,29 +584,53 @@ pub fn unacknowledged(step: &mut Step<'_>) -> Sent {
     send(Request::Pull(Pull { queue: wire(TRANSIENT), no_ack: false }))
 }
 
-pub fn cursors(step: &mut Step<'_>) -> Sent {
-    let policy = CursorPolicy {
-        ack_wait_ms: None,
-        max_deliveries: None,
-        max_pending: 1,
-        filter: Some(filter(step.text(STRING))),
-        dead_letter: None,
-    };
-    let (number, name, start) = (step.number, step.name(SHORT_STRING), Position::Earliest);
-    let open = OpenCursor { number, name, stream: stream(), partition: 0, start, policy };
-    send(Request::OpenCursor(open))
+fn to_consumer(name: Bytes, operation: ConsumerOperation) -> Sent {
+    let consumer = ConsumerName { stream: wire(STREAM), partition: 0, name };
+    send(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })))
 }
 
-pub fn pull_cursor(step: &mut Step<'_>) -> Sent {
-    let open = cursors(step);
-    step.prepare(open);
-    send(Request::PullCursor(PullCursor { number: step.number, records: u32::MAX }))
+fn put_consumer(name: Bytes, config: ConsumerConfig) -> Sent {
+    to_consumer(name, ConsumerOperation::Put(Box::new(config), PutMode::Create))
 }
 
-pub fn close_cursor(step: &mut Step<'_>) -> Sent {
-    let open = cursors(step);
-    step.prepare(open);
-    send(Request::CloseCursor(CloseCursor { number: step.number, delete: true }))
+fn inbox(subject: &str) -> Inbox {
+    Inbox { exchange: Exchange::SHARED, subject: render::mqtt::parse(&wire(subject)).unwrap() }
+}
+
+pub fn stored_consumers(step: &mut Step<'_>) -> Sent {
+    let (filters, metadata) = (vec![filter(step.text(4096))], step.name(TABLE));
+    let config = ConsumerConfig { filters, metadata, is_stored: true, ..ConsumerConfig::default() };
+    put_consumer(step.name(SHORT_STRING), config)
+}
+
+pub fn push_consumers(step: &mut Step<'_>) -> Sent {
+    let (to, group) = (inbox(&step.text(STRING)), Some(step.name(SHORT_STRING)));
+    let push = PushConfig { to, group, flow_control: true, heartbeat_ms: None };
+    let (mode, inactive_ms) = (DeliveryMode::Push(push), Some(1 << 30));
+    put_consumer(
+        step.name(SHORT_STRING),
+        ConsumerConfig { mode, inactive_ms, ..Default::default() },
+    )
+}
+
+pub fn waiting_pulls(step: &mut Step<'_>) -> Sent {
+    let mode = DeliveryMode::Pull(PullConfig { max_waiting: 65_536, ..PullConfig::default() });
+    step.prepare(put_consumer(wire("c"), ConsumerConfig { mode, ..ConsumerConfig::default() }));
+    to_consumer(wire("c"), ConsumerOperation::Pull(PullRequest::new(inbox(&step.text(STRING)), 1)))
+}
+
+pub fn pending_records(step: &mut Step<'_>) -> Sent {
+    if step.number == 0 {
+        step.broker.subscribe(conn(1), 1, "inbox", false);
+        for _ in 0..500 {
+            step.prepare(send(Request::Publish(step.message(STREAM, AtLeastOnce))));
+        }
+    }
+    let name = step.name(SHORT_STRING);
+    let config =
+        ConsumerConfig { ack_wait_ms: vec![1 << 30], is_stored: true, ..Default::default() };
+    step.prepare(put_consumer(name.clone(), config));
+    to_consumer(name, ConsumerOperation::Pull(PullRequest::new(inbox("inbox"), 500)))
 }
 
 /// Sends OffsetCommit version 2 for a new group without members.

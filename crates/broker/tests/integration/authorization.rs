@@ -9,9 +9,9 @@ use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
     AckLevel, Alter, Append, AttachSession, Authenticate, BindTarget, Binding, ConnId, Consume,
-    Credentials, CursorPolicy, Declare, Delete, Durability, ExchangeDeclaration, Expiry, Notice,
-    OpenCursor, Position, Publish, Pull, PurgeSelector, PurgeStream, QueueDeclaration, Read,
-    ReadItem, Reply, Request, RequestError, Retention, Secret, StreamDeclaration, StreamRef,
+    Credentials, Declare, Delete, Durability, ExchangeDeclaration, Expiry, Notice, Position,
+    Publish, Pull, PurgeSelector, PurgeStream, QueueDeclaration, Read, ReadItem, Reply, Request,
+    RequestError, Retention, Secret, StreamDeclaration, StreamRef,
 };
 use security::{Credential, Grant, Grantee, Identity, Policy, PolicyError, Role, User};
 use storage::memory::MemoryEngine;
@@ -262,20 +262,10 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
             Request::Unbind(binding(exchange("sp.a"), BindTarget::Queue(bytes("qu.a"))))
         }),
         (&["consume stream st.a", "consume group gr.a"], || {
-            Request::OpenCursor(OpenCursor {
-                number: 1,
-                name: bytes("gr.a"),
-                stream: name("st.a"),
-                partition: 0,
-                start: Position::Earliest,
-                policy: CursorPolicy {
-                    ack_wait_ms: None,
-                    max_deliveries: None,
-                    max_pending: 1,
-                    filter: None,
-                    dead_letter: None,
-                },
-            })
+            let config =
+                Box::new(protocol::ConsumerConfig { is_stored: true, ..Default::default() });
+            let put = protocol::ConsumerOperation::Put(config, protocol::PutMode::Create);
+            crate::shared_consumers::request_for(("st.a", "gr.a"), put)
         }),
     ]
 }

@@ -7,9 +7,8 @@ use broker::Change;
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use protocol::{
-    AttachSession, BindTarget, Binding, ConnId, CursorPolicy, Declare, DetachSession, Expiry,
-    Notice, OpenCursor, Position, QueueDeclaration, Read, ReadItem, Reply, Request, RequestError,
-    Subscribe, SubscriptionGroup,
+    AttachSession, BindTarget, Binding, ConnId, Declare, DetachSession, Expiry, Notice,
+    QueueDeclaration, Read, ReadItem, Reply, Request, RequestError, Subscribe, SubscriptionGroup,
 };
 use security::Role;
 
@@ -212,28 +211,6 @@ fn revocation_fails_delayed_fetch_of_anonymous_client() {
     broker.inner.change_policy(Change::PutRole(role), "root", 1).unwrap();
     broker.run_until_idle();
     assert!(is_permission_denied(broker.sink.replies.get(&request_id)));
-}
-
-#[test]
-fn revocation_cancels_shared_consumer_member() {
-    let (stream, group) = ("allow consume stream st.a", "allow consume group gr.a");
-    for left in [stream, group] {
-        let (mut broker, ada) = setup_as_ada(&[stream, group]);
-        let policy = CursorPolicy {
-            ack_wait_ms: None,
-            max_deliveries: None,
-            max_pending: 1,
-            filter: None,
-            dead_letter: None,
-        };
-        let (stream, start) = (name("st.a"), Position::Earliest);
-        let open =
-            OpenCursor { number: 5, name: bytes("gr.a"), stream, partition: 0, start, policy };
-        assert!(matches!(broker.request(ada, Request::OpenCursor(open)), Some(Reply::Subscribed)));
-        put_user(&broker, "ada", &[left]);
-        broker.run_until_idle();
-        assert!(broker.sink.notices.contains(&(ada, Notice::ConsumerCancelled(5))), "{left}");
-    }
 }
 
 fn detach_with_will(broker: &mut TestBroker, conn: ConnId, subject: &str) {

@@ -141,11 +141,10 @@ pub(crate) fn request(request: &Request) -> String {
             format!("set prefetch to {size} ({prefetch_id})")
         }
         Request::Pull(pull) => format!("pull a message from queue {}", text(&pull.queue)),
-        Request::OpenCursor(open) => {
-            format!("open cursor {} on {}", text(&open.name), stream(&open.stream))
+        Request::Consumer(request) => {
+            let name = &request.consumer;
+            format!("use consumer {} of stream {}", text(&name.name), text(&name.stream))
         }
-        Request::PullCursor(_) => "pull records from a cursor".to_owned(),
-        Request::CloseCursor(_) => "close a cursor".to_owned(),
         Request::Coordinator(propose) => {
             format!("{:?} {} {}", propose.operation, text(&propose.coordinator), text(&propose.key))
                 .to_lowercase()

@@ -259,13 +259,9 @@ impl ProtocolTotals {
                 published[GuaranteeLabel::AtLeastOnce as usize] += records(&append.batch);
             } else if let Request::Settle(settle) = request {
                 add(&self.settled[outcome_label(settle.outcome) as usize], settle.tags.len());
-            } else if let Request::Subscribe(_) | Request::Consume(_) | Request::OpenCursor(_) =
-                request
-            {
+            } else if let Request::Subscribe(_) | Request::Consume(_) = request {
                 add(&self.subscribes, 1);
-            } else if let Request::Unsubscribe(_) | Request::Cancel(_) | Request::CloseCursor(_) =
-                request
-            {
+            } else if let Request::Unsubscribe(_) | Request::Cancel(_) = request {
                 add(&self.unsubscribes, 1);
             } else if let Request::Authenticate(_) = request {
                 authenticating = true;
@@ -336,7 +332,9 @@ impl ProtocolTotals {
         let (mut manual_ack, mut from_streams, mut from_queues) = (0, 0, 0);
         for delivery in deliveries {
             manual_ack += usize::from(delivery.tag.is_some());
-            from_streams += usize::from(delivery.tag.is_some() && !delivery.queued);
+            let is_consumed = delivery.settled && delivery.message.envelope.is_some();
+            from_streams +=
+                usize::from(is_consumed || (delivery.tag.is_some() && !delivery.queued));
             from_queues += usize::from(delivery.queued);
         }
         add_nonzero(&self.deliveries_live, deliveries.len() - from_streams - from_queues);
@@ -374,8 +372,7 @@ fn guarantee_label(guarantee: DeliveryGuarantee) -> GuaranteeLabel {
 
 fn outcome_label(settlement: Settlement) -> OutcomeLabel {
     match settlement {
-        // An extension does not return the message, and the real settlement follows soon.
-        Settlement::Ack | Settlement::Extend(_) => OutcomeLabel::Acknowledged,
+        Settlement::Ack => OutcomeLabel::Acknowledged,
         Settlement::Requeue
         | Settlement::RequeueAfter(_)
         | Settlement::RequeueUndelivered
@@ -397,6 +394,7 @@ fn reason_label(error: &RequestError) -> ReasonLabel {
         | RequestError::NotEmpty
         | RequestError::Reserved
         | RequestError::Stream(_)
+        | RequestError::Consumer(_)
         | RequestError::Fenced => ReasonLabel::Conflict,
         RequestError::InvalidName
         | RequestError::OutOfRange

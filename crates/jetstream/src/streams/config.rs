@@ -233,9 +233,6 @@ impl StreamConfig {
         let is_placed =
             self.placement.as_object().is_some_and(|fields| fields.values().any(is_set));
         let settings = [
-            (self.retention != RetentionPolicy::Limits, "interest and work-queue retention"),
-            (self.max_consumers > 0, "max_consumers"),
-            (self.consumer_limits != ConsumerLimits::default(), "consumer_limits"),
             (self.max_msgs_per_subject > PER_SUBJECT_MAX.into(), "max_msgs_per_subject above 64"),
             (self.compression != Compression::None, "compression"),
             (is_placed, "placement"),

@@ -52,6 +52,27 @@ impl NatsSession {
         }
     }
 
+    /// Shows an acknowledgement to this connection's own subscriptions. Acknowledgements are not
+    /// routed to other clients, because each has a subject of its own and so would miss the cache.
+    pub(super) fn echo_acknowledgement(
+        &mut self,
+        now: Now,
+        op: &nats_codec::Publish,
+        out: &mut Outbox,
+    ) {
+        if !self.subscriptions.observes_jetstream()
+            || !self.options.echo
+            || op.subject.starts_with(b"$JS.API.")
+        {
+            return;
+        }
+        let subject = render::nats::parse(&op.subject).ok();
+        if subject.is_some_and(|subject| !self.subscriptions.matching(&subject).is_empty()) {
+            let (to, reply, payload) = (op.subject.clone(), op.reply.clone(), op.payload.clone());
+            self.respond(now, Response { to, reply, payload, ..Response::default() }, out);
+        }
+    }
+
     /// Runs a step of the JetStream API and sends its responses.
     pub(super) fn with_jetstream(
         &mut self,

@@ -56,11 +56,6 @@ impl BrokerHandle {
             }
             Request::InspectStreams(inspect) => self.check_inspect(&permissions, inspect),
             Request::GetRecords(get) => self.check_get(&permissions, get),
-            Request::OpenCursor(open) => self
-                .check_stream(&permissions, Action::Consume, &open.stream)
-                .and_then(|()| check(Action::Consume, ResourceKind::Group, &open.name))
-                .and_then(|()| self.broker.lock().check_cursor(&permissions, &open.name))
-                .and_then(|()| check_dead_letter(&permissions, open.policy.dead_letter.as_ref())),
             Request::Subscribe(subscribe) => check_subscribe_request(cx, &permissions, subscribe),
             Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
             Request::AttachSession(attach) => check_attach(cx, conn, &permissions, &attach.name),
@@ -103,7 +98,8 @@ impl BrokerHandle {
             }
             Request::DescribePolicy => check(Action::Describe, ResourceKind::Admin, b"users"),
             Request::ChangePolicy(_) => check(Action::Alter, ResourceKind::Admin, b"users"),
-            // Fetches and listings are authorized per item. The other requests affect only the
+            // Fetches and listings are authorized per item, and requests for a shared consumer where
+            // it is looked up. The other requests affect only the
             // connection's own state, or originate in the server.
             Request::Authenticate(_)
             | Request::PublishSystem(_)
@@ -119,8 +115,7 @@ impl BrokerHandle {
             | Request::Delete(Delete::ExclusiveQueues)
             | Request::Cancel(_)
             | Request::SetPrefetch { .. }
-            | Request::PullCursor(_)
-            | Request::CloseCursor(_)
+            | Request::Consumer(_)
             | Request::InitProducerId => Ok(()),
         };
         match result {
@@ -366,7 +361,7 @@ fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> R
     check_dead_letter(permissions, Some(dead_letter))
 }
 
-/// Checks that the creator of a queue or consumer can publish to its dead-letter destination, since
+/// Checks that the creator of a queue can publish to its dead-letter destination, since
 /// dead letters are published on the creator's behalf.
 fn check_dead_letter(
     permissions: &Permissions,

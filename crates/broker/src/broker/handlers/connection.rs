@@ -14,7 +14,7 @@ impl BrokerState {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
         self.detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
         self.remove_consumers(cx, conn);
-        self.consumers.remove_members(cx, &mut self.timers, &self.connections, conn);
+        self.consumers.on_connection_ready(cx, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);
         self.fetches.remove_connection(conn, &mut self.timers);
         self.tail_readers.remove_connection(conn);
@@ -44,7 +44,7 @@ impl BrokerState {
         for queue in queues {
             self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
         }
-        self.consumers.resume_members(cx, &mut self.timers, &self.connections, conn);
+        self.consumers.on_connection_ready(cx, conn);
         self.retained.schedule(cx, conn);
         if let Some(session) = session {
             self.sessions.resume(cx, &self.connections, session);

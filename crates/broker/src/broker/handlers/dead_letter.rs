@@ -18,13 +18,10 @@ use storage::SubmitError;
 
 use super::publish::route::{RoutedPublish, resolve_header_bindings, shared_route};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
-use crate::consumers::dead_letters::DeadLetterRecord;
 use crate::context::EventContext;
-use crate::context::ids::ConsumerId;
 use crate::context::message::detach;
 use crate::context::metrics::add;
-use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
+use crate::pending::{PendingPublish, PublishOptions};
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::start_queue_ttl;
@@ -73,27 +70,10 @@ impl BrokerHandle {
                 let state = &mut *self.broker.lock();
                 state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
             }
-            Some(copy) => self.publish_dead_letter(cx, copy, DeadLetterSource::Queue(dead)),
+            Some(copy) => self.publish_dead_letter(cx, copy, dead),
             None => {
                 let state = &mut *self.broker.lock();
                 state.queues.discard_dead_letter(cx, &mut state.timers, &dead);
-            }
-        }
-    }
-
-    /// Publishes the next dead letter of a shared consumer.
-    pub(crate) fn dead_letter_record(&mut self, cx: &mut RequestContext<'_>, consumer: ConsumerId) {
-        let next = {
-            let state = &mut *self.broker.lock();
-            state.consumers.next_dead_record(cx, &mut state.timers, &state.catalog, consumer)
-        };
-        let Some(record) = next else { return };
-        let DeadLetterRecord { write, message, name, to } = record;
-        match dead_letter_copy(cx, (&to, &name, write.reason), &message) {
-            Some(copy) => self.publish_dead_letter(cx, copy, DeadLetterSource::Consumer(write)),
-            None => {
-                let state = &mut *self.broker.lock();
-                state.consumers.on_record_dead_lettered(cx, &mut state.timers, &write, false);
             }
         }
     }
@@ -102,7 +82,7 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         mut copy: Message,
-        source: DeadLetterSource,
+        dead: PendingDeadLetter,
     ) {
         let route = self.route(cx, &copy.address);
         let routing_headers = routing_headers_of(cx, &route, &copy);
@@ -111,7 +91,7 @@ impl BrokerHandle {
             || shared_route(&route, &chained_routes).stream.is_some();
         let targets = {
             let state = self.broker.lock();
-            if source.reason() != DeadLetterReason::Rejected {
+            if dead.reason != DeadLetterReason::Rejected {
                 queues.to_mut().retain(|id| {
                     let name = state.queues.get(*id).map(|queue| &queue.declaration.name);
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
@@ -120,17 +100,18 @@ impl BrokerHandle {
             state.select_queues(cx, &queues, &copy)
         };
         let Ok(targets) = targets else {
-            return self.broker.lock().retry_dead_letter(cx, source, &SubmitError::Busy);
+            let state = &mut *self.broker.lock();
+            return state.queues.on_dead_letter_failed(
+                cx,
+                &mut state.timers,
+                dead,
+                &SubmitError::Busy,
+            );
         };
-        let source = match source {
-            DeadLetterSource::Queue(dead)
-                if dead.is_kept && (targets.rejected || !has_destination) =>
-            {
-                let state = &mut *self.broker.lock();
-                return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
-            }
-            DeadLetterSource::Queue(_) | DeadLetterSource::Consumer(_) => source,
-        };
+        if dead.is_kept && (targets.rejected || !has_destination) {
+            let state = &mut *self.broker.lock();
+            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+        }
         if targets.has_ttl {
             start_queue_ttl(cx, &mut copy.record);
         }
@@ -141,14 +122,14 @@ impl BrokerHandle {
             route,
             targets,
             chained_routes,
-            dead_letter: Some(Box::new(source)),
+            dead_letter: Some(Box::new(dead)),
         };
         self.persist(cx, routed, PublishOptions::stored());
     }
 
     /// Accounts for a dead letter whose write has been submitted.
     pub(crate) fn on_dead_letter_submitted(&mut self, pending: &PendingPublish) {
-        if let Some(DeadLetterSource::Queue(_)) = pending.dead_letter.as_deref() {
+        if pending.dead_letter.is_some() {
             self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
         }
     }
@@ -160,22 +141,8 @@ impl BrokerHandle {
         pending: &mut PendingPublish,
         result: Result<(), &SubmitError>,
     ) {
-        let Some(source) = pending.dead_letter.take() else { return };
+        let Some(dead) = pending.dead_letter.take().map(|dead| *dead) else { return };
         let state = &mut *self.broker.lock();
-        let dead = match *source {
-            DeadLetterSource::Queue(dead) => dead,
-            DeadLetterSource::Consumer(write) if result.is_ok() || pending.delivered => {
-                return state.consumers.on_record_dead_lettered(
-                    cx,
-                    &mut state.timers,
-                    &write,
-                    true,
-                );
-            }
-            DeadLetterSource::Consumer(write) => {
-                return state.consumers.retry_dead_record(cx, &mut state.timers, &write);
-            }
-        };
         state.queues.end_dead_letter_write(cx, pending.message.record.size());
         match result {
             Ok(()) => {
@@ -195,36 +162,11 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
     ) {
-        let Some(source) = pending.dead_letter.take() else { return };
+        let Some(dead) = pending.dead_letter.take().map(|dead| *dead) else { return };
         let state = &mut *self.broker.lock();
-        match (*source, pending.is_unrouted()) {
-            (DeadLetterSource::Queue(dead), true) => {
-                state.queues.discard_dead_letter(cx, &mut state.timers, &dead)
-            }
-            (DeadLetterSource::Queue(dead), false) => {
-                state.queues.on_dead_letter_delivered(cx, &mut state.timers, &dead)
-            }
-            (DeadLetterSource::Consumer(write), unrouted) => {
-                state.consumers.on_record_dead_lettered(cx, &mut state.timers, &write, !unrouted)
-            }
-        }
-    }
-}
-
-impl BrokerState {
-    fn retry_dead_letter(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        source: DeadLetterSource,
-        error: &SubmitError,
-    ) {
-        match source {
-            DeadLetterSource::Queue(dead) => {
-                self.queues.on_dead_letter_failed(cx, &mut self.timers, dead, error)
-            }
-            DeadLetterSource::Consumer(write) => {
-                self.consumers.retry_dead_record(cx, &mut self.timers, &write)
-            }
+        match pending.is_unrouted() {
+            true => state.queues.discard_dead_letter(cx, &mut state.timers, &dead),
+            false => state.queues.on_dead_letter_delivered(cx, &mut state.timers, &dead),
         }
     }
 }

@@ -110,8 +110,7 @@ impl BrokerHandle {
         let WokenReaders { fetches, tail_readers, has_consumers } =
             cx.shared.partitions.on_commit(log, bytes + RECORD_BYTES);
         if has_consumers {
-            let state = &mut *self.broker.lock();
-            state.consumers.on_log_grown(cx, &mut state.timers, &state.connections, log);
+            self.broker.lock().consumers.on_log_grown(cx, log);
         }
         for key in tail_readers {
             self.poll_tail_reader(cx, key);

@@ -252,7 +252,7 @@ impl BrokerState {
     }
 
     /// Returns the number of shared consumers of a log.
-    fn consumer_count(&self, _: LogId) -> u64 {
-        0
+    fn consumer_count(&self, log: LogId) -> u64 {
+        self.consumers.count(log) as u64
     }
 }

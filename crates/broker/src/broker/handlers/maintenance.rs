@@ -9,7 +9,6 @@ use storage::{EngineStats, Op, ReadError, SubmitError, WriteMode};
 use crate::auth::AuthEvent;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::consumers::consumer_id_of;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
 use crate::context::tables::table;
@@ -123,10 +122,8 @@ impl BrokerState {
         };
         let counters = &cx.shared.counters;
         let budget = cx.shared.resources.budget();
-        let cursors = self.memory_usage.sessions
-            + self.sessions.buffered_memory()
-            + self.expiry.memory()
-            + self.timers.len() * TIMER;
+        let cursors =
+            self.sessions.buffered_memory() + self.expiry.memory() + self.timers.len() * TIMER;
         let routing =
             self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
         // All tenants share one engine, so these values are set and not added up.
@@ -141,11 +138,10 @@ impl BrokerState {
         set(&counters.publishes_blocked, self.blocked.len());
     }
 
-    /// Recomputes the memory estimates of queues, shared consumers and connections.
+    /// Recomputes the memory estimates of queues and connections.
     pub(crate) fn measure_memory(&mut self) {
         self.queues.measure_memory();
         self.sweep_exclusive();
-        self.memory_usage.sessions = self.consumers.measure_memory();
         self.memory_usage.unacked = self.queues.measure_clients();
     }
 
@@ -173,6 +169,7 @@ impl BrokerState {
         }
         self.queues.retry_unrouted(cx);
         self.sessions.retry_catch_up(cx);
+        self.consumers.sweep(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;
@@ -193,7 +190,6 @@ impl BrokerState {
         );
         self.measure_memory();
         self.log_rejections(cx);
-        self.consumers.trim(cx);
         if !self.sessions.is_sweeping() {
             self.sweep_sessions(cx);
         }
@@ -220,7 +216,7 @@ impl BrokerState {
         if self.sessions.has_dirty_cursors() {
             self.timers.flush_soon(cx);
         }
-        self.consumers.take_changes(&mut ops);
+        self.consumers.flush(cx);
         self.queues.write_page_outs(cx);
         split_by_scope(ops).for_each(|ops| self.write_in_parts(cx, ops));
     }
@@ -255,19 +251,16 @@ impl BrokerState {
 
     /// Records the contents of a flush, so that they can be retried if it fails.
     pub(crate) fn pending_flush(&self, ops: &[Op]) -> PendingFlush {
-        let (mut sessions, mut consumers, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut sessions, mut queues) = (Vec::new(), Vec::new());
         for op in ops {
             if let Op::Cursor { name, .. } = op {
-                match name[..].try_into() {
-                    Ok(id) => sessions.push(SessionId::from_be_bytes(id)),
-                    Err(_) => consumers.extend(consumer_id_of(name)),
-                }
+                sessions.extend(name[..].try_into().map(SessionId::from_be_bytes));
             } else {
                 queues.push(op.clone());
             }
         }
         sessions.dedup();
-        PendingFlush { flush: self.sessions.last_flush(), sessions, consumers, queues }
+        PendingFlush { flush: self.sessions.last_flush(), sessions, queues }
     }
 
     /// Handles the result of a flush. After a failure, its contents join a later flush.
@@ -279,7 +272,6 @@ impl BrokerState {
     ) {
         self.sessions.on_flushed(flush.flush, &flush.sessions, error.is_none());
         let Some(error) = error else { return };
-        self.consumers.mark_dirty(flush.consumers);
         if !flush.queues.is_empty() {
             self.queues.failed_flushes().fetch_sub(1, Ordering::Release);
         }

@@ -2,7 +2,8 @@
 //! affected connections again.
 //!
 //! ```text
-//! queue and shared consumers      are cancelled, and the client is notified
+//! queue consumers                 are cancelled, and the client is notified
+//! shared consumers                check their receivers in each round; stopped ones are woken
 //! delayed fetches, tail readers   fail with a permission error
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
@@ -12,8 +13,7 @@
 
 use bytes::Bytes;
 use model::filter::Filter;
-use model::record::Exchange;
-use protocol::{Binding, CloseCursor, ConnId, Message, Notice, Scope, SessionAttached};
+use protocol::{Binding, ConnId, Message, Notice, Scope, SessionAttached};
 use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
@@ -21,11 +21,11 @@ use crate::auth::authorizer::AffectedConnections;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
-use crate::auth::permissions::{PermissionChecks, can_consume, describe_permission};
+use crate::auth::permissions::{can_consume, describe_permission};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
-use crate::context::ids::{ConsumerId, QueueId, SessionId};
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS};
 use crate::request_context::RequestContext;
@@ -64,18 +64,7 @@ impl BrokerHandle {
                 cx.deny(conn, denied_action);
             }
         }
-        let members: Vec<(ConnId, u32)> =
-            broker.lock().consumers.members().filter(|(conn, _)| is_affected(*conn)).collect();
-        for (conn, number) in members {
-            let permissions = self.permissions.get(&shared.authorizer, conn);
-            let denied = broker.lock().denied_member(&permissions, conn, number);
-            if let Some(denied_action) = denied {
-                let close = CloseCursor { number, delete: false };
-                broker.lock().close_cursor(cx, ReplyTo::silent(conn), close);
-                cx.sink.notice(conn, Notice::ConsumerCancelled(number));
-                cx.deny(conn, denied_action);
-            }
-        }
+        broker.lock().consumers.on_policy_changed(cx);
         self.reauthorize_fetches(cx, is_affected);
         self.reauthorize_tail_readers(cx, is_affected);
         for (conn, session) in connections {
@@ -202,48 +191,5 @@ impl BrokerState {
                 cx.shared.router.invalidate();
             }
         }
-    }
-
-    /// Checks the stream of the shared consumer with this name, if it exists. A request to join it
-    /// can name another stream.
-    pub(crate) fn check_cursor(
-        &self,
-        permissions: &Permissions,
-        name: &Bytes,
-    ) -> Result<(), String> {
-        let denied = self.consumers.id(name).and_then(|id| self.denied_cursor(permissions, id));
-        denied.map_or(Ok(()), Err)
-    }
-
-    /// Returns the permission that a member of a shared consumer has lost, if any.
-    fn denied_member(
-        &self,
-        permissions: &Permissions,
-        conn: ConnId,
-        number: u32,
-    ) -> Option<String> {
-        self.denied_cursor(permissions, self.consumers.joined_as(conn, number)?)
-    }
-
-    /// Returns a permission for a shared consumer that a client lacks, if any.
-    fn denied_cursor(&self, permissions: &Permissions, cursor: ConsumerId) -> Option<String> {
-        let (name, log, filter) = self.consumers.describe(cursor)?;
-        let required = (Action::Consume, ResourceKind::Group, &name[..]);
-        if !permissions.allows(required.0, required.1, required.2) {
-            return Some(describe_permission(required));
-        }
-        let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0))?;
-        let allowed = match filter {
-            // A view of an internal stream is authorized by its subject, not by the stream.
-            Some(filter) if stream.internal => {
-                permissions.can_subscribe(&Exchange::SHARED, filter, true)
-                    && !permissions.denies(Action::Consume, ResourceKind::Stream, &stream.name)
-            }
-            Some(_) | None => {
-                permissions.can_access_stream(Action::Consume, &stream.name, Some(stream))
-            }
-        };
-        (!allowed)
-            .then(|| describe_permission((Action::Consume, ResourceKind::Stream, &stream.name)))
     }
 }

@@ -1,15 +1,14 @@
-//! Routes each settled delivery tag to the queue, session or shared consumer that issued it.
+//! Routes each settled delivery tag to the queue or session that issued it.
 
-use protocol::{DeliveryTag, Reply, RequestError, Settle, Settlement};
+use protocol::{Reply, RequestError, Settle, Settlement};
 
 use crate::broker::state::BrokerState;
 use crate::context::Context;
-use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 
 impl BrokerState {
-    /// Settles deliveries of queues, shared consumers and the attached session.
+    /// Settles deliveries of queues and the attached session.
     pub(crate) fn settle(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -20,28 +19,7 @@ impl BrokerState {
         let mut touched = Vec::new();
         let mut unknown = false;
         let mut session_tags = Vec::new();
-        let (records, tags): (Vec<DeliveryTag>, Vec<DeliveryTag>) = settle
-            .tags
-            .into_iter()
-            .partition(|tag| self.consumers.contains(ConsumerId(tag.source)));
-        if !records.is_empty() {
-            unknown = !self.consumers.settle(
-                cx,
-                &mut self.timers,
-                &self.connections,
-                conn,
-                &records,
-                settle.outcome,
-            );
-        }
-        if let Settlement::Extend(_) = settle.outcome {
-            unknown |= !tags.is_empty();
-            return match unknown {
-                true => cx.reject(reply_to, RequestError::NotFound),
-                false => cx.reply(reply_to, Reply::Done),
-            };
-        }
-        for tag in tags {
+        for tag in settle.tags {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
                     touched.push(unacked.queue);

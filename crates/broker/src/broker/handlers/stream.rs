@@ -340,6 +340,7 @@ impl BrokerState {
         });
         ops.extend(create_ops);
         Self::register_capture(cx, &stream);
+        self.consumers.configure_stream(cx, &mut self.timers, &stream);
         let name = &stream.name;
         Ok(self.catalog.stream(name).expect("the stream was just added").clone())
     }
@@ -465,7 +466,7 @@ impl BrokerState {
             for log in &stream.logs {
                 self.sessions.forget_log(LogId(*log));
             }
-            self.consumers.delete_on_logs(cx, &mut self.timers, &stream.logs, ops);
+            self.consumers.remove_stream(cx, &mut self.timers, stream, ops);
             self.tail_readers.end_on_logs(cx, &stream.logs);
             ops.extend(stream.logs.iter().map(|log| Op::DropLog(LogId(*log))));
             if stream.retention.cleanup.compacts() {
@@ -514,6 +515,7 @@ impl BrokerState {
             store_stream(&mut self.catalog, &stream, &mut ops);
             self.open_added_cursors(cx, (&old, &stream), &mut ops);
             Self::register_capture(cx, &stream);
+            self.consumers.configure_stream(cx, &mut self.timers, &stream);
             if stream.name == cx.shared.default_stream.name {
                 let discards_new = stream.retention.discard_new;
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);

@@ -241,6 +241,7 @@ impl BrokerState {
             router.insert(&subscribe.exchange, filter, target.clone());
             cx.shared.retained.mark()
         });
+        self.consumers.on_subscription_changed(cx, filter);
         // Copy the filter: a shared `Bytes` clone would cost more memory than these few bytes.
         let (exchange, filter) = (subscribe.exchange.clone(), filter.detached());
         self.connections.entry(conn).add_subscription(ActiveSubscription {
@@ -429,8 +430,10 @@ impl BrokerState {
         self.leave_groups(cx, all);
     }
 
+    /// Removes ended subscriptions from their groups, and tells the push consumers.
     fn leave_groups(&mut self, cx: &RequestContext<'_>, all: &[ActiveSubscription]) {
         for active in all {
+            self.consumers.on_subscription_changed(cx, &active.filter);
             if let RouteTarget::Member { group, member } = &active.target {
                 self.groups.remove_live(group, member.conn, member.number);
                 cx.shared.member_limits.remove(member);

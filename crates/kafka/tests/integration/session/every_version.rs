@@ -136,9 +136,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::Cancel(_)
         | Request::SetPrefetch { .. }
         | Request::Pull(_)
-        | Request::OpenCursor(_)
-        | Request::PullCursor(_)
-        | Request::CloseCursor(_)
+        | Request::Consumer(_)
         | Request::PublishSystem(_)
         | Request::Tail(_)
         | Request::Reread(_)

@@ -108,9 +108,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Cancel(_)
         | Request::SetPrefetch { .. }
         | Request::Pull(_)
-        | Request::OpenCursor(_)
-        | Request::PullCursor(_)
-        | Request::CloseCursor(_)
+        | Request::Consumer(_)
         | Request::InitProducerId
         | Request::DescribePolicy
         | Request::ChangePolicy(_) => return None,

@@ -117,6 +117,7 @@ impl From<RequestError> for HttpError {
             | RequestError::OutOfOrder
             | RequestError::Fenced
             | RequestError::Stream(_)
+            | RequestError::Consumer(_)
             | RequestError::Unmatched => Code::Conflict,
             RequestError::InvalidName
             | RequestError::OutOfRange

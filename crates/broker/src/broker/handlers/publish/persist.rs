@@ -20,7 +20,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
-use crate::pending::{DeadLetterSource, PendingPublish, PublishOptions};
+use crate::pending::{PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTarget;
 use crate::request_context::RequestContext;
 use crate::retained::store::retained_op;
@@ -115,7 +115,7 @@ impl BrokerHandle {
             ops.push(session_state_op(session, &key, value));
         }
         if !ops.is_empty() {
-            ops.extend(dead_letter.as_deref().and_then(DeadLetterSource::settle_op));
+            ops.extend(dead_letter.as_deref().and_then(|dead| dead.settle_op()));
         }
         ops.extend(will_of.map(remove_will_op));
         let (retained_order, worker, delivered) =

@@ -19,7 +19,8 @@ use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::message::{detach, detached_address};
 use crate::context::sink::ReplyTo;
-use crate::pending::{DeadLetterSource, PublishOptions};
+use crate::pending::PublishOptions;
+use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
@@ -46,7 +47,7 @@ pub(crate) struct RoutedPublish {
     pub(crate) route: Arc<Route>,
     pub(crate) targets: QueueTargets,
     pub(crate) chained_routes: Vec<Arc<Route>>,
-    pub(crate) dead_letter: Option<Box<DeadLetterSource>>,
+    pub(crate) dead_letter: Option<Box<PendingDeadLetter>>,
 }
 
 impl RoutedPublish {

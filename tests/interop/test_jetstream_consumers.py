@@ -1,0 +1,390 @@
+"""JetStream consumers with nats-py: pull, push, retention, key-value watches, objects, crashes and permissions."""
+
+import asyncio
+import hashlib
+import json
+import os
+import random
+import secrets
+
+import nats.errors
+import pytest
+from nats.js import api
+from nats.js.errors import NotFoundError
+
+from harness import kafka
+from harness.api import Api
+from harness.nats import RawClient, with_nats
+from harness.probes import init_admin, set_password
+from harness.server import Server
+from harness.waiting import TIMEOUT, wait_until
+
+PROTOCOL = "nats"
+MILLISECOND = 1_000_000
+
+
+class Wire:
+    """A synchronous client that shows the JSON, the status lines and the reply subjects."""
+
+    def __init__(self, server, **connect):
+        self.raw = RawClient(server.address("nats"), **connect)
+        self.api, self.inbox = (f"_INBOX.{secrets.token_hex(11)}" for _ in range(2))
+        self.raw.send(f"SUB {self.api} 1\r\nSUB {self.inbox} 2\r\n").ping()
+
+    def send(self, subject, body=b"", reply=""):
+        body = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self.raw.send(f"PUB {subject} {reply} {len(body)}\r\n".encode() + body + b"\r\n")
+
+    def request(self, subject, body=b""):
+        self.send(subject, body, self.api)
+        _, sid, _, _, payload = self.raw.message()
+        assert sid == b"1", payload
+        return json.loads(payload or "{}")
+
+    def ok(self, subject, body=b""):
+        response = self.request(f"$JS.API.{subject}", body)
+        assert "error" not in response, response
+        return response
+
+    def stream(self, name, messages=0, **config):
+        self.ok(f"STREAM.CREATE.{name}", {"name": name, "subjects": [f"{name}.>"]} | config)
+        for number in range(messages):
+            self.request(f"{name}.a", b"%d" % number)
+
+    def put(self, stream, name="c", action="", **config):
+        config = {"durable_name": name, "ack_policy": "explicit"} | config
+        body = {"stream_name": stream, "config": config, "action": action}
+        return self.request(f"$JS.API.CONSUMER.CREATE.{stream}.{name}", body)
+
+    def pull(self, stream, name="c", to=None, **request):
+        self.send(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}", request, to or self.inbox)
+
+    def next(self):
+        """Returns the status line, the other header lines, the reply subject and the payload."""
+        _, _, reply, block, payload = self.raw.message()
+        first, *lines = block.decode().split("\r\n")
+        return first[9:], [line for line in lines if line], reply and reply.decode(), payload
+
+    def count(self, stream):
+        return self.ok(f"STREAM.INFO.{stream}")["state"]["messages"]
+
+
+@pytest.fixture
+def wire(server):
+    client = Wire(server)
+    yield client
+    client.raw.close()
+
+
+def test_pull_consumer_delivers_acknowledges_and_redelivers(server, token):
+    async def scenario(client, other):
+        js = client.jetstream()
+        await js.add_stream(name=token, subjects=[f"{token}.>"])
+        for number in range(4):
+            await js.publish(f"{token}.{number}", b"%d" % number, headers={"N": str(number)})
+        subscription = await js.pull_subscribe(f"{token}.>", "c", config=api.ConsumerConfig(ack_wait=1))
+        messages = await subscription.fetch(4, TIMEOUT)
+        assert [(m.subject, m.data, m.headers["N"], m.metadata.num_pending) for m in messages] == [
+            (f"{token}.{n}", b"%d" % n, str(n), 3 - n) for n in range(4)
+        ]
+        await other.request(messages[0].reply, b"+ACK", TIMEOUT)
+        await messages[1].term()
+        await messages[3].nak()
+        again = [(await subscription.fetch(1, TIMEOUT))[0] for _ in range(2)]
+        assert sorted((m.metadata.sequence.stream, m.metadata.num_delivered) for m in again) == [(3, 2), (4, 2)]
+        for message in again:
+            await message.ack_sync(TIMEOUT)
+        info = await subscription.consumer_info()
+        assert (info.num_ack_pending, info.ack_floor.stream_seq, info.delivered.consumer_seq) == (0, 4, 6)
+        assert (await js.stream_info(token)).state.consumer_count == 1
+        await js.delete_consumer(token, "c")
+        with pytest.raises(NotFoundError):
+            await js.consumer_info(token, "c")
+
+    with_nats(server.address("nats"), scenario)
+
+
+def test_pull_request_ends_with_the_status_of_nats_server(wire, token):
+    wire.stream(token)
+    wire.put(token, max_batch=10, max_waiting=1)
+    wire.pull(token, no_wait=True, batch=1)
+    assert wire.next()[0] == "404 No Messages"
+    wire.pull(token, batch=11)
+    assert wire.next()[0] == "409 Exceeded MaxRequestBatch of 10"
+    wire.pull(token, "missing", batch=1)
+    assert wire.next()[0] == "503"
+    wire.pull(token, batch=3, expires=400 * MILLISECOND, idle_heartbeat=100 * MILLISECOND)
+    assert wire.next()[:2] == ("100 Idle Heartbeat", ["Nats-Last-Consumer: 0", "Nats-Last-Stream: 0"])
+    while (last := wire.next())[0].startswith("100"):
+        pass
+    assert last[:2] == ("408 Request Timeout", ["Nats-Pending-Messages: 3", "Nats-Pending-Bytes: 0"])
+
+    for _ in range(2):
+        wire.request(f"{token}.a", b"x" * 200)
+    wire.pull(token, batch=5, max_bytes=500)
+    used = len(f"{token}.a") + len(wire.next()[2]) + 200
+    status, headers, *_ = wire.next()
+    assert (status, headers[1]) == ("409 Message Size Exceeds MaxBytes", f"Nats-Pending-Bytes: {500 - used}")
+
+    wire.pull(token, batch=5)
+    assert wire.next()[3] == b"x" * 200
+    wire.pull(token, batch=5)
+    assert wire.next()[0] == "409 Exceeded MaxWaiting"
+    wire.send(f"$JS.API.CONSUMER.DELETE.{token}.c", reply="_INBOX.ignored")
+    assert wire.next()[0] == "409 Consumer Deleted"
+
+
+def test_invalid_configuration_gets_the_code_of_nats_server(wire, token):
+    wire.stream(token)
+    wire.put(token, "old")
+    cases = [
+        (10148, {"name": "old", "action": "create", "description": "other"}),
+        (10149, {"action": "update"}),
+        (10012, {"name": "old", "ack_policy": "all"}),
+        (10138, {"filter_subjects": [f"{token}.*", f"{token}.a"]}),
+        (10136, {"filter_subject": f"{token}.b", "filter_subjects": [f"{token}.a"]}),
+        (10094, {"deliver_policy": "by_start_sequence"}),
+        (10081, {"deliver_subject": f"{token}.loop"}),
+        (10079, {"deliver_subject": "a.*"}),
+        (10108, {"deliver_subject": "a", "flow_control": True}),
+        (10116, {"backoff": [1, 2, 3], "max_deliver": 2}),
+        (10025, {"unknown": 1}),
+    ]
+    assert [wire.put(token, **config)["error"]["err_code"] for _, config in cases] == [code for code, _ in cases]
+    assert wire.put("missing")["error"]["err_code"] == 10059
+    assert wire.ok(f"CONSUMER.NAMES.{token}")["consumers"] == ["old"]
+
+
+def test_unsupported_setting_is_rejected_by_name(own_server):
+    wire = Wire(own_server)
+    wire.stream("s")
+    for name, value in {"ack_policy": "flow_control", "sourcing": True, "direct": True}.items():
+        description = wire.put("s", deliver_subject="out", **{name: value})["error"]["description"]
+        assert name in description and "not supported" in description
+
+
+def test_sampled_acknowledgements_are_published(own_server):
+    wire, observer = Wire(own_server), Wire(own_server)
+    observer.raw.send("SUB $JS.EVENT.METRIC.CONSUMER.ACK.s.c 3\r\n").ping()
+    wire.stream("s", messages=4)
+    wire.put("s", sample_freq="50%")
+    wire.pull("s", batch=4)
+    for reply in [wire.next()[2] for _ in range(4)]:
+        wire.request(reply, b"+ACK")
+    assert [json.loads(observer.next()[3])["stream_seq"] for _ in range(2)] == [2, 4]
+
+
+def test_push_consumer_sends_headers_only_and_heartbeats(wire, token):
+    wire.stream(token, messages=1)
+    wire.put(token, deliver_subject=f"out{token}", headers_only=True, idle_heartbeat=100 * MILLISECOND)
+    wire.raw.send(f"SUB out{token} 3\r\n")
+    _, headers, reply, payload = wire.next()
+    assert (headers, payload) == (["Nats-Msg-Size: 1"], b"")
+    assert reply.startswith(f"$JS.ACK.{token}.c.1.1.1.")
+    assert wire.next()[:2] == ("100 Idle Heartbeat", ["Nats-Last-Consumer: 1", "Nats-Last-Stream: 1"])
+
+
+def test_queue_group_shares_a_push_consumer(server, token):
+    async def scenario(first, second):
+        js = first.jetstream()
+        await js.add_stream(name=token, subjects=[token])
+        received = asyncio.Queue()
+        for member, client in enumerate([first, second]):
+
+            async def on_message(message, member=member):
+                await received.put((int(message.data), member))
+
+            await client.jetstream().subscribe(token, queue="workers", cb=on_message)
+            await client.jetstream().consumer_info(token, "workers")
+        for number in range(40):
+            await js.publish(token, b"%d" % number)
+        numbers, members = zip(*sorted([await received.get() for _ in range(40)]), strict=True)
+        assert list(numbers) == list(range(40)) and set(members) == {0, 1}
+
+    with_nats(server.address("nats"), scenario)
+
+
+@pytest.mark.parametrize("storage", ["file", "memory"])
+def test_key_listing_is_complete_while_another_client_writes(server, token, storage):
+    async def scenario(reader, writer):
+        bucket = await writer.jetstream().create_key_value(bucket=token, history=2, storage=storage)
+        keys = {f"k{number}" for number in range(30)}
+        for key in ["k0", *keys]:
+            await bucket.put(key, b"first")
+
+        async def write():
+            while True:
+                await bucket.put(random.choice(sorted(keys)), b"later")
+
+        task = asyncio.create_task(write())
+        view = await reader.jetstream().key_value(token)
+        for _ in range(5):
+            assert set(await view.keys()) == keys
+        task.cancel()
+        watcher = await view.watch("fresh")
+        assert await watcher.updates(TIMEOUT) is None
+        await bucket.put("fresh", b"1")
+        await bucket.delete("fresh")
+        assert [(await watcher.updates(TIMEOUT)).operation for _ in range(2)] == [None, "DEL"]
+        assert [entry.value for entry in await view.history("fresh")] == [b"1", b""]
+
+    with_nats(server.address("nats"), scenario)
+
+
+def test_object_is_read_through_flow_control(server, token):
+    async def scenario(client):
+        store = await client.jetstream().create_object_store(token)
+        data = random.randbytes(9 << 20)
+        await store.put("model", data)
+        await store.put("small", b"x")
+        assert hashlib.sha256((await store.get("model")).data).digest() == hashlib.sha256(data).digest()
+        await store.delete("model")
+        assert [info.name for info in await store.list(ignore_deletes=True)] == ["small"]
+
+    with_nats(server.address("nats"), scenario)
+
+
+def test_consumer_reads_a_kafka_topic(own_server):
+    with kafka.RawClient(own_server.address("kafka")) as producer:
+        kafka.create_topic(producer, "shop.orders", partitions=2)
+        records = [(b"key", b"%d" % number, [("h", b"v")]) for number in range(3)]
+        assert kafka.produce(producer, "shop.orders", kafka.batch(records, "gzip"), partition=1).error_code == 0
+
+    async def scenario(client):
+        js, stream = client.jetstream(), "shop~orders:1"
+        await js.add_consumer(stream, durable_name="c")
+        messages = await (await js.pull_subscribe_bind("c", stream)).fetch(3, TIMEOUT)
+        assert [(m.subject, m.data, m.headers["h"], m.metadata.stream) for m in messages] == [
+            ("shop.orders", b"%d" % number, "v", stream) for number in range(3)
+        ]
+        await messages[0].ack_sync(TIMEOUT)
+        assert (await js.consumer_info(stream, "c")).num_ack_pending == 2
+
+    with_nats(own_server.address("nats"), scenario)
+
+
+def test_confirmed_acknowledgement_survives_kill(own_server):
+    wire = Wire(own_server)
+    wire.stream("s", messages=6)
+    config = wire.put("s", ack_wait=300 * MILLISECOND, description="kept")["config"]
+    wire.pull("s", batch=5)
+    replies = [wire.next()[2] for _ in range(5)]
+    for reply in replies[::2]:
+        wire.request(reply, b"+ACK")
+    own_server.kill_and_restart()
+
+    wire = Wire(own_server)
+    info = wire.ok("CONSUMER.INFO.s.c")
+    assert (info["config"], info["num_ack_pending"], info["num_pending"]) == (config, 2, 1)
+    deliveries = {}
+    while len(deliveries) < 3:
+        wire.pull("s", batch=1)
+        _, _, reply, payload = wire.next()
+        deliveries[payload] = int(reply.split(".")[4])
+        wire.request(reply, b"+ACK")
+    assert deliveries == {b"1": 2, b"3": 2, b"5": 1}
+
+
+@pytest.mark.parametrize("retention", ["workqueue", "interest"])
+def test_message_at_the_delivery_limit_stays_and_is_announced(own_server, retention):
+    wire, observer = Wire(own_server), Wire(own_server)
+    observer.raw.send("SUB $JS.EVENT.ADVISORY.CONSUMER.*.s.c 3\r\n").ping()
+    wire.stream("s", retention=retention)
+    wire.put("s", max_deliver=3, ack_wait=30_000 * MILLISECOND)
+    for number in range(41):
+        wire.request("s.a", b"%d" % number)
+    wire.pull("s", batch=49)
+    for _ in range(49):
+        _, _, reply, payload = wire.next()
+        wire.send(reply, b"+TERM broken" if payload == b"40" else b"+ACK" if int(payload) % 10 else b"-NAK")
+    advisories = sorted((json.loads(observer.next()[3]) for _ in range(5)), key=lambda event: event["stream_seq"])
+    assert [(event["stream_seq"], event["deliveries"], event.get("reason")) for event in advisories] == [
+        *((sequence, 3, None) for sequence in (1, 11, 21, 31)),
+        (41, 1, "broken"),
+    ]
+    wait_until(lambda: wire.count("s") == 4, "the acknowledged messages are removed")
+    # The confirmation also stores the earlier changes.
+    wire.request(reply, b"+WPI")
+    own_server.kill_and_restart()
+    wire = Wire(own_server)
+    assert [wire.ok("STREAM.MSG.GET.s", {"seq": seq})["message"]["seq"] for seq in (1, 11, 21, 31)] == [1, 11, 21, 31]
+    wire.pull("s", batch=1, no_wait=True)
+    assert (wire.next()[0], wire.count("s")) == ("404 No Messages", 4)
+
+
+def test_ephemeral_consumer_expires_with_its_backlog(server, token):
+    async def scenario(client):
+        js = client.jetstream()
+        await js.add_stream(name=token, subjects=[token], retention="interest")
+        subscription = await js.subscribe(token, manual_ack=True, inactive_threshold=0.2)
+        await js.publish(token, b"unacknowledged")
+        await subscription.next_msg(TIMEOUT)
+        await subscription.unsubscribe()
+        while (state := (await js.stream_info(token)).state).messages or state.consumer_count:
+            await asyncio.sleep(0.05)
+        with pytest.raises(nats.errors.NoRespondersError):
+            await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{token}.{subscription._consumer}", b"1", TIMEOUT)
+
+    with_nats(server.address("nats"), scenario)
+
+
+def test_grants_and_denies_apply_to_consumers(tmp_path):
+    password = init_admin(tmp_path)
+    server = Server(tmp_path)
+    try:
+        admin_api, admin = Api(server, "admin", password), Wire(server, **{"user": "admin", "pass": password})
+
+        def grant(*grants):
+            assert admin_api.request("PUT", "users/ada", {"grants": grants})[0] < 300
+
+        def is_denied(response):
+            return response.get("error", {}).get("code") == 403
+
+        grant("allow consume stream s")
+        set_password(server, password, "ada", "ada-secret")
+        ada = Wire(server, **{"user": "ada", "pass": "ada-secret"})
+        admin.stream("s", messages=2)
+        admin.put("s", "private")
+        assert is_denied(ada.put("s")) and is_denied(ada.request("$JS.API.CONSUMER.INFO.s.private"))
+        assert ada.ok("CONSUMER.NAMES.s")["consumers"] == []
+        ada.pull("s", "private", batch=1)
+        assert ada.next()[0].startswith("403")
+        assert not is_denied(ada.put("s", "watch", mem_storage=True, inactive_threshold=10**10))
+
+        reader = ["allow consume stream s", "allow consume group c"]
+        grant(*reader)
+        assert is_denied(ada.put("s", deliver_subject="commands")), "ada cannot publish there"
+        assert not is_denied(ada.put("s"))
+        ada.pull("s", batch=1)
+        assert ada.next()[3] == b"0"
+        grant(*reader, "deny consume subject s/a")
+        ada.pull("s", batch=1)
+        assert ada.next()[0].startswith("403")
+        assert is_denied(ada.request("$JS.API.CONSUMER.DELETE.s.c"))
+        assert admin.ok("CONSUMER.INFO.s.c")["num_pending"] == 1
+    finally:
+        server.close()
+
+
+@pytest.mark.performance
+def test_idle_stream_with_a_consumer_takes_at_most_4_kb(own_server):
+    wire, pairs, step = Wire(own_server), int(os.environ.get("JETSTREAM_PAIRS", 100_000)), 50
+
+    def create(numbers):
+        for number in numbers:
+            wire.send(
+                f"$JS.API.STREAM.CREATE.s{number}", {"name": f"s{number}", "subjects": [f"s{number}.>"]}, wire.api
+            )
+        assert not any(b'"error"' in wire.next()[3] for _ in numbers)
+        for number in numbers:
+            body = {"stream_name": f"s{number}", "config": {"durable_name": "c", "ack_policy": "explicit"}}
+            wire.send(f"$JS.API.CONSUMER.CREATE.s{number}.c", body, wire.api)
+        assert not any(b'"error"' in wire.next()[3] for _ in numbers)
+
+    create(range(step))
+    before = own_server.rss_bytes()
+    for first in range(step, pairs, step):
+        create(range(first, first + step))
+    per_pair = (own_server.rss_bytes() - before) // (pairs - step)
+    print(f"{per_pair} bytes per pair")
+    assert per_pair <= 4096
