@@ -71,4 +71,6 @@ pub(crate) enum StreamTimer {
     Fetch(u64),
     /// The running compaction continues with its next step.
     Compact,
+    /// These streams might have expired records.
+    Expire(Arc<[Bytes]>),
 }

@@ -320,6 +320,10 @@ impl BrokerHandle {
             }
             match due {
                 TimerEvent::Stream(StreamTimer::Fetch(fetch)) => self.on_fetch_timeout(cx, fetch),
+                TimerEvent::Stream(StreamTimer::Expire(names)) => {
+                    let mut state = broker.lock();
+                    names.iter().for_each(|name| state.start_expiry(cx, name));
+                }
                 TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
                 TimerEvent::Deadline(DeadlineTimer::Due) => broker.lock().fire_due_deadlines(cx),
                 TimerEvent::Deadline(DeadlineTimer::Unstored(deadline)) => {

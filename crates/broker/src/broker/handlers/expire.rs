@@ -1,16 +1,36 @@
 //! Runs the passes that remove records at their expiry time, and publishes their markers.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use storage::{LogId, Op, WriteMode, ranges};
 
+use super::maintenance::SWEEP_INTERVAL;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::{Context, EventContext};
+use crate::event::TimerEvent;
 use crate::request_context::RequestContext;
-use crate::streams::StreamEvent;
 use crate::streams::expiry::{ExpiryPass, PASS_BYTES};
+use crate::streams::{StreamEvent, StreamTimer};
+
+/// The number of times per sweep that a stream is checked for expired records.
+const CHECKS_PER_SWEEP: u32 = 4;
 
 impl BrokerState {
+    /// Checks streams for expired records now, and again at intervals until the next sweep.
+    pub(crate) fn schedule_expiry(&mut self, cx: &RequestContext<'_>, names: Vec<Bytes>) {
+        if names.is_empty() {
+            return;
+        }
+        names.iter().for_each(|name| self.start_expiry(cx, name));
+        let names: Arc<[Bytes]> = names.into();
+        for check in 1..CHECKS_PER_SWEEP {
+            let at = cx.now.instant + SWEEP_INTERVAL * check / CHECKS_PER_SWEEP;
+            self.timers.schedule(cx, at, TimerEvent::Stream(StreamTimer::Expire(names.clone())));
+        }
+    }
+
     /// Starts a pass for each log of a stream that might have due records.
     pub(crate) fn start_expiry(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
         let Some(stream) = self.catalog.stream(name) else { return };

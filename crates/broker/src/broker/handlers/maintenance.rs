@@ -155,9 +155,8 @@ impl BrokerState {
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
-        for name in self.retention.expire(cx, &self.catalog) {
-            self.start_expiry(cx, &name);
-        }
+        let with_ttl = self.retention.expire(cx, &self.catalog);
+        self.schedule_expiry(cx, with_ttl);
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {
             let remove = |key| Op::Remove { table: table::RETAINED, key };
             let ops = keys.into_iter().map(remove).collect();
