@@ -93,6 +93,11 @@ pub(crate) struct Description {
 }
 
 impl Description {
+    /// Returns the log of the described consumers, if there are any.
+    pub(crate) fn log(&self) -> Option<LogId> {
+        self.plans.first().map(|(.., plan)| plan.selection.log)
+    }
+
     pub(crate) fn count(&self, storage: Storage<'_>) -> Result<Vec<ReadOutput>, ReadError> {
         self.plans.iter().map(|(.., plan)| plan.run(storage)).collect()
     }

@@ -23,7 +23,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::event::TimerEvent;
+use crate::event::{EventKind, TimerEvent};
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 use crate::streams::registry::can_access_stream;
@@ -136,13 +136,16 @@ impl BrokerHandle {
             }
             ConsumerEvent::Counted(description, read) => {
                 let reply_to = description.reply_to;
+                let worker = description.log().map_or(cx.worker, |log| cx.worker_of(log));
                 let reply = match read {
                     Ok(read) => {
                         consumers.finish_description(cx, timers, &lookup, (*description, read))
                     }
                     Err(error) => Reply::Error(read_error(&error)),
                 };
-                cx.reply(reply_to, reply);
+                // The worker that delivers also replies. A client that saw an empty backlog before
+                // the records would conclude that there are none.
+                shared.post(worker, EventKind::Reply { reply_to, reply });
             }
             ConsumerEvent::Configured { reply_to, id, before, error } => {
                 if consumers.on_configured(cx, timers, (reply_to, id), (before, error)) {
