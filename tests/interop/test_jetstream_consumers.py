@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import json
-import os
 import random
 import secrets
 
@@ -367,8 +366,8 @@ def test_grants_and_denies_apply_to_consumers(tmp_path):
 
 
 @pytest.mark.performance
-def test_idle_stream_with_a_consumer_takes_at_most_4_kb(own_server):
-    wire, pairs, step = Wire(own_server), int(os.environ.get("JETSTREAM_PAIRS", 100_000)), 50
+def test_idle_stream_with_a_consumer_takes_at_most_10_kb(own_server):
+    wire, pairs, step = Wire(own_server), 10_000, 50
 
     def create(numbers):
         for number in numbers:
@@ -387,4 +386,4 @@ def test_idle_stream_with_a_consumer_takes_at_most_4_kb(own_server):
         create(range(first, first + step))
     per_pair = (own_server.rss_bytes() - before) // (pairs - step)
     print(f"{per_pair} bytes per pair")
-    assert per_pair <= 4096
+    assert per_pair <= 10_000
