@@ -129,7 +129,7 @@ impl<T> FilterIndex<T> {
     /// Calls `report` once with the items of each filter that matches `subject`. The time does not
     /// depend on the number of items.
     pub fn matching_filters<'a>(&'a self, subject: &Subject, mut report: impl FnMut(Items<'a, T>)) {
-        if let Some(members) = self.literals.get(&subject.as_bytes()[..]) {
+        if let Some(members) = self.literals.get(subject.as_bytes()) {
             members.report(&mut report);
         }
         if self.all.is_empty() && self.inboxes.is_empty() && self.public.is_empty() {

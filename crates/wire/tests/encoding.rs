@@ -1,7 +1,5 @@
 //! Tests the format, the compatibility between versions, and the limits of the decoder.
 
-#![expect(clippy::unwrap_used, reason = "tests panic on unexpected values")]
-
 use std::fmt::Debug;
 use std::time::Duration;
 

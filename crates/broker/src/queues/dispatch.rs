@@ -407,7 +407,7 @@ impl Queues {
         let report_count = options.report_delivery_count;
         self.mark_used(cx, timers, id);
         let Some((entry, message)) = self.next_entry(cx, timers, id, false) else {
-            if self.get(id).is_some_and(|queue| queue.len() > 0) {
+            if self.get(id).is_some_and(|queue| queue.backlog.ready() > 0) {
                 return self.loads.delay_pull(cx, id, reply_to, pull);
             }
             return cx.reply(reply_to, Reply::Pulled(None));

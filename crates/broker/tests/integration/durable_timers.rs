@@ -56,6 +56,8 @@ fn session_expiry_timers_share_one_in_memory_timer() {
         attach(&mut broker, 1, &format!("s{n}"), YEAR_MS, Some(YEAR_MS / 2));
         broker.detach(conn(1));
     }
+    // The changed sessions are flushed in two steps.
+    broker.advance(soon);
     broker.advance(soon);
     assert_eq!((rows(&broker).len(), broker.stats().timers), (6000, before + 1));
     let mut broker = broker.restarted();

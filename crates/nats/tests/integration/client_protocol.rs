@@ -506,7 +506,7 @@ fn unknown_outcome_closes_without_error_or_pong() {
     let mut broker = TestBroker::new();
     broker.open("a");
     broker.reject_with = Some(RequestError::UnknownOutcome);
-    broker.run("a> SUB a 1\na> PING");
+    broker.run("a> SUB a 1\na> PING\na< +OK");
     let reason = RequestError::UnknownOutcome.to_string();
     assert_eq!(broker.closed("a"), Some(&Close::Rejected(reason)));
 }
