@@ -5,8 +5,8 @@
     .venv/bin/python bench/authorization_cost.py BINARY [MESSAGES] [--print]
 
 BINARY is a release build. Each case starts its own server, and Callgrind counts only while messages are in transit.
-The counts vary by less than 0.5 % between runs. The program writes the result to docs/benchmarks.md and exits with 1
-if authorization adds more than 5 %.
+The counts vary by less than 0.5 % between runs. The program writes the result to docs/internals/benchmarks.md and
+exits with 1 if authorization adds more than 5 %.
 """
 
 import argparse

@@ -4,7 +4,7 @@
     bench/scrape.py [CONNECTIONS [SUBJECTS]] [--print]
 
 The program starts the release build of the server (or ROBUST_SERVER_BIN) and writes the result to
-docs/benchmarks.md. It fails if a scrape exceeds 3,000 series or 50 ms.
+docs/internals/benchmarks.md. It fails if a scrape exceeds 3,000 series or 50 ms.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Writes benchmark results to the sections of docs/benchmarks.md and to bench/results."""
+"""Writes benchmark results to the sections of the benchmark pages and to bench/results."""
 
 import datetime
 import json
@@ -6,30 +6,31 @@ import json
 from environment import ROOT, commit, machine
 
 PAGE = ROOT / "docs" / "benchmarks.md"
+COMPONENTS_PAGE = ROOT / "docs" / "internals" / "benchmarks.md"
 RESULTS = ROOT / "bench" / "results"
 
 
-def read_page():
+def read_page(page=PAGE):
     """Returns the introduction of the page and its sections by title."""
-    head, *sections = PAGE.read_text().rstrip().split("\n\n## ")
+    head, *sections = page.read_text().rstrip().split("\n\n## ")
     return head, {section.partition("\n")[0]: section for section in sections}
 
 
-def write_page(head, sections):
-    PAGE.write_text("\n\n## ".join([head, *sections.values()]) + "\n")
+def write_page(head, sections, page=PAGE):
+    page.write_text("\n\n## ".join([head, *sections.values()]) + "\n")
 
 
-def put_section(title, text):
+def put_section(title, text, page=PAGE):
     """Replaces the section with this title, or appends it to the page."""
-    head, sections = read_page()
-    write_page(head, {**sections, title: f"{title}\n\n{text.rstrip()}"})
+    head, sections = read_page(page)
+    write_page(head, {**sections, title: f"{title}\n\n{text.rstrip()}"}, page)
 
 
 def put_measured(title, about, table):
     """Writes a section with a table, the current date, the commit and the machine."""
     now = datetime.datetime.now(datetime.UTC)
     host = "{cpu}, {cores} cores, {memory_gb} GB, {system}".format(**machine())
-    put_section(title, f"{about}\n\n- {now:%Y-%m-%d}, commit {commit()}\n- {host}\n\n{table}")
+    put_section(title, f"{about}\n\n- {now:%Y-%m-%d}, commit {commit()}\n- {host}\n\n{table}", COMPONENTS_PAGE)
 
 
 def stored_files(kind):

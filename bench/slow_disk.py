@@ -6,7 +6,7 @@
 
 A preloaded library serializes the server's fsync calls and gives each a minimum duration. The program reports rates,
 latencies and messages per CPU second of the server. With --before, it alternates between the current server and
-another binary. It writes the section "Slow disks" of docs/benchmarks.md and
+another binary. It writes the section "Slow disks" of docs/internals/benchmarks.md and
 bench/results/<date>-<commit>-slow-disk.json.
 """
 
@@ -23,7 +23,7 @@ import tempfile
 from environment import build, commit, log_progress, machine, output_of, run
 from figures import brief, latency, per_cpu, rate, ratios, spread, values
 from loads import robust_bench
-from section import put_section, save_results
+from section import COMPONENTS_PAGE, put_section, save_results
 from servers import start_robust
 
 SECTION = "Slow disks"
@@ -246,8 +246,8 @@ def main():
     page, succeeded = report(found, servers, options)
     print(page)
     if not options.print:
-        put_section(SECTION, page)
-        log_progress(f"wrote docs/benchmarks.md and {save_results(found, 'slow-disk')}")
+        put_section(SECTION, page, COMPONENTS_PAGE)
+        log_progress(f"wrote docs/internals/benchmarks.md and {save_results(found, 'slow-disk')}")
     sys.exit(0 if succeeded else 1)
 
 

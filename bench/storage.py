@@ -5,7 +5,7 @@
                      [--dir DIR] [--print]
 
 The program builds and runs the benchmark `contract` of the crate storage-journal. It writes the section "Storage
-engine" of docs/benchmarks.md and bench/results/<date>-<commit>-storage.json.
+engine" of docs/internals/benchmarks.md and bench/results/<date>-<commit>-storage.json.
 """
 
 import argparse
@@ -18,7 +18,7 @@ import sys
 import tempfile
 
 from environment import ROOT, commit, log_progress, machine
-from section import put_section, save_results
+from section import COMPONENTS_PAGE, put_section, save_results
 
 SECTION = "Storage engine"
 
@@ -109,8 +109,8 @@ def main():
     )
     print(page)
     if not options.print:
-        put_section(SECTION, page)
-        log_progress(f"wrote docs/benchmarks.md and {save_results(found, 'storage')}")
+        put_section(SECTION, page, COMPONENTS_PAGE)
+        log_progress(f"wrote docs/internals/benchmarks.md and {save_results(found, 'storage')}")
     sys.exit(done.returncode)
 
 
