@@ -365,6 +365,109 @@ def test_grants_and_denies_apply_to_consumers(tmp_path):
         server.close()
 
 
+TEMPORARY = {"mem_storage": True, "inactive_threshold": 600_000 * MILLISECOND}
+
+
+@pytest.fixture
+def users(tmp_path):
+    """Yields the clients of an administrator and of ada, and a function that replaces ada's grants."""
+    password = init_admin(tmp_path)
+    server = Server(tmp_path)
+    try:
+        admin_api = Api(server, "admin", password)
+
+        def grant(*grants):
+            assert admin_api.request("PUT", "users/ada", {"grants": grants})[0] < 300
+
+        grant("allow consume stream s")
+        set_password(server, password, "ada", "ada-secret")
+        admin = Wire(server, **{"user": "admin", "pass": password})
+        yield admin, Wire(server, **{"user": "ada", "pass": "ada-secret"}), grant
+    finally:
+        server.close()
+
+
+def error_code(response):
+    return response.get("error", {}).get("code")
+
+
+def test_rollup_of_a_stream_needs_permission_to_purge(users):
+    admin, ada, grant = users
+
+    def rollup(scope):
+        block = f"NATS/1.0\r\nNats-Rollup: {scope}\r\n\r\n"
+        ada.raw.send(f"HPUB s.mine {ada.api} {len(block)} {len(block)}\r\n{block}\r\n")
+        return json.loads(ada.next()[3]).get("error", {}).get("description")
+
+    admin.stream("s", messages=3, allow_rollup_hdrs=True)
+    for grants in [[], ["allow all stream s", "deny purge stream s"]]:
+        grant("allow publish subject s/mine", *grants)
+        assert (rollup("all"), admin.count("s")) == ("rollup not permitted", 3)
+    assert (rollup("sub"), admin.count("s")) == (None, 4)
+    grant("allow publish subject s/mine", "allow purge stream s")
+    assert (rollup("all"), admin.count("s")) == (None, 1)
+
+
+def test_temporary_consumer_needs_no_group_grant_only_for_its_creator(users):
+    admin, ada, _ = users
+    admin.stream("s", messages=1)
+    assert error_code(admin.put("s", "other", **TEMPORARY)) is None
+    assert error_code(ada.put("s", "own", **TEMPORARY)) is None
+    assert ada.ok("CONSUMER.NAMES.s")["consumers"] == ["own"]
+    assert error_code(ada.put("s", "other", **TEMPORARY)) == 403
+    assert error_code(ada.request("$JS.API.CONSUMER.DELETE.s.other")) == 403
+    ada.pull("s", "other", batch=1)
+    assert ada.next()[0].startswith("403")
+    ada.pull("s", "own", batch=1)
+    assert ada.next()[3] == b"0"
+    ada.ok("CONSUMER.DELETE.s.own")
+
+
+@pytest.mark.parametrize("retention", ["workqueue", "interest"])
+def test_temporary_consumer_that_affects_retention_needs_a_group_grant(users, retention):
+    admin, ada, grant = users
+    admin.stream("s", retention=retention)
+    assert error_code(ada.put("s", **TEMPORARY)) == 403
+    grant("allow consume stream s", "allow consume group c")
+    assert error_code(ada.put("s", **TEMPORARY)) is None
+
+
+def test_consumer_does_not_deliver_to_the_inbox_of_another_user(users):
+    admin, ada, grant = users
+    admin.stream("s", messages=1)
+    assert error_code(ada.put("s", "push", deliver_subject=admin.inbox, **TEMPORARY)) == 403
+    assert error_code(ada.put("s", "pull", **TEMPORARY)) is None
+    ada.pull("s", "pull", to=admin.inbox, batch=1)
+    assert admin.next()[0].startswith("403"), "the status goes to the reply subject"
+    assert admin.ok("CONSUMER.INFO.s.pull")["num_pending"] == 1
+
+    # This inbox gets its owner after the consumer was created.
+    later = f"_INBOX.{secrets.token_hex(11)}"
+    assert error_code(ada.put("s", "push", deliver_subject=later, **TEMPORARY)) is None
+    admin.raw.send(f"SUB {later} 3\r\n").ping()
+    info = admin.ok("CONSUMER.INFO.s.push")
+    assert (info["num_pending"], info.get("push_bound", False)) == (1, False)
+    grant("allow consume stream s", "allow publish subject _INBOX/**")
+    assert admin.next()[3] == b"0"
+
+
+def test_deny_of_pull_requests_applies_to_an_acknowledgement_that_pulls(users):
+    admin, ada, grant = users
+    reader = ["allow consume stream s", "allow consume group c"]
+    grant(*reader)
+    admin.stream("s", messages=3)
+    admin.put("s")
+    ada.pull("s", batch=1)
+    ada.send(ada.next()[2], b"+NXT", ada.inbox)
+    _, _, reply, payload = ada.next()
+    assert payload == b"1"
+    grant(*reader, "deny publish subject $JS/API/CONSUMER/MSG/NEXT/**")
+    ada.send(reply, b"+NXT 1", ada.inbox)
+    assert b'Permissions Violation for Publish to "$JS.API.CONSUMER.MSG.NEXT.s.c"' in ada.raw.next_line()
+    info = ada.ok("CONSUMER.INFO.s.c")
+    assert (info["num_pending"], info["num_ack_pending"]) == (1, 0)
+
+
 @pytest.mark.performance
 def test_idle_stream_with_a_consumer_takes_at_most_10_kb(own_server):
     wire, pairs, step = Wire(own_server), 10_000, 50

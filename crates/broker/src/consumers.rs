@@ -38,6 +38,7 @@ use self::lifecycle::{Description, PendingPut};
 pub(crate) use self::partition::StreamRules;
 use self::partition::{ConsumerMap, PartitionConsumers};
 use self::reader::{ReadOutput, ScannedSubjects};
+use crate::auth::principal::Principal;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
 use crate::partitions::Partitions;
@@ -112,6 +113,11 @@ impl SharedConsumers {
         };
         let names = self.by_name.range(first..).take_while(move |(other, _)| is_same(other));
         names.filter_map(|(name, id)| Some((*id, name, &self.map.get(id)?.config)))
+    }
+
+    /// Returns `true` if a client has the same user as the creator of a consumer.
+    pub(crate) fn is_creator(&self, id: ConsumerId, client: Option<&Principal>) -> bool {
+        self.map.get(&id).is_some_and(|consumer| consumer.is_creator(client))
     }
 
     /// Returns `true` if a consumer has a waiting pull request.

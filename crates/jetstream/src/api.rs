@@ -92,7 +92,11 @@ impl JetStream {
     pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
         // An acknowledgement is not an API request, and must not be overtaken.
         if !message.subject.starts_with(b"$JS.API.") {
-            return self.dispatch(connection, message);
+            self.dispatch(connection, message);
+            if let Some(pull) = consumers::implied_pull(message) {
+                self.on_request(connection, &pull);
+            }
+            return;
         }
         let name = std::str::from_utf8(&message.subject).ok();
         let Some(subject) = name.and_then(|name| Subject::from_tokens(name.split('.')).ok()) else {

@@ -21,6 +21,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::config::Config;
+pub(crate) use self::flow::implied_pull;
 use crate::call::{ApiRequest, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse};

@@ -28,7 +28,7 @@ use security::{Action, Bans, Grantee, Identity, Permissions, Policy, Quota, Reso
 use super::denies::{check_message, has_deny};
 use super::inboxes::{InboxName, Inboxes};
 use super::permissions::{can_receive, resource_of, symbols};
-use super::principal::Principal;
+use super::principal::{Principal, user_name};
 use crate::context::ids::SessionId;
 use crate::routing::router::Route;
 
@@ -440,6 +440,18 @@ impl Authorizer {
     /// Compiles the permissions of an identity that uses the client id `client`.
     pub(crate) fn compile(&self, identity: &Identity, client: &[u8]) -> Permissions {
         self.read(|state| state.captures.compile(&state.policy, identity, client))
+    }
+
+    /// Returns `true` if an address is in an inbox whose owner is not this principal's user.
+    pub(crate) fn is_foreign_inbox_address(
+        &self,
+        principal: Option<&Principal>,
+        address: &Address,
+    ) -> bool {
+        let Address::Subject(exchange, subject) = address else { return false };
+        exchange.is_shared()
+            && subject.is_inbox()
+            && self.inboxes.owner(subject).is_some_and(|owner| &*owner != user_name(principal))
     }
 
     /// Returns `true` if a subscription would name an inbox of another user.

@@ -20,6 +20,11 @@ pub(crate) struct Principal {
     pub(crate) client: Bytes,
 }
 
+/// Returns the user name of a client. It is empty if the client is anonymous.
+pub(crate) fn user_name(principal: Option<&Principal>) -> &str {
+    principal.map_or("", |principal| &*principal.identity.user)
+}
+
 impl Principal {
     /// Encodes the principal for storage with a message. The client id is omitted unless a grant
     /// refers to it, so an anonymous client usually encodes as an empty row.

@@ -19,9 +19,9 @@ use storage::{Bounds, LogId};
 use super::pending::{NEVER, PendingAcks, UnackedRecord};
 use super::pulls::{DeliveryThrottle, FlowWindow, PullQueue, WaitingPull, check_pull};
 use super::reader::{ReadOutput, ReadPlan, ReadPosition, Selection, removals};
-use super::receivers::{ReceiverLookup, Receivers, address_of};
+use super::receivers::{ReceiverLookup, Receivers, address_of, check_inbox};
 use crate::auth::denies;
-use crate::auth::principal::Principal;
+use crate::auth::principal::{Principal, user_name};
 use crate::context::Context;
 use crate::context::ids::ConsumerId;
 use crate::context::timers::{TimerId, add_ms};
@@ -89,7 +89,7 @@ pub(super) struct Consumer {
     pub(super) partitions: u32,
     pub(super) config: ConsumerConfig,
     pub(super) selection: Selection,
-    /// The client that has last configured a push consumer, unless it was anonymous.
+    /// The client that has last configured a push or temporary consumer, unless it was anonymous.
     pub(super) creator: Option<Arc<Principal>>,
     /// The policy epoch of the last check of the creator, and whether it was denied the subject.
     pub(super) creator_check: Option<(u64, bool)>,
@@ -165,6 +165,11 @@ impl Consumer {
 
     pub(super) fn log(&self) -> LogId {
         self.selection.log
+    }
+
+    /// Returns `true` if a client has the same user as the creator.
+    pub(super) fn is_creator(&self, client: Option<&Principal>) -> bool {
+        user_name(self.creator.as_deref()) == user_name(client)
     }
 
     pub(super) fn push_config(&self) -> Option<&PushConfig> {
@@ -283,7 +288,7 @@ impl Consumer {
     }
 
     /// Returns the receivers of a push consumer. It has none while a grant denies its creator the
-    /// subject (ADR 38).
+    /// subject (ADR 38), or while the subject is another user's inbox and no grant allows it.
     pub(super) fn subscribers(&mut self, lookup: &ReceiverLookup<'_>) -> Option<Receivers> {
         let DeliveryMode::Push(push) = &self.config.mode else { return None };
         let epoch = lookup.authorizer.epoch();
@@ -293,9 +298,16 @@ impl Consumer {
             let to = address_of(&push.to);
             (epoch, denies::check_address(&permissions, Action::Publish, &to).is_err())
         });
+        // The owner of an inbox can change without a change of the policy.
+        let (authorizer, creator) = (lookup.authorizer, self.creator.as_deref());
+        let is_denied = is_denied
+            || (authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) && {
+                let permissions = authorizer.permissions_of(&self.creator);
+                check_inbox(authorizer, (creator, &permissions), &push.to).is_err()
+            });
         Some(match is_denied {
             true => Receivers::denied(),
-            false => lookup.find((&self.name, &self.config), &push.to, Some(push)),
+            false => lookup.find(self, &push.to, Some(push)),
         })
     }
 
@@ -340,7 +352,7 @@ impl Consumer {
     pub(super) fn drop_abandoned_pulls(&mut self, lookup: &ReceiverLookup<'_>, limit: usize) {
         let checked: Vec<_> = std::iter::from_fn(|| self.pulls.pop()).take(limit).collect();
         for pull in checked {
-            if lookup.find((&self.name, &self.config), &pull.request.to, None).has_interest() {
+            if lookup.find(self, &pull.request.to, None).has_interest() {
                 self.pulls.push(pull);
             }
         }

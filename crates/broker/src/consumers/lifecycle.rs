@@ -12,7 +12,7 @@ use storage::{LogId, Op, ReadError, SubmitError, WriteMode};
 
 use super::consumer::{Consumer, Effects, Phase};
 use super::reader::{ReadOutput, ReadPlan, Storage};
-use super::receivers::ReceiverLookup;
+use super::receivers::{ReceiverLookup, is_temporary};
 use super::{ConsumerEvent, ConsumerTimer, DeletedConsumer, SharedConsumers, StreamRules, rows};
 use crate::auth::principal::Principal;
 use crate::context::ids::ConsumerId;
@@ -46,12 +46,13 @@ impl PendingPut {
     /// Checks the sizes, and copies all bytes so that they do not reference a read buffer.
     pub(crate) fn prepare(&mut self) -> Result<(), RequestError> {
         let (name, config) = (&mut self.name, &mut self.config);
+        let keeps_creator = is_temporary(config);
         let groups = match &mut config.mode {
             DeliveryMode::Pull(pull) if !(1..=WAITING_PULLS_MAX).contains(&pull.max_waiting) => {
                 return Err(RequestError::Limit("waiting pull requests per consumer"));
             }
             DeliveryMode::Pull(pull) => {
-                self.creator = None;
+                self.creator.take_if(|_| !keeps_creator);
                 &mut pull.groups[..]
             }
             DeliveryMode::Push(push) => {

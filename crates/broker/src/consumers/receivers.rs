@@ -10,21 +10,32 @@ use meta::Catalog;
 use model::filter::Filter;
 use model::record::{Address, Exchange};
 use protocol::{
-    ConnId, ConsumerConfig, ConsumerName, Delivery, Inbox, Matched, Message, Protocol, PushConfig,
-    SubscriptionGroup,
+    ConnId, ConsumerConfig, ConsumerName, Consumption, Delivery, Inbox, Matched, Message, Protocol,
+    PushConfig, SubscriptionGroup,
 };
 use security::{Action, Decision, Permissions, ResourceKind};
 
+use super::consumer::Consumer;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::denies;
-use crate::auth::permissions::{PermissionChecks, describe_permission};
+use crate::auth::permissions::{PermissionChecks, describe_permission, is_inbox, resource_of};
+use crate::auth::principal::Principal;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::routing::groups::group_key;
 use crate::routing::router::{RouteTarget, SharedRouter};
 use crate::streams::registry::{can_access_stream, is_denied_as_default_stream};
 
+/// Returns `true` for a consumer that is not stored and expires. Clients create those with
+/// generated names, for example to watch keys.
+pub(crate) fn is_temporary(config: &ConsumerConfig) -> bool {
+    !config.is_stored && config.inactive_ms.is_some()
+}
+
 /// Checks an action on a consumer, and the permission to read all of its records.
+///
+/// The creator of a temporary consumer needs no grant for its group, unless consumers decide which
+/// records the stream keeps.
 ///
 /// A deny that overlaps the filters rejects the whole consumer, because skipping a record would
 /// take it from the other clients of the consumer.
@@ -33,13 +44,16 @@ pub(crate) fn check_consumer(
     permissions: &Permissions,
     action: Action,
     (consumer, config): (&ConsumerName, &ConsumerConfig),
+    is_creator: bool,
 ) -> Result<(), String> {
     let group = (action, ResourceKind::Group, &consumer.name[..]);
-    // Clients create temporary consumers with generated names, for example to watch keys.
-    let is_temporary = !config.is_stored && config.inactive_ms.is_some();
+    let has_limits_retention = || {
+        let stream = catalog.stream(&consumer.stream);
+        stream.is_none_or(|stream| stream.options.consumption == Consumption::Limits)
+    };
     match permissions.decide(group.0, group.1, group.2) {
         Decision::Allowed => {}
-        Decision::NoMatch if is_temporary => {}
+        Decision::NoMatch if is_creator && is_temporary(config) && has_limits_retention() => {}
         Decision::NoMatch | Decision::Denied => return Err(describe_permission(group)),
     }
     let stream = &consumer.stream[..];
@@ -56,6 +70,30 @@ pub(crate) fn check_consumer(
     match is_allowed {
         true => Ok(()),
         false => Err(describe_permission((Action::Consume, ResourceKind::Stream, stream))),
+    }
+}
+
+/// Checks that a client can direct a consumer's output to a subject. It needs permission to publish
+/// there, except for an inbox that no other user owns.
+pub(crate) fn check_inbox(
+    authorizer: &Authorizer,
+    (client, permissions): (Option<&Principal>, &Permissions),
+    inbox: &Inbox,
+) -> Result<(), String> {
+    let address = address_of(inbox);
+    let Some((kind, name)) = resource_of(&address) else {
+        return Err(format!("deliver to the internal subject {}", inbox.subject));
+    };
+    match permissions.decide(Action::Publish, kind, name) {
+        Decision::Allowed => Ok(()),
+        Decision::NoMatch
+            if is_inbox(&address) && !authorizer.is_foreign_inbox_address(client, &address) =>
+        {
+            Ok(())
+        }
+        Decision::NoMatch | Decision::Denied => {
+            Err(describe_permission((Action::Publish, kind, name)))
+        }
     }
 }
 
@@ -132,7 +170,7 @@ impl ReceiverLookup<'_> {
     /// Finds the receivers of an inbox. `push` is set for the subject of a push consumer.
     pub(super) fn find(
         &self,
-        consumer: (&ConsumerName, &ConsumerConfig),
+        consumer: &Consumer,
         to: &Inbox,
         push: Option<&PushConfig>,
     ) -> Receivers {
@@ -149,7 +187,12 @@ impl ReceiverLookup<'_> {
             let mut set = Vec::new();
             for (conn, matched) in members {
                 let permissions = self.authorizer.permissions(conn);
-                if check_consumer(self.catalog, &permissions, Action::Consume, consumer).is_err() {
+                let is_creator = is_temporary(&consumer.config)
+                    && consumer.is_creator(self.authorizer.principal(conn).as_deref());
+                let named = (&consumer.name, &consumer.config);
+                if check_consumer(self.catalog, &permissions, Action::Consume, named, is_creator)
+                    .is_err()
+                {
                     found.is_denied = true;
                     continue;
                 }

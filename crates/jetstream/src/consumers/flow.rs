@@ -2,6 +2,7 @@
 //! messages instead of JSON.
 
 use bytes::Bytes;
+use nats_codec::Publish;
 use nats_codec::headers::HeaderBuilder;
 use protocol::{
     AckOutcome, Acknowledgement, ConsumerError, ConsumerOperation, PullRequest, Reply, RequestError,
@@ -123,11 +124,7 @@ fn parse_pull(one: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
 /// domain.account.stream.consumer.deliveries.sequence.consumer_sequence.time.pending[.more]
 /// ```
 pub(super) fn acknowledge(cx: &mut Context<'_, '_>, tokens: &[&str], body: &[u8]) -> Next<Step> {
-    let (&[stream, name, _, sequence, _, _, _] | &[_, _, stream, name, _, sequence, _, _, _, ..]) =
-        tokens
-    else {
-        return Next::Done;
-    };
+    let Some((stream, name, sequence)) = split_ack_subject(tokens) else { return Next::Done };
     let Some(offset) = sequence.parse().ok().and_then(offset) else { return Next::Done };
     let (verb, argument) = match body.iter().position(|byte| *byte == b' ') {
         Some(at) => (&body[..at], body[at..].trim_ascii()),
@@ -150,7 +147,26 @@ pub(super) fn acknowledge(cx: &mut Context<'_, '_>, tokens: &[&str], body: &[u8]
         return Next::Request(request, Step::Confirm);
     }
     cx.connection.out.send_oneway(request);
-    if verb == b"+NXT" { pull(cx, (stream, name), argument) } else { Next::Done }
+    Next::Done
+}
+
+/// Returns the stream, the consumer and the sequence from the tokens that follow `$JS.ACK`.
+fn split_ack_subject<'a>(tokens: &[&'a str]) -> Option<(&'a str, &'a str, &'a str)> {
+    match *tokens {
+        [stream, name, _, sequence, _, _, _] | [_, _, stream, name, _, sequence, _, _, _, ..] => {
+            Some((stream, name, sequence))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the `MSG.NEXT` request that a `+NXT` acknowledgement contains.
+pub(crate) fn implied_pull(ack: &Publish) -> Option<Publish> {
+    let body = ack.payload.strip_prefix(b"+NXT").filter(|rest| matches!(rest, [] | [b' ', ..]))?;
+    let subject = std::str::from_utf8(&ack.subject).ok()?.strip_prefix("$JS.ACK.")?;
+    let (stream, name, _) = split_ack_subject(&subject.split('.').collect::<Vec<_>>())?;
+    let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}").into();
+    Some(Publish { subject, payload: ack.payload.slice_ref(body), ..ack.clone() })
 }
 
 /// Parses the delay of `-NAK`: `{"delay": nanoseconds}` or a duration such as `1.5s`. As in

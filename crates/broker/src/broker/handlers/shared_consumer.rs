@@ -3,20 +3,21 @@
 
 use protocol::{
     ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
-    ConsumerRequest, DeliveryMode, Inbox, Reply, RequestError, SecureRandom,
+    ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
 };
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
 use super::admission::{Lifetime, ROW_BYTES};
-use crate::auth::permissions::{describe_permission, is_inbox, resource_of};
+use crate::auth::permissions::describe_permission;
+use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::consumers::consumer::consumer_memory;
 use crate::consumers::lifecycle::{Description, PendingPut};
 use crate::consumers::pulls::pull_memory;
 use crate::consumers::reader::{READ_BYTES, ReadOutput, ReadPlan, Storage, SubjectScan};
-use crate::consumers::receivers::{ReceiverLookup, address_of, check_consumer};
+use crate::consumers::receivers::{ReceiverLookup, check_consumer, check_inbox, is_temporary};
 use crate::consumers::{ConsumerEvent, SharedConsumers, StreamRules};
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
@@ -222,10 +223,13 @@ impl BrokerState {
         ConsumerRequest { consumer: name, operation }: ConsumerRequest,
     ) -> Result<NextRead, RequestError> {
         let (conn, shared) = (reply_to.conn, cx.shared);
-        let id = self.authorize_consumer(cx, &name, &operation).map_err(|denied_action| {
-            cx.deny(conn, denied_action);
-            RequestError::PermissionDenied
-        })?;
+        let client = shared.authorizer.principal(conn);
+        let id = self.authorize_consumer(cx, client.as_deref(), &name, &operation).map_err(
+            |denied_action| {
+                cx.deny(conn, denied_action);
+                RequestError::PermissionDenied
+            },
+        )?;
         let missing = |state: &Self| match state.consumer_log(&name) {
             Some(_) => ConsumerError::NotFound.into(),
             None => RequestError::NotFound,
@@ -233,8 +237,8 @@ impl BrokerState {
         match (operation, id) {
             (ConsumerOperation::Put(config, mode), _) => {
                 let log = self.consumer_log(&name).ok_or(RequestError::NotFound)?;
-                let creator = shared.authorizer.principal(conn);
-                let mut put = PendingPut { reply_to, name, log, config: *config, mode, creator };
+                let mut put =
+                    PendingPut { reply_to, name, log, config: *config, mode, creator: client };
                 put.prepare()?;
                 return self.put_consumer(cx, Box::new(put), None);
             }
@@ -305,7 +309,11 @@ impl BrokerState {
             stream.filter(|of| of.logs.contains(&put.log.0)).ok_or(RequestError::NotFound)?;
         let (conn, existing) = (put.reply_to.conn, self.consumers.find(&put.name));
         // A consumer that another client has created during the read was not authorized.
-        if start.is_some() && existing.is_some_and(|(_, config)| *config != put.config) {
+        let is_other = |(id, config): (ConsumerId, &ConsumerConfig)| {
+            *config != put.config
+                || (is_temporary(config) && !self.consumers.is_creator(id, put.creator.as_deref()))
+        };
+        if start.is_some() && existing.is_some_and(is_other) {
             return Err(RequestError::Exists);
         }
         self.consumers.check_put(&mut put, stream)?;
@@ -339,9 +347,13 @@ impl BrokerState {
         partition: &ConsumerName,
         (skip, limit, exact): (usize, usize, bool),
     ) -> NextRead {
-        let visible = self.consumers.of_partition(partition).filter(|(_, name, config)| {
+        let client = cx.shared.authorizer.principal(reply_to.conn);
+        let visible = self.consumers.of_partition(partition).filter(|(id, name, config)| {
+            let is_creator = self.consumers.is_creator(*id, client.as_deref());
             let permissions = cx.permissions.as_deref();
-            permissions.is_none_or(|of| self.check_describe_consumer(of, (name, config)).is_ok())
+            permissions.is_none_or(|of| {
+                self.check_describe_consumer(of, (name, config), is_creator).is_ok()
+            })
         });
         let (mut ids, mut total) = (Vec::new(), 0);
         for (id, ..) in visible {
@@ -363,19 +375,22 @@ impl BrokerState {
     fn authorize_consumer(
         &self,
         cx: &RequestContext<'_>,
+        client: Option<&Principal>,
         name: &ConsumerName,
         operation: &ConsumerOperation,
     ) -> Result<Option<ConsumerId>, String> {
         let existing = self.consumers.find(name);
         let Some(permissions) = cx.permissions.as_deref() else { return Ok(existing.unzip().0) };
-        let check =
-            |action, config| check_consumer(&self.catalog, permissions, action, (name, config));
+        let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));
+        let check = |action, config| {
+            check_consumer(&self.catalog, permissions, action, (name, config), is_creator)
+        };
         match (operation, existing) {
             (ConsumerOperation::Put(config, _), _) => {
                 existing.map_or(Ok(()), |(_, old)| check(Action::Consume, old))?;
                 check(Action::Consume, config)?;
                 if let DeliveryMode::Push(push) = &config.mode {
-                    check_inbox(permissions, &push.to)?;
+                    check_inbox(&cx.shared.authorizer, (client, permissions), &push.to)?;
                 }
             }
             // A listing leaves out the consumers that the client cannot describe.
@@ -386,12 +401,12 @@ impl BrokerState {
                 }
             }
             (ConsumerOperation::Describe, Some((_, config))) => {
-                self.check_describe_consumer(permissions, (name, config))?;
+                self.check_describe_consumer(permissions, (name, config), is_creator)?;
             }
             (ConsumerOperation::Delete, Some((_, config))) => check(Action::Delete, config)?,
             (ConsumerOperation::Pull(pull), Some((_, config))) => {
                 check(Action::Consume, config)?;
-                check_inbox(permissions, &pull.to)?;
+                check_inbox(&cx.shared.authorizer, (client, permissions), &pull.to)?;
             }
             (
                 ConsumerOperation::Pause(_)
@@ -411,6 +426,7 @@ impl BrokerState {
         &self,
         permissions: &Permissions,
         (name, config): (&ConsumerName, &ConsumerConfig),
+        is_creator: bool,
     ) -> Result<(), String> {
         let required = (Action::Describe, ResourceKind::Group, &name.name[..]);
         let can_describe_stream =
@@ -418,24 +434,13 @@ impl BrokerState {
         match permissions.decide(required.0, required.1, required.2) {
             Decision::Denied => Err(describe_permission(required)),
             Decision::Allowed if can_describe_stream() => Ok(()),
-            Decision::Allowed | Decision::NoMatch => {
-                check_consumer(&self.catalog, permissions, Action::Consume, (name, config))
-            }
-        }
-    }
-}
-
-/// Checks that a client could publish to the destination of a consumer's output itself.
-fn check_inbox(permissions: &Permissions, inbox: &Inbox) -> Result<(), String> {
-    let address = address_of(inbox);
-    let Some((kind, name)) = resource_of(&address) else {
-        return Err(format!("deliver to the internal subject {}", inbox.subject));
-    };
-    match permissions.decide(Action::Publish, kind, name) {
-        Decision::Allowed => Ok(()),
-        Decision::NoMatch if is_inbox(&address) => Ok(()),
-        Decision::NoMatch | Decision::Denied => {
-            Err(describe_permission((Action::Publish, kind, name)))
+            Decision::Allowed | Decision::NoMatch => check_consumer(
+                &self.catalog,
+                permissions,
+                Action::Consume,
+                (name, config),
+                is_creator,
+            ),
         }
     }
 }

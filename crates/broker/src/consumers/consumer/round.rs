@@ -423,7 +423,7 @@ impl Consumer {
     fn receivers_of(&self, round: &Round<'_, impl Context>, pull: &mut WaitingPull) -> Receivers {
         match pull.receivers.take() {
             Some((found_in, receivers)) if found_in == self.round => receivers,
-            Some(_) | None => round.lookup.find((&self.name, &self.config), &pull.request.to, None),
+            Some(_) | None => round.lookup.find(self, &pull.request.to, None),
         }
     }
 

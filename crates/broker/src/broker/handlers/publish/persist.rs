@@ -8,14 +8,16 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use model::subject::Subject;
-use protocol::{AckLevel, ConnId, Message, RequestError, RequestId};
-use security::ResourceKind;
+use protocol::{
+    AckLevel, ConnId, Message, RequestError, RequestId, Rollup, StreamViolation, StreamWrite,
+};
+use security::{Action, ResourceKind};
 use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
 
 use super::conditional::can_retry;
 use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
-use crate::auth::permissions::resource_of;
+use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
@@ -25,7 +27,8 @@ use crate::queues::dispatch::QueueTarget;
 use crate::request_context::RequestContext;
 use crate::retained::store::retained_op;
 use crate::routing::router::Route;
-use crate::routing::target::{LOG_DEFAULT_MODE, connection_hash, hash};
+use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash, hash};
+use crate::streams::registry::can_access_stream;
 use crate::streams::write_rules::WriteRules;
 use crate::will::remove_will_op;
 
@@ -53,6 +56,28 @@ impl BrokerHandle {
         }
     }
 
+    /// Returns the rules of an append. A rollup of the whole stream needs permission to purge it.
+    fn write_rules(
+        &self,
+        cx: &mut RequestContext<'_>,
+        publisher: Option<ConnId>,
+        (stream, log): (Option<&TargetStream>, Option<LogId>),
+        write: Option<&StreamWrite>,
+    ) -> Result<WriteRules, StreamViolation> {
+        let rules = WriteRules::new(stream, log, write)?;
+        if write.is_some_and(|write| matches!(write.rollup, Some(Rollup::All)))
+            && let (Some(conn), Some(stream)) = (publisher, stream)
+        {
+            // A publish that is submitted again has no permissions in its context.
+            let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
+            if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
+                cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
+                return Err(StreamViolation::RollupDenied);
+            }
+        }
+        Ok(rules)
+    }
+
     /// Gives a message a write of its own.
     fn persist_alone(
         &mut self,
@@ -77,7 +102,7 @@ impl BrokerHandle {
         let (log, mut mode) = target_log(cx, &message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
         let (stream, write) = (shared.stream.as_deref(), options.stream_write.as_deref());
-        let rules = match WriteRules::new(stream, log, write) {
+        let rules = match self.write_rules(cx, conn, (stream, log), write) {
             Ok(rules) => rules,
             Err(violation) => return reject_publish(cx, reply_to, RequestError::Stream(violation)),
         };
