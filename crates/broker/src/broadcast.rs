@@ -15,7 +15,7 @@ use protocol::{ConnId, Message};
 use crate::context::ids::SessionId;
 use crate::publish_order::WriteTicket;
 use crate::routing::large::Subscriber;
-use crate::routing::router::Route;
+use crate::routing::router::{GroupMember, Route};
 use crate::sessions::waiting::LogPosition;
 
 /// Maximum number of consecutive messages with the same routes that are delivered together, so that
@@ -36,6 +36,27 @@ pub(crate) struct QueuedMessage {
     pub(crate) session: Option<SessionId>,
     /// The estimated memory in bytes.
     pub(crate) bytes: usize,
+    /// The chosen member of each group. If there are any, the last route of the message lists them.
+    pub(crate) members: Vec<ChosenMember>,
+}
+
+/// The member of a group that gets a queued message, unless it leaves first.
+#[derive(Debug)]
+pub(crate) struct ChosenMember {
+    pub(crate) route: Arc<Route>,
+    /// The index of the group in the route.
+    pub(crate) group: usize,
+    pub(crate) member: GroupMember,
+}
+
+/// An event that visits all workers and follows the queued messages of one client.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Barrier {
+    /// The connection and the number of the subscription that ends afterwards. Without one, the
+    /// barrier waits for no queue.
+    pub(crate) subscription: Option<(ConnId, u32)>,
+    /// The number of visits so far.
+    pub(crate) visits: usize,
 }
 
 /// Messages with the same routes, and the progress of their delivery.
@@ -44,6 +65,8 @@ pub(crate) struct Batch {
     pub(crate) messages: Vec<QueuedMessage>,
     /// The writes that end after these messages were delivered.
     pub(crate) tickets: Vec<WriteTicket>,
+    /// The barriers that continue after these messages were delivered.
+    pub(crate) barriers: Vec<Barrier>,
     /// The routes that are not finished. Their groups are ignored.
     routes: VecDeque<Arc<Route>>,
     /// The last subscriber of the first route that has the messages.
@@ -81,7 +104,16 @@ impl Broadcasts {
 
     /// Returns `true` if a message to these subscribers could overtake a queued one.
     pub(crate) fn must_wait(&self, subscribers: &[Subscriber]) -> bool {
-        let mut after = self.batches.front().and_then(|batch| batch.after);
+        self.has_receiver(subscribers, self.batches.front().and_then(|batch| batch.after))
+    }
+
+    /// Returns `true` if an unfinished route may have one of these subscribers. In the first large
+    /// route, only those above `after` count.
+    pub(crate) fn has_receiver(
+        &self,
+        subscribers: &[Subscriber],
+        mut after: Option<Subscriber>,
+    ) -> bool {
         let mut searches = 0;
         for large in self.large.iter().filter_map(|route| route.large.as_ref()) {
             searches += subscribers.len() * large.search_cost();
@@ -115,6 +147,7 @@ impl Broadcasts {
         self.batches.push_back(Batch {
             messages,
             tickets,
+            barriers: Vec::new(),
             routes,
             after: None,
             has_started: false,
@@ -128,9 +161,16 @@ impl Broadcasts {
         last.map(|last| last.tickets.push(ticket)).is_some()
     }
 
-    /// Returns the next slice of the oldest batch, and the messages that the caller must deliver to
-    /// it.
-    pub(crate) fn next_slice(&mut self) -> Option<(Route, &[QueuedMessage])> {
+    /// Keeps a barrier until all queued messages were delivered. The queue must not be empty.
+    pub(crate) fn keep_barrier(&mut self, barrier: Barrier) {
+        if let Some(last) = self.batches.back_mut() {
+            last.barriers.push(barrier);
+        }
+    }
+
+    /// Returns the next slice of the oldest batch, the messages that the caller must deliver to it,
+    /// and whether it is their last slice.
+    pub(crate) fn next_slice(&mut self) -> Option<(Route, &[QueuedMessage], bool)> {
         let batch = self.batches.front_mut()?;
         let route = batch.routes.front()?.clone();
         batch.has_started = true;
@@ -146,7 +186,7 @@ impl Broadcasts {
             route.to_subscribers()
         };
         batch.routes.pop_front_if(|_| batch.after.is_none());
-        Some((slice, &batch.messages))
+        Some((slice, &batch.messages, batch.routes.is_empty()))
     }
 
     /// Takes the oldest batch if all of its slices were delivered.

@@ -218,6 +218,7 @@ impl Broker {
             fan_outs: FanOuts::default(),
             broadcasts: Broadcasts::default(),
             suspended: HashSet::new(),
+            unsubscribing: hashbrown::HashMap::new(),
             authenticating: HashSet::new(),
             unmeasured_bytes: 0,
         }

@@ -9,6 +9,7 @@ use storage::SubmitError;
 
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::AuthResult;
+use crate::broadcast::Barrier;
 use crate::cleanup::CleanupEvent;
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
@@ -179,6 +180,8 @@ pub(crate) enum BroadcastEvent {
     Confirm { worker: u16, iterations: usize },
     /// A worker has taken the last slice from its mailbox.
     Confirmed,
+    /// A barrier visits this worker.
+    Barrier(Barrier),
 }
 
 /// A timer of a component, or of periodic maintenance.

@@ -518,7 +518,8 @@ impl Connected {
     ) -> Result<(), DisconnectCause> {
         let writer = self.writer;
         for delivery in deliveries {
-            let options = self.subscriptions.delivery_options(delivery);
+            let ending = |number| self.pending_subacks.as_ref()?.ending(number);
+            let options = self.subscriptions.delivery_options_with(delivery, ending);
             match options {
                 Some(options) if self.outbound.is_none() && options.is_unacknowledged() => {
                     outbound::send_once(delivery, &options, None, writer, cx);

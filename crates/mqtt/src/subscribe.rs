@@ -1,6 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE. Each filter becomes one broker request, and the acknowledgement is
 //! sent when all replies have arrived.
 
+use std::collections::BTreeMap;
+
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
 use mqtt_codec::{
@@ -27,6 +29,8 @@ struct PendingSubAck {
     outstanding: usize,
     /// The reason string of the first rejected filter.
     reason: Option<String>,
+    /// The subscriptions that an UNSUBSCRIBE removes, by number, and whether each is shared.
+    ending: BTreeMap<u32, (GrantedOptions, bool)>,
 }
 
 #[derive(Debug)]
@@ -73,6 +77,12 @@ impl PendingSubAcks {
     /// Returns `true` if no acknowledgement is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty()
+    }
+
+    /// Returns the options of a subscription whose UNSUBACK is pending, and whether it is shared.
+    /// The messages that were already routed to it are still delivered.
+    pub(crate) fn ending(&self, number: u32) -> Option<(GrantedOptions, bool)> {
+        self.pending.iter().find_map(|suback| suback.ending.get(&number).copied())
     }
 
     fn token(number: u32, item: usize) -> u64 {
@@ -151,8 +161,15 @@ impl PendingSubAcks {
             };
             items.push(item);
         }
-        let suback =
-            PendingSubAck { number, packet_id, subscribe: true, items, outstanding, reason };
+        let suback = PendingSubAck {
+            number,
+            packet_id,
+            subscribe: true,
+            items,
+            outstanding,
+            reason,
+            ending: BTreeMap::new(),
+        };
         self.wait(suback, rows, scope.writer, cx);
     }
 
@@ -167,10 +184,13 @@ impl PendingSubAcks {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
         let (mut items, mut rows, mut outstanding) = (Vec::new(), Rows::new(), 0);
+        let mut ending = BTreeMap::new();
         for filter in &packet.filters {
             let is_stream = stream_subscription::is_stream(filter.as_bytes());
             let code = match table.remove(filter.as_bytes()) {
                 Some((subscription, grant)) => {
+                    ending
+                        .insert(subscription, (grant, subscriptions::is_shared(filter.as_bytes())));
                     if scope.durable && (grant.qos == Qos::AtMostOnce || is_stream) {
                         rows.push((resume::subscription_key(subscription), None));
                     }
@@ -190,8 +210,15 @@ impl PendingSubAcks {
             items.push(FilterResult { code, number: None, is_new: false, has_row: false });
         }
         let packet_id = Some(packet.packet_id);
-        let suback =
-            PendingSubAck { number, packet_id, subscribe: false, items, outstanding, reason: None };
+        let suback = PendingSubAck {
+            number,
+            packet_id,
+            subscribe: false,
+            items,
+            outstanding,
+            reason: None,
+            ending,
+        };
         self.wait(suback, rows, scope.writer, cx);
     }
 

@@ -391,13 +391,25 @@ impl Subscriptions {
     /// Merges the options of all subscriptions that a delivery matches, because one packet is sent
     /// for all of them [MQTT-3.3.4-2] [MQTT-3.3.4-4]. Returns `None` if they have all been removed.
     pub(crate) fn delivery_options(&self, delivery: &Delivery) -> Option<DeliveryOptions> {
+        self.delivery_options_with(delivery, |_| None)
+    }
+
+    /// Like [`Self::delivery_options`]. For a number that is not in the table, `ending` returns the
+    /// options of the subscription and whether it is shared.
+    pub(crate) fn delivery_options_with(
+        &self,
+        delivery: &Delivery,
+        ending: impl Fn(u32) -> Option<(GrantedOptions, bool)>,
+    ) -> Option<DeliveryOptions> {
         let record: &Record = &delivery.message.record;
         let mut granted = None;
         let mut retain = delivery.retained;
         let (mut ids, mut shared) = (Vec::new(), false);
         for &number in delivery.matched.as_slice() {
-            let Some(Subscription { grant, text, .. }) = self.get(number) else { continue };
-            shared |= delivery.tag.is_some() && is_shared(text);
+            let is_tagged = delivery.tag.is_some();
+            let found = self.get(number).map(|of| (of.grant, is_tagged && is_shared(&of.text)));
+            let Some((grant, is_member)) = found.or_else(|| ending(number)) else { continue };
+            shared |= is_tagged && is_member;
             granted = granted.max(Some(grant.qos));
             retain |= grant.retain_as_published && record.retain;
             ids.extend(grant.id);

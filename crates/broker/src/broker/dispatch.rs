@@ -59,6 +59,8 @@ impl BrokerHandle {
         let cx = &mut cx;
         let reply_to = ReplyTo { conn, request_id };
         cx.requester = Some(conn);
+        // The last requests of a closing connection are not suspended, and must keep their order.
+        self.finish_unsubscribe(cx, conn);
         if let Err(error) = self.authorize(cx, conn, &request) {
             if request_id.is_none()
                 && let Request::Publish(publish) = &request
@@ -80,6 +82,11 @@ impl BrokerHandle {
             Request::PublishSystem(publish) => {
                 self.publish(cx, None, publish);
                 return self.publish_dead_letters(cx);
+            }
+            Request::Unsubscribe(number)
+                if cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0 =>
+            {
+                return self.delay_unsubscribe(cx, reply_to, number);
             }
             Request::Authenticate(request) => return self.authenticate(cx, reply_to, request),
             Request::DescribePolicy => {
@@ -224,6 +231,7 @@ impl BrokerHandle {
         self.submit_batch(sink);
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
+        self.finish_unsubscribe(&mut cx, conn);
         let mut state = broker.lock();
         if state.has_will(conn) {
             // The will keeps its place among the client's messages, as after a detach request.

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 use protocol::ConnId;
 
 use super::Broker;
 use crate::auth::authorizer::PermissionCache;
 use crate::broadcast::Broadcasts;
+use crate::context::sink::ReplyTo;
 use crate::fan_out::FanOuts;
 use crate::pending::PendingPublish;
 use crate::publish_batch::PublishBatch;
@@ -27,6 +28,8 @@ pub struct BrokerHandle {
     pub(crate) broadcasts: Broadcasts,
     /// The publishers whose requests wait for broadcasts.
     pub(crate) suspended: HashSet<ConnId>,
+    /// The unsubscribe requests that wait for broadcasts, with their subscription numbers.
+    pub(crate) unsubscribing: HashMap<ConnId, (ReplyTo, u32)>,
     /// Connections whose authentication is in progress.
     pub(crate) authenticating: HashSet<ConnId>,
     /// The bytes that this worker's publishes may have added to the engine's index since it last

@@ -170,6 +170,63 @@ fn broadcast_skips_a_subscription_that_was_replaced_before_its_slice() {
 }
 
 #[test]
+fn unsubscribe_waits_for_the_broadcasts_that_were_published_before_it() {
+    for (durable, guarantee) in [(false, AtMostOnce), (false, AtLeastOnce), (true, AtLeastOnce)] {
+        for number in [LAST - 1, LAST] {
+            let mut broker = with_devices(durable);
+            for _ in 0..20 {
+                start(&mut broker, 3, "all", guarantee);
+            }
+            while broker.sink.deliveries.is_empty() {
+                assert!(broker.run_one_event());
+            }
+            let request = broker.start(conn(number), Request::Unsubscribe(1));
+            assert_eq!(broker.sink.suspended, [conn(number)]);
+            while !broker.sink.replies.contains_key(&request) {
+                assert!(broker.run_one_event());
+            }
+            assert_eq!(broker.take(conn(number)), ["all"; 20]);
+            assert_eq!(broker.sink.suspended, []);
+            broker.publish(conn(3), "all", "later", guarantee);
+            assert!(!has_received(&broker, conn(number)));
+        }
+    }
+}
+
+#[test]
+fn delayed_unsubscribe_takes_effect_when_the_connection_closes() {
+    let mut broker = with_devices(true);
+    begin_broadcast(&mut broker, AtLeastOnce);
+    broker.start(conn(LAST), Request::Unsubscribe(1));
+    broker.disconnect(conn(LAST));
+    broker.attach(conn(3), &LAST.to_string(), false, 100);
+    broker.take(conn(3));
+    broker.publish(conn(2), "all", "later", AtLeastOnce);
+    assert!(!has_received(&broker, conn(3)));
+}
+
+#[test]
+fn group_gets_a_broadcast_when_a_member_leaves_before_its_slice() {
+    for (leaving, disconnects) in [(4, false), (5, false), (4, true), (5, true)] {
+        let mut broker = with_devices(false);
+        for number in [4, 5] {
+            let group = Some(SubscriptionGroup::Named("g".into()));
+            let member =
+                protocol::Subscribe { group, manual_ack: false, ..subscription(1, "all", false) };
+            broker.request(conn(number), Request::Subscribe(member));
+        }
+        begin_broadcast(&mut broker, AtMostOnce);
+        if disconnects {
+            broker.disconnect(conn(leaving));
+            assert!(!has_received(&broker, conn(leaving)));
+        } else {
+            broker.request(conn(leaving), Request::Unsubscribe(1));
+        }
+        assert_eq!([broker.take(conn(4)), broker.take(conn(5))].concat(), ["all"]);
+    }
+}
+
+#[test]
 fn fast_publisher_is_suspended_until_its_broadcasts_are_delivered() {
     let mut broker = with_devices(false);
     let bodies: Vec<String> = (0..70).map(|number| number.to_string()).collect();

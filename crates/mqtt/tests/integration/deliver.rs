@@ -184,6 +184,15 @@ fn inflight_message_completes_after_unsubscribe() {
     assert_eq!(script.send_packet(Packet::PubComp(ack(1))), "settle 1; state -o1");
 }
 
+#[test]
+fn messages_are_delivered_until_the_unsuback() {
+    let mut script = slow_subscriber(Limits::default());
+    script.send_packet(unsubscribe(2, &["#"]));
+    assert!(script.deliver(&[live("a", AtMostOnce)]).starts_with("PUBLISH"));
+    script.reply(Reply::Done);
+    assert_eq!(script.deliver(&[live("a", AtMostOnce)]), "");
+}
+
 /// Opens a clean session with a Receive Maximum of 1, and subscribes to everything.
 fn slow_subscriber(limits: Limits) -> Script {
     let mut script = Script::at(Node { limits, ..node() }, V5);

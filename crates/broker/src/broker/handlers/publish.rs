@@ -26,6 +26,7 @@ pub(crate) mod reject;
 pub(crate) mod reorder;
 pub(crate) mod reply;
 pub(crate) mod route;
+mod unsubscribe_barrier;
 pub(crate) mod will;
 
 use bytes::Bytes;

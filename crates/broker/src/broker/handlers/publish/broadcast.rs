@@ -17,7 +17,7 @@ use model::subject::Subject;
 use protocol::{ConnId, Matched, Message};
 use storage::LogId;
 
-use crate::broadcast::QueuedMessage;
+use crate::broadcast::{ChosenMember, QueuedMessage};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::message::detached;
@@ -27,7 +27,9 @@ use crate::event::{BroadcastEvent, OrderEvent};
 use crate::pending::PendingPublish;
 use crate::request_context::RequestContext;
 use crate::routing::large::Subscriber;
-use crate::routing::router::{LiveMode, LiveTarget, Route, count_receivers, matched};
+use crate::routing::router::{
+    GroupMember, LiveMode, LiveTarget, Route, RouteTarget, count_receivers, matched,
+};
 use crate::sessions::SessionEvent;
 
 /// The number of a publisher's undelivered messages at which its requests are suspended while
@@ -110,7 +112,7 @@ impl BrokerHandle {
         route: &Arc<Route>,
         stored: Option<(LogId, u64)>,
     ) {
-        let routes = self.routes_with_members(cx, pending, route);
+        let (routes, members) = self.routes_with_members(cx, pending, route);
         let mut state = self.broker.lock();
         let position = state.position_of(cx, &pending.message, stored);
         state.commits.hold(position.log, position.offset);
@@ -125,7 +127,11 @@ impl BrokerHandle {
             position,
             publisher: pending.ticket.map(|ticket| ticket.conn).or(pending.conn()),
             session: pending.session,
-            bytes: MESSAGE_BYTES + pending.message.record.size() + route.memory(),
+            bytes: MESSAGE_BYTES
+                + pending.message.record.size()
+                + route.memory()
+                + size_of_val(&members[..]),
+            members,
         };
         if !must_wait {
             routes.iter().for_each(|route| self.deliver_queued(cx, &queued, route));
@@ -140,28 +146,57 @@ impl BrokerHandle {
         }
     }
 
-    /// Returns the routes of a message, followed by a route to the chosen member of each group.
+    /// Returns the routes of a message, followed by a route to the chosen member of each group, and
+    /// those members.
     fn routes_with_members(
         &self,
         cx: &RequestContext<'_>,
         pending: &PendingPublish,
         route: &Arc<Route>,
-    ) -> Vec<Arc<Route>> {
+    ) -> (Vec<Arc<Route>>, Vec<ChosenMember>) {
         let mut routes: Vec<_> =
             std::iter::once(route).chain(&pending.chained_routes).cloned().collect();
-        let groups = routes.iter().flat_map(|route| &route.groups);
-        let members = groups.filter_map(|group| self.next_member(cx, group, &pending.message));
-        let target = |conn, number| LiveTarget {
-            conn,
-            matched: Matched::One(number),
-            own: Some(Matched::One(number)),
-            mode: LiveMode { manual_ack: false, follows_session: false },
-        };
-        let live: Vec<_> = members.map(|member| target(member.conn, member.number)).collect();
-        if !live.is_empty() {
+        let mut members = Vec::new();
+        for route in &routes {
+            for (group, target) in route.groups.iter().enumerate() {
+                if let Some(&member) = self.next_member(cx, target, &pending.message) {
+                    members.push(ChosenMember { route: route.clone(), group, member });
+                }
+            }
+        }
+        if !members.is_empty() {
+            let live = members.iter().map(|chosen| target_of(&chosen.member)).collect();
             routes.push(Arc::new(Route { live, ..Route::default() }));
         }
-        routes
+        (routes, members)
+    }
+
+    /// Returns the route to the chosen group members of a message. A member that has left is
+    /// replaced by another one of its group.
+    fn route_to_members(&self, cx: &RequestContext<'_>, queued: &QueuedMessage) -> Route {
+        let state = self.broker.lock();
+        let is_present = |member: &GroupMember| {
+            let active =
+                state.connections.get(member.conn).and_then(|of| of.subscription(member.number));
+            matches!(active.map(|active| &active.target), Some(RouteTarget::Member { member: now, .. }) if now == member)
+        };
+        let current = |chosen: &ChosenMember| {
+            if is_present(&chosen.member) {
+                return Some(target_of(&chosen.member));
+            }
+            let group = chosen.route.groups.get(chosen.group)?;
+            let first = group.round_robin.fetch_add(1, Ordering::Relaxed) % group.members.len();
+            let (before, after) = group.members.split_at(first);
+            let other = cx.shared.member_limits.choose(|is_below_limit| {
+                after.iter().chain(before).find(|&member| {
+                    let is_own = member.no_local && queued.message.publisher == Some(member.conn);
+                    !is_own && is_below_limit(member) && is_present(member)
+                })
+            });
+            other.map(target_of)
+        };
+        let live = queued.members.iter().filter_map(current).collect();
+        Route { live, epoch: cx.shared.router.epoch(), ..Route::default() }
     }
 
     pub(crate) fn on_broadcast_event(
@@ -174,6 +209,7 @@ impl BrokerHandle {
                 self.enqueue_delivery(cx, &pending, &pending.route, None);
                 charge(cx, pending.size(), 0);
             }
+            BroadcastEvent::Barrier(barrier) => self.on_barrier(cx, barrier),
             BroadcastEvent::EndWrite(ticket) => self.end_write(cx, ticket),
             BroadcastEvent::Confirm { worker, iterations: 0 } => {
                 cx.post(worker, BroadcastEvent::Confirmed)
@@ -196,7 +232,11 @@ impl BrokerHandle {
         while credit > 0 && !self.broadcasts.is_empty() {
             // The queue is moved out, because a delivery borrows the whole handle.
             let mut broadcasts = std::mem::take(&mut self.broadcasts);
-            if let Some((mut slice, messages)) = broadcasts.next_slice() {
+            if let Some((mut slice, messages, is_last)) = broadcasts.next_slice() {
+                // A message with members has a route of its own, so it is alone in its batch.
+                if is_last && !messages[0].members.is_empty() {
+                    slice = self.route_to_members(cx, &messages[0]);
+                }
                 let receivers = count_receivers(&slice, &[], 0) as usize;
                 let sizes = messages.iter().map(|queued| queued.message.record.size());
                 let cost: usize = sizes.map(|bytes| 1 + bytes / STEP_BYTES).sum();
@@ -253,6 +293,11 @@ impl BrokerHandle {
     /// Releases what the oldest batch has kept waiting, if it is finished.
     fn finish_batch(&mut self, cx: &mut RequestContext<'_>) {
         let Some(batch) = self.broadcasts.take_finished() else { return };
+        // Messages can be held behind the tickets. Unsubscribe requests must wait until those are
+        // forwarded, so the charge stays above zero for that long.
+        if self.broadcasts.is_empty() && !batch.tickets.is_empty() {
+            self.start_barrier(cx, None);
+        }
         let mut state = self.broker.lock();
         for QueuedMessage { position, bytes, .. } in &batch.messages {
             state.commits.release(position.log, position.offset);
@@ -261,6 +306,9 @@ impl BrokerHandle {
         self.broadcasts.unparked.extend(state.sessions.take_parked());
         drop(state);
         batch.tickets.into_iter().for_each(|ticket| self.return_ticket(cx, ticket));
+        for barrier in batch.barriers {
+            cx.post(self.worker, BroadcastEvent::Barrier(barrier));
+        }
     }
 
     /// Suspends the requests of a publisher that is too far ahead while broadcasts are in progress,
@@ -273,7 +321,7 @@ impl BrokerHandle {
             true => self.suspended.insert(conn),
             false => !self.suspended.is_empty() && self.suspended.remove(&conn),
         };
-        if has_changed {
+        if has_changed && !self.unsubscribing.contains_key(&conn) {
             cx.sink.suspend_requests(conn, is_ahead);
         }
     }
@@ -312,6 +360,15 @@ impl BrokerState {
     }
 }
 
+fn target_of(member: &GroupMember) -> LiveTarget {
+    LiveTarget {
+        conn: member.conn,
+        matched: Matched::One(member.number),
+        own: Some(Matched::One(member.number)),
+        mode: LiveMode { manual_ack: false, follows_session: false },
+    }
+}
+
 /// Keeps the subscription numbers for which `is_kept` holds. Returns `false` if there are none.
 fn retain_numbers(numbers: &mut Matched, is_kept: impl Fn(u32) -> bool) -> bool {
     if let Matched::One(number) = numbers {
@@ -322,7 +379,7 @@ fn retain_numbers(numbers: &mut Matched, is_kept: impl Fn(u32) -> bool) -> bool 
 }
 
 /// Changes the charge for a queued or forwarded message from `before` to `after` bytes.
-fn charge(cx: &RequestContext<'_>, before: usize, after: usize) {
+pub(super) fn charge(cx: &RequestContext<'_>, before: usize, after: usize) {
     cx.shared.broadcast_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     cx.budget().adjust(MemoryClass::Inbound, before as u64, after as u64);
 }
