@@ -53,8 +53,8 @@ pub(crate) struct Connection {
     pub(crate) has_unparsed: bool,
     /// The pending output is above the high-water mark.
     pub(crate) above_high_water: bool,
-    /// The pending output is so large that the socket is not read.
-    pub(crate) output_full: bool,
+    /// Whether the pending output keeps the socket from being read.
+    pub(crate) output: OutputState,
     /// The session's own send queue is nearly full.
     pub(crate) near_capacity: bool,
     /// The broker has been told to pause deliveries, because of `above_high_water` or
@@ -96,6 +96,21 @@ pub(crate) struct Connection {
     pub(crate) armed: Option<Tick>,
 }
 
+/// Pending output above which the broker pauses deliveries.
+pub(crate) const HIGH_WATER_BYTES: usize = 256 * 1024;
+
+/// The effect of a connection's pending output on its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OutputState {
+    /// The output does not keep the socket from being read.
+    BelowLimit,
+    /// The output is so large that the socket is not read.
+    Full,
+    /// The output can contain the response to a read of records or to a listing. Such responses are
+    /// far larger than their requests, so no input is parsed above [`HIGH_WATER_BYTES`].
+    ReadResponse,
+}
+
 impl Connection {
     /// Creates the state of a newly accepted connection.
     pub(crate) fn new(
@@ -120,7 +135,7 @@ impl Connection {
             throttled: false,
             has_unparsed: false,
             above_high_water: false,
-            output_full: false,
+            output: OutputState::BelowLimit,
             near_capacity: false,
             flow_paused: false,
             queued: false,
@@ -145,7 +160,12 @@ impl Connection {
 
     /// Returns `true` if the session can be given more bytes.
     pub(crate) fn accepts_input(&self, requests: u32) -> bool {
-        !self.paused && !self.throttled && !self.output_full && self.in_flight < requests
+        let is_output_full = match self.output {
+            OutputState::BelowLimit => false,
+            OutputState::Full => true,
+            OutputState::ReadResponse => self.pending_bytes() > HIGH_WATER_BYTES,
+        };
+        !self.paused && !self.throttled && !is_output_full && self.in_flight < requests
     }
 
     /// Returns the next deadline: that of the handshake, that of the session, or the time at which

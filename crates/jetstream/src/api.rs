@@ -17,10 +17,23 @@ use crate::{API_LEVEL, account, messages, streams};
 
 /// The bit that distinguishes the ids of this crate's broker requests from those of the session.
 const ID_BIT: u64 = 1 << 63;
-/// The number of stream calls in flight at which the session stops reading. It bounds the memory
-/// of their replies.
+/// The number of stream calls in flight at which the session stops reading.
 const STREAM_CALLS_MAX: usize = 64;
-/// Maximum number of calls in flight. Consumer calls can wait for long, so further ones fail.
+/// The number of reads in flight at which the session stops reading. It bounds the memory of their
+/// responses, each of which can be far larger than its request.
+const READS_MAX: usize = 2;
+/// The prefixes of the requests that read messages, descriptions or listings.
+const READS: [&[u8]; 8] = [
+    DIRECT_GET,
+    b"$JS.API.STREAM.MSG.GET.",
+    b"$JS.API.STREAM.INFO.",
+    b"$JS.API.STREAM.LIST",
+    b"$JS.API.STREAM.NAMES",
+    b"$JS.API.CONSUMER.INFO.",
+    b"$JS.API.CONSUMER.LIST.",
+    b"$JS.API.CONSUMER.NAMES.",
+];
+/// Maximum number of calls in flight. Pull requests can wait for long, so further ones fail.
 const CALLS_MAX: usize = 65_536;
 /// The prefix of the frequent requests that read single messages.
 const DIRECT_GET: &[u8] = b"$JS.API.DIRECT.GET.";
@@ -32,8 +45,10 @@ const HEADERS_MAX: usize = 64;
 pub struct JetStream {
     /// The calls that wait for the broker, by the id of their request.
     calls: BTreeMap<RequestId, (Call, Step)>,
-    /// The number of `calls` that are not consumer calls.
+    /// The number of `calls` that are neither pull requests nor acknowledgements.
     stream_calls: usize,
+    /// The number of `calls` that are reads.
+    reads: usize,
     /// The total length of the reply subjects in `calls`.
     reply_bytes: usize,
     next_id: u64,
@@ -46,6 +61,8 @@ struct Call {
     reply_to: Option<Bytes>,
     /// The name of the response's schema, without the common prefix and suffix.
     schema: &'static str,
+    /// The request is one of [`READS`].
+    is_read: bool,
 }
 
 impl Call {
@@ -65,6 +82,12 @@ enum Step {
     Consumer(consumers::Step),
 }
 
+impl Step {
+    fn is_stream_call(&self) -> bool {
+        !matches!(self, Self::Consumer(step) if step.is_flow())
+    }
+}
+
 impl JetStream {
     /// Returns `true` if messages to this subject are for [`JetStream::on_request`].
     pub fn handles_subject(subject: &[u8]) -> bool {
@@ -80,7 +103,7 @@ impl JetStream {
 
     /// Returns `true` if the session must stop reading until a call has completed.
     pub fn is_busy(&self) -> bool {
-        self.stream_calls >= STREAM_CALLS_MAX
+        self.stream_calls >= STREAM_CALLS_MAX || self.reads >= READS_MAX
     }
 
     /// Returns the approximate memory of the calls in flight, in bytes.
@@ -104,7 +127,7 @@ impl JetStream {
         };
         let to = Address::Subject(connection.private.clone(), subject.clone());
         let step = Step::Denies(Box::new(message.clone()), subject);
-        let call = Call { reply_to: None, schema: "" };
+        let call = Call { reply_to: None, schema: "", is_read: is_read(&message.subject) };
         self.advance(connection, call, Ok(Next::Request(Request::CheckPublishDenies(to), step)));
     }
 
@@ -134,7 +157,7 @@ impl JetStream {
         let tokens: Vec<&str> = subject.split('.').skip(1).collect();
         let request = ApiRequest { tokens: &tokens, payload: &message.payload };
         let reply_to = message.reply.as_deref().map(Bytes::copy_from_slice);
-        let call = Call { reply_to, schema: schema(&tokens) };
+        let call = Call { reply_to, schema: schema(&tokens), is_read: is_read(&message.subject) };
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next =
             check_api_level(message.headers.as_ref()).and_then(|()| self.start(cx, &request));
@@ -144,7 +167,8 @@ impl JetStream {
     /// Continues the call that waits for this reply.
     pub fn on_reply(&mut self, connection: &mut Connection<'_>, id: RequestId, reply: Reply) {
         let Some((call, step)) = self.calls.remove(&id) else { return };
-        self.stream_calls -= usize::from(!matches!(step, Step::Consumer(_)));
+        self.stream_calls -= usize::from(step.is_stream_call());
+        self.reads -= usize::from(call.is_read);
         self.reply_bytes -= call.memory();
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
@@ -198,7 +222,8 @@ impl JetStream {
             Ok(Next::Request(request, step)) => {
                 let id = RequestId(ID_BIT | self.next_id);
                 self.next_id += 1;
-                self.stream_calls += usize::from(!matches!(step, Step::Consumer(_)));
+                self.stream_calls += usize::from(step.is_stream_call());
+                self.reads += usize::from(call.is_read);
                 self.reply_bytes += call.memory();
                 self.calls.insert(id, (call, step));
                 return connection.out.send_request(id, request);
@@ -214,6 +239,10 @@ impl JetStream {
         let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
         cx.respond(Bytes::new(), body.to_string().into());
     }
+}
+
+fn is_read(subject: &[u8]) -> bool {
+    READS.iter().any(|prefix| subject.starts_with(prefix))
 }
 
 /// Checks the header with which a client demands an API level (NATS ADR-44).

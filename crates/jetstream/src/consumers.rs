@@ -95,6 +95,13 @@ pub(crate) enum Step {
     Flow(flow::Step),
 }
 
+impl Step {
+    /// Returns `true` for a pull request or an acknowledgement, which can wait for long.
+    pub(crate) fn is_flow(&self) -> bool {
+        matches!(self, Self::Flow(_))
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Action {

@@ -100,6 +100,11 @@ impl Description {
     }
 
     pub(crate) fn count(&self, storage: Storage<'_>) -> Result<Vec<ReadOutput>, ReadError> {
+        /// Maximum number of consumers that a worker counts itself. Each can need a search.
+        const INLINE_PLANS_MAX: usize = 4;
+        if self.plans.len() > INLINE_PLANS_MAX {
+            storage.admit(u64::MAX)?;
+        }
         self.plans.iter().map(|(.., plan)| plan.run(storage)).collect()
     }
 }

@@ -3,7 +3,7 @@
 //! A consumer keeps no records between reads, so it never delivers a record that was removed
 //! earlier. It keeps the size of its backlog, which is corrected when the log has changed.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use model::filter::{Filter, WildcardScope};
@@ -13,6 +13,7 @@ use storage::{Bounds, Engine, LogId, ReadError, ReadLimits, Subjects};
 
 use super::ConsumerEvent;
 use crate::context::batch_cache::{BatchCache, StepLimits};
+use crate::streams::contents::{each_subject_of_any, has_many_wildcards};
 use crate::streams::reader::OffsetMessages;
 use crate::streams::source::read_available;
 
@@ -21,7 +22,8 @@ pub(crate) const READ_BYTES: usize = 512 * 1024;
 /// Maximum number of offsets or subjects that a worker searches itself. A reader thread does longer
 /// searches.
 const INLINE_OFFSETS: u64 = 32_768;
-const SUBJECT_PAGE: usize = 2_048;
+/// The number of offsets per step of a count with overlapping filters.
+const COUNT_PAGE: usize = 16_384;
 /// Wanted records with at most this distance are fetched by the same engine read.
 const NEAR_OFFSETS: u64 = 16;
 /// Maximum number of subject runs and of engine reads in one [`SubjectScan`].
@@ -38,7 +40,8 @@ pub(crate) struct Storage<'a> {
 }
 
 impl Storage<'_> {
-    fn admit(&self, offsets: u64) -> Result<(), ReadError> {
+    /// Fails on a worker if a search of this many offsets or subjects would take too long.
+    pub(super) fn admit(&self, offsets: u64) -> Result<(), ReadError> {
         if self.is_inline && offsets > INLINE_OFFSETS {
             Err(ReadError::NotResident)
         } else {
@@ -137,28 +140,44 @@ impl Selection {
         }
         let mut count = 0;
         loop {
-            let page = self.offsets(storage, range.clone(), 8 * SUBJECT_PAGE)?;
+            let page = self.offsets(storage, range.clone(), COUNT_PAGE)?;
             let Some(last) = page.last() else { return Ok(count) };
             (count, range.start) = (count + page.len() as u64, last + 1);
         }
     }
 
-    /// Returns the ascending offsets in a range at which a matching subject has its newest record.
-    fn newest(&self, storage: Storage<'_>, range: Range<u64>) -> Result<Vec<u64>, ReadError> {
-        let mut offsets = Vec::new();
-        for filter in self.filters.iter() {
-            let mut after = None;
-            loop {
-                let mut page =
-                    storage.engine.subjects(self.log, filter, after.as_ref(), SUBJECT_PAGE)?;
-                offsets.extend(page.iter().map(|(_, span)| span.last));
-                if page.len() < SUBJECT_PAGE {
-                    break;
-                }
-                storage.admit(u64::MAX)?;
-                after = page.pop().map(|(subject, _)| subject);
+    /// Fails on a worker if the filters might have to examine many subjects, however few match.
+    fn admit_subject_search(&self, storage: Storage<'_>) -> Result<(), ReadError> {
+        let wildcards = self.filters.iter().filter(|filter| !filter.is_literal()).count();
+        // The engine can still know the subjects of removed records, so all offsets count.
+        storage.admit(storage.bounds(self.log)?.end.saturating_mul(wildcards as u64))
+    }
+
+    /// Returns the offset of the newest matching record.
+    fn last(&self, storage: Storage<'_>) -> Result<Option<u64>, ReadError> {
+        self.admit_subject_search(storage)?;
+        let mut last = None;
+        if has_many_wildcards(&self.filters) {
+            each_subject_of_any(storage.engine, self.log, &self.filters, |_, span| {
+                last = last.max(Some(span.last));
+                ControlFlow::Continue(())
+            })?;
+        } else {
+            for filter in self.filters.iter() {
+                last = last.max(storage.engine.last(self.log, filter)?);
             }
         }
+        Ok(last)
+    }
+
+    /// Returns the ascending offsets in a range at which a matching subject has its newest record.
+    fn newest(&self, storage: Storage<'_>, range: Range<u64>) -> Result<Vec<u64>, ReadError> {
+        self.admit_subject_search(storage)?;
+        let mut offsets = Vec::new();
+        each_subject_of_any(storage.engine, self.log, &self.filters, |_, span| {
+            offsets.push(span.last);
+            ControlFlow::Continue(())
+        })?;
         offsets.retain(|offset| range.contains(offset));
         offsets.sort_unstable();
         offsets.dedup();
@@ -325,11 +344,7 @@ impl ReadPlan {
             }
             ConsumerStart::Last => {
                 storage.admit(bounds.records)?;
-                let mut last = None;
-                for filter in selection.filters.iter() {
-                    last = last.max(engine.last(selection.log, filter)?);
-                }
-                last.unwrap_or(bounds.end)
+                selection.last(storage)?.unwrap_or(bounds.end)
             }
             ConsumerStart::LastPerSubject => {
                 let offsets = selection.newest(storage, 0..bounds.end)?;

@@ -1,7 +1,7 @@
 //! Describes the records of a log, for [`protocol::InspectStreams`].
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
@@ -19,6 +19,8 @@ const PAGE: usize = 4_096;
 const SEARCHES_MAX: usize = 32;
 /// The size of one read of that pass in bytes.
 const READ_BYTES: usize = 1 << 20;
+/// The number of wildcard filters up to which each gets its own search of the subjects.
+const WILDCARD_SEARCHES_MAX: usize = 8;
 
 /// Fills in the offsets and sizes, which need no read.
 pub(crate) fn fill_bounds(engine: &dyn Engine, log: LogId, contents: &mut PartitionContents) {
@@ -77,15 +79,60 @@ pub(crate) fn each_subject(
     filter: &Filter,
     mut visit: impl FnMut(Subject, SubjectSpan),
 ) -> Result<(), ReadError> {
+    let visit = |subject, span| {
+        visit(subject, span);
+        ControlFlow::Continue(())
+    };
+    try_each_subject(engine, log, filter, visit).map(drop)
+}
+
+fn try_each_subject(
+    engine: &dyn Engine,
+    log: LogId,
+    filter: &Filter,
+    mut visit: impl FnMut(Subject, SubjectSpan) -> ControlFlow<()>,
+) -> Result<ControlFlow<()>, ReadError> {
     let mut after = None;
     loop {
         let page = engine.subjects(log, filter, after.as_ref(), PAGE)?;
         after = page.last().filter(|_| page.len() == PAGE).map(|(subject, _)| subject.clone());
-        page.into_iter().for_each(|(subject, span)| visit(subject, span));
-        if after.is_none() {
-            return Ok(());
+        let flow = page.into_iter().try_for_each(|(subject, span)| visit(subject, span));
+        if flow.is_break() || after.is_none() {
+            return Ok(flow);
         }
     }
+}
+
+/// Returns `true` if the filters have too many wildcards to search the subjects once for each.
+pub(crate) fn has_many_wildcards(filters: &[Filter]) -> bool {
+    filters.iter().filter(|filter| !filter.is_literal()).count() > WILDCARD_SEARCHES_MAX
+}
+
+/// Visits the subjects that match any of the filters and have a record, until `visit` breaks. The
+/// order is unspecified, and a subject can be visited once for each filter that it matches.
+///
+/// A wildcard search can hold the engine's lock while it examines every subject, and a series of
+/// them would delay all writes. Many filters are therefore tested in one pass, outside the lock.
+pub(crate) fn each_subject_of_any(
+    engine: &dyn Engine,
+    log: LogId,
+    filters: &[Filter],
+    mut visit: impl FnMut(Subject, SubjectSpan) -> ControlFlow<()>,
+) -> Result<(), ReadError> {
+    if has_many_wildcards(filters) {
+        let all = Filter::everything(WildcardScope::All);
+        let visit_matching = |subject: Subject, span| {
+            let is_match = filters.iter().any(|filter| filter.matches(&subject));
+            if is_match { visit(subject, span) } else { ControlFlow::Continue(()) }
+        };
+        return try_each_subject(engine, log, &all, visit_matching).map(drop);
+    }
+    for filter in filters {
+        if try_each_subject(engine, log, filter, &mut visit)?.is_break() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Counts the records of each subject.

@@ -1,8 +1,9 @@
 //! Finds and reads individual records of a log, for [`protocol::GetRecords`].
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
+use model::budget::MemoryAccount;
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{
@@ -10,16 +11,25 @@ use protocol::{
 };
 use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
 
+use super::contents::each_subject_of_any;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 
 /// Maximum number of records per reply.
 const RECORDS_MAX: usize = 10_000;
 /// Maximum approximate size of a reply in bytes.
-pub(crate) const REPLY_BYTES_MAX: usize = 4 << 20;
+const REPLY_BYTES_MAX: usize = 4 << 20;
+/// The percentage of the memory budget after which a reply ends.
+const REPLY_SHARE: u64 = 1;
 /// Maximum number of searches, if each finds a record that is replaced before it is read.
 const ATTEMPTS: usize = 32;
 /// The number of offsets per step of a search.
 const PAGE: usize = 4_096;
+
+/// Returns the size in bytes after which a reply with records or a page of a listing ends. It is
+/// never zero, so every reply can hold one item.
+pub(crate) fn reply_bytes_max(budget: &MemoryAccount) -> usize {
+    budget.share(REPLY_SHARE, REPLY_BYTES_MAX).max(1)
+}
 
 /// A search for records.
 #[derive(Debug)]
@@ -124,11 +134,13 @@ fn last_per_subject(
         return too_many;
     }
     let mut spans = BTreeMap::new();
-    for filter in filters {
-        spans.extend(engine.subjects(log, filter, None, LAST_PER_SUBJECT_MAX + 1)?);
-        if spans.len() > LAST_PER_SUBJECT_MAX {
-            return too_many;
-        }
+    each_subject_of_any(engine, log, filters, |subject, span| {
+        spans.insert(subject, span);
+        let is_over = spans.len() > LAST_PER_SUBJECT_MAX;
+        if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    if spans.len() > LAST_PER_SUBJECT_MAX {
+        return too_many;
     }
     let mut offsets = Vec::new();
     for (subject, span) in spans {

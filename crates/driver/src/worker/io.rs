@@ -11,7 +11,7 @@ use model::limits::SizeLimit;
 use protocol::{Close, ConnId, Delivery, Input, Notice, Outbox, Reply};
 
 use crate::broker_api::BrokerApi;
-use crate::connection::{Inbox, InboxEvent};
+use crate::connection::{HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState};
 use crate::limits::overload::OverloadLevel;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
 use crate::telemetry::metrics::add;
@@ -19,9 +19,6 @@ use crate::transport::close::CloseReason;
 use crate::transport::read_buffer::MAX_PREFIX_BYTES;
 use crate::transport::write_buffer::{WriteBuffer, is_flushed, is_retryable};
 use crate::worker::Worker;
-
-/// Pending output above which the broker pauses deliveries.
-const HIGH_WATER_BYTES: usize = 256 * 1024;
 
 /// Pending output below which the broker resumes deliveries.
 const LOW_WATER_BYTES: usize = 64 * 1024;
@@ -127,9 +124,19 @@ impl<R: BrokerApi> Worker<R> {
         // Some clients do not read while they write. They must still be read while transient
         // messages fill their buffer, so this limit is at least as high as that for transient
         // messages.
-        let is_full = output > HIGH_WATER_BYTES && output > self.table.pending_limit(slot);
+        let is_high = output > HIGH_WATER_BYTES;
+        let is_full = is_high && output > self.table.pending_limit(slot);
         if let Some(connection) = self.table.slab.get(slot) {
-            connection.output_full = is_full;
+            connection.output = match connection.output {
+                OutputState::ReadResponse if is_high => OutputState::ReadResponse,
+                OutputState::BelowLimit | OutputState::Full | OutputState::ReadResponse => {
+                    if is_full {
+                        OutputState::Full
+                    } else {
+                        OutputState::BelowLimit
+                    }
+                }
+            };
         }
     }
 
@@ -293,6 +300,9 @@ impl<R: BrokerApi> Worker<R> {
     fn count_reply(&mut self, slot: u32, reply: &Reply) {
         let Some(connection) = self.table.slab.get(slot) else { return };
         connection.in_flight = connection.in_flight.saturating_sub(1);
+        if matches!(reply, Reply::Records(_) | Reply::Consumers(_) | Reply::StreamDetails(_)) {
+            connection.output = OutputState::ReadResponse;
+        }
         let authenticating = connection.authenticating;
         let still =
             self.totals(slot).is_some_and(|totals| totals.count_reply(reply, authenticating));

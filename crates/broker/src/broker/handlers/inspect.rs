@@ -18,7 +18,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
 use crate::request_context::RequestContext;
 use crate::streams::contents::{fill_bounds, fill_contents};
-use crate::streams::records::{REPLY_BYTES_MAX, RecordQuery};
+use crate::streams::records::{RecordQuery, reply_bytes_max};
 use crate::streams::registry::stream_name;
 use crate::streams::source::read_error;
 
@@ -142,7 +142,8 @@ impl BrokerHandle {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
         };
-        let max_bytes = usize::try_from(get.max_bytes).unwrap_or(usize::MAX).min(REPLY_BYTES_MAX);
+        let max_bytes = usize::try_from(get.max_bytes).unwrap_or(usize::MAX);
+        let max_bytes = max_bytes.min(reply_bytes_max(cx.budget()));
         let query = RecordQuery { log, selector: get.selector, batch: get.batch, max_bytes };
         let to_reply = |outcome: Result<_, ReadError>| match outcome {
             Ok(Ok(found)) => Reply::Records(found),
@@ -209,6 +210,7 @@ impl BrokerState {
             None => self.catalog.streams().collect(),
         };
         let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
+        let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
         let (mut selection, mut bytes) = (Selection::default(), 0);
         for stream in streams {
             if stream.internal
@@ -218,7 +220,7 @@ impl BrokerState {
             }
             for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
                 let page = &mut selection.page;
-                if page.total >= skip && page.partitions.len() < limit && bytes < PAGE_BYTES_MAX {
+                if page.total >= skip && page.partitions.len() < limit && bytes < bytes_max {
                     bytes += stream.options.metadata.len();
                     bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
                     page.partitions.push(self.details(stream, partition, log));

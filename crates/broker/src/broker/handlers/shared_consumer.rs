@@ -27,6 +27,7 @@ use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
+use crate::streams::records::reply_bytes_max;
 use crate::streams::registry::can_access_stream;
 use crate::streams::source::read_error;
 
@@ -355,9 +356,14 @@ impl BrokerState {
                 self.check_describe_consumer(of, (name, config), is_creator).is_ok()
             })
         });
-        let (mut ids, mut total) = (Vec::new(), 0);
-        for (id, ..) in visible {
-            ids.extend((total >= skip && ids.len() < limit.min(PAGE_MAX)).then_some(id));
+        let (mut ids, mut total, mut bytes) = (Vec::new(), 0, 0);
+        let bytes_max = reply_bytes_max(cx.budget());
+        for (id, name, config) in visible {
+            if total >= skip && ids.len() < limit.min(PAGE_MAX) && bytes < bytes_max {
+                ids.push(id);
+                // A listing that is not exact is used for the names only.
+                bytes += if exact { consumer_memory(name, config) } else { name.name.len() };
+            }
             total += 1;
         }
         if exact {
