@@ -315,7 +315,9 @@ def test_tenant_over_its_memory_quota_loses_only_its_own_connections(start):
         assert other.send(larger[-1:]).packet()[0] == 0x40
 
 
-def test_large_message_for_many_subscribers_is_charged_once(start):
+def test_large_message_for_many_subscribers_is_charged_once(start, monkeypatch):
+    # Encoding each delivery would give every subscriber a copy of its own.
+    monkeypatch.delenv("ROBUST_TEST_ROUND_TRIP", raising=False)
     server, payload = start(), bytes(12 * MIB)
     with contextlib.ExitStack() as peers, mqtt.Client(server.address("mqtt")) as publisher:
         subscribers = [peers.enter_context(mqtt.RawClient(server.address("mqtt")).connect()) for _ in range(30)]
