@@ -115,6 +115,7 @@ impl BrokerApi for HostedDispatcher {
         }
     }
 
+    #[inline]
     fn request(
         &mut self,
         now: Now,

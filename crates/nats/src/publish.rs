@@ -17,6 +17,7 @@ pub(crate) struct SubjectReader {
 
 impl SubjectReader {
     /// Parses a subject. Returns `None` if it is not valid for publishing.
+    #[inline]
     pub(crate) fn read(&mut self, name: &[u8]) -> Option<Subject> {
         if let Some((last, subject)) = &self.last
             && last == name
@@ -66,6 +67,7 @@ pub(crate) fn reply_address(name: &[u8], private: &Exchange) -> Option<Address> 
 }
 
 /// Builds the record of a published message.
+#[inline]
 pub(crate) fn record(
     headers: Option<&Bytes>,
     payload: Bytes,

@@ -68,6 +68,7 @@ impl Slab {
     }
 
     /// Returns the connection with this id, or `None` if it has been removed.
+    #[inline]
     pub(crate) fn find(&mut self, id: ConnId) -> Option<&mut Connection> {
         let entry = self.entry_mut(id.slot)?;
         if entry.generation == id.generation { entry.connection.as_mut() } else { None }

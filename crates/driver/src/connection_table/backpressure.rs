@@ -37,6 +37,7 @@ fn configured_limit(settings: &Settings, policy: SlowReceiver) -> usize {
 
 /// Returns a connection's limit of pending output. One large message is allowed in addition to the
 /// configured limit, so that the limit does not depend on the message size.
+#[inline]
 fn connection_limit(settings: &Settings, policy: SlowReceiver, connection: &Connection) -> usize {
     let extra =
         if connection.has_large_message { settings.node.get().limits.max_message_bytes } else { 0 };

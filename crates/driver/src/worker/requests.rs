@@ -81,19 +81,20 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Executes one request and charges it to the time slice.
     #[inline]
-    pub(super) fn execute(
-        &mut self,
-        conn: ConnId,
-        (token, mut request): (Option<RequestId>, Request),
-    ) {
+    pub(super) fn execute(&mut self, conn: ConnId, (token, request): (Option<RequestId>, Request)) {
         let is_publish = matches!(request, Request::Publish(_));
         let before = self.table.delivered();
         self.table.shared.counters.count_published(&request);
-        if let Request::Authenticate(authenticate) = &mut request {
+        // Each binding of a request copies it, so the common case passes it on directly.
+        if let Request::Authenticate(mut authenticate) = request {
             authenticate.peer = self.table.peer_info(conn);
+            let request = self.table.round_trip.request(Request::Authenticate(authenticate));
+            self.broker.request(self.now, conn, token, request, &mut self.table);
+        } else {
+            #[cfg(feature = "round-trip")]
+            let request = self.table.round_trip.request(request);
+            self.broker.request(self.now, conn, token, request, &mut self.table);
         }
-        let request = self.table.round_trip.request(request);
-        self.broker.request(self.now, conn, token, request, &mut self.table);
         let deliveries = self.table.delivered().wrapping_sub(before);
         if self.depth == 1 && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));

@@ -36,6 +36,7 @@ fn publisher_of(cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
 
 impl BrokerHandle {
     /// Returns the publisher of a message that must not be delivered yet.
+    #[inline]
     pub(super) fn must_hold(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
         publisher_of(cx, message).filter(|conn| self.order.must_hold(*conn))
     }

@@ -40,9 +40,13 @@ impl BrokerHandle {
     /// Executes the delayed unsubscribe request of a connection, if it has one.
     #[inline]
     pub(crate) fn finish_unsubscribe(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
-        if self.unsubscribing.is_empty() {
-            return;
+        if !self.unsubscribing.is_empty() {
+            self.execute_delayed_unsubscribe(cx, conn);
         }
+    }
+
+    #[cold]
+    fn execute_delayed_unsubscribe(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         let Some((reply_to, number)) = self.unsubscribing.remove(&conn) else { return };
         let mut state = self.broker.lock();
         let before = state.state_memory(cx);
