@@ -23,9 +23,12 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["protocol", "storage", "admin-api"],
     &["jetstream"],
     &["mqtt", "kafka", "nats", "amqp", "storage-journal"],
-    &["meta"],
+    &["meta", "leafnode"],
     &["broker"],
     &["driver"],
+    &["service", "agent-search"],
+    &["replication", "pipeline", "connectors", "mq9"],
+    &["agent-gateway"],
     &["server", "cli"],
 ];
 
@@ -33,7 +36,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
 const CODEC_SUFFIX: &str = "-codec";
 
 /// Crates that implement a part of a protocol, each with the name of that protocol.
-const PROTOCOL_PARTS: &[(&str, &str)] = &[("jetstream", "nats")];
+const PROTOCOL_PARTS: &[(&str, &str)] = &[("jetstream", "nats"), ("leafnode", "nats")];
 
 /// Crates that are clients of every protocol.
 const CLIENTS: &[&str] = &["cli"];

@@ -1,0 +1,1 @@
+//! The MCP and A2A endpoints for AI agents.

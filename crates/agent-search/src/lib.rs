@@ -1,0 +1,1 @@
+//! Full-text and semantic search over agent descriptions.

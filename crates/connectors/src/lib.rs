@@ -1,0 +1,1 @@
+//! The MQTT bridge, the Kafka sink and source, and the webhook sink.

@@ -1,0 +1,1 @@
+//! The leaf node protocol of NATS, without I/O.

@@ -1,0 +1,1 @@
+//! Mailboxes, discovery and invocation for AI agents.

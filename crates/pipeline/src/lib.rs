@@ -1,0 +1,1 @@
+//! Filters, projections and window aggregates over streams.

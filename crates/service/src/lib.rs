@@ -1,0 +1,1 @@
+//! The runtime of services that are in-process clients of the broker.
