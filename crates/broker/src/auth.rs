@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod authenticator;
 pub(crate) mod authorizer;
 pub(crate) mod bans;
+pub(crate) mod caller;
 pub(crate) mod creators;
 pub(crate) mod denies;
 pub(crate) mod inboxes;

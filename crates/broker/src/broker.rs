@@ -153,6 +153,7 @@ impl Broker {
             tenant: options.tenant,
             audit,
             authenticator: options.authenticator,
+            services: options.services,
             engine,
         });
         let owners = ResourceOwners::restore(&*shared.engine)?;

@@ -58,6 +58,7 @@ mod will;
 
 pub use auth::audit::{Actor, AuditEvent, AuditRetention};
 pub use auth::authenticator::{AuthRequest, AuthResult, Authenticator};
+pub use auth::caller::{CallerInfo, ServiceCompletion, ServiceHost};
 pub use auth::policy_store::put_first_user;
 pub use broker::Broker;
 pub use broker::admin::clients::ClientInfo;

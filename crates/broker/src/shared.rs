@@ -13,6 +13,8 @@ use crate::auth::AuthEvent;
 use crate::auth::audit::AuditLog;
 use crate::auth::authenticator::Authenticator;
 use crate::auth::authorizer::{AffectedConnections, Authorizer};
+use crate::auth::caller::{CallerInfo, ServiceHost};
+use crate::auth::principal::Principal;
 use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
@@ -68,6 +70,7 @@ pub(crate) struct SharedState {
     pub(crate) authorizer: Authorizer,
     pub(crate) audit: AuditLog,
     pub(crate) authenticator: Option<Arc<dyn Authenticator>>,
+    pub(crate) services: Option<Arc<dyn ServiceHost>>,
 }
 
 impl SharedState {
@@ -79,6 +82,23 @@ impl SharedState {
         let log = if is_default { default[0] } else { log };
         let workers = u64::from(self.workers.load(Ordering::Relaxed).max(1));
         u16::try_from(log.0 % workers).expect("the remainder is below a u16 divisor")
+    }
+
+    /// Describes a client of this tenant to a service. Without a principal it is anonymous.
+    pub(crate) fn caller(
+        &self,
+        principal: Option<&Principal>,
+        permissions: Arc<security::Permissions>,
+    ) -> CallerInfo {
+        let anonymous = || security::Identity::anonymous().into();
+        CallerInfo {
+            tenant: self.tenant.clone(),
+            identity: principal.map_or_else(anonymous, |principal| principal.identity.clone()),
+            client: principal.map(|principal| principal.client.clone()).unwrap_or_default(),
+            permissions,
+            address: None,
+            memory: self.resources.budget().clone(),
+        }
     }
 
     /// Returns the worker that handles the commits of the default stream.

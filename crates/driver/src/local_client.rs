@@ -1,5 +1,5 @@
-//! In-process broker clients, used by the HTTP API. The broker sees each client as a connection, so
-//! the usual permission checks apply.
+//! In-process broker clients, used by the HTTP API and by services. The broker sees each client as a
+//! connection, so the usual permission checks apply.
 //!
 //! Like a worker, the local clients have a tenant dispatcher and a mailbox. A request runs
 //! immediately on the calling thread. Deferred replies and deliveries arrive through the mailbox,
@@ -8,7 +8,9 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broker::{BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, Quota, TenantDispatcher};
@@ -81,6 +83,8 @@ struct ClientState {
     events: VecDeque<LocalEvent>,
     /// Total size of `events` in bytes.
     bytes: usize,
+    /// The limit of `bytes`.
+    max_bytes: usize,
     dropped: u64,
     /// Whether the client receives connect and disconnect events.
     watches: bool,
@@ -128,6 +132,34 @@ pub struct LocalClient {
     conn: ConnId,
     waker: Arc<Notify>,
 }
+
+/// The future of the reply to [`LocalClient::send`]. A successful result is never an error reply. If
+/// the client is dropped first, the result is [`RequestError::UnknownOutcome`].
+#[derive(Debug)]
+pub struct PendingReply(oneshot::Receiver<Reply>);
+
+impl Future for PendingReply {
+    type Output = Result<Reply, RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx).map(|reply| match reply {
+            Ok(Reply::Error(error)) => Err(error),
+            Ok(reply) => Ok(reply),
+            Err(_) => Err(RequestError::UnknownOutcome),
+        })
+    }
+}
+
+impl std::fmt::Display for CallError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Rejected(error) => error.fmt(f),
+            Self::Timeout => f.write_str("the broker did not reply in time"),
+        }
+    }
+}
+
+impl std::error::Error for CallError {}
 
 impl LocalClients {
     /// Creates an empty registry.
@@ -247,35 +279,49 @@ impl LocalClients {
 }
 
 impl LocalClient {
-    /// Sends a request to the broker and waits for the reply.
+    /// Sends a request to the broker and waits up to 20 seconds for the reply.
     ///
     /// # Errors
     ///
     /// Returns [`CallError`] if the request is rejected or times out. A successful result is never
     /// an error reply.
     pub async fn request(&self, request: Request) -> Result<Reply, CallError> {
+        let reply = tokio::time::timeout(REQUEST_TIMEOUT, self.send(request)).await;
+        Ok(reply.map_err(|_| CallError::Timeout)??)
+    }
+
+    /// Sends a request to the broker at once, and returns the future of its reply. The broker executes
+    /// requests in the order of these calls. The future has no time limit, which suits long polls.
+    pub fn send(&self, request: Request) -> PendingReply {
         let (sender, receiver) = oneshot::channel();
-        {
-            let mut state = self.clients.lock();
-            let (dispatcher, sink) = state.of_client();
-            let Some(client) = sink.find(self.conn) else { return Err(CallError::Timeout) };
-            let requests = [(None, request)];
-            // The server's own clients, such as the publisher of its statistics, have no address.
-            if client.peer.remote.is_some() {
-                self.clients.totals.count_requests(&requests);
-            }
-            let [(_, request)] = requests;
-            client.next_request_id += 1;
-            let token = RequestId(client.next_request_id);
-            client.replies.insert(token, sender);
-            let request = sink.round_trip.request(request);
-            dispatcher.request(read_clocks(), self.conn, Some(token), request, sink);
+        let mut state = self.clients.lock();
+        let (dispatcher, sink) = state.of_client();
+        let Some(client) = sink.find(self.conn) else { return PendingReply(receiver) };
+        let requests = [(None, request)];
+        // The server's own clients, such as the publisher of its statistics, have no address.
+        if client.peer.remote.is_some() {
+            self.clients.totals.count_requests(&requests);
         }
-        match tokio::time::timeout(REQUEST_TIMEOUT, receiver).await {
-            Ok(Ok(Reply::Error(error))) => Err(CallError::Rejected(error)),
-            Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(_)) | Err(_) => Err(CallError::Timeout),
+        let [(_, request)] = requests;
+        client.next_request_id += 1;
+        let token = RequestId(client.next_request_id);
+        client.replies.insert(token, sender);
+        let request = sink.round_trip.request(request);
+        dispatcher.request(read_clocks(), self.conn, Some(token), request, sink);
+        PendingReply(receiver)
+    }
+
+    /// Sets the size in bytes of the unread events above which further events are dropped. The
+    /// default is 1 MiB. A client that requests deliveries must request less than this at a time.
+    pub fn set_event_buffer(&self, bytes: usize) {
+        if let Some(client) = self.clients.lock().sink.find(self.conn) {
+            client.max_bytes = bytes;
         }
+    }
+
+    /// Returns the next event if one is waiting.
+    pub fn try_next(&self) -> Option<LocalEvent> {
+        self.clients.lock().sink.find(self.conn).and_then(ClientState::pop)
     }
 
     /// Checks that the client may perform `action` on an area of the admin API.
@@ -339,8 +385,7 @@ impl LocalClient {
     /// Waits for the next event. This method is cancel safe.
     pub async fn next(&self) -> LocalEvent {
         loop {
-            let event = self.clients.lock().sink.find(self.conn).and_then(ClientState::pop);
-            if let Some(event) = event {
+            if let Some(event) = self.try_next() {
                 return event;
             }
             self.waker.notified().await;
@@ -359,7 +404,7 @@ impl Drop for LocalClient {
 impl ClientState {
     /// Appends an event, or counts it as dropped if the buffer is full.
     fn push(&mut self, event: LocalEvent, bytes: usize) {
-        if self.bytes > 0 && self.bytes + bytes > MAX_PENDING_BYTES {
+        if self.bytes > 0 && self.bytes + bytes > self.max_bytes {
             self.dropped += 1;
             return;
         }
@@ -421,6 +466,7 @@ impl LocalSink {
             next_request_id: 0,
             events: VecDeque::new(),
             bytes: 0,
+            max_bytes: MAX_PENDING_BYTES,
             dropped: 0,
             watches: false,
             trace: None,
@@ -519,7 +565,7 @@ impl ConnectionSink for LocalSink {
         }
     }
 
-    // Rate limits do not apply: a local client lives for one HTTP request.
+    // Rate limits do not apply: a local client is a service, or lives for one HTTP request.
     fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {

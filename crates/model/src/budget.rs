@@ -48,11 +48,13 @@ pub enum MemoryClass {
     State,
     /// Retained messages.
     Retained,
+    /// The state of services, such as mailboxes, pipelines and connectors, and the calls to them.
+    Services,
 }
 
 impl MemoryClass {
     /// All classes with their metric label values.
-    pub const ALL: [(Self, &'static str); 10] = [
+    pub const ALL: [(Self, &'static str); 11] = [
         (Self::Connections, "connections"),
         (Self::Inbound, "inbound"),
         (Self::WriteQueue, "write_queue"),
@@ -63,6 +65,7 @@ impl MemoryClass {
         (Self::Queues, "queues"),
         (Self::State, "state"),
         (Self::Retained, "retained"),
+        (Self::Services, "services"),
     ];
 }
 

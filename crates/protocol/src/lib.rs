@@ -29,6 +29,7 @@ mod retention;
 #[cfg(feature = "wire")]
 mod round_trip;
 mod scope;
+mod service;
 mod session;
 mod stream;
 mod tail;
@@ -67,6 +68,7 @@ pub use retention::{
 #[cfg(feature = "wire")]
 pub use round_trip::{RoundTripCounts, RoundTrips};
 pub use scope::{Scope, can_receive};
+pub use service::ServiceCall;
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol, RequestId,
     Session, SessionStats, SlowReceiver,

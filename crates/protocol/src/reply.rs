@@ -67,6 +67,8 @@ pub enum Reply {
     Consumers(crate::ConsumerPage),
     /// Reply to `Coordinator`: the coordinator's opaque response.
     Coordinator(Bytes),
+    /// Reply to `CallService`: the service's response.
+    Service(model::record::Record),
     /// Reply to `InitProducerId`.
     ProducerId(i64),
     /// Reply to `DescribePolicy`.

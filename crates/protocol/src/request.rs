@@ -109,6 +109,9 @@ pub enum Request {
     Consumer(Box<crate::ConsumerRequest>),
     /// Sends a command to a [`crate::Coordinator`]. Reply: `Coordinator`.
     Coordinator(CoordinatorCommand),
+    /// Calls a service. Reply: `Service`, or `Error` with `NotFound` if the server has no such service,
+    /// `Limit` if the connection has too many calls in flight, or `ResourceExhausted`.
+    CallService(Box<crate::ServiceCall>),
     /// Allocates a producer id. Reply: `ProducerId`.
     InitProducerId,
     /// Returns the current users and roles. Reply: `Policy` or `Error`.

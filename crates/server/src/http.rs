@@ -47,6 +47,7 @@ use crate::auth::AuthService;
 use crate::monitor::HealthMonitor;
 use crate::net::tls::CertificateStore;
 use crate::os::memory_pool::MemoryPool;
+use crate::registry::services::RunningServices;
 use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
@@ -91,6 +92,8 @@ pub struct Services {
     pub counters: Arc<Counters>,
     /// The in-process clients through which requests reach the broker.
     pub local_clients: Arc<LocalClients>,
+    /// The services that run beside the broker.
+    pub running: RunningServices,
     /// Whether local clients must authenticate.
     pub local_auth_required: bool,
     /// Whether remote clients must authenticate.

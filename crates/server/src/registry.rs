@@ -1,4 +1,5 @@
-//! The protocols and storage engines that this build includes.
+//! The protocols, services and storage engines that this build includes.
 
 pub mod engines;
 pub mod protocols;
+pub mod services;

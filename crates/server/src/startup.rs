@@ -23,6 +23,7 @@ use driver::{
 };
 use model::budget::MemoryBudget;
 use protocol::{CurrentNode, Node, Protocol, Seed, StreamDeclaration};
+use service::{ServiceContext, ServiceRegistry};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 use tokio::runtime::Handle;
@@ -40,6 +41,7 @@ use crate::net::bind::{self, BindError, BoundSocket};
 use crate::net::quic;
 use crate::net::tls::{self, CertificateStore};
 use crate::os::{VERSION, allocator, code_pages, process, systemd};
+use crate::registry::services::{RunningServices, ServiceStartError};
 use crate::registry::{engines, protocols};
 use crate::reload::{self, ConfigManager, ReloadTargets};
 use crate::sys_topics;
@@ -62,6 +64,9 @@ pub enum StartError {
     /// An authentication backend is misconfigured.
     #[error(transparent)]
     Auth(#[from] auth::AuthConfigError),
+    /// A service is misconfigured.
+    #[error(transparent)]
+    Service(#[from] ServiceStartError),
     /// Some clients must authenticate, but there are no users.
     #[error(
         "{reason}, but no user exists: create the first user with `robust-server init`, or \
@@ -151,7 +156,13 @@ pub fn run(
         websocket: protocols::websocket_handshakes(&protocols, &config.transport),
         topics: validated.topics.clone(),
     };
-    let factory = options((seed, auth.clone()), settings.clone(), loaded, validated.streams);
+    let registry = Arc::<ServiceRegistry>::default();
+    let factory = options(
+        (seed, auth.clone(), registry.clone()),
+        settings.clone(),
+        loaded,
+        validated.streams,
+    );
     let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
     let host = BrokerHost::new(mailboxes.clone(), workers);
     let tenants = host.open(engine.clone(), ports, factory)?;
@@ -165,6 +176,9 @@ pub fn run(
         |(info, socket): (_, BoundSocket)| Ok(Listener { socket: socket.listen()?, info });
     let listeners = bound.into_iter().map(listener).collect::<Result<_, BindError>>()?;
     let local_clients = LocalClients::new(&host, mailboxes.clone());
+    let context = ServiceContext::new(local_clients.clone(), tenants.clone(), http_runtime.clone());
+    let running = RunningServices::start(context.clone(), config)?;
+    registry.start(context, running.callable());
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector(), &budget)?;
@@ -186,6 +200,7 @@ pub fn run(
         engine: engine.clone(),
         counters: driver.counters(),
         local_clients,
+        running,
         local_auth_required: loaded.config.security.requires_authentication(true),
         remote_auth_required: loaded.config.security.requires_authentication(false),
         budget,
@@ -343,7 +358,7 @@ fn random_seed() -> Result<Seed, StartError> {
 
 /// Returns a function that builds the options of each tenant's broker.
 fn options(
-    (seed, auth): (Seed, Arc<AuthService>),
+    (seed, auth, services): (Seed, Arc<AuthService>, Arc<ServiceRegistry>),
     settings: Settings,
     loaded: &LoadedConfig,
     streams: Vec<StreamDeclaration>,
@@ -369,6 +384,7 @@ fn options(
                 .flat_map(|protocol| protocol.coordinators(next_seed()))
                 .collect(),
             authenticator: Some(auth.clone()),
+            services: Some(services.clone()),
             audit,
             quota,
             shared_subscriptions,

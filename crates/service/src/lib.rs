@@ -1,1 +1,19 @@
-//! The runtime of services that are in-process clients of the broker.
+//! The runtime of services: work that outlives a connection, such as mirrors, pipelines and mailboxes
+//! (ADR 53).
+//!
+//! A service is a set of async tasks. It reaches the broker only through in-process clients, so the
+//! broker's permissions, limits and durability apply to it. Protocol sessions reach a [`Service`]
+//! with [`protocol::Request::CallService`].
+
+mod backoff;
+mod caller;
+mod context;
+mod memory;
+mod registry;
+
+pub use backoff::Backoff;
+pub use caller::Caller;
+pub use context::{ServiceContext, now_ms};
+pub use driver::{CallError, LocalClient, LocalEvent, PendingReply};
+pub use memory::{MemoryCharge, OutOfMemory};
+pub use registry::{CALL_BYTES_MAX, CALLS_MAX, Service, ServiceRegistry};

@@ -99,6 +99,7 @@ impl Server {
             builtins: Vec::new(),
             coordinators: Vec::new(),
             authenticator: None,
+            services: None,
             audit: broker::AuditRetention::default(),
             quota: Quota::default(),
             retained: broker::RetainedLimits::default(),

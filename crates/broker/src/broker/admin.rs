@@ -1,6 +1,7 @@
 //! Queries and actions of the admin API that are not broker requests.
 
 pub(crate) mod bans;
+pub(crate) mod callers;
 pub(crate) mod clients;
 pub(crate) mod lag;
 pub(crate) mod listing;

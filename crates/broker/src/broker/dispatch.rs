@@ -101,6 +101,7 @@ impl BrokerHandle {
             Request::Append(append) => return self.append(cx, reply_to, append),
             Request::Read(read) => return self.read(cx, reply_to, read),
             Request::Consumer(request) => return self.consumer_request(cx, reply_to, *request),
+            Request::CallService(call) => return self.call_service(cx, reply_to, *call),
             Request::Tail(tail) => return self.tail(cx, reply_to, tail),
             Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
             Request::CheckPublishDenies(_) => return cx.reply(reply_to, Reply::Done),
@@ -469,6 +470,7 @@ impl BrokerState {
             | Request::Read(_)
             | Request::Tail(_)
             | Request::Consumer(_)
+            | Request::CallService(_)
             | Request::Reread(_)
             | Request::ListOffset(..)
             | Request::PurgeStream(_)

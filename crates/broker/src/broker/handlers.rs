@@ -27,6 +27,7 @@ pub(crate) mod reauthorize;
 pub(crate) mod reread;
 pub(crate) mod retained;
 pub(crate) mod rollback;
+pub(crate) mod service;
 pub(crate) mod session;
 pub(crate) mod session_will;
 pub(crate) mod settle;

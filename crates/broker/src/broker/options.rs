@@ -10,6 +10,7 @@ use security::Quota;
 
 use crate::auth::audit::AuditRetention;
 use crate::auth::authenticator::Authenticator;
+use crate::auth::caller::ServiceHost;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::retained::store::RetainedLimits;
 use crate::routing::groups::SharedSubscriptionConfig;
@@ -70,6 +71,8 @@ pub struct BrokerOptions {
     /// The authenticator. With `None`, clients are accepted under the name that they present and
     /// get the anonymous permissions.
     pub authenticator: Option<Arc<dyn Authenticator>>,
+    /// The services that clients can call, if the server has any.
+    pub services: Option<Arc<dyn ServiceHost>>,
     /// The default quota, which tenants, roles and users can override.
     pub quota: Quota,
     /// The tenant name, which is empty for the default tenant.

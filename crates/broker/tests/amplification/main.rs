@@ -91,6 +91,7 @@ cases! {
     Request::CheckPublishDenies(_) => check_publish_denies_is_accounted: [check_publish_denies];
     Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
     Request::GetRecords(_) => get_records_is_accounted: [get_records];
+    Request::CallService(_) => call_service_is_accounted: [call_service];
     Request::DescribeQueue(_) => describe_queue_is_accounted: [describe_queue];
     Request::DescribeExchange(_) => describe_exchange_is_accounted: [describe_exchange];
     Request::PurgeQueue(_) => purge_queue_is_accounted: [purge_queue];

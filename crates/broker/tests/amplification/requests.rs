@@ -527,6 +527,12 @@ pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
     send(Request::Declare(Declare::Stream(declaration)))
 }
 
+pub fn call_service(step: &mut Step<'_>) -> Sent {
+    let (service, operation) = (step.name(20), step.name(SHORT_STRING));
+    let call = protocol::ServiceCall { service, operation, record: Default::default() };
+    send(Request::CallService(Box::new(call)))
+}
+
 pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
     send(Request::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
 }

@@ -111,6 +111,7 @@ fn broker_options(settings: &Settings) -> BrokerOptions {
         protocols: Protocols(settings.protocols.clone()),
         coordinators: Vec::new(),
         authenticator: None,
+        services: None,
         quota: broker::Quota::default(),
         tenant: Arc::default(),
         audit: broker::AuditRetention::default(),

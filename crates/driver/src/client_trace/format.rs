@@ -127,6 +127,9 @@ pub(crate) fn request(request: &Request) -> String {
             let names: Vec<_> = streams.iter().take(10).map(stream).collect();
             format!("describe streams {}", names.join(", "))
         }
+        Request::CallService(call) => {
+            format!("call {} {}", text(&call.service), text(&call.operation))
+        }
         Request::CheckPublishDenies(Address::Subject(_, subject)) => format!("call {subject}"),
         Request::CheckPublishDenies(Address::Queue(name)) => format!("call queue {}", text(name)),
         Request::InspectStreams(_) => "inspect streams".to_owned(),

@@ -111,6 +111,7 @@ fn options(settings: Settings) -> OptionsFactory {
         builtins: Vec::new(),
         coordinators: Vec::new(),
         authenticator: None,
+        services: None,
         audit: Default::default(),
         quota: Default::default(),
         retained: Default::default(),

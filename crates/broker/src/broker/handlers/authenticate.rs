@@ -165,6 +165,9 @@ impl BrokerHandle {
         if let Some(authenticator) = &shared.authenticator {
             authenticator.on_disconnect(conn);
         }
+        if let Some(services) = &shared.services {
+            services.on_disconnect(conn);
+        }
     }
 
     /// Kicks this worker's connections that match a new ban.

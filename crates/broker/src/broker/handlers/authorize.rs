@@ -99,7 +99,7 @@ impl BrokerHandle {
             Request::DescribePolicy => check(Action::Describe, ResourceKind::Admin, b"users"),
             Request::ChangePolicy(_) => check(Action::Alter, ResourceKind::Admin, b"users"),
             // Fetches and listings are authorized per item, and requests for a shared consumer where
-            // it is looked up. The other requests affect only the
+            // it is looked up. A service authorizes its own calls. The other requests affect only the
             // connection's own state, or originate in the server.
             Request::Authenticate(_)
             | Request::PublishSystem(_)
@@ -116,6 +116,7 @@ impl BrokerHandle {
             | Request::Cancel(_)
             | Request::SetPrefetch { .. }
             | Request::Consumer(_)
+            | Request::CallService(_)
             | Request::InitProducerId => Ok(()),
         };
         match result {

@@ -112,6 +112,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
         builtins: Vec::new(),
         coordinators: Vec::new(),
         authenticator: None,
+        services: None,
         audit: broker::AuditRetention::default(),
         quota: broker::Quota::default(),
         retained: broker::RetainedLimits::default(),

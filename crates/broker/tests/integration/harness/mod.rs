@@ -176,6 +176,7 @@ impl TestConfig {
             builtins: Vec::new(),
             coordinators: (self.coordinators)(),
             authenticator: self.authenticator.clone(),
+            services: None,
             audit: self.audit,
             quota: self.quota,
             retained: self.retained,

@@ -133,6 +133,7 @@ impl Server {
             builtins: Vec::new(),
             coordinators: Vec::new(),
             authenticator: None,
+            services: None,
             audit: config.audit,
             quota: config.quota,
             retained: config.retained,

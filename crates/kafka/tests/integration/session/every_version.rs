@@ -137,6 +137,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::SetPrefetch { .. }
         | Request::Pull(_)
         | Request::Consumer(_)
+        | Request::CallService(_)
         | Request::PublishSystem(_)
         | Request::Tail(_)
         | Request::Reread(_)

@@ -93,6 +93,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::LimitSubscription { .. }
         | Request::Tail(_)
         | Request::Reread(_)
+        | Request::CallService(_)
         | Request::AttachSession(_)
         | Request::DetachSession(_)
         | Request::PutSessionState(_)

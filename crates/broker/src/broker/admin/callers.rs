@@ -1,0 +1,42 @@
+//! The operations with which services authorize their callers (ADR 53).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::budget::MemoryAccount;
+use security::Identity;
+
+use crate::auth::audit::AuditEvent;
+use crate::auth::caller::CallerInfo;
+use crate::auth::principal::Principal;
+use crate::broker::Broker;
+
+impl Broker {
+    /// Returns the caller for an identity and a client id, with its current permissions.
+    pub fn caller_for(&self, identity: Arc<Identity>, client: Bytes) -> CallerInfo {
+        let permissions = Arc::new(self.shared.authorizer.compile(&identity, &client));
+        self.shared.caller(Some(&Principal { identity, client }), permissions)
+    }
+
+    /// Returns the caller that [`CallerInfo::encode`] has stored, with its current permissions.
+    /// Returns `None` if the bytes are malformed.
+    pub fn restore_caller(&self, stored: Bytes) -> Option<CallerInfo> {
+        if stored.is_empty() {
+            return Some(self.caller_for(Identity::anonymous().into(), Bytes::new()));
+        }
+        let Principal { identity, client } = Principal::decode(stored)?;
+        Some(self.caller_for(identity, client))
+    }
+
+    /// Records in the audit log that a service has denied an action, such as `consume mailbox a`.
+    pub fn audit_denial(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
+        let user = caller.identity.user.to_string();
+        let client = String::from_utf8_lossy(&caller.client).into_owned();
+        self.shared.audit.deny(AuditEvent::denied(user, caller.address, client, unix_ms, action));
+    }
+
+    /// Returns the tenant's memory account.
+    pub fn memory_account(&self) -> &Arc<MemoryAccount> {
+        self.shared.resources.budget()
+    }
+}
