@@ -8,7 +8,19 @@ use toml::Table;
 use crate::paths::{is_test_file, paths, tokens};
 
 /// Crates that may perform I/O. All other crates are pure.
-const IO_CRATES: &[&str] = &["storage-journal", "driver", "server", "cli"];
+const IO_CRATES: &[&str] = &[
+    "storage-journal",
+    "driver",
+    "service",
+    "agent-search",
+    "replication",
+    "pipeline",
+    "connectors",
+    "mq9",
+    "agent-gateway",
+    "server",
+    "cli",
+];
 
 /// Pairs of adjacent path segments that a pure crate must not use.
 const FORBIDDEN_PATHS: &[[&str; 2]] = &[
