@@ -154,14 +154,6 @@ def test_invalid_configuration_gets_the_code_of_nats_server(wire, token):
     assert wire.ok(f"CONSUMER.NAMES.{token}")["consumers"] == ["old"]
 
 
-def test_unsupported_setting_is_rejected_by_name(own_server):
-    wire = Wire(own_server)
-    wire.stream("s")
-    for name, value in {"ack_policy": "flow_control", "sourcing": True, "direct": True}.items():
-        description = wire.put("s", deliver_subject="out", **{name: value})["error"]["description"]
-        assert name in description and "not supported" in description
-
-
 def test_sampled_acknowledgements_are_published(own_server):
     wire, observer = Wire(own_server), Wire(own_server)
     observer.raw.send("SUB $JS.EVENT.METRIC.CONSUMER.ACK.s.c 3\r\n").ping()

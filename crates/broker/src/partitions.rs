@@ -49,11 +49,16 @@ pub(crate) struct PartitionState {
     pub(crate) tail_readers: BTreeSet<TailKey>,
     /// A shared consumer waits for a record, or the stream has interest retention.
     pub(crate) has_consumers: bool,
+    /// The next record can have a deadline for which no timer is set.
+    pub(crate) awaits_deadline: bool,
 }
 
 impl PartitionState {
     fn is_empty(&self) -> bool {
-        self.fetches.is_empty() && self.tail_readers.is_empty() && !self.has_consumers
+        self.fetches.is_empty()
+            && self.tail_readers.is_empty()
+            && !self.has_consumers
+            && !self.awaits_deadline
     }
 }
 
@@ -63,6 +68,7 @@ pub(crate) struct WokenReaders {
     pub(crate) fetches: Vec<u64>,
     pub(crate) tail_readers: Vec<TailKey>,
     pub(crate) has_consumers: bool,
+    pub(crate) awaits_deadline: bool,
 }
 
 /// The state of all partitions of a tenant. A partition without readers takes no memory.
@@ -88,6 +94,7 @@ impl Partitions {
                 fetches: due.map(|(id, _)| *id).collect(),
                 tail_readers: partition.tail_readers.iter().copied().collect(),
                 has_consumers: partition.has_consumers,
+                awaits_deadline: partition.awaits_deadline,
             }
         })
     }

@@ -12,6 +12,7 @@ use protocol::{AckLevel, ConnId, Message};
 use storage::{Committed, LogId, StoredRecord, SubmitError};
 
 use crate::context::ids::SessionId;
+use crate::context::message::stored_record;
 use crate::context::sink::ReplyTo;
 use crate::pending::{PendingPublish, PublishOptions};
 use crate::publish_order::WriteTicket;
@@ -115,6 +116,8 @@ impl PublishBatch {
             self.records.reserve_exact(self.previous.0);
         }
         let Message { address, record, .. } = &*publish.message;
+        let record =
+            &stored_record(record, publish.reports_position && publish.route.answers_requests());
         let block_bytes = self.previous.1.max(self.bytes).min(BYTES_MAX);
         let tail = storage::record::encode_in(&mut self.block, block_bytes, address, record);
         self.bytes += tail.len();

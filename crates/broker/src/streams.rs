@@ -12,6 +12,7 @@ pub(crate) mod reader;
 pub(crate) mod records;
 pub(crate) mod registry;
 pub(crate) mod retention;
+pub(crate) mod schedules;
 pub(crate) mod single_records;
 pub(crate) mod source;
 pub(crate) mod subject_reader;
@@ -71,6 +72,6 @@ pub(crate) enum StreamTimer {
     Fetch(u64),
     /// The running compaction continues with its next step.
     Compact,
-    /// These streams might have expired records.
-    Expire(Arc<[Bytes]>),
+    /// A log has new records to index, or records that are due.
+    Expire(LogId),
 }

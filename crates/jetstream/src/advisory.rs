@@ -31,13 +31,16 @@ pub(crate) fn stream_action(
     let subject = format!("$JS.EVENT.ADVISORY.STREAM.{token}.{name}");
     let Ok(subject) = render::nats::parse(subject.as_bytes()) else { return };
     let unix_ms = connection.now.unix_ms;
-    let event = json!({
+    let mut event = json!({
         "type": "io.nats.jetstream.advisory.v1.stream_action",
         "id": format!("{:x}-{unix_ms:x}-{action}-{name}", connection.peer.seed.short_value(0) >> 11),
         "timestamp": Timestamp(unix_ms),
         "stream": name.to_string(),
         "action": action,
     });
+    if let Some(domain) = &connection.peer.node.domain {
+        event["domain"] = domain[..].into();
+    }
     let record = Record { value: Some(event.to_string().into()), ..Record::default() };
     let to = Address::Subject(connection.private.clone(), subject);
     connection.out.send_oneway(Request::PublishSystem(Publish::new(to, record)));

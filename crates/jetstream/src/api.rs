@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use nats_codec::headers::Headers;
+use nats_codec::headers::{Headers, no_responders};
 use nats_codec::{Publish, encode};
-use protocol::{Reply, Request, RequestId};
+use protocol::{ApiCall, Node, Reply, Request, RequestError, RequestId};
 use serde_json::{Value, json};
 
 use crate::call::{ApiRequest, Connection, Context, Next};
 use crate::consumers::{self, Consumers};
 use crate::error::{ApiError, ErrorCode};
-use crate::{API_LEVEL, account, messages, streams};
+use crate::{API_LEVEL, account, domain, messages, streams};
 
 /// The bit that distinguishes the ids of this crate's broker requests from those of the session.
 const ID_BIT: u64 = 1 << 63;
@@ -37,6 +37,8 @@ const READS: [&[u8]; 8] = [
 const CALLS_MAX: usize = 65_536;
 /// The prefix of the frequent requests that read single messages.
 const DIRECT_GET: &[u8] = b"$JS.API.DIRECT.GET.";
+/// The number of tokens that few subjects of the API exceed.
+const TOKENS_USUAL: usize = 10;
 /// Maximum number of headers of a request that are examined.
 const HEADERS_MAX: usize = 64;
 
@@ -66,6 +68,12 @@ struct Call {
 }
 
 impl Call {
+    /// `tokens` are those of the subject after `$JS`.
+    fn new(message: &Publish, tokens: &[&str]) -> Self {
+        let reply_to = message.reply.as_deref().map(Bytes::copy_from_slice);
+        Self { reply_to, schema: schema(tokens), is_read: is_read(&message.subject) }
+    }
+
     fn memory(&self) -> usize {
         self.reply_to.as_ref().map_or(0, Bytes::len)
     }
@@ -74,8 +82,8 @@ impl Call {
 /// The handler of a call in flight, and its state.
 #[derive(Debug)]
 enum Step {
-    /// The broker checks that no deny grant forbids the subject of the request.
-    Denies(Box<Publish>, Subject),
+    /// The broker checks that the account has JetStream, and that no deny grant forbids the subject.
+    Admission(Box<Publish>, Subject),
     Account,
     Stream(streams::Step),
     Message(messages::Step),
@@ -90,10 +98,9 @@ impl Step {
 
 impl JetStream {
     /// Returns `true` if messages to this subject are for [`JetStream::on_request`].
-    pub fn handles_subject(subject: &[u8]) -> bool {
-        subject.strip_prefix(b"$JS.").is_some_and(|rest| {
-            rest.starts_with(b"API.") || rest.starts_with(b"ACK.") || rest.starts_with(b"FC.")
-        })
+    /// The messages for other domains are ordinary messages.
+    pub fn handles_subject(subject: &[u8], node: &Node) -> bool {
+        subject.starts_with(b"$JS.") && domain::is_local(subject, node)
     }
 
     /// Returns `true` if the reply to this request is for [`JetStream::on_reply`].
@@ -108,11 +115,22 @@ impl JetStream {
 
     /// Returns the approximate memory of the calls in flight, in bytes.
     pub fn memory(&self) -> usize {
-        self.calls.len() * 2 * size_of::<(Call, Step)>() + self.reply_bytes
+        self.calls.len() * 2 * size_of::<(Call, Step)>()
+            + self.reply_bytes
+            + self.consumers.memory()
+    }
+
+    /// Tells the clients of waiting pull requests that the server is shutting down.
+    pub fn on_shutdown(&mut self, connection: &mut Connection<'_>) {
+        self.consumers.on_shutdown(connection);
     }
 
     /// Starts the call that a message asks for.
     pub fn on_request(&mut self, connection: &mut Connection<'_>, message: &Publish) {
+        if let Some(rest) = domain::in_own_domain(&message.subject, &connection.peer.node) {
+            let subject = [&b"$JS.API."[..], rest].concat().into();
+            return self.on_request(connection, &Publish { subject, ..message.clone() });
+        }
         // An acknowledgement is not an API request, and must not be overtaken.
         if !message.subject.starts_with(b"$JS.API.") {
             self.dispatch(connection, message);
@@ -125,10 +143,24 @@ impl JetStream {
         let Some(subject) = name.and_then(|name| Subject::from_tokens(name.split('.')).ok()) else {
             return;
         };
-        let to = Address::Subject(connection.private.clone(), subject.clone());
-        let step = Step::Denies(Box::new(message.clone()), subject);
+        let to = |subject, connection: &Connection<'_>| {
+            Address::Subject(connection.private.clone(), subject)
+        };
+        // Starting a direct get has no effect, so one request can both admit and execute it.
+        if message.subject.starts_with(DIRECT_GET) {
+            match self.prepare(connection, message) {
+                (call, Ok(Next::Request(Request::GetRecords(get), step))) => {
+                    let request = Request::ApiCall(ApiCall::Get(to(subject, connection), get));
+                    return self.advance(connection, call, Ok(Next::Request(request, step)));
+                }
+                (_, Ok(Next::Request(..))) => {}
+                (call, next) => return self.advance(connection, call, next),
+            }
+        }
+        let request = Request::ApiCall(ApiCall::Admit(to(subject.clone(), connection)));
+        let step = Step::Admission(Box::new(message.clone()), subject);
         let call = Call { reply_to: None, schema: "", is_read: is_read(&message.subject) };
-        self.advance(connection, call, Ok(Next::Request(Request::CheckPublishDenies(to), step)));
+        self.advance(connection, call, Ok(Next::Request(request, step)));
     }
 
     /// Continues with a request whose subject the broker has checked.
@@ -138,6 +170,15 @@ impl JetStream {
         (message, subject): (&Publish, Subject),
         reply: &Reply,
     ) {
+        if matches!(reply, Reply::Error(RequestError::Reserved)) {
+            let name = String::from_utf8_lossy(&message.subject);
+            let call = Call::new(message, &name.split('.').skip(1).collect::<Vec<_>>());
+            if name.starts_with("$JS.API.CONSUMER.MSG.NEXT.") {
+                let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
+                return cx.respond(no_responders(&message.subject), Bytes::new());
+            }
+            return self.advance(connection, call, Err(ErrorCode::NOT_ENABLED.into()));
+        }
         if !matches!(reply, Reply::Done) {
             let subject = String::from_utf8_lossy(&message.subject);
             let text = format!("Permissions Violation for Publish to \"{subject}\"");
@@ -153,15 +194,25 @@ impl JetStream {
     }
 
     fn dispatch(&mut self, connection: &mut Connection<'_>, message: &Publish) {
+        let (call, next) = self.prepare(connection, message);
+        self.advance(connection, call, next);
+    }
+
+    /// Starts the handler of a message, and returns its first action.
+    fn prepare(
+        &mut self,
+        connection: &mut Connection<'_>,
+        message: &Publish,
+    ) -> (Call, Result<Next<Step>, ApiError>) {
         let subject = String::from_utf8_lossy(&message.subject);
-        let tokens: Vec<&str> = subject.split('.').skip(1).collect();
-        let request = ApiRequest { tokens: &tokens, payload: &message.payload };
-        let reply_to = message.reply.as_deref().map(Bytes::copy_from_slice);
-        let call = Call { reply_to, schema: schema(&tokens), is_read: is_read(&message.subject) };
+        let mut tokens = Vec::with_capacity(TOKENS_USUAL);
+        tokens.extend(subject.split('.').skip(1));
+        let request = ApiRequest { tokens: &tokens, payload: &message.payload, message };
+        let call = Call::new(message, &tokens);
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next =
             check_api_level(message.headers.as_ref()).and_then(|()| self.start(cx, &request));
-        self.advance(connection, call, next);
+        (call, next)
     }
 
     /// Continues the call that waits for this reply.
@@ -172,10 +223,10 @@ impl JetStream {
         self.reply_bytes -= call.memory();
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
         let next = match step {
-            Step::Denies(message, subject) => {
+            Step::Admission(message, subject) => {
                 return self.on_checked(cx.connection, (&*message, subject), &reply);
             }
-            Step::Account => account::resume(reply).map(|next| next.map(|()| Step::Account)),
+            Step::Account => account::resume(cx, reply).map(|next| next.map(|()| Step::Account)),
             Step::Stream(step) => {
                 streams::resume(cx, step, reply).map(|next| next.map(Step::Stream))
             }
@@ -232,12 +283,34 @@ impl JetStream {
             Ok(Next::Json(body)) => body,
             Err(error) => json!({ "error": error }),
         };
+        let failed = body.get("error").is_some();
+        connection.out.send_oneway(Request::ApiCall(ApiCall::Count { failed }));
+        if let Some(domain) = connection.peer.node.domain.as_deref().filter(|_| !failed) {
+            add_domain(call.schema, &mut body, domain);
+        }
         if let Value::Object(fields) = &mut body {
             let schema = format!("io.nats.jetstream.api.v1.{}_response", call.schema);
             fields.insert("type".to_owned(), schema.into());
         }
         let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
         cx.respond(Bytes::new(), body.to_string().into());
+    }
+}
+
+/// Names the server's domain in the descriptions of the account and of streams.
+fn add_domain(schema: &str, body: &mut Value, domain: &str) {
+    let descriptions = match schema {
+        "account_info" | "stream_create" | "stream_update" | "stream_info" => {
+            std::slice::from_mut(body)
+        }
+        "stream_list" => {
+            let streams = body.get_mut("streams").and_then(Value::as_array_mut);
+            streams.map(Vec::as_mut_slice).unwrap_or_default()
+        }
+        _ => return,
+    };
+    for fields in descriptions.iter_mut().filter_map(Value::as_object_mut) {
+        fields.insert("domain".to_owned(), domain.into());
     }
 }
 

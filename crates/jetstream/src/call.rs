@@ -64,6 +64,8 @@ pub(crate) struct ApiRequest<'a> {
     /// The tokens of the subject after `$JS`.
     pub(crate) tokens: &'a [&'a str],
     pub(crate) payload: &'a Bytes,
+    /// The whole message.
+    pub(crate) message: &'a nats_codec::Publish,
 }
 
 impl ApiRequest<'_> {

@@ -5,12 +5,14 @@
 //! ```text
 //! config   the JSON configuration, its defaults and its checks
 //! flow     pull requests, acknowledgements and flow control answers
+//! relay    acknowledgements for the consumers of other servers
 //! output   delivered messages, status messages and advisories
 //! ```
 
 mod config;
 mod flow;
 pub(crate) mod output;
+mod relay;
 
 use bytes::Bytes;
 use protocol::{
@@ -22,11 +24,12 @@ use serde_json::{Value, json};
 
 use self::config::Config;
 pub(crate) use self::flow::implied_pull;
-use crate::call::{ApiRequest, Context, Next};
+use crate::call::{ApiRequest, Connection, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse};
 use crate::name::StreamName;
 use crate::streams;
+use crate::streams::config::RetentionPolicy;
 
 /// The page sizes of `NAMES` and `LIST`.
 const NAMES_PAGE: usize = 1_024;
@@ -78,6 +81,8 @@ pub(crate) enum Step {
         target: Target,
         mode: PutMode,
         is_filtered: bool,
+        /// An existing consumer must continue at its first unacknowledged message.
+        restarts: bool,
     },
     Info(Target),
     Page {
@@ -93,12 +98,13 @@ pub(crate) enum Step {
     /// The consumer was reset, and is being described for the response.
     AfterReset(Target),
     Flow(flow::Step),
+    Relay(relay::Step),
 }
 
 impl Step {
     /// Returns `true` for a pull request or an acknowledgement, which can wait for long.
     pub(crate) fn is_flow(&self) -> bool {
-        matches!(self, Self::Flow(_))
+        matches!(self, Self::Flow(_) | Self::Relay(_))
     }
 }
 
@@ -151,9 +157,21 @@ struct ResetRequest {
 pub(crate) struct Consumers {
     /// The number of names that were generated.
     names: u64,
+    pulls: flow::WaitingPulls,
+    local: relay::LocalConsumers,
 }
 
 impl Consumers {
+    /// Returns the approximate heap memory in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.pulls.memory() + self.local.memory()
+    }
+
+    /// Ends the pull requests that can still be waiting.
+    pub(crate) fn on_shutdown(&mut self, connection: &mut Connection<'_>) {
+        self.pulls.end_all(connection);
+    }
+
     /// Starts a call.
     pub(crate) fn start(
         &mut self,
@@ -162,15 +180,18 @@ impl Consumers {
     ) -> Result<Next<Step>, ApiError> {
         let tokens = match request.tokens {
             ["API", "CONSUMER", "MSG", "NEXT", stream, name] => {
-                return Ok(flow::pull(cx, (stream, name), request.payload).map(Step::Flow));
+                return Ok(flow::pull(cx, &mut self.pulls, (stream, name), request.payload)
+                    .map(Step::Flow));
             }
             ["API", "CONSUMER", tokens @ ..] => tokens,
             ["ACK", tokens @ ..] => {
-                return Ok(flow::acknowledge(cx, tokens, request.payload).map(Step::Flow));
+                let ack = flow::acknowledge(cx, tokens, request.payload);
+                return Ok(self.local.send(cx, request.message, ack).map(Step::Relay));
             }
             tokens => {
-                flow::answer_flow_control(cx, tokens.get(1..).unwrap_or_default());
-                return Ok(Next::Done);
+                let tokens = tokens.get(1..).unwrap_or_default();
+                let answer = flow::answer_flow_control(cx, tokens, request.message);
+                return Ok(self.local.send(cx, request.message, answer).map(Step::Relay));
             }
         };
         let call = |target: Target, operation, step: &dyn Fn(Target) -> Step| {
@@ -225,6 +246,36 @@ impl Consumers {
         format!("{:016X}", cx.connection.peer.seed.short_value(NAME_SEED_INDEX + self.names))
     }
 
+    /// Creates or updates a consumer. `reply` describes its stream.
+    fn put(
+        &mut self,
+        cx: &Context<'_, '_>,
+        mut target: Target,
+        CreateRequest { mut config, action, pedantic, .. }: CreateRequest,
+        reply: Reply,
+    ) -> Result<Next<Step>, ApiError> {
+        let (stream, details) = streams::described(&target.stream, reply)?;
+        let is_sourcing = config.is_direct_sourcing();
+        let restarts = is_sourcing && stream.retention != RetentionPolicy::Limits;
+        if restarts {
+            config.make_durable_sourcing(&target.name);
+        } else if is_sourcing {
+            // A mirror or source uses the same name each time, with a later start.
+            target.name = format!("{}-{}", target.name, self.new_name(cx));
+        }
+        let max_pending = cx.connection.peer.node.stream_limits.max_pending;
+        let config = config.normalized(&target.name, (&stream, max_pending), pedantic)?;
+        let config = config.to_broker(&details.declaration, cx.connection.private)?;
+        let mode = match action {
+            Action::CreateOrUpdate => PutMode::CreateOrUpdate,
+            Action::Create => PutMode::Create,
+            Action::Update => PutMode::Update,
+        };
+        let is_filtered = !config.filters.is_empty();
+        let request = target.request(ConsumerOperation::Put(Box::new(config), mode));
+        Ok(Next::Request(request, Step::Put { target, mode, is_filtered, restarts }))
+    }
+
     /// Continues a call with the broker's reply.
     pub(crate) fn resume(
         &mut self,
@@ -238,25 +289,18 @@ impl Consumers {
                 flow::resume(cx, step, &reply);
                 Ok(Next::Done)
             }
-            Step::BeforePut(target, body) => {
-                let CreateRequest { config, action, pedantic, .. } = *body;
-                let (stream, details) = streams::described(&target.stream, reply)?;
-                let config = config.normalized(&target.name, &stream, pedantic)?;
-                let config = config.to_broker(&details.declaration, cx.connection.private)?;
-                let mode = match action {
-                    Action::CreateOrUpdate => PutMode::CreateOrUpdate,
-                    Action::Create => PutMode::Create,
-                    Action::Update => PutMode::Update,
-                };
-                let is_filtered = !config.filters.is_empty();
-                let request = target.request(ConsumerOperation::Put(Box::new(config), mode));
-                Ok(Next::Request(request, Step::Put { target, mode, is_filtered }))
-            }
-            Step::Put { target, mode, is_filtered } => {
+            Step::Relay(step) => Ok(self.local.resume(cx, step, &reply).map(Step::Relay)),
+            Step::BeforePut(target, body) => self.put(cx, target, *body, reply),
+            Step::Put { target, mode, is_filtered, restarts } => {
                 if let Reply::Error(error) = &reply {
                     put_error(error, mode, is_filtered).map_or(Ok(()), Err)?;
                 }
-                Ok(Next::Json(info(&target.stream, &described(&target, reply)?, now_ms)))
+                let status = described(&target, reply)?;
+                if restarts && status.delivered.sequence > 0 {
+                    let reset = target.request(ConsumerOperation::Reset(None));
+                    return Ok(Next::Request(reset, Step::Reset(target)));
+                }
+                Ok(Next::Json(info(&target.stream, &status, now_ms)))
             }
             Step::Info(target) => {
                 Ok(Next::Json(info(&target.stream, &described(&target, reply)?, now_ms)))

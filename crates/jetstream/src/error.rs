@@ -20,6 +20,7 @@ impl ErrorCode {
     pub const INVALID_JSON: Self = Self::new(400, 10025, "invalid JSON");
     pub const MAX_STREAMS: Self = Self::new(400, 10027, "maximum number of streams reached");
     pub const NO_MESSAGE_FOUND: Self = Self::new(404, 10037, "no message found");
+    pub const NOT_ENABLED: Self = Self::new(503, 10039, "jetstream not enabled for account");
     pub const SEQUENCE_NOT_FOUND: Self = Self::new(400, 10043, "sequence not found");
     pub const STREAM_CREATE: Self = Self::new(500, 10049, "failed to create the stream");
     pub const STREAM_DELETE: Self = Self::new(500, 10050, "failed to delete the stream");
@@ -48,7 +49,7 @@ impl ErrorCode {
     pub const PEDANTIC: Self = Self::new(400, 10157, "pedantic mode");
     pub const TTL_INVALID: Self = Self::new(400, 10165, "invalid per-message TTL");
     pub const TTL_NEVER: Self =
-        Self::new(400, 10165, "the TTL \"never\" is not supported by RobustMQ yet");
+        Self::new(400, 10165, "the TTL \"never\" needs a stream without max_age");
     pub const TTL_DISABLED: Self = Self::new(400, 10166, "per-message TTL is disabled");
     pub const COUNTERS_DISABLED: Self = Self::new(400, 10168, "message counters is disabled");
     pub const ATOMIC_DISABLED: Self = Self::new(400, 10174, "atomic publish is disabled");

@@ -11,6 +11,8 @@
 //! messages   $JS.API.STREAM.MSG and $JS.API.DIRECT.GET
 //! publish    the headers and the acknowledgement of a published message
 //! consumers  $JS.API.CONSUMER, $JS.ACK and $JS.FC
+//! schedule   scheduled messages
+//! domain     the subjects of a JetStream domain
 //! advisory   $JS.EVENT.ADVISORY
 //! call       the input and output of a handler
 //! name       stream names and sequence numbers
@@ -23,20 +25,24 @@ mod advisory;
 mod api;
 mod call;
 mod consumers;
+mod domain;
 mod error;
 mod json;
 mod messages;
 mod name;
 mod publish;
+mod schedule;
 mod streams;
 
 pub use api::JetStream;
 pub use call::{Connection, Response};
 pub use consumers::output::{consumer_advisory, output_headers, output_size, write_reply_subject};
+pub use domain::{domain_alias, domain_interest};
 pub use error::{ApiError, ErrorCode};
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
 pub use name::{StreamName, offset, sequence};
 pub use publish::{PublishAck, PublishHeaders};
+pub use schedule::read_schedule;
 
 /// The level of the JetStream API that is reported to clients (NATS ADR-44).
-pub const API_LEVEL: u32 = 1;
+pub const API_LEVEL: u32 = 4;

@@ -2,9 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
 use model::render;
+use nats_codec::encode::put_number;
 use nats_codec::headers::{HeaderBuilder, Headers};
 use protocol::{
     FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, RecordBound, RecordSelector,
@@ -54,7 +55,7 @@ pub(crate) struct DirectGet {
     is_multi_last: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct GetRequest {
     seq: u64,
@@ -163,7 +164,10 @@ pub(crate) fn start(
 fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>, &'static str> {
     let get = match (subject.is_empty(), body.is_empty()) {
         (true, true) => return Err("Empty Request"),
-        (true, false) => parse(body).map_err(|_| "Malformed Request")?,
+        (true, false) => match parse(body).map_err(|_| "Malformed Request")? {
+            get if get == GetRequest::default() => return Err("Empty Request"),
+            get => get,
+        },
         (false, _) => {
             let GetRequest { no_hdr, seq: 0, .. } = parse(body).map_err(|_| "Bad Request")? else {
                 return Err("Bad Request");
@@ -208,6 +212,8 @@ pub(crate) fn resume(
             direct.respond(cx, &found);
             Ok(Next::Done)
         }
+        // A deny grant forbids the subject, and the session has told the client.
+        (Step::Direct(_), Reply::Done) => Ok(Next::Done),
         (Step::Direct(direct), reply) => {
             direct.fail(cx, &reply);
             Ok(Next::Done)
@@ -246,26 +252,14 @@ impl DirectGet {
             let description = if self.is_multi_last { "No Results" } else { "Message Not Found" };
             return respond_with_status(cx, 404, description);
         }
-        let (stream, mut previous) = (self.name.to_string(), 0);
+        let mut previous = 0;
         let mut pending = found.remaining + found.records.len() as u64;
         for record in &found.records {
             pending -= 1;
-            let mut builder = HeaderBuilder::new();
-            let own = Headers::parse_first(&header_block(cx, record), HEADERS_MAX);
-            for (name, value) in own.map(|own| own.fields).unwrap_or_default() {
-                if !SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name) {
-                    put(&mut builder, name, value);
-                }
-            }
-            put(&mut builder, "Nats-Stream", &stream);
-            put(&mut builder, "Nats-Subject", render::nats::to_bytes(&record.subject));
-            put(&mut builder, "Nats-Sequence", sequence(record.offset).to_string());
-            put(&mut builder, "Nats-Time-Stamp", Timestamp(record.record.timestamp_ms).to_string());
-            if self.is_batch {
-                put(&mut builder, "Nats-Num-Pending", pending.to_string());
-                put(&mut builder, "Nats-Last-Sequence", previous.to_string());
-            }
-            let headers = if self.no_headers { Bytes::new() } else { builder.finish() };
+            let headers = match self.no_headers {
+                true => Bytes::new(),
+                false => self.headers(&header_block(cx, record), record, (pending, previous)),
+            };
             cx.respond(headers, record.record.payload());
             previous = sequence(record.offset);
         }
@@ -280,10 +274,43 @@ impl DirectGet {
         }
     }
 
+    /// Returns the header block of a message. `previous` is the sequence before it in the batch.
+    fn headers(&self, own: &Bytes, found: &FoundRecord, (pending, previous): (u64, u64)) -> Bytes {
+        /// The usual size of the added headers without the subject, in bytes.
+        const ADDED_BYTES: usize = 192;
+        let bytes = ADDED_BYTES + own.len() + found.subject.as_bytes().len();
+        let mut block = BytesMut::with_capacity(bytes);
+        block.put_slice(b"NATS/1.0");
+        let own = (!own.is_empty()).then(|| Headers::parse_first(own, HEADERS_MAX).ok());
+        for (name, value) in own.flatten().map(|own| own.fields).unwrap_or_default() {
+            let is_reserved = SERVER_HEADERS.iter().any(|reserved| reserved.as_bytes() == name);
+            if !is_reserved && !value.contains(&b'\r') {
+                [&b"\r\n"[..], &name, b": ", &value].iter().for_each(|part| block.put_slice(part));
+            }
+        }
+        block.put_slice(b"\r\nNats-Stream: ");
+        self.name.write(&mut block);
+        block.put_slice(b"\r\nNats-Subject: ");
+        render::nats::write(&found.subject, &mut block);
+        block.put_slice(b"\r\nNats-Sequence: ");
+        put_number(&mut block, sequence(found.offset));
+        block.put_slice(b"\r\nNats-Time-Stamp: ");
+        Timestamp(found.record.timestamp_ms).write(&mut block);
+        if self.is_batch {
+            block.put_slice(b"\r\nNats-Num-Pending: ");
+            put_number(&mut block, pending);
+            block.put_slice(b"\r\nNats-Last-Sequence: ");
+            put_number(&mut block, previous);
+        }
+        block.put_slice(b"\r\n\r\n");
+        block.freeze()
+    }
+
     fn fail(&self, cx: &mut Context<'_, '_>, reply: &Reply) {
         // In nats-server, only a stream that allows direct gets subscribes to their subject.
         let no_responder = RequestError::Stream(StreamViolation::DirectDenied);
-        if matches!(reply, Reply::Error(e) if *e == RequestError::NotFound || *e == no_responder) {
+        let absent = [RequestError::NotFound, RequestError::Reserved, no_responder];
+        if matches!(reply, Reply::Error(error) if absent.contains(error)) {
             respond_with_status(cx, 503, "");
         } else if matches!(reply, Reply::Error(RequestError::Limit(_))) {
             respond_with_status(cx, 413, "Too Many Results");

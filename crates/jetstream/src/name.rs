@@ -10,7 +10,8 @@
 
 use std::fmt;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
+use nats_codec::encode::put_number;
 use protocol::{StreamDetails, StreamRef};
 
 /// Returns the sequence number of the record at an offset.
@@ -52,6 +53,15 @@ impl StreamName {
     pub fn of(details: &StreamDetails) -> Self {
         let declaration = &details.declaration;
         Self::of_partition(declaration.name.clone(), details.partition, declaration.partitions)
+    }
+
+    /// Writes the name without allocating.
+    pub(crate) fn write(&self, out: &mut BytesMut) {
+        out.extend(self.stream.iter().map(|byte| if *byte == b'.' { b'~' } else { *byte }));
+        if let Some(partition) = self.suffix {
+            out.put_u8(b':');
+            put_number(out, partition.into());
+        }
     }
 
     /// Returns the reference to the stream in broker requests.

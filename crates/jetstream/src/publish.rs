@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::error::{ApiError, ErrorCode};
 use crate::json::parse_filter;
 use crate::name::{StreamName, sequence};
+use crate::schedule;
 
 /// The JetStream headers of a published message.
 #[derive(Debug, Default)]
@@ -26,6 +27,7 @@ impl PublishHeaders {
     pub fn parse(block: &Bytes, subject: &Subject, ttl_ms: Option<i64>) -> Self {
         let mut write = StreamWrite::default();
         let (mut invalid, mut subject_end, mut filter) = (None, None, None);
+        let mut has_schedule = false;
         for line in block.rsplit(|byte| *byte == b'\n') {
             let Some(field) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
@@ -54,12 +56,12 @@ impl PublishHeaders {
                 (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
                 (b"Rollup", _) => invalid = Some(&ErrorCode::ROLLUP_INVALID),
                 (b"TTL", b"0" | b"0s") => {}
-                (b"TTL", b"never") => invalid = Some(&ErrorCode::TTL_NEVER),
+                (b"TTL", b"never") => (write.has_ttl, write.never_expires) = (true, true),
                 (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
                 (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
                 (b"Batch-Id", _) => invalid = Some(&ErrorCode::ATOMIC_DISABLED),
-                (b"Schedule", _) => invalid = Some(&ErrorCode::SCHEDULES_DISABLED),
+                (b"Schedule" | b"Schedule-Next", _) => has_schedule = true,
                 _ => {}
             }
         }
@@ -70,6 +72,12 @@ impl PublishHeaders {
             (Some(Some(filter)), Some(end)) => write.expected_subject_end = Some((filter, end)),
             (Some(_), _) => invalid = Some(&ErrorCode::EXPECTED_SUBJECT_INVALID),
         }
+        if has_schedule {
+            invalid = schedule::apply(block, subject, &mut write).err().or(invalid);
+        }
+        write.deliver_unexpected = write.expected_end.is_some()
+            || write.expected_subject_end.is_some()
+            || write.expected_last_id.is_some();
         write.is_invalid = invalid.is_some();
         Self { write: (write != StreamWrite::default()).then(|| Box::new(write)), invalid }
     }
@@ -88,7 +96,7 @@ pub enum PublishAck {
 
 impl PublishAck {
     /// Converts the broker's reply to a publish. `invalid` is from [`PublishHeaders`].
-    pub fn new(reply: &Reply, invalid: Option<&ErrorCode>) -> Self {
+    pub fn new(reply: &Reply, invalid: Option<&ErrorCode>, node: &protocol::Node) -> Self {
         if let Reply::Stored(stored) = reply {
             if stored.no_ack {
                 return Self::Silent;
@@ -101,7 +109,9 @@ impl PublishAck {
             );
             let seq = sequence(stored.offset);
             let duplicate = if stored.duplicate { r#","duplicate":true"# } else { "" };
-            return Self::Json(format!(r#"{{"stream":"{name}","seq":{seq}{duplicate}}}"#).into());
+            let domain = domain_field(node);
+            let json = format!(r#"{{"stream":"{name}","seq":{seq}{domain}{duplicate}}}"#);
+            return Self::Json(json.into());
         }
         let Reply::Error(error) = reply else { return Self::NotCaptured };
         match store_error(error, invalid) {
@@ -113,6 +123,12 @@ impl PublishAck {
     }
 }
 
+/// Returns the `domain` field of an acknowledgement with its leading comma, or an empty text.
+pub(crate) fn domain_field(node: &protocol::Node) -> String {
+    // A domain has no character that JSON escapes.
+    node.domain.as_ref().map(|domain| format!(r#","domain":"{domain}""#)).unwrap_or_default()
+}
+
 /// Converts the errors that only a stream causes. The sender of any other request could mistake
 /// JSON for the answer of a responder.
 fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiError> {
@@ -122,6 +138,10 @@ fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiE
             StreamViolation::Sealed => ErrorCode::STREAM_SEALED.into(),
             StreamViolation::RollupDenied => ErrorCode::ROLLUP_INVALID.with("rollup not permitted"),
             StreamViolation::TtlDenied => ErrorCode::TTL_DISABLED.into(),
+            StreamViolation::HasAgeLimit => ErrorCode::TTL_NEVER.into(),
+            StreamViolation::SchedulesDenied => ErrorCode::SCHEDULES_DISABLED.into(),
+            StreamViolation::ScheduleTarget => schedule::TARGET_INVALID.into(),
+            StreamViolation::ScheduleSource => schedule::SOURCE_INVALID.into(),
             StreamViolation::SubjectLimit => failed.with("maximum messages per subject exceeded"),
             StreamViolation::InvalidWrite => invalid.copied().unwrap_or(failed).into(),
             StreamViolation::WrongStream => ErrorCode::WRONG_STREAM.into(),

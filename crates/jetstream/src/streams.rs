@@ -156,6 +156,7 @@ pub(crate) fn start(
         ["CREATE", token] => {
             let (name, config) = parse_config(token, body)?;
             config.check_create()?;
+            crate::account::check_stream(cx, config.size_limit())?;
             let declaration = config.declaration(&name, cx.connection.private)?;
             let request = Request::Declare(Declare::Stream(declaration));
             Ok(Next::Request(request, Step::Create(name, config)))
@@ -222,6 +223,9 @@ pub(crate) fn resume(
         (Step::BeforeUpdate(name, config), reply) => {
             let (old, details) = described(&name, reply)?;
             config.check_update(&old, details.contents.records)?;
+            if config.size_limit() != old.size_limit() {
+                crate::account::check_stream(cx, config.size_limit())?;
+            }
             let alter = Alter {
                 stream: name.stream_ref(),
                 retention: config.retention(&details.declaration.retention),

@@ -44,6 +44,7 @@ pub(crate) fn write_extension(
             options.deny_delete,
             options.deny_purge,
             options.no_ack,
+            options.allow_schedules,
         ])
         .number(message_ttl)
         .number(options.first_offset)
@@ -75,7 +76,7 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
     let max_consumers =
         row.optional_number()?.map(u32::try_from).transpose().map_err(|_| DecodeError)?;
     let dedup_window_ms = row.number()?;
-    let [per_subject, allow_rollup, allow_direct, sealed, deny_delete, deny_purge, no_ack] =
+    let [per_subject, allow_rollup, allow_direct, sealed, deny_delete, deny_purge, no_ack, timed] =
         row.flags()?;
     let message_ttl = match row.number()? {
         0 => MessageTtl::Skip,
@@ -92,6 +93,7 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
         dedup_window_ms,
         discard_new_per_subject: per_subject,
         allow_rollup,
+        allow_schedules: timed,
         allow_direct,
         sealed,
         deny_delete,

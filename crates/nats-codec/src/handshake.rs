@@ -207,6 +207,9 @@ pub struct Info {
     /// Whether JetStream is enabled.
     #[serde(skip_serializing_if = "is_false")]
     pub jetstream: bool,
+    /// The JetStream domain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
     /// The ID of this connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<u64>,

@@ -119,7 +119,10 @@ pub(crate) fn block(message: &protocol::Message, unix_ms: i64) -> Bytes {
 
 /// Returns the header block of a stored record, which is empty if it has no headers.
 #[cfg(feature = "jetstream")]
-pub(crate) fn record_block(record: &Record, unix_ms: i64) -> Bytes {
+pub fn record_block(record: &Record, unix_ms: i64) -> Bytes {
+    if is_bare(record) && native(record).is_none() {
+        return Bytes::new();
+    }
     native(record).cloned().unwrap_or_else(|| build(record, unix_ms))
 }
 
@@ -166,7 +169,9 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
                 put(name(field), value);
             }
         }
-        if let Some(expires) = properties.expires_at_ms {
+        // The messages that the server generates state their TTL as it was configured.
+        let states_ttl = record.headers.iter().any(|header| header.name == name(Field::Expiry));
+        if let Some(expires) = properties.expires_at_ms.filter(|_| !states_ttl) {
             let left_ms = expires.saturating_sub(unix_ms).max(1);
             put(name(Field::Expiry), (left_ms.saturating_add(999) / 1000).to_string().as_bytes());
         }

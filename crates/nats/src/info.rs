@@ -33,9 +33,11 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         port: peer.local.port(),
         headers: true,
         #[cfg(feature = "jetstream")]
-        jetstream: true,
+        jetstream: node.stream_api,
         #[cfg(feature = "jetstream")]
-        api_lvl: Some(jetstream::API_LEVEL.into()),
+        domain: node.domain.clone().filter(|_| node.stream_api),
+        #[cfg(feature = "jetstream")]
+        api_lvl: node.stream_api.then_some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
         tls_verify: peer.encrypted && node.requires_client_certificate,

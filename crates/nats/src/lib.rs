@@ -31,6 +31,8 @@ pub use jetstream::StreamName;
 use model::record::Exchange;
 use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 
+#[cfg(feature = "jetstream")]
+pub use crate::field_map::record_block;
 pub use crate::info::NATS_SERVER_VERSION;
 use crate::session::NatsSession;
 
@@ -87,6 +89,15 @@ impl Protocol for Nats {
         unix_ms: i64,
     ) -> Option<protocol::Publish> {
         jetstream::consumer_advisory(event, (id, unix_ms), &self.private)
+    }
+
+    #[cfg(feature = "jetstream")]
+    fn schedule(
+        &self,
+        subject: &model::subject::Subject,
+        record: &model::record::Record,
+    ) -> Option<protocol::ScheduleRecord> {
+        jetstream::read_schedule(subject, record, &self.private)
     }
 
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {

@@ -279,7 +279,9 @@ impl NatsSession {
             return Err(close_with_error("message headers not supported", out));
         }
         #[cfg(feature = "jetstream")]
-        if JetStream::handles_subject(&op.subject) {
+        let op = self.without_domain(op);
+        #[cfg(feature = "jetstream")]
+        if JetStream::handles_subject(&op.subject, &self.peer.node) {
             self.ok(out);
             self.echo_acknowledgement(now, &op, out);
             self.with_jetstream(now, out, |api, connection| api.on_request(connection, &op));
@@ -625,7 +627,13 @@ impl Session for NatsSession {
                 let receiver = Receiver { private: &self.private, headers: self.options.headers };
                 receiver.deliver(now, deliveries, &mut self.subscriptions, out);
             }
-            Input::Notice(notice) => self.notice(&notice, out)?,
+            Input::Notice(notice) => {
+                #[cfg(feature = "jetstream")]
+                if matches!(notice, Notice::Draining) && self.jetstream.is_some() {
+                    self.with_jetstream(now, out, JetStream::on_shutdown);
+                }
+                self.notice(&notice, out)?;
+            }
             Input::Timeout => self.timeout(now, out)?,
             Input::End => {}
         }

@@ -171,6 +171,16 @@ pub enum DeliveryMode {
     Push(PushConfig),
 }
 
+impl ConsumerConfig {
+    /// Returns `true` if the subscriber acknowledges when it answers a flow control request. Such a
+    /// consumer has no deadline, and also sends a request when it is idle or near its pending limit.
+    pub fn acknowledges_by_flow_control(&self) -> bool {
+        self.ack_policy == AckPolicy::All
+            && self.ack_wait_ms.is_empty()
+            && matches!(&self.mode, DeliveryMode::Push(push) if push.flow_control)
+    }
+}
+
 impl Default for DeliveryMode {
     fn default() -> Self {
         Self::Pull(PullConfig::default())
@@ -457,7 +467,7 @@ pub struct ConsumerAdvisory {
     pub consumer: ConsumerName,
     /// The number of partitions of its stream.
     pub partitions: u32,
-    /// The offset of the record.
+    /// The offset of the record. This and the next two fields are 0 if no record is concerned.
     pub offset: u64,
     /// The sequence of its first delivery.
     pub sequence: u64,
@@ -476,6 +486,12 @@ pub enum AdvisoryKind {
     Terminated(Bytes),
     /// The record was acknowledged this many milliseconds after its acknowledgement wait began.
     Acknowledged(u64),
+    /// The consumer was created.
+    Created,
+    /// The consumer was deleted by a request or for its inactivity.
+    Deleted,
+    /// A request has set [`ConsumerConfig::paused_until_ms`] to this value.
+    Paused(Option<i64>),
 }
 
 /// The reason why an operation on a consumer was rejected.

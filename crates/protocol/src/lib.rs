@@ -28,10 +28,12 @@ mod request;
 mod retention;
 #[cfg(feature = "wire")]
 mod round_trip;
+mod schedule;
 mod scope;
 mod service;
 mod session;
 mod stream;
+mod stream_api;
 mod tail;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
@@ -67,6 +69,7 @@ pub use retention::{
 };
 #[cfg(feature = "wire")]
 pub use round_trip::{RoundTripCounts, RoundTrips};
+pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};
 pub use scope::{Scope, can_receive};
 pub use service::ServiceCall;
 pub use session::{
@@ -79,4 +82,5 @@ pub use stream::{
     Rollup, STREAM_METADATA_BYTES_MAX, Stored, StreamDetail, StreamDetails, StreamOptions,
     StreamPage, StreamSelector, StreamUsage, StreamViolation, StreamWrite,
 };
+pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};

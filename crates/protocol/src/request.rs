@@ -27,6 +27,8 @@ pub enum Request {
     /// Checks that no deny grant forbids publishing to an address. A session asks this before it
     /// serves a message itself. Reply: `Done` or `Error`.
     CheckPublishDenies(Address),
+    /// A step of a call to a stream API. [`crate::ApiCall`] lists the replies.
+    ApiCall(crate::ApiCall),
     /// Appends a record batch to one partition. Reply: `Appended` or `Error`.
     Append(Append),
     /// Reads batches from partitions, with optional long polling. Reply: `Read`.

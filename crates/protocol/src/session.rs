@@ -220,6 +220,12 @@ pub struct Node {
     pub auto_subscribe: Vec<String>,
     /// Topic rewriting and client event settings.
     pub clients: ClientRules,
+    /// `true` if sessions serve their protocol's stream API.
+    pub stream_api: bool,
+    /// The name under which clients of connected servers reach this server's stream API.
+    pub domain: Option<String>,
+    /// The limits on the streams of each tenant.
+    pub stream_limits: crate::StreamLimits,
 }
 
 impl Default for Node {
@@ -238,6 +244,9 @@ impl Default for Node {
             server_reference: None,
             auto_subscribe: Vec::new(),
             clients: ClientRules::default(),
+            stream_api: true,
+            domain: None,
+            stream_limits: crate::StreamLimits::default(),
         }
     }
 }
@@ -366,6 +375,15 @@ pub trait Protocol: Send + Sync {
         _id: [u8; 16],
         _unix_ms: i64,
     ) -> Option<crate::Publish> {
+        None
+    }
+
+    /// Reads a stored record of `subject`, if it starts or stops a schedule in this protocol.
+    fn schedule(
+        &self,
+        _subject: &model::subject::Subject,
+        _record: &model::record::Record,
+    ) -> Option<crate::ScheduleRecord> {
         None
     }
 

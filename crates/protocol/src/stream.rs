@@ -32,6 +32,8 @@ pub struct StreamOptions {
     pub discard_new_per_subject: bool,
     /// If `true`, publishers can use [`StreamWrite::rollup`].
     pub allow_rollup: bool,
+    /// If `true`, publishers can use [`StreamWrite::schedule`]. It needs `allow_rollup`.
+    pub allow_schedules: bool,
     /// If `true`, clients can use [`GetRecords::direct`].
     pub allow_direct: bool,
     /// If `true`, no record can be appended or removed, and the settings cannot be changed.
@@ -77,7 +79,7 @@ pub enum MessageTtl {
     Skip,
     /// Like `Skip`, but a write with [`StreamWrite::has_ttl`] is rejected.
     Reject,
-    /// An expired record is removed from the stream, about once per second.
+    /// An expired record is removed from the stream.
     Remove,
 }
 
@@ -113,6 +115,14 @@ pub struct StreamWrite {
     pub expected_last_id: Option<Bytes>,
     /// The older records that this one replaces.
     pub rollup: Option<Rollup>,
+    /// The subjects that the record refers to, if it starts or stops a schedule.
+    pub schedule: Option<crate::ScheduleSubjects>,
+    /// The offset of a record that is deleted in the same write. Only the server can use this.
+    pub replaces: Option<u64>,
+    /// `true` if the publisher relies on the record having no age limit.
+    pub never_expires: bool,
+    /// `true` if connected subscribers get the message although an expectation is not met.
+    pub deliver_unexpected: bool,
     /// `true` if the publisher relies on the removal of the record at its expiry time.
     pub has_ttl: bool,
     /// `true` if the message asks for something that no stream can do, so that it must be rejected
@@ -165,6 +175,14 @@ pub enum StreamViolation {
     DirectDenied,
     /// See [`MessageTtl::Reject`].
     TtlDenied,
+    /// See [`StreamWrite::never_expires`].
+    HasAgeLimit,
+    /// See [`StreamOptions::allow_schedules`].
+    SchedulesDenied,
+    /// The stream does not capture [`crate::ScheduleSubjects::target`].
+    ScheduleTarget,
+    /// The stream does not capture [`crate::ScheduleSubjects::source`].
+    ScheduleSource,
     /// See [`StreamOptions::discard_new_per_subject`].
     SubjectLimit,
     /// See [`StreamWrite::is_invalid`].
@@ -191,6 +209,10 @@ impl fmt::Display for StreamViolation {
             Self::RollupDenied => "the stream does not allow rollups",
             Self::DirectDenied => "the stream does not allow direct reads",
             Self::TtlDenied => "the stream does not allow a TTL per message",
+            Self::HasAgeLimit => "the stream has an age limit, which applies to every message",
+            Self::SchedulesDenied => "the stream does not allow schedules",
+            Self::ScheduleTarget => "the stream does not capture the target of the schedule",
+            Self::ScheduleSource => "the stream does not capture the source of the schedule",
             Self::SubjectLimit => "the subject has reached the stream's limit per subject",
             Self::InvalidWrite => "the message has an option that streams do not support",
             Self::WrongStream => "another stream than the expected one captures the subject",
@@ -271,8 +293,14 @@ pub struct StreamUsage {
     pub memory_bytes: u64,
     /// The bytes in the other streams.
     pub disk_bytes: u64,
+    /// The sum of the size limits of the memory streams, in bytes.
+    pub reserved_memory_bytes: u64,
+    /// The sum of the size limits of the other streams, in bytes.
+    pub reserved_disk_bytes: u64,
     /// The number of shared consumers.
     pub consumers: u64,
+    /// The calls and limits of the whole tenant.
+    pub account: crate::ApiAccount,
 }
 
 /// One partition of a stream.

@@ -44,6 +44,7 @@ pub use schema::{KEYS, Key};
 pub use secret::Secret;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
 pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
+pub use sections::jetstream::JetStreamConfig;
 pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
 };
@@ -113,6 +114,8 @@ pub struct Config {
     pub quota: QuotaConfig,
     /// `[audit]`.
     pub audit: AuditConfig,
+    /// `[jetstream]`.
+    pub jetstream: JetStreamConfig,
     /// `[tracing]`.
     pub tracing: TracingConfig,
     /// Client features that only some protocols support.
@@ -402,6 +405,7 @@ impl Config {
             alarms: AlarmsConfig::default(),
             quota: QuotaConfig::default(),
             audit: AuditConfig::default(),
+            jetstream: JetStreamConfig::default(),
             tracing: TracingConfig::default(),
             clients: ClientConfig::default(),
             shared_subscriptions: SharedQueueConfig::default(),

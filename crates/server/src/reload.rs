@@ -282,6 +282,8 @@ impl ConfigManager {
         let node = Node {
             // These keys require a restart.
             name: before.name.clone(),
+            stream_api: before.stream_api,
+            domain: before.domain.clone(),
             requires_client_certificate: before.requires_client_certificate,
             ..node(&loaded.config, &validated, before.cluster_id.clone())
         };
@@ -316,6 +318,9 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         server_reference: validated.server_reference.clone(),
         auto_subscribe: config.clients.auto_subscribe.clone(),
         clients: validated.clients.clone(),
+        stream_api: cfg!(feature = "jetstream") && config.jetstream.enabled,
+        domain: Some(config.jetstream.domain.clone()).filter(|domain| !domain.is_empty()),
+        stream_limits: config.jetstream.limits(),
     }
 }
 

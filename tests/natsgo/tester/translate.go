@@ -83,11 +83,7 @@ func translate(options block) block {
 			log.Printf("the option %s has no counterpart and is ignored", name)
 		}
 	}
-	for name := range child(options, "jetstream") {
-		if name != "enabled" && name != "store_dir" {
-			log.Printf("the option jetstream.%s has no counterpart and is ignored", name)
-		}
-	}
+	translateJetStream(options, settings)
 	return settings
 }
 

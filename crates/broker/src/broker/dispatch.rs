@@ -105,6 +105,7 @@ impl BrokerHandle {
             Request::Tail(tail) => return self.tail(cx, reply_to, tail),
             Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
             Request::CheckPublishDenies(_) => return cx.reply(reply_to, Reply::Done),
+            Request::ApiCall(call) => return self.api_call(cx, reply_to, call),
             Request::InspectStreams(inspect) => return self.inspect_streams(cx, reply_to, inspect),
             Request::GetRecords(get) => return self.get_records(cx, reply_to, get),
             Request::ListOffset(stream, partition, position) => {
@@ -329,9 +330,8 @@ impl BrokerHandle {
             }
             match due {
                 TimerEvent::Stream(StreamTimer::Fetch(fetch)) => self.on_fetch_timeout(cx, fetch),
-                TimerEvent::Stream(StreamTimer::Expire(names)) => {
-                    let mut state = broker.lock();
-                    names.iter().for_each(|name| state.start_expiry(cx, name));
+                TimerEvent::Stream(StreamTimer::Expire(log)) => {
+                    broker.lock().on_expiry_timer(cx, log)
                 }
                 TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
                 TimerEvent::Deadline(DeadlineTimer::Due) => broker.lock().fire_due_deadlines(cx),
@@ -475,6 +475,7 @@ impl BrokerState {
             | Request::ListOffset(..)
             | Request::PurgeStream(_)
             | Request::CheckPublishDenies(_)
+            | Request::ApiCall(_)
             | Request::InspectStreams(_)
             | Request::GetRecords(_)
             | Request::DescribePolicy

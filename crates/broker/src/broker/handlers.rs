@@ -34,6 +34,7 @@ pub(crate) mod settle;
 pub(crate) mod shared_consumer;
 pub(crate) mod shared_subscription;
 pub(crate) mod stream;
+mod stream_api;
 pub(crate) mod subscribe;
 pub(crate) mod tail;
 pub(crate) mod topology;

@@ -116,7 +116,7 @@ impl BrokerState {
             tail_readers: TailReaders::new(partitions.clone()),
             producers: ProducerIds::default(),
             retention: AgeRetention::default(),
-            expiry: RecordExpiry::default(),
+            expiry: RecordExpiry::new(partitions.clone()),
             compactor: Compactor::default(),
             pins: PinLimiter::default(),
             cleanup: CleanupQueue::default(),

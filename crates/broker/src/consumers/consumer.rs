@@ -417,6 +417,11 @@ impl Consumer {
         ConsumerAdvisory { consumer, partitions, offset, sequence, deliveries, kind }
     }
 
+    /// Returns an event that concerns no single record.
+    pub(super) fn event(&self, kind: AdvisoryKind) -> ConsumerAdvisory {
+        self.advisory(0, UnackedRecord { sequence: 0, deliveries: 0, deadline_ms: 0 }, kind)
+    }
+
     /// Forgets all deliveries, and continues at `offset` or at the first pending record.
     pub(super) fn reset(
         &mut self,

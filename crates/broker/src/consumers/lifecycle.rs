@@ -5,8 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meta::Stream;
 use protocol::{
-    AckPolicy, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerError, ConsumerName, ConsumerPage,
-    ConsumerStart, Consumption, DeliveryMode, PutMode, Reply, RequestError, WAITING_PULLS_MAX,
+    AckPolicy, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerError, ConsumerName,
+    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PutMode, Reply, RequestError,
+    WAITING_PULLS_MAX,
 };
 use storage::{LogId, Op, ReadError, SubmitError, WriteMode};
 
@@ -115,6 +116,7 @@ impl SharedConsumers {
         &self,
         put: &mut PendingPut,
         stream: &Stream,
+        server_limit: Option<u64>,
     ) -> Result<(), RequestError> {
         let existing = self.by_name.get(&put.name).and_then(|id| self.map.get(id));
         match (existing, put.mode) {
@@ -127,7 +129,8 @@ impl SharedConsumers {
             }
             (None, PutMode::Update) => return Err(ConsumerError::NotFound.into()),
             (None, PutMode::Create | PutMode::CreateOrUpdate) => {
-                if stream.options.max_consumers.is_some_and(|n| self.count(put.log) >= n as usize) {
+                let limits = stream.options.max_consumers.map(u64::from).into_iter();
+                if limits.chain(server_limit).any(|limit| self.count(put.log) as u64 >= limit) {
                     return Err(ConsumerError::TooMany.into());
                 }
                 if self.map.len() >= CONSUMERS_MAX {
@@ -144,7 +147,9 @@ impl SharedConsumers {
             *name != put.name
                 && (filters.is_empty() || other.filters.is_empty() || filters.iter().any(shares))
         };
-        if put.config.ack_policy != AckPolicy::Explicit {
+        if put.config.ack_policy != AckPolicy::Explicit
+            && !put.config.acknowledges_by_flow_control()
+        {
             Err(ConsumerError::WorkQueueAckPolicy.into())
         } else if put.config.start != ConsumerStart::First {
             Err(ConsumerError::WorkQueueStart.into())
@@ -239,10 +244,16 @@ impl SharedConsumers {
                 // Nothing was delivered yet, so the backlog is the one of the start position.
                 let page = ConsumerPage { total: 1, consumers: vec![consumer.status()] };
                 cx.reply(reply_to, Reply::Consumers(page));
+                self.announce(id, AdvisoryKind::Created);
                 self.wake(cx, id);
             }
         }
         false
+    }
+
+    /// Queues the advisory for an event of a whole consumer.
+    pub(crate) fn announce(&mut self, id: ConsumerId, kind: AdvisoryKind) {
+        self.advisories.extend(self.map.get(&id).map(|consumer| consumer.event(kind)));
     }
 
     /// Adds a consumer to all indexes.
@@ -323,6 +334,7 @@ impl SharedConsumers {
         id: ConsumerId,
     ) {
         let mut ops = Vec::new();
+        self.announce(id, AdvisoryKind::Deleted);
         self.remove(cx, timers, id, &mut ops);
         if !ops.is_empty() {
             cx.submit_detached(ops, WriteMode::Async);

@@ -244,7 +244,12 @@ impl FlowWindow {
     /// Adds sent bytes. Returns `true` if a request with this id must be sent now.
     pub(super) fn add(&mut self, bytes: u64, id: u64) -> bool {
         self.unconfirmed += bytes;
-        let is_due = self.request.is_none() && self.unconfirmed > self.size / 2;
+        self.unconfirmed > self.size / 2 && self.ask(id)
+    }
+
+    /// Returns `true` if a request with this id must be sent, because none is unanswered.
+    pub(super) fn ask(&mut self, id: u64) -> bool {
+        let is_due = self.request.is_none();
         if is_due {
             self.request = Some((id, self.unconfirmed));
         }

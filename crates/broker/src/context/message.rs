@@ -1,9 +1,10 @@
 //! Decodes stored messages.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::record::{Address, Exchange, Record};
+use model::record::{Address, Exchange, Properties, Record};
 use model::subject::Subject;
 use protocol::{Message, Publish, StreamRef};
 pub(crate) use protocol::{detach, detached, detached_address};
@@ -55,4 +56,21 @@ pub(super) fn message_of(
 ) -> Option<Arc<Message>> {
     let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, trusted);
     Some(Arc::new(Message::new(address, record, None)))
+}
+
+/// Removes the reply address of a record, and its properties if no others remain.
+pub(crate) fn remove_reply_address(record: &mut Record) {
+    record.properties.take_if(|properties| {
+        properties.reply_to = None;
+        **properties == Properties::default()
+    });
+}
+
+/// Returns a record as a stream stores it. An answered request loses its reply address.
+pub(crate) fn stored_record(record: &Record, is_answered: bool) -> Cow<'_, Record> {
+    let mut stored = Cow::Borrowed(record);
+    if is_answered && record.properties.as_ref().is_some_and(|of| of.reply_to.is_some()) {
+        remove_reply_address(stored.to_mut());
+    }
+    stored
 }

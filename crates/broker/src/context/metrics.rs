@@ -99,6 +99,12 @@ counters! {
     queue_length_dropped,
     /// Messages that exceeded a delivery limit.
     queue_delivery_limited,
+    /// JetStream API requests that were answered with JSON.
+    stream_api_calls,
+    /// JetStream API requests that were answered with an error.
+    stream_api_errors,
+    /// Messages that schedules have published, including rejected ones.
+    scheduled_messages,
     /// Messages dead-lettered.
     dead_lettered,
     /// Dead letters dropped because they had no destination.

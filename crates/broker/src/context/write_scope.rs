@@ -59,7 +59,10 @@ impl CrossScopeWrite {
         match (self, ops) {
             (Self::Catalog, _) => !ops.iter().any(changes_records),
             (Self::QueueReferences, [Op::Append(_)]) => true,
-            (Self::Publish, [Op::Append(_), rest @ ..]) => rest.iter().all(is_of_publish),
+            (Self::Publish, [Op::Append(append), rest @ ..]) => {
+                let is_own = |op: &Op| matches!(op, Op::Delete { log, .. } if *log == append.log);
+                rest.iter().all(|op| is_of_publish(op) || is_own(op))
+            }
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
                 rest.iter().all(|op| is_settlement(op) || is_of_publish(op))
             }

@@ -44,6 +44,8 @@ pub(crate) struct ResourceOwners {
     all: [u64; 2],
     /// Users whose streams have reached their storage quota.
     over_quota: HashSet<Arc<str>>,
+    /// The streams whose kind of storage has reached the limit for the tenant.
+    full_streams: HashSet<Bytes>,
 }
 
 impl ResourceOwners {
@@ -139,8 +141,24 @@ impl ResourceOwners {
         !self.over_quota.is_empty()
     }
 
+    /// Sets the streams that reject records whoever owns them. Returns `true` if there are any.
+    pub(crate) fn set_full_streams(&mut self, streams: HashSet<Bytes>) -> bool {
+        if self.full_streams.is_empty() && !streams.is_empty() {
+            tracing::warn!(
+                streams = streams.len(),
+                "publishing blocked to streams: the tenant has reached jetstream.max_memory_bytes \
+                 or jetstream.max_file_bytes; remove messages or raise the limit"
+            );
+        }
+        self.full_streams = streams;
+        !self.full_streams.is_empty()
+    }
+
     /// Checks that the owner of a stream is within its storage quota.
     pub(crate) fn check_bytes(&self, stream: &[u8]) -> Result<(), RequestError> {
+        if self.full_streams.contains(stream) {
+            return Err(RequestError::OverQuota);
+        }
         if self.over_quota.is_empty() {
             return Ok(());
         }

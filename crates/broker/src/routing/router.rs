@@ -124,6 +124,14 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Returns `true` if the stream's acknowledgement answers a request, so that no later reader of
+    /// the record needs its reply address.
+    pub(crate) fn answers_requests(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| !stream.options.no_ack)
+            && self.queues.is_empty()
+            && self.conditional.is_empty()
+    }
+
     /// Returns the number of connections, groups and sessions that receive a message. For a large
     /// route it is an upper bound.
     pub(crate) fn receivers(&self) -> usize {

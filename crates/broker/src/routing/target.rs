@@ -25,6 +25,8 @@ pub(crate) struct TargetStream {
     pub(crate) single_subject: bool,
     /// The stream keeps its records only in memory.
     pub(crate) is_volatile: bool,
+    /// The stream removes records by their age.
+    pub(crate) has_age_limit: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
     /// The engine can reject one record and accept the next, so publishes cannot share a write.
@@ -42,6 +44,11 @@ impl TargetStream {
     pub(crate) fn exchange_of(&self, filter: &Filter) -> Exchange {
         let private = self.options.private_exchange.clone().filter(|_| is_private(filter));
         private.unwrap_or(Exchange::SHARED)
+    }
+
+    /// Returns `true` if one of the stream's filters matches a subject.
+    pub(crate) fn captures(&self, subject: &Subject) -> bool {
+        self.filters.iter().any(|filter| filter.matches(subject))
     }
 
     /// Returns `true` if a message with this key is partitioned by its publisher.
@@ -117,6 +124,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         logs: stream.logs.iter().map(|log| LogId(*log)).collect(),
         single_subject: stream.single_subject().is_some(),
         is_volatile: stream.durability == Durability::Memory,
+        has_age_limit: stream.retention.max_age_ms.is_some(),
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
         checks_each_record: stream.retention.discard_new || append_rules(stream).is_some(),
         promoted: stream.predecessor,

@@ -199,9 +199,10 @@ impl<'a> RecordReader<'a> {
             return Ok(None);
         };
         // A copy does not keep the whole batch in memory.
-        let message = protocol::detached(message);
-        let subject = message.subject().cloned().unwrap_or_default();
-        self.bytes += message.record.size() + subject.as_bytes().len();
-        Ok(Some(FoundRecord { offset, subject, record: message.record.clone() }))
+        let subject = message.subject().map(Subject::detached).unwrap_or_default();
+        let mut record = message.record.clone();
+        protocol::detach_record(&mut record);
+        self.bytes += record.size() + subject.as_bytes().len();
+        Ok(Some(FoundRecord { offset, subject, record }))
     }
 }

@@ -15,6 +15,10 @@ use crate::context::tables::SPOOL;
 /// Maximum number of logs checked for age per tick.
 const LOGS_PER_TICK: usize = 2_000;
 
+/// The highest age limit that is also applied by a timer, in milliseconds. For higher limits, the
+/// delay of a sweep matters little.
+const TIMED_AGE_MAX_MS: u64 = 60_000;
+
 /// Applies the age limits of streams, a bounded number of logs per sweep.
 #[derive(Debug, Default)]
 pub(crate) struct AgeRetention {
@@ -23,10 +27,10 @@ pub(crate) struct AgeRetention {
 }
 
 impl AgeRetention {
-    /// Applies the age limit to the next logs. Returns those of their streams whose records also
-    /// expire individually.
+    /// Applies the age limit to the next logs. Returns those of their streams that also have timers
+    /// of their own.
     pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) -> Vec<Bytes> {
-        let mut with_ttl = Vec::new();
+        let mut timed = Vec::new();
         let engine = cx.engine();
         let mut looked_at = 0;
         let from = self.last_stream.take();
@@ -34,11 +38,9 @@ impl AgeRetention {
             if looked_at >= LOGS_PER_TICK {
                 break;
             }
-            let has_ttl = stream.options.message_ttl == MessageTtl::Remove;
-            with_ttl.extend(has_ttl.then(|| stream.name.clone()));
+            timed.extend(has_deadlines(stream).then(|| stream.name.clone()));
             // A trim would leave no markers.
-            let has_markers = has_ttl && stream.options.markers.is_some();
-            let age = max_age(&stream.retention).filter(|_| !has_markers);
+            let age = max_age(&stream.retention).filter(|_| !has_markers(stream));
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
             let Some(age) = age else { continue };
@@ -54,7 +56,7 @@ impl AgeRetention {
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
         }
-        with_ttl
+        timed
     }
 }
 
@@ -77,6 +79,23 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         interest_based: retention.interest_based,
         dedup_window_ms: stream.options.dedup_window_ms,
     }
+}
+
+/// Returns `true` if a stream replaces the last expired record of a subject by a marker.
+pub(crate) fn has_markers(stream: &Stream) -> bool {
+    stream.options.message_ttl == MessageTtl::Remove && stream.options.markers.is_some()
+}
+
+/// Returns the age limit of a stream in milliseconds, if a timer applies it.
+pub(crate) fn timed_age(stream: &Stream) -> Option<u64> {
+    max_age(&stream.retention).filter(|age| *age <= TIMED_AGE_MAX_MS || has_markers(stream))
+}
+
+/// Returns `true` if the records of a stream have deadlines for which timers are set.
+pub(crate) fn has_deadlines(stream: &Stream) -> bool {
+    let options = &stream.options;
+    let is_individual = options.message_ttl == MessageTtl::Remove || options.allow_schedules;
+    !options.sealed && (is_individual || timed_age(stream).is_some())
 }
 
 /// Returns the age at which a stream's records expire, if they do.

@@ -32,11 +32,17 @@ impl WriteRules {
         {
             return Err(StreamViolation::WrongStream);
         }
+        if let Some(schedule) = &write.schedule {
+            check_schedule(stream, schedule)?;
+        }
         if write.is_invalid {
             return Err(StreamViolation::InvalidWrite);
         }
         if write.has_ttl && options.message_ttl == MessageTtl::Reject {
             return Err(StreamViolation::TtlDenied);
+        }
+        if write.never_expires && stream.has_age_limit {
+            return Err(StreamViolation::HasAgeLimit);
         }
         if write.rollup.is_some() && (!options.allow_rollup || options.deny_purge) {
             return Err(StreamViolation::RollupDenied);
@@ -62,6 +68,24 @@ impl WriteRules {
         if let Some(Op::Append(append)) = ops.first_mut() {
             (append.dedup_id, append.rules) = (self.dedup_id, self.rules);
         }
+    }
+}
+
+/// Checks that a stream can run a schedule.
+fn check_schedule(
+    stream: &TargetStream,
+    schedule: &protocol::ScheduleSubjects,
+) -> Result<(), StreamViolation> {
+    if !stream.options.allow_schedules || stream.logs.len() > 1 {
+        Err(StreamViolation::SchedulesDenied)
+    } else if schedule.has_ttl && stream.options.message_ttl != MessageTtl::Remove {
+        Err(StreamViolation::TtlDenied)
+    } else if !stream.captures(&schedule.target) {
+        Err(StreamViolation::ScheduleTarget)
+    } else if schedule.source.as_ref().is_some_and(|source| !stream.captures(source)) {
+        Err(StreamViolation::ScheduleSource)
+    } else {
+        Ok(())
     }
 }
 

@@ -89,6 +89,7 @@ cases! {
         created_streams, capture_leases, views
     ];
     Request::CheckPublishDenies(_) => check_publish_denies_is_accounted: [check_publish_denies];
+    Request::ApiCall(_) => api_call_is_accounted: [api_call];
     Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
     Request::GetRecords(_) => get_records_is_accounted: [get_records];
     Request::CallService(_) => call_service_is_accounted: [call_service];

@@ -533,6 +533,10 @@ pub fn call_service(step: &mut Step<'_>) -> Sent {
     send(Request::CallService(Box::new(call)))
 }
 
+pub fn api_call(step: &mut Step<'_>) -> Sent {
+    send(Request::ApiCall(protocol::ApiCall::Admit(Address::Queue(step.name(SHORT_STRING)))))
+}
+
 pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
     send(Request::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
 }

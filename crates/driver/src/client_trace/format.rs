@@ -130,8 +130,14 @@ pub(crate) fn request(request: &Request) -> String {
         Request::CallService(call) => {
             format!("call {} {}", text(&call.service), text(&call.operation))
         }
-        Request::CheckPublishDenies(Address::Subject(_, subject)) => format!("call {subject}"),
-        Request::CheckPublishDenies(Address::Queue(name)) => format!("call queue {}", text(name)),
+        Request::CheckPublishDenies(to)
+        | Request::ApiCall(protocol::ApiCall::Admit(to) | protocol::ApiCall::Get(to, _)) => {
+            match to {
+                Address::Subject(_, subject) => format!("call {subject}"),
+                Address::Queue(name) => format!("call queue {}", text(name)),
+            }
+        }
+        Request::ApiCall(protocol::ApiCall::Count { .. }) => "end a call".to_owned(),
         Request::InspectStreams(_) => "inspect streams".to_owned(),
         Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
         Request::DescribeQueue(name) => format!("describe queue {}", text(name)),

@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use super::invalid;
 use crate::error::{ApiError, ErrorCode};
-use crate::json::{Timestamp, is_default, nanos_to_ms, parse_filter};
+use crate::json::{Timestamp, compact, duration_text, is_default, nanos_to_ms, parse_filter};
 use crate::name::offset;
 use crate::streams::config::{RetentionPolicy, StreamConfig};
 
@@ -223,7 +223,8 @@ impl Config {
     pub(super) fn of(status: &ConsumerStatus) -> Self {
         let stored: Self = serde_json::from_slice(&status.config.metadata).unwrap_or_default();
         let pause_until = status.config.paused_until_ms.map(|ms| Timestamp(ms).to_string());
-        let mut config = Self { pause_until, ..stored };
+        let name = String::from_utf8_lossy(&status.consumer.name).into_owned();
+        let mut config = Self { name, pause_until, ..stored };
         let needs_level = config.pause_until.is_some() || !config.priority_groups.is_empty();
         let values = [
             ("level", crate::API_LEVEL.to_string()),
@@ -289,11 +290,12 @@ impl Config {
     pub(super) fn normalized(
         mut self,
         name: &str,
-        stream: &StreamConfig,
+        (stream, server_pending): (&StreamConfig, Option<u32>),
         pedantic: bool,
     ) -> Result<Self, ApiError> {
         name.clone_into(&mut self.name);
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
+        self.apply_flow_control_acks()?;
         let limits = &stream.consumer_limits;
         let mut replaced = None;
         let mut replace = |field: &'static str, value: &mut i64, new: i64| {
@@ -318,7 +320,7 @@ impl Config {
         let set_default = |value: &mut i64, applies: bool, default: i64| {
             *value = if applies && *value == 0 { default } else { *value };
         };
-        set_default(&mut self.ack_wait, has_acks, ACK_WAIT);
+        set_default(&mut self.ack_wait, has_acks && self.ack_policy != Acks::FlowControl, ACK_WAIT);
         if let Some(first) = self.backoff.first() {
             replace("ack_wait", &mut self.ack_wait, *first);
         }
@@ -335,28 +337,35 @@ impl Config {
         }
         set_default(&mut self.max_deliver, true, -1);
         set_default(&mut self.max_waiting, self.deliver_subject.is_empty(), MAX_WAITING);
-        set_default(&mut self.max_ack_pending, has_acks, MAX_ACK_PENDING);
+        let server_pending = server_pending.map(i64::from);
+        let pending = MAX_ACK_PENDING.min(server_pending.unwrap_or(i64::MAX));
+        set_default(&mut self.max_ack_pending, has_acks, pending);
         let is_pinned = self.priority_policy == PriorityPolicy::PinnedClient;
         set_default(&mut self.priority_timeout, is_pinned, PRIORITY_TIMEOUT);
-        self.check_stream_limits(stream)?;
+        self.check_stream_limits(stream, server_pending)?;
         let is_ephemeral = self.durable_name.is_empty();
         set_default(&mut self.inactive_threshold, is_ephemeral, EPHEMERAL_INACTIVITY);
         self.check_general()?;
         self.check_mode()?;
         self.check_priorities()?;
-        self.check_supported()?;
         Ok(self)
     }
 
-    fn check_stream_limits(&self, stream: &StreamConfig) -> Result<(), ApiError> {
-        let (pending, inactive) =
-            (stream.consumer_limits.max_ack_pending, stream.consumer_limits.inactive_threshold);
-        if pending > 0 && !(0..=pending).contains(&self.max_ack_pending) {
+    fn check_stream_limits(
+        &self,
+        stream: &StreamConfig,
+        server_pending: Option<i64>,
+    ) -> Result<(), ApiError> {
+        let inactive = stream.consumer_limits.inactive_threshold;
+        let of_stream = Some(stream.consumer_limits.max_ack_pending).filter(|limit| *limit > 0);
+        if let Some(pending) = of_stream.into_iter().chain(server_pending).min()
+            && !(0..=pending).contains(&self.max_ack_pending)
+        {
             let text = format_args!("consumer max ack pending exceeds system limit of {pending}");
             return Err(invalid(10121, text));
         }
         if inactive > 0 && self.inactive_threshold > inactive {
-            let limit = super::flow::duration_text(inactive.unsigned_abs().div_ceil(1_000_000));
+            let limit = duration_text(inactive.unsigned_abs().div_ceil(1_000_000));
             let text = format_args!("consumer inactive threshold exceeds system limit of {limit}");
             return Err(invalid(10153, text));
         }
@@ -468,6 +477,12 @@ impl Config {
                 10108,
                 "consumer with flow control also needs heartbeats",
             ),
+            (self.direct && is_pull, 10090, "consumer direct requires a push based consumer"),
+            (
+                self.direct && !self.durable_name.is_empty(),
+                10091,
+                "consumer direct requires an ephemeral consumer",
+            ),
         ])
     }
 
@@ -498,14 +513,50 @@ impl Config {
         self.priority_groups.iter().try_for_each(|group| check_group(group))
     }
 
-    fn check_supported(&self) -> Result<(), ApiError> {
-        let settings = [
-            (self.ack_policy == Acks::FlowControl, "ack_policy flow_control"),
-            (self.direct, "a direct consumer"),
-            (self.sourcing, "a sourcing consumer"),
-        ];
-        let unsupported = settings.into_iter().find(|(is_set, _)| *is_set);
-        unsupported.map_or(Ok(()), |(_, name)| Err(ErrorCode::BAD_REQUEST.unsupported(name)))
+    /// Returns `true` for the consumer that nats-server requests for a mirror or a source.
+    pub(super) fn is_direct_sourcing(&self) -> bool {
+        self.direct && self.sourcing && !self.name.is_empty()
+    }
+
+    /// Turns that consumer into a durable one whose messages stay in an interest or work-queue
+    /// stream until the other server has stored them (NATS ADR-60).
+    pub(super) fn make_durable_sourcing(&mut self, name: &str) {
+        *self = Self {
+            durable_name: name.to_owned(),
+            direct: false,
+            ack_policy: Acks::FlowControl,
+            ack_wait: 0,
+            max_deliver: 0,
+            inactive_threshold: 0,
+            // The start of a consumer is permanent, and the stream has only unacknowledged messages.
+            deliver_policy: DeliverPolicy::All,
+            opt_start_seq: 0,
+            opt_start_time: None,
+            ..std::mem::take(self)
+        };
+    }
+
+    /// Checks and completes the settings that go with `ack_policy: flow_control`.
+    fn apply_flow_control_acks(&mut self) -> Result<(), ApiError> {
+        if self.ack_policy != Acks::FlowControl {
+            return Ok(());
+        }
+        self.flow_control = true;
+        self.idle_heartbeat = if self.idle_heartbeat == 0 { SECOND } else { self.idle_heartbeat };
+        first_error([
+            (
+                self.deliver_subject.is_empty(),
+                10218,
+                "flow control ack policy requires a push based consumer",
+            ),
+            (self.max_ack_pending < 0, 10220, "flow control ack policy requires max ack pending"),
+            (
+                self.ack_wait != 0 || !self.backoff.is_empty(),
+                10221,
+                "flow control ack policy requires unset ack wait",
+            ),
+            (self.max_deliver > 0, 10222, "flow control ack policy requires unset max deliver"),
+        ])
     }
 
     /// Translates a normalized configuration. `private` is the exchange of `$` subjects.
@@ -514,7 +565,10 @@ impl Config {
         stream: &StreamDeclaration,
         private: &Exchange,
     ) -> Result<ConsumerConfig, ApiError> {
-        let waits = if self.backoff.is_empty() { &[self.ack_wait][..] } else { &self.backoff };
+        let waits = match self.backoff.is_empty() && self.ack_policy != Acks::FlowControl {
+            true => std::slice::from_ref(&self.ack_wait),
+            false => &self.backoff[..],
+        };
         // The broker keeps the end of the pause, because it changes without an update.
         let stored = Self { pause_until: None, ..self.clone() };
         Ok(ConsumerConfig {
@@ -536,10 +590,10 @@ impl Config {
             original_pace: self.replay_policy == ReplayPolicy::Original,
             sample_percent: self.sample_percent()?,
             headers_only: self.headers_only,
-            is_stored: !self.mem_storage,
+            is_stored: !self.mem_storage && !self.direct,
             inactive_ms: nanos_to_ms(self.inactive_threshold),
             paused_until_ms: pause_time(self.pause_until.as_deref())?,
-            metadata: serde_json::to_vec(&stored).unwrap_or_default().into(),
+            metadata: compact(&stored, &["name"]),
         })
     }
 

@@ -1,36 +1,79 @@
 //! Pull requests, acknowledgements and flow control answers. They are answered with status
 //! messages instead of JSON.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use nats_codec::Publish;
-use nats_codec::headers::HeaderBuilder;
+use nats_codec::headers::{HeaderBuilder, Headers};
 use protocol::{
     AckOutcome, Acknowledgement, ConsumerError, ConsumerOperation, PullRequest, Reply, RequestError,
 };
 use serde::Deserialize;
 
 use super::config::inbox;
+use super::relay::Answer;
 use super::request;
-use crate::call::{Context, Next};
-use crate::json::nanos_to_ms;
+use crate::call::{Connection, Context, Next};
+use crate::json::{duration_text, nanos_to_ms, parse_duration};
 use crate::name::{StreamName, offset};
 
 /// Maximum length of the reason of a termination, in bytes.
 const REASON_MAX: usize = 1_024;
 /// Maximum size of a JSON body in bytes.
 const BODY_MAX: usize = 4_096;
+/// The memory up to which a connection remembers its pull requests, in bytes.
+const WAITING_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of headers of a flow control answer that are examined.
+const HEADERS_MAX: usize = 16;
 const PRIORITY_MAX: u8 = 9;
 
-/// A call that waits for the broker.
+/// A pull request that waits for the broker.
 #[derive(Debug)]
-pub(crate) enum Step {
-    Pull {
-        has_heartbeat: bool,
-        has_pin: bool,
-        has_group: bool,
-    },
-    /// An acknowledgement is being stored.
-    Confirm,
+pub(crate) struct Step {
+    has_heartbeat: bool,
+    has_pin: bool,
+    has_group: bool,
+}
+
+/// The reply subject of a connection's last pull request for each consumer, and its expiry time.
+#[derive(Debug, Default)]
+pub(super) struct WaitingPulls {
+    by_consumer: BTreeMap<String, (Bytes, Option<Instant>)>,
+    bytes: usize,
+}
+
+impl WaitingPulls {
+    fn entry_bytes(key: &str, to: &Bytes) -> usize {
+        2 * size_of::<(String, Bytes, Instant)>() + key.len() + to.len()
+    }
+
+    fn insert(&mut self, key: String, to: Bytes, until: Option<Instant>) {
+        let is_full = self.bytes > WAITING_BYTES_MAX;
+        let old = self.by_consumer.remove_entry(&key);
+        if let Some((key, (to, _))) =
+            old.or_else(|| is_full.then(|| self.by_consumer.pop_first())?)
+        {
+            self.bytes -= Self::entry_bytes(&key, &to);
+        }
+        self.bytes += Self::entry_bytes(&key, &to);
+        self.by_consumer.insert(key, (to, until));
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.bytes
+    }
+
+    /// Tells the clients whose requests have not expired that the server is shutting down.
+    pub(super) fn end_all(&mut self, connection: &mut Connection<'_>) {
+        for (to, until) in std::mem::take(self).by_consumer.into_values() {
+            if until.is_none_or(|until| until > connection.now.instant) {
+                let mut cx = Context { connection, reply_to: Some(&to) };
+                respond_status(&mut cx, 409, "Server Shutdown");
+            }
+        }
+    }
 }
 
 /// The body of a pull request. Durations are nanoseconds.
@@ -54,13 +97,14 @@ struct NakBody {
     delay: i64,
 }
 
-fn respond_status(cx: &mut Context<'_, '_>, status: u16, description: &str) {
+pub(super) fn respond_status(cx: &mut Context<'_, '_>, status: u16, description: &str) {
     cx.respond(HeaderBuilder::with_status(status, description).finish(), Bytes::new());
 }
 
 /// Handles `MSG.NEXT`. The body is empty, a number of messages or a JSON object.
 pub(super) fn pull(
     cx: &mut Context<'_, '_>,
+    waiting: &mut WaitingPulls,
     (stream, name): (&str, &str),
     body: &[u8],
 ) -> Next<Step> {
@@ -69,7 +113,12 @@ pub(super) fn pull(
     };
     match parse_pull(PullRequest::new(to, 1), body.trim_ascii()) {
         Ok(pull) => {
-            let step = Step::Pull {
+            if let Some(to) = cx.reply_to.filter(|_| !pull.no_wait) {
+                let wait = pull.wait_ms.map(Duration::from_millis);
+                let until = wait.and_then(|wait| cx.connection.now.instant.checked_add(wait));
+                waiting.insert(format!("{stream}.{name}"), to.clone(), until);
+            }
+            let step = Step {
                 has_heartbeat: pull.heartbeat_ms.is_some(),
                 has_pin: pull.pin.is_some(),
                 has_group: !pull.group.is_empty(),
@@ -117,15 +166,19 @@ fn parse_pull(one: PullRequest, body: &[u8]) -> Result<PullRequest, String> {
     })
 }
 
-/// Handles a message to an acknowledgement subject. `tokens` follow `$JS.ACK`.
+/// Parses a message to an acknowledgement subject. `tokens` follow `$JS.ACK`.
 ///
 /// ```text
 /// stream.consumer.deliveries.sequence.consumer_sequence.time.pending
 /// domain.account.stream.consumer.deliveries.sequence.consumer_sequence.time.pending[.more]
 /// ```
-pub(super) fn acknowledge(cx: &mut Context<'_, '_>, tokens: &[&str], body: &[u8]) -> Next<Step> {
-    let Some((stream, name, sequence)) = split_ack_subject(tokens) else { return Next::Done };
-    let Some(offset) = sequence.parse().ok().and_then(offset) else { return Next::Done };
+pub(super) fn acknowledge<'a>(
+    cx: &Context<'_, '_>,
+    tokens: &[&'a str],
+    body: &[u8],
+) -> Option<Answer<'a>> {
+    let (stream, name, sequence) = split_ack_subject(tokens)?;
+    let offset = offset(sequence.parse().ok()?)?;
     let (verb, argument) = match body.iter().position(|byte| *byte == b' ') {
         Some(at) => (&body[..at], body[at..].trim_ascii()),
         None => (body, &[][..]),
@@ -137,17 +190,12 @@ pub(super) fn acknowledge(cx: &mut Context<'_, '_>, tokens: &[&str], body: &[u8]
         b"+TERM" => AckOutcome::Terminated(Bytes::copy_from_slice(
             &argument[..argument.len().min(REASON_MAX)],
         )),
-        _ => return Next::Done,
+        _ => return None,
     };
     // The reply subject of `+NXT` receives the next messages instead of a confirmation.
     let confirm = cx.reply_to.is_some() && verb != b"+NXT";
     let operation = ConsumerOperation::Acknowledge(Acknowledgement { offset, outcome, confirm });
-    let request = request(&StreamName::parse(stream), name, operation);
-    if confirm {
-        return Next::Request(request, Step::Confirm);
-    }
-    cx.connection.out.send_oneway(request);
-    Next::Done
+    Some(Answer { stream, name, operation: Some(operation), confirm })
 }
 
 /// Returns the stream, the consumer and the sequence from the tokens that follow `$JS.ACK`.
@@ -181,64 +229,45 @@ fn nak_delay_ms(argument: &[u8]) -> u64 {
         .unwrap_or(0)
 }
 
-/// Parses a duration in Go's notation to nanoseconds.
-fn parse_duration(mut text: &str) -> Option<i64> {
-    let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let mut total = std::time::Duration::ZERO;
-    while !text.is_empty() {
-        let (number, rest) = text.split_at(text.find(|c| !is_number(c))?);
-        let (unit, rest) = rest.split_at(rest.find(is_number).unwrap_or(rest.len()));
-        let units =
-            [("h", 3600.0), ("m", 60.0), ("s", 1.0), ("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9)];
-        let (_, seconds) = units.into_iter().find(|(name, _)| *name == unit)?;
-        let part = std::time::Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds);
-        (total, text) = (total.checked_add(part.ok()?)?, rest);
+/// Parses the answer to a flow control request. `tokens` follow `$JS.FC`. The answer can also
+/// acknowledge the messages up to a sequence (NATS ADR-60).
+pub(super) fn answer_flow_control<'a>(
+    cx: &mut Context<'_, '_>,
+    tokens: &[&'a str],
+    message: &Publish,
+) -> Option<Answer<'a>> {
+    let (&[stream, name, id] | &[_, _, stream, name, id]) = tokens else { return None };
+    let headers =
+        message.headers.as_ref().and_then(|of| Headers::parse_first(of, HEADERS_MAX).ok());
+    let last = headers.as_ref().and_then(|headers| headers.get("Nats-Last-Stream"));
+    if let Some(offset) = last.and_then(|text| offset(str::from_utf8(text).ok()?.parse().ok()?)) {
+        let ack = Acknowledgement { offset, outcome: AckOutcome::Processed, confirm: false };
+        let ack = request(&StreamName::parse(stream), name, ConsumerOperation::Acknowledge(ack));
+        cx.connection.out.send_oneway(ack);
     }
-    total.as_nanos().try_into().ok()
+    // Only other servers use ids that are not numbers.
+    let operation = id.parse().ok().map(ConsumerOperation::AnswerFlowControl);
+    Some(Answer { stream, name, operation, confirm: false })
 }
 
-/// Formats milliseconds as Go prints a duration.
-pub(super) fn duration_text(ms: u64) -> String {
-    let (hours, minutes, seconds) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
-    let fraction = format!(".{:03}", ms % 1_000);
-    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
-    match ms {
-        0..1_000 => format!("{ms}ms"),
-        1_000..60_000 => format!("{seconds}{fraction}s"),
-        60_000..3_600_000 => format!("{minutes}m{seconds}{fraction}s"),
-        _ => format!("{hours}h{minutes}m{seconds}{fraction}s"),
-    }
+/// Returns `true` if the broker has not found the consumer or its stream.
+pub(super) fn is_missing(reply: &Reply) -> bool {
+    matches!(
+        reply,
+        Reply::Error(RequestError::NotFound | RequestError::Consumer(ConsumerError::NotFound))
+    )
 }
 
-/// Handles the answer to a flow control request. `tokens` follow `$JS.FC`.
-pub(super) fn answer_flow_control(cx: &mut Context<'_, '_>, tokens: &[&str]) {
-    if let &[stream, name, id] = tokens
-        && let Ok(id) = id.parse()
-    {
-        let operation = ConsumerOperation::AnswerFlowControl(id);
-        cx.connection.out.send_oneway(request(&StreamName::parse(stream), name, operation));
-    }
-}
-
-/// Answers a call with the broker's reply.
+/// Answers a pull request that the broker has rejected.
 pub(super) fn resume(cx: &mut Context<'_, '_>, step: Step, reply: &Reply) {
-    let is_missing = |error: &RequestError| {
-        *error == RequestError::NotFound || *error == ConsumerError::NotFound.into()
-    };
-    match (step, reply) {
+    let Reply::Error(error) = reply else { return };
+    if is_missing(reply) {
         // In nats-server, the subjects of a consumer that does not exist have no subscriber.
-        (_, Reply::Error(error)) if is_missing(error) => respond_status(cx, 503, ""),
-        // Clients take any other answer for a confirmation, so a failure gets none.
-        (Step::Confirm, Reply::Error(_)) => {}
-        (Step::Confirm, _) => cx.respond(Bytes::new(), Bytes::new()),
-        (Step::Pull { has_heartbeat, has_pin, has_group }, Reply::Error(error)) => {
-            // A client with heartbeats notices the missing request, and must not retry at once.
-            if !has_heartbeat || *error != ConsumerError::TooManyWaiting.into() {
-                let (status, description) = pull_status(error, has_pin, has_group);
-                respond_status(cx, status, &description);
-            }
-        }
-        (Step::Pull { .. }, _) => {}
+        respond_status(cx, 503, "");
+    } else if !step.has_heartbeat || *error != ConsumerError::TooManyWaiting.into() {
+        // A client with heartbeats notices a missing request, and must not retry at once.
+        let (status, description) = pull_status(error, step.has_pin, step.has_group);
+        respond_status(cx, status, &description);
     }
 }
 
@@ -289,14 +318,6 @@ mod tests {
         ];
         for (text, ms) in cases {
             assert_eq!(nak_delay_ms(text.as_bytes()), ms, "{text}");
-        }
-    }
-
-    #[test]
-    fn duration_prints_as_in_go() {
-        let cases = [(50, "50ms"), (1_500, "1.5s"), (10_000, "10s"), (3_660_000, "1h1m0s")];
-        for (ms, text) in cases {
-            assert_eq!(duration_text(ms), text);
         }
     }
 }

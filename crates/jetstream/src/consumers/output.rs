@@ -128,6 +128,15 @@ pub fn output_size(envelope: &ConsumerEnvelope, record: &Record, own: Bytes) -> 
         + payload
 }
 
+/// Returns the fields of an advisory that describe its message.
+fn record_fields(event: &ConsumerAdvisory) -> serde_json::Value {
+    let mut body = json!({ "stream_seq": sequence(event.offset), "deliveries": event.deliveries });
+    if event.kind != AdvisoryKind::DeliveryLimit {
+        body["consumer_seq"] = event.sequence.into();
+    }
+    body
+}
+
 /// Builds the advisory for an event of a consumer. `id` is random, and `private` is the
 /// exchange of `$` subjects.
 pub fn consumer_advisory(
@@ -138,34 +147,36 @@ pub fn consumer_advisory(
     let name = &event.consumer;
     let stream = StreamName::of_partition(name.stream.clone(), name.partition, event.partitions);
     let consumer = String::from_utf8_lossy(&name.name);
-    let (prefix, schema) = match event.kind {
+    let action = "advisory.v1.consumer_action";
+    let (prefix, schema, mut body) = match &event.kind {
         AdvisoryKind::DeliveryLimit => {
-            ("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver")
+            ("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver", record_fields(event))
         }
-        AdvisoryKind::Terminated(_) => {
-            ("ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated")
+        AdvisoryKind::Terminated(reason) => {
+            let mut body = record_fields(event);
+            if !reason.is_empty() {
+                body["reason"] = String::from_utf8_lossy(reason).into();
+            }
+            ("ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated", body)
         }
-        AdvisoryKind::Acknowledged(_) => ("METRIC.CONSUMER.ACK", "metric.v1.consumer_ack"),
+        AdvisoryKind::Acknowledged(ms) => {
+            let mut body = record_fields(event);
+            body["ack_time"] = ms.saturating_mul(1_000_000).into();
+            ("METRIC.CONSUMER.ACK", "metric.v1.consumer_ack", body)
+        }
+        AdvisoryKind::Created => ("ADVISORY.CONSUMER.CREATED", action, json!({"action": "create"})),
+        AdvisoryKind::Deleted => ("ADVISORY.CONSUMER.DELETED", action, json!({"action": "delete"})),
+        AdvisoryKind::Paused(until_ms) => {
+            let until = until_ms.map_or(Timestamp::ZERO, Timestamp);
+            let body = json!({ "paused": until.0 > unix_ms, "pause_until": until });
+            ("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", body)
+        }
     };
-    let mut body = json!({
-        "type": format!("io.nats.jetstream.{schema}"),
-        "id": format!("{:032X}", u128::from_be_bytes(id)),
-        "timestamp": Timestamp(unix_ms),
-        "stream": stream.to_string(),
-        "consumer": consumer,
-        "stream_seq": sequence(event.offset),
-        "deliveries": event.deliveries,
-    });
-    if event.kind != AdvisoryKind::DeliveryLimit {
-        body["consumer_seq"] = event.sequence.into();
-    }
-    match &event.kind {
-        AdvisoryKind::Terminated(reason) if !reason.is_empty() => {
-            body["reason"] = String::from_utf8_lossy(reason).into();
-        }
-        AdvisoryKind::Acknowledged(ms) => body["ack_time"] = ms.saturating_mul(1_000_000).into(),
-        AdvisoryKind::DeliveryLimit | AdvisoryKind::Terminated(_) => {}
-    }
+    body["type"] = format!("io.nats.jetstream.{schema}").into();
+    body["id"] = format!("{:032X}", u128::from_be_bytes(id)).into();
+    body["timestamp"] = Timestamp(unix_ms).to_string().into();
+    body["stream"] = stream.to_string().into();
+    body["consumer"] = consumer[..].into();
     let subject = format!("$JS.EVENT.{prefix}.{stream}.{consumer}");
     let to = Address::Subject(private.clone(), render::nats::parse(subject.as_bytes()).ok()?);
     Some(Publish::new(to, Record { value: Some(body.to_string().into()), ..Record::default() }))

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::error::{ApiError, ErrorCode};
-use crate::json::{is_default, nanos_to_ms};
+use crate::json::{compact, duration_text, is_default, nanos_to_ms};
 use crate::name::StreamName;
 
 const MS: i64 = 1_000_000;
@@ -31,6 +31,16 @@ const SUBJECTS_MAX: usize = 1_024;
 const SERVER_KEYS: &str = "_nats.";
 /// The subjects of the server's own APIs, which no stream can capture.
 const RESERVED: [&str; 6] = ["$JS.API.>", "$JS.ACK.>", "$JS.FC.>", "$JSC.>", "$NRG.>", "$SYS.>"];
+
+/// The fields that [`StreamConfig::of`] takes from the broker's settings.
+const DERIVED: [&str; 6] = [
+    "max_consumers",
+    "max_msgs",
+    "max_bytes",
+    "max_msgs_per_subject",
+    "max_msg_size",
+    "num_replicas",
+];
 
 /// The effect of acknowledgements on the messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -123,6 +133,8 @@ pub(crate) struct StreamConfig {
     pub(crate) consumer_limits: ConsumerLimits,
     allow_msg_ttl: bool,
     #[serde(skip_serializing_if = "is_default")]
+    allow_msg_schedules: bool,
+    #[serde(skip_serializing_if = "is_default")]
     subject_delete_marker_ttl: i64,
     #[serde(skip_serializing_if = "is_default")]
     persist_mode: PersistMode,
@@ -148,8 +160,6 @@ pub(crate) struct StreamConfig {
     allow_msg_counter: bool,
     #[serde(skip_serializing)]
     allow_atomic: bool,
-    #[serde(skip_serializing)]
-    allow_msg_schedules: bool,
     #[serde(skip_serializing)]
     allow_batched: bool,
 }
@@ -200,6 +210,12 @@ impl StreamConfig {
             }
             (self.allow_msg_ttl, self.allow_rollup_hdrs, self.deny_purge) = (true, true, false);
         }
+        if self.allow_msg_schedules {
+            if is_pedantic && !self.allow_rollup_hdrs {
+                return Err(ErrorCode::PEDANTIC.with("pedantic mode: schedules need roll-ups"));
+            }
+            (self.allow_rollup_hdrs, self.deny_purge) = (true, false);
+        }
         if self.duplicate_window == 0 {
             self.duplicate_window =
                 limit(self.max_age).unwrap_or(i64::MAX).min(DEFAULT_DUPLICATE_WINDOW);
@@ -244,7 +260,6 @@ impl StreamConfig {
             (!self.template_owner.is_empty(), "template_owner"),
             (self.allow_msg_counter, "allow_msg_counter"),
             (self.allow_atomic, "allow_atomic"),
-            (self.allow_msg_schedules, "allow_msg_schedules"),
             (self.allow_batched, "allow_batched"),
         ];
         match settings.iter().find(|(is_used, _)| *is_used) {
@@ -305,6 +320,7 @@ impl StreamConfig {
             (old.deny_delete && !self.deny_delete, "cancel deny message deletes"),
             (old.deny_purge && !self.deny_purge, "cancel deny purge"),
             (old.allow_msg_ttl && !self.allow_msg_ttl, "disable message TTLs"),
+            (old.allow_msg_schedules && !self.allow_msg_schedules, "disable message schedules"),
         ];
         if let Some((_, change)) = conditions.iter().find(|(is_met, _)| *is_met) {
             return Err(invalid(format_args!("stream configuration update can not {change}")));
@@ -317,6 +333,11 @@ impl StreamConfig {
                 .unsupported("lowering max_msgs_per_subject of a stream that has messages"));
         }
         Ok(())
+    }
+
+    /// Returns `max_bytes` if it is set, and `true` if the storage is memory.
+    pub(crate) fn size_limit(&self) -> (Option<u64>, bool) {
+        (limit(self.max_bytes), self.storage == Storage::Memory)
     }
 
     /// Parses and checks the subjects.
@@ -380,6 +401,7 @@ impl StreamConfig {
             dedup_window_ms: nanos_to_ms(self.duplicate_window).unwrap_or(0),
             discard_new_per_subject: self.discard_new_per_subject,
             allow_rollup: self.allow_rollup_hdrs,
+            allow_schedules: self.allow_msg_schedules,
             allow_direct: self.allow_direct,
             sealed: self.sealed,
             deny_delete: self.deny_delete,
@@ -389,7 +411,7 @@ impl StreamConfig {
             markers: nanos_to_ms(self.subject_delete_marker_ttl).map(delete_markers),
             first_offset: self.first_seq.saturating_sub(1),
             private_exchange: Some(private.clone()),
-            metadata: serde_json::to_vec(&stored).unwrap_or_default().into(),
+            metadata: compact(&stored, &DERIVED),
         }
     }
 
@@ -473,7 +495,11 @@ fn delete_markers(ttl_ms: u64) -> Box<DeleteMarkers> {
     let reason: (Bytes, Bytes) = ("Nats-Marker-Reason".into(), "MaxAge".into());
     Box::new(DeleteMarkers {
         ttl_ms,
-        headers: vec![reason.clone(), ("Nats-Rollup".into(), "sub".into())],
+        headers: vec![
+            reason.clone(),
+            ("Nats-TTL".into(), duration_text(ttl_ms).into()),
+            ("Nats-Rollup".into(), "sub".into()),
+        ],
         recognized_by: vec![reason, ("KV-Operation".into(), "PURGE".into())],
     })
 }

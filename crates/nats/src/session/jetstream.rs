@@ -12,6 +12,17 @@ use crate::deliver::unsubscribe;
 use crate::{field_map, publish};
 
 impl NatsSession {
+    /// Replaces the subject of a write to a key-value or object store in the server's own domain.
+    #[inline]
+    pub(super) fn without_domain(&self, mut op: nats_codec::Publish) -> nats_codec::Publish {
+        if self.peer.node.domain.is_some()
+            && let Some(subject) = jetstream::domain_alias(&op.subject, &self.peer.node)
+        {
+            op.subject = subject;
+        }
+        op
+    }
+
     /// Publishes a message whose headers and reply subject a capturing stream acts on.
     pub(super) fn publish_capturable(
         &mut self,
@@ -29,8 +40,12 @@ impl NatsSession {
         };
         publish.stream_write = write;
         let Some(reply) = reply else { return out.send_oneway(Request::Publish(publish)) };
-        publish.ack_level = AckLevel::Captured;
-        let pending = PendingReply::Capturable { subject, reply, invalid };
+        let pending = if self.peer.node.stream_api {
+            publish.ack_level = AckLevel::Captured;
+            PendingReply::Capturable { subject, reply, invalid }
+        } else {
+            PendingReply::Request { subject, reply }
+        };
         self.submit(pending, Request::Publish(publish), out);
     }
 
@@ -43,7 +58,7 @@ impl NatsSession {
         invalid: Option<&ErrorCode>,
         out: &mut Outbox,
     ) {
-        match PublishAck::new(reply, invalid) {
+        match PublishAck::new(reply, invalid, &self.peer.node) {
             PublishAck::Json(payload) => {
                 self.respond(now, Response { to, payload, ..Response::default() }, out);
             }
@@ -62,7 +77,7 @@ impl NatsSession {
     ) {
         if !self.subscriptions.observes_jetstream()
             || !self.options.echo
-            || op.subject.starts_with(b"$JS.API.")
+            || !(op.subject.starts_with(b"$JS.ACK.") || op.subject.starts_with(b"$JS.FC."))
         {
             return;
         }

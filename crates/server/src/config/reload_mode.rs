@@ -26,9 +26,11 @@ impl ReloadMode {
             | MAX_KEEP_ALIVE | TOPIC_REWRITE | AUTO_SUBSCRIBE | MAX_RECORD_BYTES
             | MAX_PAYLOAD_BYTES | SLOW_CONSUMER_BYTES => Self::Dynamic,
             ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
-            "limits.max_connections_per_port" => Self::Restart,
+            "limits.max_connections_per_port" | "jetstream.enabled" | "jetstream.domain" => {
+                Self::Restart
+            }
             _ => match key.split('.').next() {
-                Some("alarms" | "limits" | "quota") => Self::Dynamic,
+                Some("alarms" | "jetstream" | "limits" | "quota") => Self::Dynamic,
                 _ => Self::Restart,
             },
         }

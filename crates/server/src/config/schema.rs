@@ -467,6 +467,7 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     auth::EXTERNAL_KEYS,
     tls::KEYS,
     alarms::KEYS,
+    super::sections::jetstream::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

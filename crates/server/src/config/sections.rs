@@ -2,6 +2,7 @@
 
 pub(super) mod alarms;
 pub(super) mod auth;
+pub(super) mod jetstream;
 pub(super) mod listeners;
 pub(super) mod protocols;
 pub(super) mod quota;

@@ -103,6 +103,7 @@ impl BrokerHandle {
             // connection's own state, or originate in the server.
             Request::Authenticate(_)
             | Request::PublishSystem(_)
+            | Request::ApiCall(_)
             | Request::SelectTenant(_)
             | Request::Read(_)
             | Request::DescribeStreams { .. }
@@ -174,6 +175,7 @@ impl BrokerHandle {
             }
         }
         self.check_publish_denies(cx, (Some(conn), permissions), address, publish)?;
+        self.check_schedule(cx, permissions, publish)?;
         cx.reply_target = target;
         Ok(())
     }

@@ -91,7 +91,7 @@ impl BrokerHandle {
     }
 
     /// Checks an address, and the exchanges and queues that are bound to it.
-    fn check_route(
+    pub(super) fn check_route(
         &mut self,
         cx: &RequestContext<'_>,
         permissions: &Permissions,

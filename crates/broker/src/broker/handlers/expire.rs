@@ -1,50 +1,39 @@
-//! Runs the passes that remove records at their expiry time, and publishes their markers.
-
-use std::sync::Arc;
+//! Runs the passes that act on records at their deadlines, and publishes their messages.
 
 use bytes::Bytes;
 use storage::{LogId, Op, WriteMode, ranges};
 
-use super::maintenance::SWEEP_INTERVAL;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::context::{Context, EventContext};
-use crate::event::TimerEvent;
+use crate::context::EventContext;
+use crate::context::metrics::add;
 use crate::request_context::RequestContext;
-use crate::streams::expiry::{ExpiryPass, PASS_BYTES};
-use crate::streams::{StreamEvent, StreamTimer};
-
-/// The number of times per sweep that a stream is checked for expired records.
-const CHECKS_PER_SWEEP: u32 = 4;
+use crate::streams::StreamEvent;
+use crate::streams::expiry::{ExpiryPass, PASS_BYTES, wall_ms};
 
 impl BrokerState {
-    /// Checks streams for expired records now, and again at intervals until the next sweep.
-    pub(crate) fn schedule_expiry(&mut self, cx: &RequestContext<'_>, names: Vec<Bytes>) {
-        if names.is_empty() {
-            return;
-        }
-        names.iter().for_each(|name| self.start_expiry(cx, name));
-        let names: Arc<[Bytes]> = names.into();
-        for check in 1..CHECKS_PER_SWEEP {
-            let at = cx.now.instant + SWEEP_INTERVAL * check / CHECKS_PER_SWEEP;
-            self.timers.schedule(cx, at, TimerEvent::Stream(StreamTimer::Expire(names.clone())));
+    /// Starts a pass for each log of a stream that has new or due records, and sets the timers of
+    /// the others.
+    pub(crate) fn start_expiry(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
+        let logs = self.catalog.stream(name).map(|stream| stream.logs.clone());
+        logs.into_iter().flatten().for_each(|log| self.start_pass(cx, name, LogId(log)));
+    }
+
+    pub(crate) fn on_expiry_timer(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        if let Some(name) = self.expiry.on_timer(log) {
+            self.start_pass(cx, &name, log);
         }
     }
 
-    /// Starts a pass for each log of a stream that might have due records.
-    pub(crate) fn start_expiry(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
-        let Some(stream) = self.catalog.stream(name) else { return };
-        let unix_ms = cx.engine().wall_ms().unwrap_or(cx.now.unix_ms);
-        for log in &stream.logs {
-            let Some(mut pass) = self.expiry.start((cx.engine(), unix_ms), stream, LogId(*log))
-            else {
-                continue;
-            };
-            cx.load(PASS_BYTES, move |engine, cache| {
-                pass.run(engine, cache, unix_ms);
-                StreamEvent::ExpirySelected(Box::new(pass))
-            });
-        }
+    fn start_pass(&mut self, cx: &RequestContext<'_>, name: &Bytes, log: LogId) {
+        let stream = self.catalog.stream(name).filter(|stream| stream.logs.contains(&log.0));
+        let pass = stream.and_then(|stream| self.expiry.start(cx, &mut self.timers, (stream, log)));
+        let Some(mut pass) = pass else { return };
+        let (unix_ms, protocols) = (wall_ms(cx), cx.shared.protocols.0.clone());
+        cx.load(PASS_BYTES, move |engine, cache| {
+            pass.run((engine, cache), &protocols, unix_ms);
+            StreamEvent::ExpirySelected(Box::new(pass))
+        });
     }
 
     /// Ends a pass whose deletion has completed or failed.
@@ -54,30 +43,36 @@ impl BrokerState {
         pass: ExpiryPass,
         is_deleted: bool,
     ) {
-        let next = (pass.has_more && is_deleted).then(|| pass.stream_name().clone());
-        self.expiry.finish(pass, is_deleted);
-        if let Some(name) = next {
-            self.start_expiry(cx, &name);
+        let next = (pass.has_more && is_deleted).then(|| (pass.stream_name().clone(), pass.log));
+        self.expiry.finish(cx, &mut self.timers, pass, is_deleted);
+        if let Some((name, log)) = next {
+            self.start_pass(cx, &name, log);
         }
     }
 }
 
 impl BrokerHandle {
-    /// Publishes the markers of a pass, and then deletes its records. A crash in between leaves no
+    /// Publishes the messages of a pass, and then deletes its records. A crash in between leaves no
     /// subject empty without a marker.
     pub(crate) fn on_expiry_selected(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pass: Box<ExpiryPass>,
     ) {
-        if pass.due.is_empty() {
+        add(&cx.shared.counters.scheduled_messages, pass.scheduled.len());
+        let markers = std::mem::take(&mut pass.markers);
+        for message in std::mem::take(&mut pass.scheduled).into_iter().chain(markers) {
+            self.publish(cx, None, message);
+        }
+        let log = pass.log;
+        let mut ops = Vec::from_iter(pass.trim.map(|first| Op::Trim { log, first }));
+        if !pass.due.is_empty() {
+            ops.push(Op::Delete { log, ranges: ranges::of(pass.due.clone()) });
+        }
+        if ops.is_empty() {
             return self.broker.lock().finish_expiry(cx, *pass, true);
         }
-        for marker in std::mem::take(&mut pass.markers) {
-            self.publish(cx, None, marker);
-        }
-        let delete = Op::Delete { log: pass.log, ranges: ranges::of(pass.due.clone()) };
-        cx.submit(vec![delete], WriteMode::Async, cx.worker, move |result| {
+        cx.submit(ops, WriteMode::Async, cx.worker, move |result| {
             StreamEvent::ExpiryDeleted(pass, result.is_ok())
         });
     }

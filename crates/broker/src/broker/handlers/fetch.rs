@@ -107,10 +107,14 @@ impl BrokerHandle {
     /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
     /// bytes.
     pub(crate) fn wake_readers(&mut self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
-        let WokenReaders { fetches, tail_readers, has_consumers } =
+        let WokenReaders { fetches, tail_readers, has_consumers, awaits_deadline } =
             cx.shared.partitions.on_commit(log, bytes + RECORD_BYTES);
         if has_consumers {
             self.broker.lock().consumers.on_log_grown(cx, log);
+        }
+        if awaits_deadline {
+            let state = &mut *self.broker.lock();
+            state.expiry.on_log_grown(cx, &mut state.timers, log);
         }
         for key in tail_readers {
             self.poll_tail_reader(cx, key);

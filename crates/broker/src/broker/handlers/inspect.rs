@@ -212,6 +212,9 @@ impl BrokerState {
         let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
         let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
         let (mut selection, mut bytes) = (Selection::default(), 0);
+        if has_usage {
+            selection.page.usage.account = super::stream_api::api_account(cx);
+        }
         for stream in streams {
             if stream.internal
                 || !cx.can_access_stream(&self.catalog, Action::Describe, &stream.name)
@@ -229,6 +232,13 @@ impl BrokerState {
                 page.total += 1;
                 if has_usage {
                     page.usage.consumers += self.consumer_count(log);
+                    let reserved = match stream.durability {
+                        Durability::Memory => &mut page.usage.reserved_memory_bytes,
+                        Durability::Async | Durability::Durable => {
+                            &mut page.usage.reserved_disk_bytes
+                        }
+                    };
+                    *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
                     selection.sized.push((log, stream.durability));
                 }
             }

@@ -78,7 +78,8 @@ impl BrokerState {
         let over_quota = limit.is_some_and(|limit| self.stored_bytes(cx) >= limit);
 
         let owner_over_quota = self.owners.update_usage(cx, &cx.shared.authorizer, &self.catalog);
-        resources.set_over_quota(over_quota, owner_over_quota);
+        let has_full_streams = self.owners.set_full_streams(self.full_streams(cx));
+        resources.set_over_quota(over_quota, owner_over_quota || has_full_streams);
         let reason = resources.blocked_reason();
         if reason != self.blocked_reason {
             log_blocked_change(self.blocked_reason, reason, resources.budget());
@@ -155,8 +156,9 @@ impl BrokerState {
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
-        let with_ttl = self.retention.expire(cx, &self.catalog);
-        self.schedule_expiry(cx, with_ttl);
+        for name in self.retention.expire(cx, &self.catalog) {
+            self.start_expiry(cx, &name);
+        }
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {
             let remove = |key| Op::Remove { table: table::RETAINED, key };
             let ops = keys.into_iter().map(remove).collect();

@@ -2,7 +2,7 @@
 //! log reads outside the broker lock.
 
 use protocol::{
-    ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
+    AdvisoryKind, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
     ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
 };
 use security::{Action, Decision, Permissions, ResourceKind};
@@ -254,6 +254,7 @@ impl BrokerState {
             }
             (ConsumerOperation::Delete, Some(id)) => {
                 let (before, mut ops) = (self.state_memory(cx), Vec::new());
+                self.consumers.announce(id, AdvisoryKind::Deleted);
                 self.consumers.remove(cx, &mut self.timers, id, &mut ops);
                 self.account_request(cx, conn, before);
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
@@ -262,6 +263,7 @@ impl BrokerState {
                 let (_, config) = self.consumers.find(&name).ok_or(ConsumerError::NotFound)?;
                 let config = ConsumerConfig { paused_until_ms, ..config.clone() };
                 self.consumers.reconfigure(cx, (reply_to, id), config);
+                self.consumers.announce(id, AdvisoryKind::Paused(paused_until_ms));
             }
             (ConsumerOperation::Pull(pull), Some(id)) => {
                 // A consumer can always have one request, so that its backlog can shrink.
@@ -317,7 +319,7 @@ impl BrokerState {
         if start.is_some() && existing.is_some_and(is_other) {
             return Err(RequestError::Exists);
         }
-        self.consumers.check_put(&mut put, stream)?;
+        self.consumers.check_put(&mut put, stream, cx.shared.node.get().stream_limits.consumers)?;
         let rules = StreamRules::of(stream);
         let old = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
         let (id, is_same) = existing.map(|(id, config)| (id, *config == put.config)).unzip();

@@ -277,6 +277,7 @@ impl BrokerState {
     ) -> Result<Stream, RequestError> {
         let filters = self.catalog.check_stream(declaration)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
+        self.check_stream_count(cx)?;
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
         let sessions = self.sessions_overlapping(cx, &filters);
         let partitions = self.partitions(cx, declaration) as usize;
@@ -342,6 +343,7 @@ impl BrokerState {
         Self::register_capture(cx, &stream);
         self.consumers.configure_stream(cx, &mut self.timers, &stream);
         let name = &stream.name;
+        self.start_expiry(cx, name);
         Ok(self.catalog.stream(name).expect("the stream was just added").clone())
     }
 
@@ -475,7 +477,7 @@ impl BrokerState {
             for log in &stream.logs {
                 self.compactor.forget_log(LogId(*log));
                 self.pins.forget_log(LogId(*log));
-                self.expiry.forget_log(LogId(*log));
+                self.expiry.forget_log(&mut self.timers, LogId(*log));
             }
         }
         names
@@ -516,6 +518,7 @@ impl BrokerState {
             self.open_added_cursors(cx, (&old, &stream), &mut ops);
             Self::register_capture(cx, &stream);
             self.consumers.configure_stream(cx, &mut self.timers, &stream);
+            self.start_expiry(cx, &stream.name);
             if stream.name == cx.shared.default_stream.name {
                 let discards_new = stream.retention.discard_new;
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);

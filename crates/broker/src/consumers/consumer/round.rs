@@ -195,11 +195,27 @@ impl Consumer {
         if binding.heartbeat_ms <= round.clock_ms {
             binding.heartbeat_ms = heartbeat_ms;
             self.send_status(round.cx, &to, &receivers, self.heartbeat());
+            self.ask_for_acks(round, (&to, &receivers));
         }
         if !receivers.is_ready {
             round.effects.paused.extend(&receivers.paused);
         }
         self.count_pushed(round, (&to, &receivers), 0) && receivers.is_ready
+    }
+
+    /// Sends a flow control request, if its answer would acknowledge pending records.
+    fn ask_for_acks(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        (to, receivers): (&Inbox, &Receivers),
+    ) {
+        let id = self.sequence;
+        if self.config.acknowledges_by_flow_control()
+            && self.acks.first().is_some()
+            && self.binding.as_mut().is_some_and(|binding| binding.window.ask(id))
+        {
+            self.send_status(round.cx, to, receivers, ConsumerOutput::FlowControl(id));
+        }
     }
 
     /// Adds pushed bytes to the flow control window. Returns `false` if the window is full.
@@ -342,6 +358,9 @@ impl Consumer {
             binding.heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         }
         self.count_pushed(round, (to, receivers), bytes);
+        if self.config.max_pending.is_some_and(|max| 2 * self.acks.len() >= max as usize) {
+            self.ask_for_acks(round, (to, receivers));
+        }
         true
     }
 

@@ -127,6 +127,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::Bind(_)
         | Request::Unbind(_)
         | Request::CheckPublishDenies(_)
+        | Request::ApiCall(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::DescribeQueue(_)

@@ -101,6 +101,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Delete(Delete::ExclusiveQueues)
         | Request::DescribeStreams { .. }
         | Request::CheckPublishDenies(_)
+        | Request::ApiCall(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::DescribeQueue(_)

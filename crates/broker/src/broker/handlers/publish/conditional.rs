@@ -16,9 +16,16 @@ use crate::streams::purge::PendingPurge;
 /// Maximum number of times that a publish is submitted again for its condition.
 const RETRIES_MAX: u8 = 3;
 
-/// Returns `true` if a write can fail with [`FailedCondition::Unresolved`].
-pub(super) fn can_retry(write: &StreamWrite) -> bool {
-    write.expected_subject_end.is_some()
+/// Returns `true` if the options of a write are needed when its condition fails or is unresolved.
+pub(super) fn needs_options(write: &StreamWrite) -> bool {
+    write.expected_subject_end.is_some() || write.deliver_unexpected
+}
+
+/// Returns `true` if subscribers get a message although its stream has rejected it.
+pub(super) fn is_delivered_anyway(options: &PublishOptions, rejection: &RequestError) -> bool {
+    use protocol::StreamViolation::{WrongEnd, WrongLastId};
+    options.stream_write.as_ref().is_some_and(|write| write.deliver_unexpected)
+        && matches!(rejection, RequestError::Stream(WrongEnd(_) | WrongLastId))
 }
 
 /// Returns `true` if a write has stored nothing although it was not rejected.

@@ -14,12 +14,13 @@ use protocol::{
 use security::{Action, ResourceKind};
 use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
 
-use super::conditional::can_retry;
+use super::conditional::needs_options;
 use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
 use crate::context::ids::SessionId;
+use crate::context::message::stored_record;
 use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
 use crate::pending::{PendingPublish, PublishOptions};
@@ -126,8 +127,10 @@ impl BrokerHandle {
         if persistent && !durable.is_empty() {
             mode = WriteMode::Durable;
         }
-        let mut ops = append_ops(log, spool, &message, &durable);
+        let is_answered = reports_position && route.answers_requests();
+        let mut ops = append_ops((log, spool), (&message, is_answered), &durable);
         rules.apply(&mut ops);
+        ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), write));
         if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
             ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
@@ -251,7 +254,7 @@ impl BrokerHandle {
 
 /// Returns a copy of the options if the publish can be retried after a failed write.
 fn retry_options(options: &PublishOptions) -> Option<PublishOptions> {
-    let is_conditional = options.stream_write.as_deref().is_some_and(can_retry);
+    let is_conditional = options.stream_write.as_deref().is_some_and(needs_options);
     (options.block_when_full || options.will_of.is_some() || is_conditional)
         .then(|| options.clone())
 }
@@ -345,9 +348,8 @@ fn is_volatile(cx: &RequestContext<'_>, route: &Route) -> bool {
 
 /// Returns the appends of a message. With a `spool`, the queues reference a second copy in it.
 fn append_ops(
-    log: Option<LogId>,
-    spool: Option<LogId>,
-    message: &Message,
+    (log, spool): (Option<LogId>, Option<LogId>),
+    message: (&Message, bool),
     queues: &[QueueTarget],
 ) -> Vec<Op> {
     match (log, spool) {
@@ -359,7 +361,13 @@ fn append_ops(
     }
 }
 
-fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
+/// Returns the deletion of the record that a message of the server replaces.
+fn replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
+    Some(Op::Delete { log: log?, ranges: storage::ranges::of(vec![write?.replaces?]) })
+}
+
+fn append_op(log: LogId, (message, is_answered): (&Message, bool), queues: &[QueueTarget]) -> Op {
+    let record = stored_record(&message.record, is_answered);
     let subject = match &message.address {
         Address::Subject(_, subject) => subject.clone(),
         Address::Queue(_) => Subject::default(),
@@ -369,7 +377,7 @@ fn append_op(log: LogId, message: &Message, queues: &[QueueTarget]) -> Op {
         body: Body::Record(StoredRecord {
             subject,
             timestamp_ms: message.record.timestamp_ms,
-            tail: storage::record::encode(&message.address, &message.record),
+            tail: storage::record::encode(&message.address, &record),
         }),
         targets: queues
             .iter()

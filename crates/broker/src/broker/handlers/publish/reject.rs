@@ -180,6 +180,13 @@ impl BrokerHandle {
             self.on_dead_letter_written(cx, &mut pending, Err(&error));
         } else {
             let options = pending.options.take().unwrap_or_default();
+            if super::conditional::is_delivered_anyway(&options, &rejection) {
+                self.deliver_unstored(
+                    cx,
+                    &pending.message,
+                    (&pending.route, &pending.chained_routes),
+                );
+            }
             if pending.delivered {
                 self.block_or_reject(cx, reply_to, (&pending.message, options), rejection);
             } else {

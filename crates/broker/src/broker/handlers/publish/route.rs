@@ -17,7 +17,7 @@ use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::ids::QueueId;
-use crate::context::message::{detach, detached_address};
+use crate::context::message::{detach, detached_address, remove_reply_address};
 use crate::context::sink::ReplyTo;
 use crate::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
@@ -115,6 +115,13 @@ impl BrokerHandle {
         };
         if targets.has_ttl {
             start_queue_ttl(cx, &mut message.record);
+        }
+        if publish.ack_level == protocol::AckLevel::Captured
+            && route.answers_requests()
+            && route.receivers() == 0
+        {
+            // This saves copying an address that nobody will see.
+            remove_reply_address(&mut message.record);
         }
         let Record { guarantee, retain, .. } = message.record;
         let persistent = guarantee > DeliveryGuarantee::AtMostOnce;
