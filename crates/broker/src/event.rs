@@ -93,6 +93,10 @@ pub(crate) enum EventKind {
     RetryPublish(Box<PendingPublish>),
     /// The write of a batch of publishes has completed.
     PublishedBatch(Box<CommittedBatch>),
+    /// The write of several records and a checkpoint has completed.
+    Written(Box<crate::pending_write::PendingWrite>),
+    /// The subjects of such a write's conditions were looked up. Contains the number of retries.
+    RetryWrite(ReplyTo, Box<protocol::WriteRecords>, u8),
     /// The append of a record batch has completed.
     Appended(Box<PendingAppend>),
     /// The next slice of a batch of this log can be delivered.

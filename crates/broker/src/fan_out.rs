@@ -12,12 +12,14 @@ use storage::LogId;
 use storage::batch::RecordView;
 
 use crate::pending::{PendingAppend, PendingPublish};
+use crate::pending_write::CopiedRecords;
 
 /// A completed write to a log.
 #[derive(Debug)]
 pub(crate) enum LogCommit {
     Publish(Box<PendingPublish>),
     Append(Box<PendingAppend>),
+    Copied(Box<CopiedRecords>),
 }
 
 impl LogCommit {
@@ -25,6 +27,7 @@ impl LogCommit {
         match self {
             Self::Publish(pending) => pending.log,
             Self::Append(pending) => pending.log,
+            Self::Copied(copied) => copied.log,
         }
     }
 
@@ -32,6 +35,7 @@ impl LogCommit {
         match self {
             Self::Publish(pending) => size_of::<PendingPublish>() + pending.message.record.size(),
             Self::Append(pending) => size_of::<PendingAppend>() + pending.batch.len(),
+            Self::Copied(copied) => size_of::<CopiedRecords>() + copied.bytes,
         }
     }
 }

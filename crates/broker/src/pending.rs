@@ -68,6 +68,8 @@ pub(crate) struct PendingPublish {
     pub(crate) delivered: bool,
     /// The publisher is told the position of the record.
     pub(crate) reports_position: bool,
+    /// See [`PublishOptions::republished`].
+    pub(crate) republished: u8,
     /// The publish options, kept if the publish can be retried after a failed write.
     pub(crate) options: Option<PublishOptions>,
     pub(crate) result: Result<Committed, SubmitError>,
@@ -100,6 +102,7 @@ impl PendingPublish {
             ticket: None,
             delivered: true,
             reports_position: false,
+            republished: 0,
             options: None,
             result: Ok(Committed::default()),
         }
@@ -150,6 +153,8 @@ pub(crate) struct PublishOptions {
     pub(crate) stream_write: Option<Box<StreamWrite>>,
     /// The number of times that the publish was submitted again for its condition.
     pub(crate) retries: u8,
+    /// The number of streams that have republished the message in a row.
+    pub(crate) republished: u8,
     /// The sequence number among publishes that can block.
     pub(crate) sequence: u64,
     /// The publish was blocked and is being retried.

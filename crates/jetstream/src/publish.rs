@@ -151,6 +151,9 @@ fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiE
             StreamViolation::WrongLastId => ErrorCode::WRONG_LAST_ID.into(),
             StreamViolation::DeleteDenied
             | StreamViolation::PurgeDenied
+            | StreamViolation::Duplicate
+            | StreamViolation::CounterMismatch
+            | StreamViolation::WrongCheckpoint
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption
             | StreamViolation::PermanentFilters => failed.with(violation),

@@ -16,7 +16,7 @@ use protocol::{
     StreamOptions,
 };
 
-use crate::memory::{binding_memory, exchange_memory, stream_memory, view_memory};
+use crate::memory::{binding_memory, exchange_memory, options_memory, stream_memory, view_memory};
 use crate::queue::{Queue, read_queue, write_queue};
 use crate::row::{DecodeError, Reader, Writer};
 use crate::stream_index::PrefixIndex;
@@ -28,6 +28,8 @@ pub const PARTITIONS_MAX: u32 = 1024;
 pub const STREAMS_MAX: usize = 100_000;
 /// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
+/// Maximum length of [`StreamOptions::copied_filters`].
+const COPIED_FILTERS_MAX: usize = 4_096;
 /// The highest first offset of a stream. Kafka's offsets are signed.
 const FIRST_OFFSET_MAX: u64 = 1 << 62;
 
@@ -64,7 +66,13 @@ impl Stream {
     /// Estimates the memory of the stream in bytes.
     pub fn memory(&self) -> usize {
         let former: usize = self.former_filters.iter().map(|f| size_of_val(f) + f.memory()).sum();
-        stream_memory(&self.filters, self.logs.len()) + former + self.options.metadata.len()
+        stream_memory(&self.filters, self.logs.len()) + former + options_memory(&self.options)
+    }
+
+    /// Returns the subjects that the stream can hold although it does not capture them.
+    pub fn uncaptured_filters(&self) -> impl Iterator<Item = &Filter> {
+        let transformed = self.options.transform.as_ref().map(|rule| rule.destination());
+        self.former_filters.iter().chain(&self.options.copied_filters).chain(transformed)
     }
 
     /// Returns the captured subject if the stream has exactly one filter and it has no wildcard.
@@ -340,6 +348,10 @@ impl Catalog {
             return Err(RequestError::Limit("streams"));
         }
         check_options(&declaration.options)?;
+        if declaration.options.no_capture {
+            let is_valid = declaration.filters.is_empty();
+            return is_valid.then(Vec::new).ok_or(RequestError::InvalidNumber);
+        }
         self.check_filters(name, &declaration.filters)
     }
 
@@ -560,6 +572,9 @@ impl Catalog {
 pub fn check_options(options: &StreamOptions) -> Result<(), RequestError> {
     if options.metadata.len() > STREAM_METADATA_BYTES_MAX {
         return Err(RequestError::Limit("metadata bytes per stream"));
+    }
+    if options.copied_filters.len() > COPIED_FILTERS_MAX {
+        return Err(RequestError::Limit("copied subjects per stream"));
     }
     if options.first_offset > FIRST_OFFSET_MAX { Err(RequestError::InvalidNumber) } else { Ok(()) }
 }
@@ -853,6 +868,12 @@ mod tests {
                 recognized_by: Vec::new(),
             })),
             first_offset: 3,
+            compress: true,
+            copied_filters: vec![Filter::nats(b"c.*").unwrap()],
+            republish: Some(Box::new(protocol::Republish {
+                transform: model::transform::SubjectTransform::parse("", "r.>").unwrap(),
+                headers_only: true,
+            })),
             private_exchange: Some(Exchange::named("private")),
             metadata: Bytes::from_static(b"{}"),
             ..StreamOptions::default()

@@ -10,6 +10,7 @@ use model::record::Address;
 use model::subject::Subject;
 use protocol::{
     BindTarget, Binding, DeadLetter, ExchangeDeclaration, QueueDeclaration, QueueOptions,
+    StreamOptions,
 };
 
 use crate::catalog::{NAME_BYTES_MAX, Stream, View};
@@ -23,6 +24,14 @@ const PARTITION: usize = 768;
 pub fn stream_memory(filters: &[Filter], partitions: usize) -> usize {
     let filters: usize = filters.iter().map(|filter| KEY + 2 * filter.memory()).sum();
     slot_bytes::<Stream>() + 4 * KEY + 2 * NAME_BYTES_MAX + filters + partitions * PARTITION
+}
+
+/// Estimates the heap memory of a stream's options in bytes.
+pub fn options_memory(options: &StreamOptions) -> usize {
+    let republished = options.republish.as_ref().map(|rule| &rule.transform);
+    let transforms = options.transform.iter().chain(republished).map(|rule| rule.memory());
+    let copied = options.copied_filters.iter().map(|filter| KEY + filter.memory());
+    options.metadata.len() + transforms.chain(copied).sum::<usize>()
 }
 
 /// Estimates the memory of a view in bytes.

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{Consumption, DeleteMarkers, MessageTtl, StreamOptions};
+use model::transform::SubjectTransform;
+use protocol::{Consumption, DeleteMarkers, MessageTtl, Republish, StreamOptions};
 
 use crate::row::{DecodeError, Reader, Writer};
 
@@ -31,6 +32,8 @@ pub(crate) fn write_extension(
         MessageTtl::Remove => 2,
     };
     let exchange = options.private_exchange.as_ref().and_then(Exchange::name);
+    let processing = write_processing(options);
+    let has_processing = processing != write_processing(&StreamOptions::default());
     let mut row = Writer::default()
         .number(created_ms.cast_unsigned())
         .number(consumption)
@@ -44,7 +47,7 @@ pub(crate) fn write_extension(
             options.deny_delete,
             options.deny_purge,
             options.no_ack,
-            options.allow_schedules,
+            has_processing,
         ])
         .number(message_ttl)
         .number(options.first_offset)
@@ -53,6 +56,9 @@ pub(crate) fn write_extension(
         .number(former.len() as u64);
     for filter in former {
         row = row.bytes(&filter.to_bytes());
+    }
+    if has_processing {
+        row = row.bytes(&processing);
     }
     if let Some(markers) = &options.markers {
         row = row.number(markers.ttl_ms);
@@ -76,8 +82,16 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
     let max_consumers =
         row.optional_number()?.map(u32::try_from).transpose().map_err(|_| DecodeError)?;
     let dedup_window_ms = row.number()?;
-    let [per_subject, allow_rollup, allow_direct, sealed, deny_delete, deny_purge, no_ack, timed] =
-        row.flags()?;
+    let [
+        per_subject,
+        allow_rollup,
+        allow_direct,
+        sealed,
+        deny_delete,
+        deny_purge,
+        no_ack,
+        has_processing,
+    ] = row.flags()?;
     let message_ttl = match row.number()? {
         0 => MessageTtl::Skip,
         1 => MessageTtl::Reject,
@@ -93,7 +107,6 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
         dedup_window_ms,
         discard_new_per_subject: per_subject,
         allow_rollup,
-        allow_schedules: timed,
         allow_direct,
         sealed,
         deny_delete,
@@ -104,10 +117,14 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
         first_offset,
         private_exchange: (!exchange.is_empty()).then(|| Exchange::named(exchange)),
         metadata: row.bytes()?,
+        ..StreamOptions::default()
     };
     let former_filters = (0..row.number()?)
         .map(|_| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))
         .collect::<Result<_, _>>()?;
+    if has_processing {
+        read_processing(row.bytes()?, &mut options)?;
+    }
     if !row.is_done() {
         let ttl_ms = row.number()?;
         let (headers, recognized_by) = (read_headers(&mut row)?, read_headers(&mut row)?);
@@ -118,4 +135,46 @@ pub(crate) fn read_extension(bytes: Bytes) -> Result<Extension, DecodeError> {
 
 fn read_headers(row: &mut Reader) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
     (0..row.number()?).map(|_| Ok((row.bytes()?, row.bytes()?))).collect()
+}
+
+/// Encodes the options that determine how records reach the stream and are processed.
+fn write_processing(options: &StreamOptions) -> Bytes {
+    let republish = options.republish.as_deref();
+    let headers_only = republish.is_some_and(|rule| rule.headers_only);
+    let mut row = Writer::default().flags(&[
+        options.no_capture,
+        options.counter,
+        options.compress,
+        headers_only,
+        options.allow_schedules,
+    ]);
+    // The destination of a transform is never empty.
+    for transform in [options.transform.as_ref(), republish.map(|rule| &rule.transform)] {
+        let (source, destination) =
+            transform.map_or(("", ""), |of| (of.source_text(), of.destination_text()));
+        row = row.bytes(source.as_bytes()).bytes(destination.as_bytes());
+    }
+    row = row.number(options.copied_filters.len() as u64);
+    options.copied_filters.iter().fold(row, |row, filter| row.bytes(&filter.to_bytes())).finish()
+}
+
+fn read_processing(bytes: Bytes, options: &mut StreamOptions) -> Result<(), DecodeError> {
+    let mut row = Reader::new(bytes)?;
+    let [no_capture, counter, compress, headers_only, allow_schedules] = row.flags()?;
+    options.allow_schedules = allow_schedules;
+    (options.no_capture, options.counter, options.compress) = (no_capture, counter, compress);
+    options.transform = read_transform(&mut row)?;
+    options.republish =
+        read_transform(&mut row)?.map(|transform| Box::new(Republish { transform, headers_only }));
+    options.copied_filters = (0..row.number()?)
+        .map(|_| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))
+        .collect::<Result<_, _>>()?;
+    Ok(())
+}
+
+fn read_transform(row: &mut Reader) -> Result<Option<SubjectTransform>, DecodeError> {
+    let mut text = || String::from_utf8(row.bytes()?.to_vec()).map_err(|_| DecodeError);
+    let (source, destination) = (text()?, text()?);
+    let parse = || SubjectTransform::parse(&source, &destination).map_err(|_| DecodeError);
+    (!destination.is_empty()).then(parse).transpose()
 }

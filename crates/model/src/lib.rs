@@ -6,6 +6,7 @@
 //! filter    a pattern over subjects
 //! index     finds the filters that match a subject
 //! tree      finds the subjects that match a filter
+//! transform maps subjects to other subjects
 //! record    one message: key, value, headers and properties
 //! fields    how each protocol carries the fields of a record
 //! limits    message and connection limits
@@ -32,4 +33,5 @@ pub mod sharded;
 mod small_set;
 pub mod sorted_set;
 pub mod subject;
+pub mod transform;
 pub mod tree;

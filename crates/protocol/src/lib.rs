@@ -35,6 +35,7 @@ mod session;
 mod stream;
 mod stream_api;
 mod tail;
+mod write;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
 pub use consumer::{
@@ -78,9 +79,15 @@ pub use session::{
 };
 pub use stream::{
     Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,
-    LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordSelector,
-    Rollup, STREAM_METADATA_BYTES_MAX, Stored, StreamDetail, StreamDetails, StreamOptions,
-    StreamPage, StreamSelector, StreamUsage, StreamViolation, StreamWrite,
+    LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordOrigin,
+    RecordSelector, Republish, Rollup, STREAM_METADATA_BYTES_MAX, Stored, StreamDetail,
+    StreamDetails, StreamOptions, StreamPage, StreamSelector, StreamUsage, StreamViolation,
+    StreamWrite,
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
+pub use write::{
+    CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, FindPartition, NewRecord,
+    PartitionRef, ReadCheckpoint, StoredCheckpoint, TargetPartition, WRITE_BYTES_MAX,
+    WRITE_RECORDS_MAX, WriteRecords, WriteTarget, Written, WrittenRecord,
+};

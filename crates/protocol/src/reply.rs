@@ -31,6 +31,12 @@ pub enum Reply {
     Stored(Stored),
     /// Reply to `Append`.
     Appended(Appended),
+    /// Reply to `WriteRecords`.
+    Written(crate::Written),
+    /// Reply to `ReadCheckpoint`. `None` means that the checkpoint does not exist.
+    Checkpoint(Option<crate::StoredCheckpoint>),
+    /// Reply to `FindPartition`.
+    Partition(crate::TargetPartition),
     /// Reply to `Read`: one outcome per item, in request order.
     Read(Vec<ReadOutcome>),
     /// Reply to `ListOffset`. `None` means that no record matches.

@@ -31,6 +31,13 @@ pub enum Request {
     ApiCall(crate::ApiCall),
     /// Appends a record batch to one partition. Reply: `Appended` or `Error`.
     Append(Append),
+    /// Stores several records and a checkpoint atomically. Reply: `Written` or `Error`.
+    WriteRecords(Box<crate::WriteRecords>),
+    /// Reads a checkpoint of a partition. Reply: `Checkpoint` or `Error`.
+    ReadCheckpoint(crate::ReadCheckpoint),
+    /// Finds the partition that stores a subject. Reply: `Partition`, or `Error(NotFound)` if the
+    /// subject is never stored.
+    FindPartition(crate::FindPartition),
     /// Reads batches from partitions, with optional long polling. Reply: `Read`.
     Read(Read),
     /// Looks up an offset in a partition by position or time. Reply: `Located` or `Error`.

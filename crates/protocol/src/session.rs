@@ -367,6 +367,17 @@ pub trait Protocol: Send + Sync {
         None
     }
 
+    /// Returns a record with the headers that describe its origin, for a stream that republishes
+    /// it, or `None` if the protocol has no such headers.
+    fn republished(
+        &self,
+        _origin: &crate::RecordOrigin<'_>,
+        _record: &model::record::Record,
+        _unix_ms: i64,
+    ) -> Option<model::record::Record> {
+        None
+    }
+
     /// Returns the message that announces an event of a shared consumer, if the protocol has one.
     /// `id` is random.
     fn consumer_advisory(

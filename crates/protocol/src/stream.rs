@@ -7,6 +7,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Exchange, Record};
 use model::subject::Subject;
+use model::transform::SubjectTransform;
 
 use crate::{StreamDeclaration, StreamRef};
 
@@ -53,8 +54,51 @@ pub struct StreamOptions {
     pub first_offset: u64,
     /// The exchange on which filters that start with `$` capture. Without one, they capture nothing.
     pub private_exchange: Option<Exchange>,
+    /// If `true`, the stream has no filters, and gets records only by [`crate::WriteTarget::Copy`].
+    pub no_capture: bool,
+    /// The subjects of the records that are copied into the stream. Denies for them also protect
+    /// the stream. Without them, a stream that captures nothing is protected by every subject deny.
+    pub copied_filters: Vec<Filter>,
+    /// The rule that changes the subject under which a published record is stored. Subscribers and
+    /// queues get the original subject.
+    pub transform: Option<SubjectTransform>,
+    /// The rule by which stored records are published again.
+    pub republish: Option<Box<Republish>>,
+    /// If `true`, the stream accepts only publishes with [`StreamWrite::is_counter`].
+    pub counter: bool,
+    /// If `true`, the batches that the broker builds are compressed with Snappy.
+    pub compress: bool,
     /// Settings of the protocol that has created the stream. The broker only stores them.
     pub metadata: Bytes,
+}
+
+/// The rule by which a stream publishes each record again after its commit, at most once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct Republish {
+    /// Selects the stored subjects, and gives the subjects to publish to.
+    pub transform: SubjectTransform,
+    /// If `true`, the payload is left out.
+    pub headers_only: bool,
+}
+
+/// The stored record that a republished message is made from.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordOrigin<'a> {
+    /// The name of the stream.
+    pub stream: &'a Bytes,
+    /// The partition.
+    pub partition: u32,
+    /// The number of partitions of the stream.
+    pub partitions: u32,
+    /// The stored subject.
+    pub subject: &'a Subject,
+    /// The offset.
+    pub offset: u64,
+    /// The offset of the previous record of the subject, if it is known.
+    pub previous: Option<u64>,
+    /// See [`Republish::headers_only`].
+    pub headers_only: bool,
 }
 
 /// The effect of acknowledgements by shared consumers on the records of a stream.
@@ -105,6 +149,10 @@ pub struct DeleteMarkers {
 pub struct StreamWrite {
     /// The id by which duplicates are detected within [`StreamOptions::dedup_window_ms`].
     pub message_id: Option<Bytes>,
+    /// If `true`, a duplicate fails with [`StreamViolation::Duplicate`] instead of being skipped.
+    pub reject_duplicate: bool,
+    /// `true` if the record is the new total of a counter. See [`StreamOptions::counter`].
+    pub is_counter: bool,
     /// The name of the stream and the partition that must store the message.
     pub expected_stream: Option<(Bytes, u32)>,
     /// The offset that the record must get.
@@ -193,6 +241,12 @@ pub enum StreamViolation {
     WrongEnd(u64),
     /// See [`StreamWrite::expected_last_id`].
     WrongLastId,
+    /// See [`StreamWrite::reject_duplicate`].
+    Duplicate,
+    /// [`StreamWrite::is_counter`] differs from [`StreamOptions::counter`].
+    CounterMismatch,
+    /// The checkpoint does not have the expected version, or another write of it is in flight.
+    WrongCheckpoint,
     /// The change undoes `deny_delete` or `deny_purge`, or changes `consumption`.
     PermanentOption,
     /// The filters cannot be changed, because the stream has several partitions or records in
@@ -218,6 +272,9 @@ impl fmt::Display for StreamViolation {
             Self::WrongStream => "another stream than the expected one captures the subject",
             Self::WrongEnd(_) => "the last record is not the expected one",
             Self::WrongLastId => "the last record does not have the expected message id",
+            Self::Duplicate => "the stream already has a record with this message id",
+            Self::CounterMismatch => "a counter stream, and no other, accepts only increments",
+            Self::WrongCheckpoint => "another writer has changed the checkpoint; read it again",
             Self::PermanentOption => "the retention policy and the deny options are permanent",
             Self::PermanentFilters => {
                 "the subjects cannot be changed, because the stream has several partitions or \

@@ -27,6 +27,19 @@ pub struct AppendRules {
     pub reject_at_subject_limit: bool,
     /// The older records that expire in the same commit.
     pub supersedes: Option<Superseded>,
+    /// `true` if a duplicate must fail the write instead of being skipped.
+    pub reject_duplicate: bool,
+    /// `true` to report the last record of the subject, if finding it needs no read.
+    pub reports_previous: bool,
+    /// `true` to compress the batch that the engine builds, if this build has the codecs.
+    pub compress: bool,
+}
+
+impl AppendRules {
+    /// Returns `true` if no rule depends on an individual record.
+    pub fn is_unconditional(&self) -> bool {
+        *self == Self { compress: self.compress, ..Self::default() }
+    }
 }
 
 /// The older records that an append replaces.
@@ -51,6 +64,9 @@ pub enum FailedCondition {
     /// See [`AppendRules::expected_last_id`].
     #[error("the last record has another id")]
     LastId,
+    /// See [`AppendRules::reject_duplicate`].
+    #[error("the log has a record with the same id")]
+    Duplicate,
     /// See [`AppendRules::reject_at_subject_limit`].
     #[error("the subject has reached its record limit")]
     SubjectLimit,

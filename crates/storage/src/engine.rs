@@ -80,6 +80,16 @@ pub enum Op {
     DropLog(LogId),
     /// Appends records.
     Append(Append),
+    /// Raises the end of a log. The skipped offsets never get a record and count as deleted.
+    Advance {
+        /// The log.
+        log: LogId,
+        /// The offset of the next record, at most 2^62.
+        end: Offset,
+        /// If `true`, the write fails with [`FailedCondition::End`] if the log already ends above
+        /// `end`, before any operation of the write. Otherwise the operation then has no effect.
+        is_exact: bool,
+    },
     /// Expires all records below `first`. Queues and cursors can still pin them.
     Trim {
         /// The log.
@@ -237,7 +247,7 @@ pub enum Body {
     /// A single record. The engine combines the single records of a log into one batch per commit.
     Record(StoredRecord),
     /// One or more single records, which get consecutive offsets. They are stored like
-    /// [`Body::Record`], but planned in one step, and cannot have targets or rules (ADR 48).
+    /// [`Body::Record`], but planned in one step, and cannot have targets or conditions (ADR 48).
     Records(Vec<StoredRecord>),
     /// A client's batch, stored as it is. The caller must validate it with [`crate::batch::check`].
     Batch {
@@ -352,6 +362,8 @@ pub struct Appended {
     pub duplicate: bool,
     /// `true` if some records that the append supersedes might remain, for the caller to delete.
     pub has_superseded: bool,
+    /// The offset of the subject's previous record, for [`AppendRules::reports_previous`].
+    pub previous: Option<Offset>,
     /// The queue offset assigned to each target, in order, or `None` if the queue does not exist.
     pub queue_offsets: Vec<Option<u64>>,
 }

@@ -107,6 +107,7 @@ impl TenantEngine {
             Op::CreateLog { log, .. }
             | Op::SetRetention { log, .. }
             | Op::DropLog(log)
+            | Op::Advance { log, .. }
             | Op::Trim { log, .. }
             | Op::Delete { log, .. }
             | Op::Unpin { log, .. } => *log = self.log(*log),

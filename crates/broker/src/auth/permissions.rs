@@ -65,6 +65,7 @@ impl PermissionChecks for Permissions {
             (Decision::Allowed, _) => true,
             (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
             (Decision::NoMatch, Consume) => self.can_receive_all(name, stream, true),
+            (Decision::NoMatch, Publish) if stream.is_some_and(|of| of.options.no_capture) => false,
             (Decision::NoMatch, Publish) => {
                 subject_of_stream(name, stream).is_some_and(|subject| {
                     self.allows(Publish, ResourceKind::Subject, subject.as_bytes())
@@ -94,7 +95,7 @@ impl PermissionChecks for Permissions {
         // The stream also contains the subject that producers write by its name, even if its
         // filters do not capture that subject.
         let Some(written) = subject_of_stream(name, stream) else { return false };
-        let former = stream.iter().flat_map(|stream| &stream.former_filters);
+        let former = stream.iter().flat_map(|stream| stream.uncaptured_filters());
         captured.iter().chain(former).all(allowed)
             && (captured.iter().any(|filter| filter.matches(&written))
                 || allowed(&Filter::literal(&written)))
@@ -120,11 +121,13 @@ pub(crate) fn contents_deny(
         (Create | Describe, Some(_)) => None,
         (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => written(),
         // The default stream can contain any subject.
-        (Consume | Purge | Delete | Alter, Some(stream)) if stream.filters.is_empty() => {
+        (Consume | Purge | Delete | Alter, Some(stream))
+            if stream.filters.is_empty() && stream.options.copied_filters.is_empty() =>
+        {
             deny(&Filter::everything(WildcardScope::All))
         }
         (Consume | Purge | Delete | Alter, Some(stream)) => {
-            stream.filters.iter().chain(&stream.former_filters).find_map(deny).or_else(written)
+            stream.filters.iter().chain(stream.uncaptured_filters()).find_map(deny).or_else(written)
         }
     }
 }

@@ -99,6 +99,9 @@ impl BrokerHandle {
             // Tenant selection is handled by the tenant dispatcher.
             Request::SelectTenant(_) => return cx.reject(reply_to, RequestError::NotFound),
             Request::Append(append) => return self.append(cx, reply_to, append),
+            Request::WriteRecords(write) => return self.write_records(cx, reply_to, (*write, 0)),
+            Request::ReadCheckpoint(read) => return self.read_checkpoint(cx, reply_to, &read),
+            Request::FindPartition(find) => return self.find_partition(cx, reply_to, find),
             Request::Read(read) => return self.read(cx, reply_to, read),
             Request::Consumer(request) => return self.consumer_request(cx, reply_to, *request),
             Request::CallService(call) => return self.call_service(cx, reply_to, *call),
@@ -162,6 +165,8 @@ impl BrokerHandle {
             EventKind::PublishedBatch(batch) => self.on_batch_committed(cx, *batch),
             EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
+            EventKind::Written(pending) => self.on_records_written(cx, *pending),
+            EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, (*write, count)),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::Broadcast(event) => self.on_broadcast_event(cx, event),
@@ -467,6 +472,9 @@ impl BrokerState {
             | Request::Publish(_)
             | Request::PublishSystem(_)
             | Request::Append(_)
+            | Request::WriteRecords(_)
+            | Request::ReadCheckpoint(_)
+            | Request::FindPartition(_)
             | Request::Read(_)
             | Request::Tail(_)
             | Request::Consumer(_)

@@ -26,6 +26,7 @@ use crate::routing::groups::is_deleted_when_unused;
 use crate::routing::router::Router;
 use crate::routing::target::target_stream_of;
 use crate::shared::SharedState;
+use crate::streams::checkpoints;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
@@ -84,6 +85,7 @@ impl BrokerState {
             self.restore_sessions(cx, router, &mut orphans)
         })?;
         orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
+        orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&**engine, ops.to_vec())?;
         }

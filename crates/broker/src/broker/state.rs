@@ -39,6 +39,7 @@ use crate::routing::bindings::BindingIds;
 use crate::routing::exclusive::ExclusiveFilters;
 use crate::routing::groups::SubscriptionGroups;
 use crate::sessions::Sessions;
+use crate::streams::checkpoints::Checkpoints;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::compaction::Compactor;
 use crate::streams::delayed_fetch::DelayedFetches;
@@ -61,6 +62,7 @@ pub(crate) struct BrokerState {
     pub(super) groups: SubscriptionGroups,
     pub(super) bindings: BindingIds,
     pub(super) exclusive: ExclusiveFilters,
+    pub(super) checkpoints: Checkpoints,
     pub(super) commits: CommitOffsets,
     pub(super) fetches: DelayedFetches,
     pub(super) tail_readers: TailReaders,
@@ -111,6 +113,7 @@ impl BrokerState {
             groups: SubscriptionGroups::default(),
             bindings: BindingIds::default(),
             exclusive: ExclusiveFilters::default(),
+            checkpoints: Checkpoints::default(),
             commits: CommitOffsets::default(),
             fetches: DelayedFetches::new(partitions.clone()),
             tail_readers: TailReaders::new(partitions.clone()),

@@ -39,6 +39,8 @@ pub(crate) mod table {
     pub(crate) const CONSUMERS: Table = "consumers";
     /// Their positions and unsettled records: key = log id, consumer id, optional page.
     pub(crate) const CONSUMER_STATE: Table = "consumer_state";
+    /// The checkpoints of writers: key = log id, a key chosen by the writer.
+    pub(crate) const CHECKPOINTS: Table = "checkpoints";
     /// Compaction checkpoints: key = log id.
     pub(crate) const COMPACTION: Table = "compaction";
     /// Users, roles and quotas: key = kind, name.
@@ -179,6 +181,7 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         SubmitError::Condition(failed) => RequestError::Stream(match failed {
             FailedCondition::Closed => StreamViolation::Sealed,
             FailedCondition::End(end) => StreamViolation::WrongEnd(*end),
+            FailedCondition::Duplicate => StreamViolation::Duplicate,
             FailedCondition::LastId => StreamViolation::WrongLastId,
             FailedCondition::SubjectLimit => StreamViolation::SubjectLimit,
             FailedCondition::Unresolved => return RequestError::ResourceExhausted,

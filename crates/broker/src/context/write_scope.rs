@@ -12,7 +12,8 @@ use storage::{LogId, Op, Table};
 use super::tables::table;
 
 /// The tables whose rows belong to a partition. Their keys start with the log id, in big endian.
-const PARTITION_TABLES: &[Table] = &[table::COMPACTION, table::CONSUMERS, table::CONSUMER_STATE];
+const PARTITION_TABLES: &[Table] =
+    &[table::CHECKPOINTS, table::COMPACTION, table::CONSUMERS, table::CONSUMER_STATE];
 /// The tables in which a publish can change rows together with its append.
 const PUBLISH_TABLES: &[Table] = &[table::RETAINED, table::SESSION_STATE, table::WILLS];
 
@@ -36,6 +37,8 @@ pub(crate) enum CrossScopeWrite {
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
     DeadLetter,
+    /// Several appends to one partition with its checkpoint, their references and spool copies.
+    Records,
     /// Creates, alters or deletes streams. It adds and expires no record.
     Catalog,
 }
@@ -54,7 +57,14 @@ impl CrossScopeWrite {
         };
         let is_settlement = |op: &Op| matches!(op, Op::Settle { .. });
         let changes_records = |op: &Op| {
-            matches!(op, Op::Append(_) | Op::Trim { .. } | Op::Delete { .. } | Op::Unpin { .. })
+            matches!(
+                op,
+                Op::Append(_)
+                    | Op::Advance { .. }
+                    | Op::Trim { .. }
+                    | Op::Delete { .. }
+                    | Op::Unpin { .. }
+            )
         };
         match (self, ops) {
             (Self::Catalog, _) => !ops.iter().any(changes_records),
@@ -66,7 +76,10 @@ impl CrossScopeWrite {
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
                 rest.iter().all(|op| is_settlement(op) || is_of_publish(op))
             }
-            (Self::QueueReferences | Self::Publish | Self::DeadLetter, _) => false,
+            (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => {
+                rest.iter().all(|op| log_of(op) == Some(*log) || is_of_publish(op))
+            }
+            (Self::QueueReferences | Self::Publish | Self::DeadLetter | Self::Records, _) => false,
         }
     }
 }
@@ -135,6 +148,7 @@ fn log_of(op: &Op) -> Option<LogId> {
         Op::CreateLog { log, .. }
         | Op::SetRetention { log, .. }
         | Op::DropLog(log)
+        | Op::Advance { log, .. }
         | Op::Trim { log, .. }
         | Op::Delete { log, .. }
         | Op::Unpin { log, .. } => Some(*log),

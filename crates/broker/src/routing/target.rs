@@ -4,7 +4,7 @@ use bytes::Bytes;
 use meta::Stream;
 use meta::catalog::PredecessorLog;
 use model::filter::{Filter, FilterToken};
-use model::record::Exchange;
+use model::record::{Address, Exchange};
 use model::render;
 use model::subject::Subject;
 use protocol::{ConnId, Durability, StreamOptions};
@@ -29,7 +29,7 @@ pub(crate) struct TargetStream {
     pub(crate) has_age_limit: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
-    /// The engine can reject one record and accept the next, so publishes cannot share a write.
+    /// A rule can reject or change an individual record, so publishes cannot share a write.
     pub(crate) checks_each_record: bool,
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
     /// created.
@@ -49,6 +49,25 @@ impl TargetStream {
     /// Returns `true` if one of the stream's filters matches a subject.
     pub(crate) fn captures(&self, subject: &Subject) -> bool {
         self.filters.iter().any(|filter| filter.matches(subject))
+    }
+
+    /// Returns the address of a subject that the stream's rules have produced.
+    pub(crate) fn address_of(&self, subject: Subject) -> Address {
+        let private = self.options.private_exchange.clone().filter(|_| subject.is_private());
+        Address::Subject(private.unwrap_or(Exchange::SHARED), subject)
+    }
+
+    /// Returns the address under which a message is stored, if the stream's transform applies.
+    pub(crate) fn transformed(&self, published: &Address) -> Option<Address> {
+        let transform = self.options.transform.as_ref()?;
+        let Address::Subject(_, subject) = published else { return None };
+        Some(self.address_of(transform.apply(subject)?))
+    }
+
+    /// Returns the subject under which a published message is stored.
+    pub(crate) fn stored_subject(&self, published: &Subject) -> Subject {
+        let transform = self.options.transform.as_ref();
+        transform.and_then(|rule| rule.apply(published)).unwrap_or_else(|| published.clone())
     }
 
     /// Returns `true` if a message with this key is partitioned by its publisher.
@@ -88,13 +107,14 @@ pub(crate) fn append_rules(stream: &Stream) -> Option<Box<AppendRules>> {
     let (options, retention) = (&stream.options, &stream.retention);
     // With rules, a full stream accepts a record that replaces one of the same subject.
     let can_replace = retention.discard_new && retention.max_per_subject.is_some();
-    (options.sealed || options.discard_new_per_subject || can_replace).then(|| {
-        Box::new(AppendRules {
-            is_closed: options.sealed,
-            reject_at_subject_limit: options.discard_new_per_subject,
-            ..AppendRules::default()
-        })
-    })
+    let rules = AppendRules {
+        is_closed: options.sealed,
+        reject_at_subject_limit: options.discard_new_per_subject,
+        reports_previous: options.republish.is_some(),
+        compress: options.compress,
+        ..AppendRules::default()
+    };
+    (can_replace || rules != AppendRules::default()).then(|| Box::new(rules))
 }
 
 /// Returns a hash of a connection id.
@@ -126,7 +146,10 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         is_volatile: stream.durability == Durability::Memory,
         has_age_limit: stream.retention.max_age_ms.is_some(),
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
-        checks_each_record: stream.retention.discard_new || append_rules(stream).is_some(),
+        checks_each_record: stream.retention.discard_new
+            || stream.options.counter
+            || stream.options.transform.is_some()
+            || append_rules(stream).is_some_and(|rules| !rules.is_unconditional()),
         promoted: stream.predecessor,
         options: stream.options.clone(),
         rules: append_rules(stream),

@@ -82,6 +82,12 @@ impl PendingPurge {
         Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, planned: None }
     }
 
+    /// Creates a purge of a subject's records below an offset, for which no client waits.
+    pub(crate) fn of_subject(log: LogId, subject: &Subject, below: u64) -> Self {
+        let nobody = ReplyTo::silent(protocol::ConnId { worker: 0, slot: 0, generation: 0 });
+        Self::of_rollup(log, Filter::literal(subject), below, (nobody, Reply::Done))
+    }
+
     /// Returns the next operation and the number of records that it deletes.
     fn next(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
         let failed = |error| read_error(&error);

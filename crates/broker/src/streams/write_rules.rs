@@ -2,9 +2,11 @@
 //! The storage engine evaluates them when it assigns the offset (ADR 51).
 
 use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Address;
 use protocol::{MessageTtl, Rollup, StreamViolation, StreamWrite};
 use sha2::{Digest, Sha256};
-use storage::{AppendRules, LogId, Op, Superseded};
+use storage::{AppendRules, Body, LogId, Op, Superseded};
 
 use crate::routing::target::TargetStream;
 
@@ -23,10 +25,11 @@ impl WriteRules {
         write: Option<&StreamWrite>,
     ) -> Result<Self, StreamViolation> {
         let (Some(stream), Some(log)) = (stream, log) else { return Ok(Self::default()) };
-        let Some(write) = write else {
-            return Ok(Self { dedup_id: None, rules: stream.rules.clone() });
-        };
         let options = &stream.options;
+        let Some(write) = write else {
+            let rules = (!options.counter).then(|| Self::unchecked(stream, None));
+            return rules.ok_or(StreamViolation::CounterMismatch);
+        };
         if let Some((name, partition)) = &write.expected_stream
             && (*name != stream.name || stream.logs.get(*partition as usize) != Some(&log))
         {
@@ -38,6 +41,9 @@ impl WriteRules {
         if write.is_invalid {
             return Err(StreamViolation::InvalidWrite);
         }
+        if write.is_counter != options.counter {
+            return Err(StreamViolation::CounterMismatch);
+        }
         if write.has_ttl && options.message_ttl == MessageTtl::Reject {
             return Err(StreamViolation::TtlDenied);
         }
@@ -47,7 +53,16 @@ impl WriteRules {
         if write.rollup.is_some() && (!options.allow_rollup || options.deny_purge) {
             return Err(StreamViolation::RollupDenied);
         }
+        Ok(Self::unchecked(stream, Some(write)))
+    }
+
+    /// Returns the rules of an append, whether or not the stream lets publishers use them.
+    pub(crate) fn unchecked(stream: &TargetStream, write: Option<&StreamWrite>) -> Self {
+        let Some(write) = write else {
+            return Self { dedup_id: None, rules: stream.rules.clone() };
+        };
         let rules = AppendRules {
+            reject_duplicate: write.reject_duplicate,
             expected_end: write.expected_end,
             expected_subject_end: write
                 .expected_subject_end
@@ -60,14 +75,20 @@ impl WriteRules {
             }),
             ..stream.rules.as_deref().cloned().unwrap_or_default()
         };
-        Ok(Self { dedup_id: write.message_id.as_ref().map(dedup_id), rules: Some(Box::new(rules)) })
+        Self { dedup_id: write.message_id.as_ref().map(dedup_id), rules: Some(Box::new(rules)) }
     }
 
-    /// Adds the rules to the first operation of a write, which is the append to the stream.
-    pub(crate) fn apply(self, ops: &mut [Op]) {
-        if let Some(Op::Append(append)) = ops.first_mut() {
-            (append.dedup_id, append.rules) = (self.dedup_id, self.rules);
+    /// Adds the rules to the first operation of a write, which is the append to the stream. A
+    /// condition on the subject of `published` applies to the subject that is stored.
+    pub(crate) fn apply(mut self, ops: &mut [Op], published: &Address) {
+        let Some(Op::Append(append)) = ops.first_mut() else { return };
+        let condition = self.rules.as_mut().and_then(|rules| rules.expected_subject_end.as_mut());
+        if let (Some((filter, _)), Body::Record(stored)) = (condition, &append.body)
+            && matches!(published, Address::Subject(_, of) if *filter == Filter::literal(of))
+        {
+            *filter = Filter::literal(&stored.subject);
         }
+        (append.dedup_id, append.rules) = (self.dedup_id, self.rules);
     }
 }
 

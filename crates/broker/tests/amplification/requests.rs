@@ -559,6 +559,27 @@ pub fn get_records(step: &mut Step<'_>) -> Sent {
     }))
 }
 
+pub fn checkpoints(step: &mut Step<'_>) -> Sent {
+    let (key, value) = (step.name(SHORT_STRING), Some(step.name(STRING)));
+    let partition = protocol::PartitionRef { stream: stream(), partition: 0 };
+    send(Request::WriteRecords(Box::new(protocol::WriteRecords {
+        target: protocol::WriteTarget::Copy { partition, end: None },
+        records: Vec::new(),
+        checkpoint: Some(protocol::Checkpoint { key, value, expected_version: None }),
+    })))
+}
+
+pub fn read_checkpoint(step: &mut Step<'_>) -> Sent {
+    let partition = protocol::PartitionRef { stream: stream(), partition: 0 };
+    let key = step.name(SHORT_STRING);
+    send(Request::ReadCheckpoint(protocol::ReadCheckpoint { partition, key }))
+}
+
+pub fn find_partition(step: &mut Step<'_>) -> Sent {
+    let to = step.message(&step.text(STRING), AtMostOnce).to;
+    send(Request::FindPartition(protocol::FindPartition { to, key: None }))
+}
+
 pub fn purge_queue(step: &mut Step<'_>) -> Sent {
     step.prepare(step.enqueue(TRANSIENT, AtMostOnce));
     send(Request::PurgeQueue(wire(TRANSIENT)))

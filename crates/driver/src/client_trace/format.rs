@@ -140,6 +140,11 @@ pub(crate) fn request(request: &Request) -> String {
         Request::ApiCall(protocol::ApiCall::Count { .. }) => "end a call".to_owned(),
         Request::InspectStreams(_) => "inspect streams".to_owned(),
         Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
+        Request::WriteRecords(write) => format!("write {} records", write.records.len()),
+        Request::ReadCheckpoint(read) => {
+            format!("read a checkpoint of {}", stream(&read.partition.stream))
+        }
+        Request::FindPartition(_) => "find the stream of a subject".to_owned(),
         Request::DescribeQueue(name) => format!("describe queue {}", text(name)),
         Request::DescribeExchange(name) => format!("describe exchange {}", text(name)),
         Request::PurgeQueue(name) => format!("purge queue {}", text(name)),

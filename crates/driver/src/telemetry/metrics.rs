@@ -352,6 +352,8 @@ impl ProtocolTotals {
 pub(crate) fn published_count(request: &Request) -> usize {
     if let Request::Append(append) = request {
         records(&append.batch)
+    } else if let Request::WriteRecords(write) = request {
+        write.records.len()
     } else {
         usize::from(matches!(request, Request::Publish(_)))
     }

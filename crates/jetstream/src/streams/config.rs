@@ -412,6 +412,7 @@ impl StreamConfig {
             first_offset: self.first_seq.saturating_sub(1),
             private_exchange: Some(private.clone()),
             metadata: compact(&stored, &DERIVED),
+            ..StreamOptions::default()
         }
     }
 

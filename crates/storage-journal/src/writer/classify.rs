@@ -46,7 +46,7 @@ impl WriteClass {
                     };
                     (body + 24 * append.targets.len(), false, false)
                 }
-                Op::CreateLog { .. } => (0, false, false),
+                Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
                 Op::SetRetention { .. } => (0, false, true),
                 Op::Put { key, value, .. } => (key.len() + value.len(), false, true),
                 Op::Remove { key, .. } => (key.len(), true, true),
@@ -162,9 +162,11 @@ impl ConflictSet {
                         || is_touched(ConflictKey::Cursor(name, *log))
                 }
                 Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
-                Op::CreateLog { .. } | Op::SetRetention { .. } | Op::Append(_) | Op::Put { .. } => {
-                    true
-                }
+                Op::CreateLog { .. }
+                | Op::Advance { .. }
+                | Op::SetRetention { .. }
+                | Op::Append(_)
+                | Op::Put { .. } => true,
             })
     }
 }
@@ -184,7 +186,9 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
                 touch(ConflictKey::Log(*log));
                 touch(ConflictKey::Extent(*log));
             }
-            Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => touch(ConflictKey::Log(*log)),
+            Op::Advance { log, .. } | Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
+                touch(ConflictKey::Log(*log))
+            }
             Op::UpdateRefs { queue, .. } => {
                 touch(ConflictKey::Log(*queue));
                 touch(ConflictKey::References(*queue));

@@ -26,7 +26,7 @@ use crate::format::compression::{Codec, DecodeError, DecodeLimits};
 mod build;
 mod iter;
 
-pub use build::{build, build_into, without};
+pub use build::{build, build_into, compressed, without};
 pub(crate) use iter::varint_length;
 pub use iter::{
     IndexedRecords, RecordView, is_compressed, put_varint, put_varlong, record, records,

@@ -10,6 +10,9 @@ mod codecs;
 #[cfg(feature = "compression")]
 pub use codecs::encode;
 
+/// `true` if this build has the codecs.
+pub const IS_AVAILABLE: bool = cfg!(feature = "compression");
+
 /// The compression codec of a batch (attribute bits 0 to 2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]

@@ -1,5 +1,6 @@
 //! Evaluates the [`AppendRules`] of an append while its commit group is planned.
 
+use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
 
@@ -20,14 +21,23 @@ pub(super) enum Growth {
 }
 
 impl<P: Location> Planner<'_, P> {
-    /// Checks the conditions of an append of `count` records.
-    pub(super) fn check_rules(&self, append: &Append, count: u32) -> Result<Growth, SubmitError> {
+    /// Checks the conditions of an append of `count` records. `earlier` counts the records of the
+    /// same write for each subject that rejects records at its limit.
+    pub(super) fn check_rules(
+        &self,
+        append: &Append,
+        count: u32,
+        earlier: &mut HashMap<(LogId, Subject), usize>,
+    ) -> Result<Growth, SubmitError> {
         let log = append.log;
         if append.rules.as_ref().is_some_and(|rules| rules.is_closed) {
             return Err(SubmitError::Condition(FailedCondition::Closed));
         }
         if append.dedup_id.is_some_and(|id| self.is_duplicate(log, id)) {
-            return Ok(Growth::Exempt);
+            return match append.rules.as_ref().is_some_and(|rules| rules.reject_duplicate) {
+                true => Err(SubmitError::Condition(FailedCondition::Duplicate)),
+                false => Ok(Growth::Exempt),
+            };
         }
         let Some(rules) = append.rules.as_deref() else { return Ok(Growth::Adds) };
         self.check_expectations(log, rules)?;
@@ -38,14 +48,18 @@ impl<P: Location> Planner<'_, P> {
         let subject = match &append.body {
             Body::Record(record) => &record.subject,
             Body::Batch { subject, .. } => subject,
-            Body::Records(_) => unreachable!("`check_append` rejects a list with rules"),
+            Body::Records(_) => return Ok(Growth::Adds),
         };
         let present = self.counted_offsets(log, subject).len();
         if rules.supersedes.is_some() {
             return Ok(if present > 0 { Growth::Replaces } else { Growth::Adds });
         }
-        if rules.reject_at_subject_limit && present + count as usize > limit as usize {
-            return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
+        if rules.reject_at_subject_limit {
+            let added = earlier.entry((log, subject.clone())).or_default();
+            *added += count as usize;
+            if present + *added > limit as usize {
+                return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
+            }
         }
         Ok(if present >= limit as usize { Growth::Replaces } else { Growth::Adds })
     }
@@ -72,7 +86,11 @@ impl<P: Location> Planner<'_, P> {
 
     /// Returns the last visible offset that matches a filter. The planned subjects of the log must
     /// be indexed.
-    fn last_matching(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, SubmitError> {
+    pub(super) fn last_matching(
+        &self,
+        log: LogId,
+        filter: &Filter,
+    ) -> Result<Option<Offset>, SubmitError> {
         let (first, ..) = self.offset_bounds(log);
         let literal = filter.as_literal();
         let planned = match (self.planned_subjects.get(&log), &literal) {

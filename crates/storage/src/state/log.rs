@@ -32,6 +32,9 @@ const PRODUCERS_MAX: usize = 4096;
 /// The per-log producer limit while the total over all logs exceeds its budget.
 const PRODUCERS_MAX_OVER_BUDGET: usize = 64;
 
+/// Maximum number of offsets of one gap that are marked as deleted.
+pub(super) const MARKED_GAP_MAX: u64 = 1 << 16;
+
 /// The batches of one log in one data file, from `base` to `last`. Any gap between them contains no
 /// visible record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -488,6 +491,10 @@ impl<P: Location> Log<P> {
         let mut touched = Vec::new();
         let spans: Vec<_> =
             self.spans(range.start).take_while(|span| span.base < range.end).collect();
+        if spans.is_empty() && range.end - range.start <= MARKED_GAP_MAX {
+            // Readers then know that the log is not contiguous, and one extent can span the gap.
+            self.extra_mut().deleted.add(range.start..=range.end - 1);
+        }
         for span in spans {
             let (base, last) = (span.base.max(range.start), span.last.min(range.end - 1));
             let new = self.extra_mut().deleted.add(base..=last);

@@ -158,7 +158,7 @@ pub struct BatchRef {
 /// The content of a batch before it is encoded.
 #[derive(Clone, Debug)]
 pub enum Payload {
-    /// A client's batch, whose base offset is not yet set.
+    /// A client's batch or a compressed one, whose base offset is not yet set.
     Client(Bytes),
     /// Single records: offset, timestamp and tail.
     Records(Vec<(Offset, i64, Bytes)>),

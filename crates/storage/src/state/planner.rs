@@ -10,20 +10,22 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
+use model::filter::Filter;
 use model::subject::Subject;
 
 use super::conditions::Growth;
+use super::log::MARKED_GAP_MAX;
 use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, Payload};
 use super::planned_subjects::{PlannedBatch, PlannedSubjects};
 use super::producers::{ProducerState, SequenceCheck};
 use super::retention::{Changes, RetentionState};
 use super::{Location, State};
-use crate::conditions::Superseded;
+use crate::conditions::{FailedCondition, Superseded};
 use crate::engine::{
     Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, PER_SUBJECT_MAX, Producer,
     RefTarget, StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
 };
-use crate::format::batch::BatchHeader;
+use crate::format::batch::{self, BatchHeader};
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
@@ -121,6 +123,7 @@ struct OpenBatch {
     dedup_ids: Vec<(u32, u128)>,
     bytes: usize,
     volatile: bool,
+    compress: bool,
 }
 
 impl OpenBatch {
@@ -148,6 +151,8 @@ struct WriteOverlay {
     windows: HashMap<(LogId, i64), ProducerState>,
     /// The records and bytes added to each log.
     added: HashMap<LogId, (u64, u64)>,
+    /// The records added to each subject that rejects records at its limit.
+    subjects: HashMap<(LogId, Subject), usize>,
 }
 
 impl<'a, P: Location> Planner<'a, P> {
@@ -202,7 +207,7 @@ impl<'a, P: Location> Planner<'a, P> {
     pub fn submit(&mut self, write: WriteBatch) -> Result<Committed, SubmitError> {
         for op in &write.ops {
             if let Op::Append(Append { log, rules: Some(rules), .. }) = op
-                && (rules.expected_subject_end.is_some() || rules.supersedes.is_some())
+                && rules.expected_subject_end.is_some()
             {
                 self.index_planned_subjects(*log);
             }
@@ -221,6 +226,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     self.close_batches_referencing(log);
                     self.change(log, |row| row.dropped = true);
                 }
+                Op::Advance { log, end, .. } => self.advance(log, end),
                 Op::Trim { log, first } => self.trim(log, first),
                 Op::Delete { log, ranges } => self.delete(log, ranges),
                 Op::Unpin { log, ranges } => self.push_mutation(Mutation::Unpin { log, ranges }),
@@ -304,6 +310,13 @@ impl<'a, P: Location> Planner<'a, P> {
                     mode = mode.max(self.mode_of(append.log, &overlay)?);
                     self.check_append(append, &mut overlay)?;
                 }
+                Op::Advance { log, end, is_exact } => {
+                    self.mode_of(*log, &overlay)?;
+                    let (.., actual) = self.offset_bounds(*log);
+                    if *is_exact && *end < actual {
+                        return Err(SubmitError::Condition(FailedCondition::End(actual)));
+                    }
+                }
                 Op::Trim { log, .. }
                 | Op::Delete { log, .. }
                 | Op::Unpin { log, .. }
@@ -328,7 +341,8 @@ impl<'a, P: Location> Planner<'a, P> {
         let (count, bytes) = match &append.body {
             Body::Record(record) => (1, record.tail.len()),
             Body::Records(records) => {
-                let has_conditions = append.dedup_id.is_some() || append.rules.is_some();
+                let has_conditions = append.dedup_id.is_some()
+                    || append.rules.as_ref().is_some_and(|rules| !rules.is_unconditional());
                 if records.is_empty() || !append.targets.is_empty() || has_conditions {
                     return Err(SubmitError::Bound(
                         "a list of records must not be empty or have targets, an id or rules",
@@ -361,7 +375,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 ));
             }
         }
-        let growth = self.check_rules(append, count)?;
+        let growth = self.check_rules(append, count, &mut overlay.subjects)?;
         if growth == Growth::Exempt || !self.can_reject(append.log) {
             return Ok(());
         }
@@ -471,6 +485,16 @@ impl<'a, P: Location> Planner<'a, P> {
         self.push_mutation(Mutation::Delete { log, ranges });
     }
 
+    fn advance(&mut self, log: LogId, end: Offset) {
+        let (.., before) = self.offset_bounds(log);
+        if end > before {
+            self.close_batch(log);
+            self.change(log, |row| row.next = end);
+            let gap = before.max(end.saturating_sub(MARKED_GAP_MAX))..end;
+            self.delete(log, Vec::from([gap]));
+        }
+    }
+
     pub(super) fn trim(&mut self, log: LogId, first: Offset) {
         self.close_batch(log);
         let row = self.pending_log_mut(log).row;
@@ -509,21 +533,30 @@ impl<'a, P: Location> Planner<'a, P> {
 
     /// Plans an append, and the expiry of the records that it supersedes.
     fn append_with_rules(&mut self, append: Append, durable: bool) -> Appended {
-        let Some(supersedes) = append.rules.as_ref().and_then(|rules| rules.supersedes) else {
-            return self.append(append, durable);
-        };
+        let Some(rules) = append.rules.as_deref() else { return self.append(append, durable) };
+        let (log, supersedes, compress) = (append.log, rules.supersedes, rules.compress);
         let subject = match &append.body {
-            Body::Record(record) => record.subject.clone(),
-            Body::Batch { subject, .. } => subject.clone(),
-            Body::Records(_) => unreachable!("`check_append` rejects a list with rules"),
+            Body::Record(StoredRecord { subject, .. }) | Body::Batch { subject, .. } => {
+                (supersedes.is_some() || rules.reports_previous).then(|| subject.clone())
+            }
+            Body::Records(_) => None,
         };
-        let log = append.log;
-        let has_uncounted = self.has_uncounted(log, &subject);
-        let mut appended = self.append(append, durable);
-        match supersedes {
-            _ if appended.duplicate => {}
-            Superseded::All => self.trim(log, appended.base),
-            Superseded::Subject => {
+        let (mut previous, mut has_uncounted) = (None, false);
+        if let Some(subject) = &subject {
+            self.index_planned_subjects(log);
+            has_uncounted = supersedes.is_some() && self.has_uncounted(log, subject);
+            if rules.reports_previous {
+                previous = self.last_matching(log, &Filter::literal(subject)).unwrap_or_default();
+            }
+        }
+        let mut appended = Appended { previous, ..self.append(append, durable) };
+        if let Some(open_batch) = self.open_batches.get_mut(&log) {
+            open_batch.compress |= compress;
+        }
+        match supersedes.zip(subject).filter(|_| !appended.duplicate) {
+            None => {}
+            Some((Superseded::All, _)) => self.trim(log, appended.base),
+            Some((Superseded::Subject, subject)) => {
                 self.supersede_counted(log, &subject, appended.base);
                 appended.has_superseded = has_uncounted;
             }
@@ -540,14 +573,7 @@ impl<'a, P: Location> Planner<'a, P> {
             Body::Record(record) => {
                 let dedup = dedup.filter(|_| self.deduplicates(log));
                 if let Some(base) = dedup.and_then(|id| self.find_duplicate(log, id)) {
-                    let queue_offsets = Vec::new();
-                    return Appended {
-                        base,
-                        last: base,
-                        duplicate: true,
-                        has_superseded: false,
-                        queue_offsets,
-                    };
+                    return Appended { base, last: base, duplicate: true, ..Appended::default() };
                 }
                 let bytes = planned_bytes(&record) + 20 * targets.len();
                 let index = self.prepare_open_batch(log, bytes);
@@ -577,13 +603,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 open_batch
                     .targets
                     .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
-                Appended {
-                    base,
-                    last: base,
-                    duplicate: false,
-                    has_superseded: false,
-                    queue_offsets,
-                }
+                Appended { base, last: base, queue_offsets, ..Appended::default() }
             }
             Body::Records(records) => self.append_records(log, records, (durable, volatile)),
             Body::Batch { bytes, subject, producer } => {
@@ -591,13 +611,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     && let SequenceCheck::Duplicate(base, last) =
                         ProducerState::check_sequence(self.window(log, producer.id), producer)
                 {
-                    return Appended {
-                        base,
-                        last,
-                        duplicate: true,
-                        has_superseded: false,
-                        queue_offsets: Vec::new(),
-                    };
+                    return Appended { base, last, duplicate: true, ..Appended::default() };
                 }
                 self.close_batch(log);
                 let header =
@@ -626,7 +640,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 self.note_batch(&meta);
                 let payload = Payload::Client(bytes);
                 self.plan.steps.push(PlanStep::Batch { meta, payload, volatile });
-                Appended { base, last, duplicate: false, has_superseded: false, queue_offsets }
+                Appended { base, last, queue_offsets, ..Appended::default() }
             }
         }
     }
@@ -739,7 +753,11 @@ impl<'a, P: Location> Planner<'a, P> {
             dedup_ids: open_batch.dedup_ids,
         };
         self.note_batch(&meta);
-        let payload = Payload::Records(open_batch.records);
+        let mut payload = Payload::Records(open_batch.records);
+        // A single large record is left alone, because compressing it would delay all writes.
+        if open_batch.compress && open_batch.bytes <= 2 * OPEN_BATCH_BYTES_MAX {
+            payload = Payload::Client(batch::compressed(payload.to_bytes(meta.base)));
+        }
         self.plan.steps.push(PlanStep::Batch { meta, payload, volatile: open_batch.volatile });
     }
 }
@@ -766,6 +784,10 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
     let bound = |ok: bool, what| if ok { Ok(()) } else { Err(SubmitError::Bound(what)) };
     match op {
         Op::CreateLog { .. } | Op::DropLog(_) | Op::Trim { .. } => Ok(64),
+        Op::Advance { end, .. } => {
+            bound(*end <= 1 << 62, "the offset exceeds 2^62")?;
+            Ok(128)
+        }
         Op::SetRetention { policy, .. } => {
             let limit = policy.max_per_subject.unwrap_or(1);
             let limit = (1..=PER_SUBJECT_MAX).contains(&limit);

@@ -197,6 +197,13 @@ impl Model {
                 self.cursors.retain(|(_, of), _| of != log);
             }
             Op::Append(append) => appended.push(self.append(append)?),
+            Op::Advance { log, end, is_exact } => {
+                let log = self.log(*log)?;
+                if *is_exact && *end < log.next {
+                    return Err(SubmitError::Condition(crate::FailedCondition::End(log.next)));
+                }
+                log.next = log.next.max(*end);
+            }
             Op::Trim { log, first } => {
                 let log = self.log(*log)?;
                 log.first = log.first.max((*first).min(log.next));
@@ -337,6 +344,7 @@ impl Model {
                         last: base,
                         duplicate: true,
                         has_superseded: false,
+                        previous: None,
                         queue_offsets,
                     });
                 }
@@ -368,6 +376,7 @@ impl Model {
                                 last,
                                 duplicate: true,
                                 has_superseded: false,
+                                previous: None,
                                 queue_offsets,
                             });
                         }
@@ -413,7 +422,14 @@ impl Model {
             queue.refs.insert(queue_offset, reference);
             queue_offsets.push(Some(queue_offset));
         }
-        Ok(Appended { base, last, duplicate: false, has_superseded: false, queue_offsets })
+        Ok(Appended {
+            base,
+            last,
+            duplicate: false,
+            has_superseded: false,
+            previous: None,
+            queue_offsets,
+        })
     }
 
     /// Returns the ids of the existing logs.
@@ -429,6 +445,7 @@ impl Model {
             }
             Op::CreateLog { .. }
             | Op::DropLog(_)
+            | Op::Advance { .. }
             | Op::Trim { .. }
             | Op::Delete { .. }
             | Op::Unpin { .. }

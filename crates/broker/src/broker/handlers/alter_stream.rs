@@ -34,9 +34,11 @@ impl BrokerState {
         }
         if let Some(options) = &alter.options {
             meta::catalog::check_options(options)?;
+            check_processing(options, old.logs.len())?;
             let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } =
                 old.options;
             if options.consumption != consumption
+                || options.counter != old.options.counter
                 || (deny_delete && !options.deny_delete)
                 || (deny_purge && !options.deny_purge)
             {
@@ -45,7 +47,13 @@ impl BrokerState {
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
             new.options = StreamOptions { first_offset, metadata, ..options.clone() };
         }
-        if let Some(filters) = &alter.filters {
+        if new.options.no_capture {
+            if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
+                return Err(RequestError::InvalidNumber);
+            }
+            new.filters.clear();
+        } else if alter.filters.is_some() || old.options.no_capture {
+            let filters = alter.filters.as_deref().unwrap_or_default();
             let filters = self.catalog.check_filters(&old.name, filters)?;
             new.filters = filters.iter().map(Filter::detached).collect();
         }
@@ -61,13 +69,17 @@ impl BrokerState {
                 return Err(RequestError::Stream(StreamViolation::PermanentFilters));
             }
             new.former_filters.extend(old.filters.iter().cloned());
-            new.former_filters.extend(old.single_subject().as_ref().map(Filter::literal));
-            new.former_filters.retain(|filter| !new.filters.contains(filter));
-            new.former_filters.sort_unstable();
-            new.former_filters.dedup();
-            if new.former_filters.len() > FORMER_FILTERS_MAX {
-                return Err(RequestError::Limit("removed subjects per stream"));
-            }
+        }
+        if new.options.copied_filters != old.options.copied_filters
+            || new.options.transform != old.options.transform
+        {
+            new.former_filters.extend(old.uncaptured_filters().cloned());
+        }
+        new.former_filters.retain(|filter| !new.filters.contains(filter));
+        new.former_filters.sort_unstable();
+        new.former_filters.dedup();
+        if new.former_filters.len() > FORMER_FILTERS_MAX {
+            return Err(RequestError::Limit("removed subjects per stream"));
         }
         let routes: usize = added.iter().map(|filter| index_memory(filter) + filter.memory()).sum();
         let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
@@ -125,4 +137,18 @@ impl BrokerState {
 
 fn added_filters(old: &Stream, new: &Stream) -> Vec<Filter> {
     new.filters.iter().filter(|filter| !old.filters.contains(filter)).cloned().collect()
+}
+
+/// Checks that the broker can apply the options that process the records of a stream.
+pub(super) fn check_processing(
+    options: &StreamOptions,
+    partitions: usize,
+) -> Result<(), RequestError> {
+    if options.transform.is_some() && partitions > 1 {
+        Err(RequestError::InvalidRecord("a subject transform needs a stream with one partition"))
+    } else if options.compress && !storage::compression::IS_AVAILABLE {
+        Err(RequestError::InvalidRecord("this build of the server cannot compress records"))
+    } else {
+        Ok(())
+    }
 }

@@ -8,14 +8,15 @@ use model::filter::{Filter, FilterToken};
 use model::record::Exchange;
 use protocol::{
     Alter, BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish,
-    QueueDeclaration, Request, RequestError, StreamRef, Subscribe,
+    QueueDeclaration, Request, RequestError, StreamOptions, StreamRef, Subscribe,
 };
-use security::{Action, Decision, Identity, Permissions, ResourceKind};
+use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
 
+use super::publish::records::check_publish_address;
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of,
+    PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of, symbols,
 };
 use crate::broker::handle::BrokerHandle;
 use crate::request_context::RequestContext;
@@ -42,6 +43,11 @@ impl BrokerHandle {
             Request::Append(append) => self
                 .check_stream(&permissions, Action::Publish, &append.stream)
                 .and_then(|()| self.check_append_denies(cx, &permissions, &append.stream)),
+            Request::WriteRecords(write) => self.check_write(cx, (conn, &*permissions), write),
+            Request::ReadCheckpoint(read) => {
+                self.check_stream(&permissions, Action::Publish, &read.partition.stream)
+            }
+            Request::FindPartition(find) => check_publish_address(&permissions, &find.to),
             Request::ListOffset(stream, ..) => {
                 self.check_stream(&permissions, Action::Describe, stream)
             }
@@ -50,7 +56,8 @@ impl BrokerHandle {
             }
             Request::Alter(alter) => self
                 .check_stream(&permissions, Action::Alter, &alter.stream)
-                .and_then(|()| self.check_added_captures(&permissions, alter)),
+                .and_then(|()| self.check_added_captures(&permissions, alter))
+                .and_then(|()| self.check_changed_republish(&permissions, alter)),
             Request::CheckPublishDenies(to) => {
                 denies::check_address(&permissions, Action::Publish, to)
             }
@@ -62,6 +69,7 @@ impl BrokerHandle {
             Request::Declare(Declare::Stream(stream)) => {
                 check(Action::Create, ResourceKind::Stream, &stream.name)
                     .and_then(|()| check_capture(&permissions, &stream.filters))
+                    .and_then(|()| check_republish(&permissions, &stream.options))
             }
             Request::Declare(Declare::Exchange(exchange)) => {
                 check(Action::Create, ResourceKind::Exchange, &exchange.name)
@@ -205,6 +213,27 @@ impl BrokerHandle {
         check_capture(permissions, &added)
     }
 
+    /// Checks a new republish rule, which passes the stream's records on to other clients.
+    fn check_changed_republish(
+        &self,
+        permissions: &Permissions,
+        alter: &Alter,
+    ) -> Result<(), String> {
+        let Some(options) = alter.options.as_ref().filter(|of| of.republish.is_some()) else {
+            return Ok(());
+        };
+        let is_unchanged = {
+            let catalog = &self.broker.lock().catalog;
+            let old = stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name));
+            old.is_some_and(|old| old.options.republish == options.republish)
+        };
+        if is_unchanged {
+            return Ok(());
+        }
+        self.check_stream(permissions, Action::Consume, &alter.stream)?;
+        check_republish(permissions, options)
+    }
+
     pub(crate) fn check_stream(
         &self,
         permissions: &Permissions,
@@ -268,6 +297,21 @@ fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), St
         false => filters
             .iter()
             .try_for_each(|f| check_subscribe(permissions, &Exchange::SHARED, f, true)),
+    }
+}
+
+/// Checks that a client can publish to every subject to which a stream would republish.
+fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result<(), String> {
+    let Some(rule) = &options.republish else { return Ok(()) };
+    let to = rule.transform.destination();
+    denies::check_filter(permissions, Action::Publish, to)?;
+    match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
+        FilterCoverage::Full => Ok(()),
+        FilterCoverage::Partial | FilterCoverage::None => Err(describe_permission((
+            Action::Publish,
+            ResourceKind::Subject,
+            to.to_string().as_bytes(),
+        ))),
     }
 }
 

@@ -7,6 +7,7 @@ use protocol::{Appended, Message, Reply};
 use storage::{LogId, batch};
 
 use super::publish::broadcast::PUBLISHER_MESSAGES_MAX;
+use super::publish::republish::CommittedRecord;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
@@ -20,6 +21,7 @@ use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
+use crate::routing::target::TargetStream;
 
 /// The number of deliveries after which a slice ends. A slice has at least one record.
 const SLICE_DELIVERIES: usize = 8_192;
@@ -31,6 +33,26 @@ impl BrokerHandle {
         let (log, mut credit) = (commit.log(), SLICE_DELIVERIES);
         if let Some(rest) = self.begin_commit(cx, commit, &mut credit) {
             self.suspend_fan_out(cx, log, Some(rest));
+        }
+    }
+
+    /// Handles several completed writes of one log, as many as one slice allows now.
+    pub(crate) fn on_log_commits(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        log: LogId,
+        commits: Vec<LogCommit>,
+    ) {
+        let mut credit = SLICE_DELIVERIES;
+        for commit in commits {
+            if credit == 0 && !self.fan_outs.is_suspended(log) {
+                self.suspend_fan_out(cx, log, None);
+            }
+            if let Some(commit) = self.fan_outs.admit(commit)
+                && let Some(rest) = self.begin_commit(cx, commit, &mut credit)
+            {
+                self.suspend_fan_out(cx, log, Some(rest));
+            }
         }
     }
 
@@ -71,6 +93,11 @@ impl BrokerHandle {
             LogCommit::Publish(pending) => {
                 *credit = credit.saturating_sub(1 + receivers(&pending.route));
                 self.on_publish_committed(cx, pending);
+                None
+            }
+            LogCommit::Copied(copied) => {
+                *credit = credit.saturating_sub(1 + copied.messages.len());
+                self.on_records_copied(cx, &copied);
                 None
             }
             LogCommit::Append(pending) => {
@@ -127,6 +154,16 @@ impl BrokerHandle {
             } else {
                 self.deliver(cx, &message, &route, stored);
             }
+            if let Some(stream) = republishing(&route) {
+                let (log, offset) = (pending.log, view.offset);
+                let previous = match index {
+                    0 => pending.appended().and_then(|appended| appended.previous),
+                    _ => offset.checked_sub(1),
+                };
+                let position = CommittedRecord { log, offset, previous, republished: 0 };
+                let subject = stream.stored_subject(&pending.subject);
+                self.republish(cx, stream, (&subject, &*message), position);
+            }
             if !pending.route.queues.is_empty() {
                 self.broker.lock().enqueue_record(cx, pending, (index, view.offset), &message);
             }
@@ -173,5 +210,10 @@ impl BrokerState {
 }
 
 fn receivers(route: &Route) -> usize {
-    route.receivers() + route.queues.len()
+    route.receivers() + route.queues.len() + usize::from(republishing(route).is_some())
+}
+
+/// Returns the target stream of a route if it republishes its records.
+fn republishing(route: &Route) -> Option<&TargetStream> {
+    route.stream.as_deref().filter(|stream| stream.options.republish.is_some())
 }

@@ -299,6 +299,7 @@ fn estimated_size(op: &Op) -> usize {
         | Op::SetRetention { .. }
         | Op::DropLog(_)
         | Op::Append(_)
+        | Op::Advance { .. }
         | Op::Trim { .. }
         | Op::Delete { .. }
         | Op::Put { .. }

@@ -43,6 +43,7 @@ struct AppendRequest {
     reply_to: ReplyTo,
     log: LogId,
     subject: Subject,
+    stored_subject: Subject,
     rules: Option<Box<AppendRules>>,
 }
 
@@ -50,6 +51,8 @@ struct AppendRequest {
 struct PartitionTarget {
     log: LogId,
     subject: Subject,
+    /// The subject after the stream's transform.
+    stored_subject: Subject,
     /// The log is shared with other topic names.
     is_view: bool,
     /// Maximum size of a batch in bytes.
@@ -68,16 +71,25 @@ enum Resolved {
 
 impl PartitionTarget {
     /// Creates a target in a log of a stream.
-    fn new(log: LogId, subject: Subject, stream: &Stream) -> Self {
-        let retention = &stream.retention;
-        Self {
+    fn new(log: LogId, subject: Subject, stream: &Stream) -> Result<Self, RequestError> {
+        let (retention, options) = (&stream.retention, &stream.options);
+        if options.no_capture {
+            return Err(RequestError::InvalidRecord(
+                "the stream only holds copies of other streams",
+            ));
+        } else if options.counter {
+            return Err(RequestError::InvalidRecord("the stream only holds counters"));
+        }
+        let transformed = options.transform.as_ref().and_then(|rule| rule.apply(&subject));
+        Ok(Self {
             log,
+            stored_subject: transformed.unwrap_or_else(|| subject.clone()),
             subject,
             is_view: false,
             max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
             requires_key: retention.cleanup.compacts(),
             rules: append_rules(stream),
-        }
+        })
     }
 }
 
@@ -90,8 +102,8 @@ impl BrokerHandle {
     ) {
         match self.validate_append(cx, reply_to.conn, &append) {
             Ok((checked, partition)) => {
-                let PartitionTarget { log, subject, rules, .. } = partition;
-                let target = AppendRequest { reply_to, log, subject, rules };
+                let PartitionTarget { log, subject, stored_subject, rules, .. } = partition;
+                let target = AppendRequest { reply_to, log, subject, stored_subject, rules };
                 let batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
                 self.append_checked(cx, target, batch, &checked);
             }
@@ -148,7 +160,7 @@ impl BrokerHandle {
         batch: Bytes,
         checked: &CheckedBatch,
     ) {
-        let AppendRequest { reply_to, log, subject, rules } = placed;
+        let AppendRequest { reply_to, log, subject, stored_subject, rules } = placed;
         let route = self.subject_route(cx, &Exchange::SHARED, &subject);
         let durable = match &route.queues[..] {
             [] => Vec::new(),
@@ -169,7 +181,7 @@ impl BrokerHandle {
             log,
             body: Body::Batch {
                 bytes: batch.clone(),
-                subject: subject.clone(),
+                subject: stored_subject,
                 producer: checked.producer,
             },
             targets,
@@ -220,7 +232,7 @@ impl BrokerState {
                 let log = capturing.log(&view.subject, None, None);
                 let stream = self.catalog.stream(&capturing.name).ok_or(RequestError::NotFound)?;
                 self.owners.check_bytes(&stream.name)?;
-                let partition = PartitionTarget::new(log, view.subject, stream);
+                let partition = PartitionTarget::new(log, view.subject, stream)?;
                 Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
             }
         }
@@ -265,7 +277,7 @@ impl BrokerState {
         let subject =
             subject_of_stream(&stream.name, Some(stream)).ok_or(RequestError::InvalidName)?;
         self.owners.check_bytes(&stream.name)?;
-        Ok(PartitionTarget::new(LogId(*log), subject, stream))
+        PartitionTarget::new(LogId(*log), subject, stream)
     }
 }
 

@@ -22,9 +22,11 @@ pub(crate) mod delayed;
 pub(crate) mod deliver;
 pub(crate) mod order;
 pub(crate) mod persist;
+pub(crate) mod records;
 pub(crate) mod reject;
 pub(crate) mod reorder;
 pub(crate) mod reply;
+pub(crate) mod republish;
 pub(crate) mod route;
 mod unsubscribe_barrier;
 pub(crate) mod will;
@@ -104,6 +106,7 @@ impl BrokerHandle {
         } else if pending.result.is_err() {
             self.on_publish_failed(cx, pending);
         } else {
+            self.republish_published(cx, &pending);
             let delivered = if pending.delivered {
                 if let Some(appended) = pending.appended() {
                     self.broker.lock().on_committed(cx, pending.log, appended.last);

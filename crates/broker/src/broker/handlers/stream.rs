@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use meta::catalog::PredecessorLog;
-use meta::memory::{stream_memory, view_memory};
+use meta::memory::{options_memory, stream_memory, view_memory};
 use meta::{Stream, View};
 use model::filter::Filter;
 use model::record::Exchange;
@@ -19,6 +19,7 @@ use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::admission::{Lifetime, ROW_BYTES};
+use super::alter_stream::check_processing;
 use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
@@ -276,6 +277,7 @@ impl BrokerState {
         ops: &mut Vec<Op>,
     ) -> Result<Stream, RequestError> {
         let filters = self.catalog.check_stream(declaration)?;
+        check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         self.check_stream_count(cx)?;
         let filters: Vec<_> = filters.iter().map(Filter::detached).collect();
@@ -285,7 +287,7 @@ impl BrokerState {
         let cursors = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
         // The metadata is in the catalog and in its row.
-        let bytes = stream_memory(&filters, partitions) + 2 * metadata.len();
+        let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&declaration.options);
         self.admit(cx, Lifetime::Shared, bytes + routes + cursors)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
@@ -475,6 +477,7 @@ impl BrokerState {
                 ops.extend(stream.logs.iter().map(|log| remove_checkpoint_op(LogId(*log))));
             }
             for log in &stream.logs {
+                self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
                 self.compactor.forget_log(LogId(*log));
                 self.pins.forget_log(LogId(*log));
                 self.expiry.forget_log(&mut self.timers, LogId(*log));

@@ -78,6 +78,25 @@ pub fn without(
     Ok(Some(out.freeze()))
 }
 
+/// Compresses an uncompressed batch with Snappy. The batch is returned unchanged if that does not
+/// make it smaller, or if this build has no codecs.
+pub fn compressed(batch: Bytes) -> Bytes {
+    #[cfg(feature = "compression")]
+    {
+        use crate::format::compression::{Codec, encode};
+        if let (Ok(header), Some(plain)) = (BatchHeader::decode(&batch), batch.get(HEADER_BYTES..))
+            && let Ok(body) = encode(Codec::Snappy, plain)
+            && body.len() < plain.len()
+        {
+            let mut out = [&[0; HEADER_BYTES][..], &body].concat();
+            let attributes = header.attributes | Codec::Snappy as i16;
+            seal(&mut out, &BatchHeader { attributes, ..header });
+            return out.into();
+        }
+    }
+    batch
+}
+
 fn empty(base: u64) -> BatchHeader {
     BatchHeader {
         base,

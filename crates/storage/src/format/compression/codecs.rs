@@ -64,7 +64,7 @@ fn decode_snappy_block(block: &[u8], cap: usize, output: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// Compresses `input` as a client would. The broker stores its own batches uncompressed.
+/// Compresses `input` as a client would.
 ///
 /// # Errors
 ///

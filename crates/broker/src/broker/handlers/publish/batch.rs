@@ -72,6 +72,7 @@ impl BrokerHandle {
             report_queue_drops: _,
             stream_write: None,
             retries: _,
+            republished: 0,
             sequence: _,
             was_blocked: _,
             will_of: None,
@@ -169,8 +170,8 @@ impl BrokerHandle {
             sink.flush();
         }
         let body = Body::Records(records);
-        let append =
-            Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None });
+        let rules = publishes.first().and_then(|first| first.route.stream.as_ref()?.rules.clone());
+        let append = Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules });
         shared.submit(vec![append], LOG_DEFAULT_MODE, worker, move |result| {
             let result = result.map(|committed| committed.appended[0].base);
             EventKind::PublishedBatch(Box::new(CommittedBatch { log, publishes, result }))

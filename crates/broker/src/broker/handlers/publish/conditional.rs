@@ -5,6 +5,7 @@ use protocol::{Reply, RequestError, StreamWrite};
 use storage::{FailedCondition, SubmitError};
 
 use super::reply::{reject_publish, reply_to_publisher, stored_reply};
+use super::route::shared_route;
 use crate::broker::handle::BrokerHandle;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
@@ -14,7 +15,7 @@ use crate::request_context::RequestContext;
 use crate::streams::purge::PendingPurge;
 
 /// Maximum number of times that a publish is submitted again for its condition.
-const RETRIES_MAX: u8 = 3;
+pub(super) const RETRIES_MAX: u8 = 3;
 
 /// Returns `true` if the options of a write are needed when its condition fails or is unresolved.
 pub(super) fn needs_options(write: &StreamWrite) -> bool {
@@ -55,9 +56,14 @@ impl BrokerHandle {
         let Some((filter, _)) = expected else {
             return reject_publish(cx, pending.reply_to, RequestError::ResourceExhausted);
         };
+        let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_ref();
+        let stored = stream.zip(filter.as_literal()).map(|(stream, of)| stream.stored_subject(&of));
+        let filters = [stored.as_ref().map(Filter::literal), Some(filter)];
         cx.load(pending.size(), move |engine, _| {
             // The engine remembers the offsets that it finds. After a read error, the retry fails.
-            let _ = engine.subjects(pending.log, &filter, None, storage::CONDITION_SUBJECTS_MAX);
+            for filter in filters.iter().flatten() {
+                let _ = engine.subjects(pending.log, filter, None, storage::CONDITION_SUBJECTS_MAX);
+            }
             EventKind::RetryPublish(pending)
         });
     }
@@ -88,7 +94,9 @@ impl BrokerHandle {
         let (Some(subject), Some(conn)) = (pending.message.subject(), pending.conn()) else {
             return;
         };
-        let filter = Filter::literal(subject);
+        let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_ref();
+        let stored = stream.map(|stream| stream.stored_subject(subject));
+        let filter = Filter::literal(stored.as_ref().unwrap_or(subject));
         let reply = stored_reply(pending);
         let waiting = pending.reply_to.as_mut().filter(|_| reply.is_some());
         let reply_to = ReplyTo { conn, request_id: waiting.and_then(|to| to.request_id.take()) };

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use model::record::{Address, DeliveryGuarantee, Exchange};
+use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
 use protocol::{
     AckLevel, ConnId, Message, RequestError, RequestId, Rollup, StreamViolation, StreamWrite,
@@ -58,7 +58,7 @@ impl BrokerHandle {
     }
 
     /// Returns the rules of an append. A rollup of the whole stream needs permission to purge it.
-    fn write_rules(
+    pub(super) fn write_rules(
         &self,
         cx: &mut RequestContext<'_>,
         publisher: Option<ConnId>,
@@ -69,14 +69,25 @@ impl BrokerHandle {
         if write.is_some_and(|write| matches!(write.rollup, Some(Rollup::All)))
             && let (Some(conn), Some(stream)) = (publisher, stream)
         {
-            // A publish that is submitted again has no permissions in its context.
-            let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
-            if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
-                cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
-                return Err(StreamViolation::RollupDenied);
-            }
+            self.check_purge(cx, conn, stream)?;
         }
         Ok(rules)
+    }
+
+    /// Checks that a publisher can replace all records of a stream.
+    pub(super) fn check_purge(
+        &self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        stream: &TargetStream,
+    ) -> Result<(), StreamViolation> {
+        // A publish that is submitted again has no permissions in its context.
+        let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
+        if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
+            cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
+            return Err(StreamViolation::RollupDenied);
+        }
+        Ok(())
     }
 
     /// Gives a message a write of its own.
@@ -114,8 +125,10 @@ impl BrokerHandle {
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
         }
-        let spool = log.filter(|_| persistent && !durable.is_empty() && is_volatile(cx, shared));
-        let spool = spool.map(|_| spool_log(cx, &message));
+        let transformed = stream.and_then(|stream| stream.transformed(&message.address));
+        let needs_copy = (persistent && is_volatile(cx, shared)) || transformed.is_some();
+        let spool =
+            log.filter(|_| needs_copy && !durable.is_empty()).map(|_| spool_log(cx, &message));
         let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
         // A dead letter or a delayed message replaces one that is already stored.
         if (conn.is_some() || will_client.is_some())
@@ -128,8 +141,11 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let is_answered = reports_position && route.answers_requests();
-        let mut ops = append_ops((log, spool), (&message, is_answered), &durable);
-        rules.apply(&mut ops);
+        let record = stored_record(&message.record, is_answered);
+        let addresses = (&message.address, transformed.as_ref());
+        let mut ops = append_ops((log, spool), addresses, &record, &durable);
+        drop(record);
+        rules.apply(&mut ops, &message.address);
         ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), write));
         if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
@@ -183,6 +199,7 @@ impl BrokerHandle {
             ticket: None,
             delivered,
             reports_position,
+            republished: options.republished,
             options: retry_options,
             result: Ok(Committed::default()),
         });
@@ -346,17 +363,20 @@ fn is_volatile(cx: &RequestContext<'_>, route: &Route) -> bool {
     route.stream.as_ref().unwrap_or(&cx.shared.default_stream).is_volatile
 }
 
-/// Returns the appends of a message. With a `spool`, the queues reference a second copy in it.
-fn append_ops(
+/// Returns the appends of a message, which its stream stores under the `transformed` address if
+/// there is one. With a `spool`, the queues reference a second copy in it.
+pub(super) fn append_ops(
     (log, spool): (Option<LogId>, Option<LogId>),
-    message: (&Message, bool),
+    (address, transformed): (&Address, Option<&Address>),
+    record: &Record,
     queues: &[QueueTarget],
 ) -> Vec<Op> {
+    let stored = transformed.unwrap_or(address);
     match (log, spool) {
         (None, _) => Vec::new(),
-        (Some(log), None) => vec![append_op(log, message, queues)],
+        (Some(log), None) => vec![append_op(log, stored, record, queues)],
         (Some(log), Some(spool)) => {
-            vec![append_op(log, message, &[]), append_op(spool, message, queues)]
+            vec![append_op(log, stored, record, &[]), append_op(spool, address, record, queues)]
         }
     }
 }
@@ -366,9 +386,8 @@ fn replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
     Some(Op::Delete { log: log?, ranges: storage::ranges::of(vec![write?.replaces?]) })
 }
 
-fn append_op(log: LogId, (message, is_answered): (&Message, bool), queues: &[QueueTarget]) -> Op {
-    let record = stored_record(&message.record, is_answered);
-    let subject = match &message.address {
+pub(super) fn append_op(log: LogId, to: &Address, record: &Record, queues: &[QueueTarget]) -> Op {
+    let subject = match to {
         Address::Subject(_, subject) => subject.clone(),
         Address::Queue(_) => Subject::default(),
     };
@@ -376,8 +395,8 @@ fn append_op(log: LogId, (message, is_answered): (&Message, bool), queues: &[Que
         log,
         body: Body::Record(StoredRecord {
             subject,
-            timestamp_ms: message.record.timestamp_ms,
-            tail: storage::record::encode(&message.address, &record),
+            timestamp_ms: record.timestamp_ms,
+            tail: storage::record::encode(to, record),
         }),
         targets: queues
             .iter()
@@ -393,7 +412,7 @@ fn append_op(log: LogId, (message, is_answered): (&Message, bool), queues: &[Que
 }
 
 /// Splits queues into those that get a stored reference and those that keep the message in memory.
-fn split_targets(
+pub(super) fn split_targets(
     mut targets: Vec<QueueTarget>,
     is_stored: bool,
 ) -> (Vec<QueueTarget>, Vec<QueueTarget>) {

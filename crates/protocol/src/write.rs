@@ -1,0 +1,173 @@
+//! Atomic writes of several records to one partition, and the checkpoints stored with them (ADR 54).
+
+use bytes::Bytes;
+use model::record::{Address, Record};
+
+use crate::{StreamRef, StreamWrite};
+
+/// Maximum number of records in one [`WriteRecords`].
+pub const WRITE_RECORDS_MAX: usize = 10_000;
+/// Maximum total size of the records of one [`WriteRecords`] in bytes, unless it has only one.
+pub const WRITE_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of [`Checkpoint::value`] in bytes.
+pub const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of [`Checkpoint::key`] in bytes.
+pub const CHECKPOINT_KEY_BYTES_MAX: usize = 1 << 10;
+
+/// One partition of a stream.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct PartitionRef {
+    /// The stream. It cannot be a view.
+    pub stream: StreamRef,
+    /// The partition.
+    pub partition: u32,
+}
+
+/// A request to store records and a checkpoint in one partition: all of them, or none. The reply
+/// follows the fsync, unless the stream is in memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct WriteRecords {
+    /// The partition, and the way in which the records reach it.
+    pub target: WriteTarget,
+    /// The records in order. The list can be empty.
+    pub records: Vec<NewRecord>,
+    /// The checkpoint to change in the same commit.
+    pub checkpoint: Option<Checkpoint>,
+}
+
+/// The destination of a [`WriteRecords`] request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub enum WriteTarget {
+    /// The records are authorized, routed and delivered like publishes. Their subjects must have
+    /// the same target partition, which is in the default stream if no stream captures them.
+    ///
+    /// If a partition is given, it must be that one, or any partition of a target stream that
+    /// captures a single subject. A write without records needs it.
+    Publish(Option<PartitionRef>),
+    /// The records are stored as they are, whatever subjects the stream captures, and are not
+    /// routed to subscribers. This needs permission to publish to the stream.
+    Copy {
+        /// The partition.
+        partition: PartitionRef,
+        /// The lowest offset that the next record can get after this write.
+        end: Option<u64>,
+    },
+}
+
+/// One record of a [`WriteRecords`] request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct NewRecord {
+    /// The subject.
+    pub to: Address,
+    /// The content. Its timestamp is kept, unless it is 0. It does not become a retained message.
+    pub record: Record,
+    /// The offset, for all records of a [`WriteTarget::Copy`] or for none. The offsets must ascend,
+    /// and skipped ones count as deleted. An offset below the end of the partition fails with
+    /// [`crate::StreamViolation::WrongEnd`].
+    pub offset: Option<u64>,
+    /// The conditions and effects. Conditions do not see the other records of the request.
+    pub write: Option<Box<StreamWrite>>,
+}
+
+impl NewRecord {
+    /// Creates a record without an offset or conditions.
+    pub fn new(to: Address, record: Record) -> Self {
+        Self { to, record, offset: None, write: None }
+    }
+}
+
+/// A change of a checkpoint: an opaque value that a partition stores under a key.
+///
+/// A checkpoint is deleted with its stream and is not affected by purges. In a memory stream it is
+/// lost at a restart, like the records. While one change is in flight, another one of the same key
+/// fails with [`crate::StreamViolation::WrongCheckpoint`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct Checkpoint {
+    /// The key.
+    pub key: Bytes,
+    /// The new value, or `None` to delete the checkpoint.
+    pub value: Option<Bytes>,
+    /// The version that the checkpoint must have, or 0 if it must not exist.
+    pub expected_version: Option<u64>,
+}
+
+/// The reply to [`WriteRecords`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct Written {
+    /// The partition.
+    pub partition: TargetPartition,
+    /// The position of each record of the request.
+    pub records: Vec<WrittenRecord>,
+    /// The new version of the checkpoint, or 0 if none was stored.
+    pub checkpoint_version: u64,
+}
+
+/// The position of a written record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct WrittenRecord {
+    /// The offset.
+    pub offset: u64,
+    /// `true` if the record was skipped, because the one at `offset` has the same message id.
+    pub duplicate: bool,
+}
+
+/// A request for a checkpoint. It needs permission to publish to the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct ReadCheckpoint {
+    /// The partition.
+    pub partition: PartitionRef,
+    /// The key.
+    pub key: Bytes,
+}
+
+/// The committed state of a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct StoredCheckpoint {
+    /// The value.
+    pub value: Bytes,
+    /// The number of writes since the checkpoint was created.
+    pub version: u64,
+}
+
+/// A request for the partition in which [`WriteTarget::Publish`] stores a subject. It needs
+/// permission to publish to the subject.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct FindPartition {
+    /// The subject.
+    pub to: Address,
+    /// The key of the record, which selects the partition of a stream with a single subject.
+    pub key: Option<Bytes>,
+}
+
+/// A partition that stores records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct TargetPartition {
+    /// The name of the stream.
+    pub name: Bytes,
+    /// The id of the stream.
+    pub id: [u8; 16],
+    /// The partition.
+    pub partition: u32,
+    /// The number of partitions of the stream.
+    pub partitions: u32,
+    /// `true` for the default stream.
+    pub is_default: bool,
+}
+
+impl TargetPartition {
+    /// Returns a reference that does not match a later stream of the same name.
+    pub fn reference(&self) -> PartitionRef {
+        PartitionRef { stream: StreamRef::Id(self.id), partition: self.partition }
+    }
+}
