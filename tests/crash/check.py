@@ -4,7 +4,7 @@ A history is a sequence of events. Each event is a dict whose key "e" gives its 
 server, so test_check.py can test it on small histories with injected faults.
 
     producer   p, repeats               declares a producer; with `repeats` it may send duplicates (MQTT QoS 1)
-    receiver   r, kind, takes           declares a "session" or "queue"; takes is {producer: "once" or "least"}
+    receiver   r, kind, takes           a "session", "queue" or "consumer"; takes is {producer: "once" or "least"}
     invoke     p, n, log                message n of p is about to be sent; log is null if no log is readable
     acked      p, n, offset             the message was acknowledged; offset is present if the protocol gives it
     rejected   p, n, why                the message was rejected and must not be stored
@@ -14,6 +14,12 @@ server, so test_check.py can test it on small histories with injected faults.
     settled    c, conn, tags            acknowledgements were sent
     barrier    c, conn                  a synchronous request was sent on the same channel
     barrier_ok c, conn                  its reply arrived, so the server has processed the earlier acknowledgements
+    confirmed  r, id                    a shared consumer confirmed an acknowledgement, which is then durable
+    key_write  id, key, expected        a write that requires the revision `expected` is about to be sent
+    key_written  id, revision           that write succeeded
+    key_conflict id                     that write failed, because the key had another revision
+    key_read   c, key                   client c is about to read a key
+    key_value  c, key, id, revision     the result of that read; an absent key has the id null and the revision 0
     read       log, from, to, at        a reader covered an offset range; at is [[offset, id], ..]
     reread     log, from, to, count, sum              a repeated read, condensed to a checksum (see `digest`)
     end        log, to                  the reader reached the end of the log
@@ -45,6 +51,7 @@ RULES = {
     5: "phantom",  # A message was never sent, was sent elsewhere, or was rejected.
     6: "redelivery",  # A queue redelivered without the flag, or after an acknowledgement without a crash.
     7: "offset rollback",  # A group's committed offset is older than its last acknowledged commit.
+    8: "compare-and-set",  # The writes of a key do not form one chain, or a read returned an older value.
 }
 MAX_REPORTED = 50
 # The longest time for which a processed acknowledgement stayed volatile. The engine may delay writing it.
@@ -125,6 +132,8 @@ class Receiver:
     # For each message whose acknowledgement was processed, the server run and the time.
     settled: dict = field(default_factory=dict)
     sessions: int = 0
+    # The messages whose acknowledgement was confirmed.
+    confirmed: set = field(default_factory=set)
 
 
 @dataclass
@@ -137,6 +146,16 @@ class GroupOffset:
     valid_at_fetch: list = field(default_factory=list)
 
 
+@dataclass(slots=True)
+class KeyWrite:
+    """A conditional write. It has a revision once it was acknowledged or read."""
+
+    key: str
+    expected: int
+    revision: int | None = None
+    has_failed: bool = False
+
+
 class Checker:
     def __init__(self):
         self.violations, self.found, self.counts = [], Counter(), Counter()
@@ -145,6 +164,7 @@ class Checker:
         self.tags, self.acks, self.barriers = {}, defaultdict(list), {}
         self.line, self.run, self.drained = 0, 0, False
         self.ended, self.killed = set(), {}
+        self.key_writes, self.revisions, self.key_reads = {}, Counter(), {}
 
     def feed(self, event):
         self.line += 1
@@ -274,6 +294,8 @@ class Checker:
             self.tags[event["c"], event["conn"], event["tag"]] = name, ident
         if receiver.kind == "queue":
             self.from_queue(event, receiver, found)
+        elif receiver.kind == "consumer":
+            self.from_consumer(event, receiver, found)
         else:
             self.from_session(event, receiver, found)
         receiver.deliveries[ident] += 1
@@ -321,6 +343,23 @@ class Checker:
             self.counts["redelivered after a processed ack"] += 1
             age = round(1_000 * (self.killed.get(settled_in, 0) - settled_at))
             self.counts[ACK_AGE] = max(age, self.counts[ACK_AGE])
+
+    def from_consumer(self, event, receiver, found):
+        producer, number, sent = found
+        ident, name = event["id"], event["r"]
+        before, receiver.last_at[ident] = receiver.last_at.get(ident), self.run
+        self.counts["redelivered"] += before is not None
+        if ident in receiver.confirmed:
+            self.violate(6, f"{ident} was delivered from {name} again after a confirmed acknowledgement", ident)
+        elif before == self.run and not event["redelivered"]:
+            # The count of deliveries is written with a delay, so a crash can reset it.
+            self.violate(6, f"{ident} was delivered from {name} again as a first delivery", ident)
+        elif before is None and not event["redelivered"]:
+            self.in_order(receiver, (self.run, producer, sent.log), number, name)
+
+    def on_confirmed(self, event):
+        self.counts["confirmed acks"] += 1
+        self.receivers[event["r"]].confirmed.add(event["id"])
 
     def in_order(self, receiver, key, number, name):
         before = receiver.highest.get(key, -1)
@@ -381,6 +420,54 @@ class Checker:
             text = f"the position of {where} is {event['offset']} after {position.valid_at_fetch[0]} was acknowledged"
             self.violate(7, text, event["g"], event["log"])
 
+    # Keys.
+
+    def on_key_write(self, event):
+        self.key_writes[event["id"]] = KeyWrite(event["key"], event["expected"])
+
+    def on_key_written(self, event):
+        self.counts["key writes"] += 1
+        self.set_revision(event["id"], event["revision"])
+
+    def on_key_conflict(self, event):
+        self.counts["key conflicts"] += 1
+        self.key_writes[event["id"]].has_failed = True
+
+    def on_key_read(self, event):
+        self.key_reads[event["c"]] = self.revisions[event["key"]]
+
+    def on_key_value(self, event):
+        key, ident, revision, known = event["key"], event["id"], event["revision"], self.key_reads.pop(event["c"])
+        if revision < known:
+            self.violate(8, f"{key} has the revision {revision} after it had {known}", ident or key)
+        if ident in self.key_writes and self.key_writes[ident].key == key:
+            self.set_revision(ident, revision)
+        elif ident is not None:
+            self.violate(5, f"{key} has the value {ident}, which was never written to it", ident)
+
+    def set_revision(self, ident, revision):
+        write = self.key_writes[ident]
+        if write.revision not in (None, revision):
+            self.violate(2, f"{ident} had the revision {write.revision} and now has {revision}", ident)
+        write.revision = revision
+        self.revisions[write.key] = max(revision, self.revisions[write.key])
+
+    def check_keys(self):
+        """Every expected revision was read before, so the known writes of a key must form a chain without gaps."""
+        applied = sorted((write.revision, ident) for ident, write in self.key_writes.items() if write.revision)
+        last = Counter()
+        for revision, ident in applied:
+            write = self.key_writes[ident]
+            if write.has_failed:
+                self.violate(5, f"{ident} was rejected but has the revision {revision}", ident)
+            if write.expected != last[write.key] or revision == last[write.key]:
+                text = f"{ident} expected the revision {write.expected} but replaced {last[write.key]} of {write.key}"
+                self.violate(8, text, ident)
+            last[write.key] = revision
+        for ident, write in self.key_writes.items() if self.drained else ():
+            if write.has_failed and write.expected == last[write.key]:
+                self.violate(8, f"{ident} was rejected although {write.key} never changed afterward", ident)
+
     # Other events.
 
     def on_fatal(self, event):
@@ -404,6 +491,7 @@ class Checker:
             self.violate(0, "the history ends before everything was drained")
         for name, log in self.logs.items():
             self.check_log(name, log)
+        self.check_keys()
         # Before the drain, a missing message may still be in flight.
         for producer, numbers in self.sent.items() if self.drained else ():
             self.check_producer(producer, numbers)

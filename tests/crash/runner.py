@@ -28,7 +28,7 @@ from check import check, load, report
 from harness.server import Server
 from harness.waiting import wait_until
 from history import History
-from load import amqp, kafka, mqtt
+from load import amqp, jetstream, kafka, mqtt
 
 TOPICS = {"k.idem": 3, "k.once": 2}
 GROUP = "readers"
@@ -50,6 +50,18 @@ SUBSCRIBERS = {
 QUEUES = {"q.topic": ["a.#"], "q.direct": [], "q.mqtt": ["m.one.*", "m.two.a"]}
 QUEUE_PRODUCERS = {"q.topic": ["a1"], "q.direct": ["a2"], "q.mqtt": ["m1", "m2", "m3"]}
 CONSUMERS = {"c1": "q.topic", "c2": "q.topic", "c3": "q.direct", "c4": "q.mqtt"}
+STREAMS = {"JS": "limits", "WORK": "workqueue"}
+JETSTREAM_PUBLISHERS = {
+    # name: (stream, its log unless consumers remove the records, whether it deduplicates)
+    "j1": ("JS", "JS/0", True),
+    "j2": ("JS", "JS/0", False),
+    "j3": ("WORK", None, True),
+}
+JETSTREAM_CONSUMERS = {"pull": "JS", "worker": "WORK"}
+JETSTREAM_TAKES = {
+    name: [producer for producer, (to, _, _) in JETSTREAM_PUBLISHERS.items() if to == stream]
+    for name, stream in JETSTREAM_CONSUMERS.items()
+}
 VIEWS = [topic.replace("/", ".") for _, _, topic, _ in PUBLISHERS.values()]
 GROUP_PARTITIONS = [(topic, p) for topic, count in TOPICS.items() for p in range(count)]
 
@@ -114,7 +126,8 @@ class Run:
             for queue, producers in QUEUE_PRODUCERS.items():
                 self.history.add("receiver", r=queue, kind="queue", takes=dict.fromkeys(producers, "least"))
             self.create_other_loads()
-            self.partitions += [*GROUP_PARTITIONS, ("a.topic", 0)]
+            self.create_jetstream_loads()
+            self.partitions += [*GROUP_PARTITIONS, ("a.topic", 0), ("JS", 0)]
         for each in self.loads:
             each.start()
         ready = [each for each in self.loads if not isinstance(each, (kafka.KafkaProducer, kafka.GroupMember))]
@@ -144,6 +157,18 @@ class Run:
             self.loads.append(amqp.Publisher(name, history, rng, amqp_at, exchange, key, log, 250 * factor))
         for name, queue in CONSUMERS.items():
             self.loads.append(amqp.Consumer(name, history, self.rng_of(name), amqp_at, queue))
+
+    def create_jetstream_loads(self):
+        address, history, rate = self.server.address("nats"), self.history, 150 * self.options.rate
+        jetstream.declare(address, STREAMS, JETSTREAM_CONSUMERS)
+        for name, (stream, log, deduplicates) in JETSTREAM_PUBLISHERS.items():
+            rng = self.rng_of(name)
+            self.loads.append(jetstream.Publisher(name, history, rng, address, stream, log, rate, deduplicates))
+        for name, stream in JETSTREAM_CONSUMERS.items():
+            rng = self.rng_of(name)
+            self.loads.append(jetstream.Consumer(name, history, rng, address, stream, JETSTREAM_TAKES[name]))
+        for name in ("w1", "w2", "w3"):
+            self.loads.append(jetstream.KeyWriter(name, history, self.rng_of(name), address))
 
     # Rounds.
 
@@ -244,7 +269,7 @@ class Run:
         # A timeout does not fail the test here, because the checker reports the missing messages.
         self.wait_for(lambda: pending() == 0, "all replies")
         takes = {name: takes for name, (_, _, _, takes) in SUBSCRIBERS.items()}
-        takes |= {} if self.options.only_mqtt else QUEUE_PRODUCERS
+        takes |= {} if self.options.only_mqtt else QUEUE_PRODUCERS | JETSTREAM_TAKES
         self.wait_for(lambda: not self.history.missing(takes), "all deliveries")
         self.wait_for(lambda: pending() == 0, "all acknowledgements")
         # Leave time for unexpected duplicates to arrive.
@@ -275,6 +300,8 @@ class Run:
             if isinstance(each, kafka.GroupMember):
                 each.stop()
         self.fetch_offsets()
+        if not self.options.only_mqtt:
+            jetstream.read_keys(self.history, self.server.address("nats"))
         self.history.add("mark", kind="drained")
         kafka.read_all(self.history, self.server.address("kafka"), self.partitions, final=True)
 
@@ -288,7 +315,7 @@ class Run:
         self.finish()
 
     def producers(self):
-        return [*PUBLISHERS, *(() if self.options.only_mqtt else ("k1", "k2", "a1", "a2"))]
+        return [*PUBLISHERS, *(() if self.options.only_mqtt else ("k1", "k2", "a1", "a2", *JETSTREAM_PUBLISHERS))]
 
     def close(self):
         for each in self.loads:

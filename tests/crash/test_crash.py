@@ -17,7 +17,7 @@ WORKLOADS = {
 }
 # These counters must be above zero, or the run has not exercised the guarantees.
 ALWAYS = ["redelivered", "reread"]
-WITH_ALL_PROTOCOLS = ["commits", "positions", "processed acks"]
+WITH_ALL_PROTOCOLS = ["commits", "positions", "processed acks", "confirmed acks", "key writes", "key conflicts"]
 WITH_DISCONNECTS = ["cuts", "takeovers"]
 
 

@@ -79,7 +79,7 @@ def test_connz_lists_sorts_and_pages_nats_clients(start):
     [one] = get(server, f"/connz?cid={clients[3].info['client_id']}")["connections"]
     assert (one["ip"], one["port"]) == clients[3].socket.getsockname()
     assert [one[field] for field in ("name", "lang", "version", "subscriptions", "in_msgs")] == ["c3", "sh", "1", 3, 2]
-    for query in ("sort=rtt", "subs=1", "state=closed", "limit=10001", f"offset={2**64 - 1}"):
+    for query in ("sort=rtt", "subs=detail", "state=closed", "limit=10001", f"offset={2**64 - 1}"):
         assert server.http(f"/connz?{query}")[0] == 400, query
     other_protocol.wire.close()
 
@@ -95,7 +95,16 @@ def test_jsz_counts_stored_messages(start):
     state = next(one["state"] for one in account["stream_detail"] if one["name"] == "orders~eu")
     assert (state["messages"], state["first_seq"], state["last_seq"]) == (3, 1, 3)
     assert jsz["streams"] == len(account["stream_detail"]) and jsz["storage"] == state["bytes"] > 0
-    assert server.http("/jsz?consumers=true")[0] == 400
+    assert server.http("/jsz?leader-only=true")[0] == 400
+
+
+def test_connz_lists_each_subscription_once(start):
+    server = start()
+    subjects = ["a.b", "a.*.c", "a.>", ">", "$KV.b.>"]
+    with RawClient(server.address("nats")) as client:
+        client.send("".join(f"SUB {subject} {sid}\r\n" for sid, subject in enumerate(subjects)) + "SUB q g 9\r\n").ping()
+        assert get(server, "/connz?subs=1")["connections"][0]["subscriptions_list"] == [*subjects, "q"]
+        assert "subscriptions_list" not in get(server, "/connz")["connections"][0]
 
 
 def test_monitoring_requires_permissions(start, tmp_path):

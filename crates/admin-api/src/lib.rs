@@ -23,6 +23,8 @@
 //! subject     the subject tree, and the names and records of one subject
 //! queue       queues, exchanges and bindings
 //! group       consumer groups
+//! consumer    shared consumers
+//! object      buckets and objects
 //! storage     storage engine statistics
 //! ```
 
@@ -31,12 +33,14 @@ mod alarm;
 mod audit;
 mod config;
 mod connection;
+mod consumer;
 mod error;
 mod event;
 mod group;
 mod login;
 mod message;
 mod node;
+mod object;
 mod overview;
 mod page;
 mod profile;
@@ -57,12 +61,14 @@ pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigVa
 pub use connection::{
     Connection, ConnectionFilter, Session, SessionFilter, Subscription, SubscriptionFilter,
 };
+pub use consumer::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery};
 pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 pub use login::{Login, LoginSession, LoginStatus};
 pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
+pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};
 pub use overview::{Overview, ProtocolTraffic};
 pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery};
 pub use profile::{PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};

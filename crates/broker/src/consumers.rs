@@ -18,6 +18,7 @@ pub(crate) mod lifecycle;
 mod partition;
 mod pending;
 mod persist;
+mod progress;
 pub(crate) mod pulls;
 pub(crate) mod reader;
 pub(crate) mod receivers;
@@ -37,6 +38,7 @@ use self::consumer::Consumer;
 use self::lifecycle::{Description, PendingPut};
 pub(crate) use self::partition::StreamRules;
 use self::partition::{ConsumerMap, PartitionConsumers};
+use self::progress::Progress;
 use self::reader::{ReadOutput, ScannedSubjects};
 use crate::auth::principal::Principal;
 use crate::context::ids::ConsumerId;
@@ -94,6 +96,16 @@ impl SharedConsumers {
     /// Returns the number of consumers of a log.
     pub(crate) fn count(&self, log: LogId) -> usize {
         self.by_log.get(&log).map_or(0, |partition| partition.count)
+    }
+
+    /// Returns the progress of every consumer.
+    pub(crate) fn progress(&self) -> impl Iterator<Item = Progress> {
+        self.map.iter().map(|(id, consumer)| Progress::of(*id, consumer))
+    }
+
+    /// Returns the name of a consumer.
+    pub(crate) fn name(&self, id: ConsumerId) -> Option<&ConsumerName> {
+        self.map.get(&id).map(|consumer| &consumer.name)
     }
 
     /// Returns the id and the configuration of a consumer.

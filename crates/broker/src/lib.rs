@@ -65,6 +65,7 @@ pub use broker::Broker;
 pub use broker::admin::clients::ClientInfo;
 pub use broker::admin::lag::{ConsumerLag, ConsumerLags, LogBounds, QueueDepths};
 pub use broker::admin::listing::{Page, PartitionLogs, QueueSummary, StreamSummary};
+pub use broker::admin::usage::{ConsumerLoad, ConsumerLoads};
 pub use broker::handle::BrokerHandle;
 pub use broker::options::{BrokerOptions, DefaultStream};
 pub use context::metrics::{BrokerStats, StatEntry};

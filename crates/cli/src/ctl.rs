@@ -148,6 +148,15 @@ enum RemoteCommand {
     /// Manage consumer groups and their offsets.
     #[command(subcommand, visible_alias = "groups")]
     Group(group::GroupCommand),
+    /// Manage shared consumers, such as those of JetStream.
+    #[command(subcommand, visible_alias = "consumers")]
+    Consumer(commands::consumer::ConsumerCommand),
+    /// Manage the buckets of the object store.
+    #[command(subcommand, visible_alias = "buckets")]
+    Bucket(commands::object::BucketCommand),
+    /// List, upload, download and delete objects.
+    #[command(subcommand, visible_alias = "objects")]
+    Object(commands::object::ObjectCommand),
     /// Manage users.
     #[command(subcommand, visible_alias = "users")]
     User(access::UserCommand),
@@ -258,6 +267,9 @@ impl RemoteCommand {
             Self::Exchange(command) => command.run(cx),
             Self::Binding(command) => command.run(cx),
             Self::Group(command) => command.run(cx),
+            Self::Consumer(command) => command.run(cx),
+            Self::Bucket(command) => command.run(cx),
+            Self::Object(command) => command.run(cx),
             Self::User(command) => command.run(cx),
             Self::Role(command) => command.run(cx),
             Self::CanI(check) => check.run(cx),

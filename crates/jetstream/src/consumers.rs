@@ -444,7 +444,7 @@ fn pause_remaining(status: &ConsumerStatus, now_ms: i64) -> Option<i64> {
 }
 
 /// Builds the `ConsumerInfo` object.
-fn info(stream: &StreamName, status: &ConsumerStatus, now_ms: i64) -> Value {
+pub(crate) fn info(stream: &StreamName, status: &ConsumerStatus, now_ms: i64) -> Value {
     // The offset after a record is that record's sequence number.
     let progress = |of: &ConsumerProgress| {
         let mut pair = json!({ "consumer_seq": of.sequence, "stream_seq": of.offset });

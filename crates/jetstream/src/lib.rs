@@ -14,6 +14,8 @@
 //! schedule   scheduled messages
 //! domain     the subjects of a JetStream domain
 //! advisory   $JS.EVENT.ADVISORY
+//! objects    the layout of an object store, for the HTTP API
+//! monitoring the descriptions in /jsz
 //! call       the input and output of a handler
 //! name       stream names and sequence numbers
 //! json       request parsing, times and durations
@@ -29,7 +31,9 @@ mod domain;
 mod error;
 mod json;
 mod messages;
+pub mod monitoring;
 mod name;
+pub mod objects;
 mod publish;
 mod schedule;
 mod streams;

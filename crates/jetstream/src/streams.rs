@@ -19,7 +19,7 @@ use protocol::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use self::config::StreamConfig;
+pub(crate) use self::config::StreamConfig;
 use self::info::stream_info;
 use crate::advisory::{StreamAction, stream_action};
 use crate::call::{ApiRequest, Context, Next};

@@ -28,6 +28,8 @@ use std::time::Duration;
 
 #[cfg(feature = "jetstream")]
 pub use jetstream::StreamName;
+#[cfg(feature = "jetstream")]
+pub use jetstream::{monitoring, objects};
 use model::record::Exchange;
 use protocol::{Now, Peer, Protocol, Session, SlowReceiver};
 

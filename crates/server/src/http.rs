@@ -135,6 +135,8 @@ pub struct ServerStatus {
     /// The memory of the requests of all listeners.
     requests: Arc<MemoryPool>,
     dropped: Arc<DroppedConnections>,
+    #[cfg(feature = "objects")]
+    objects: metrics::ObjectCounters,
 }
 
 impl ServerStatus {
@@ -154,6 +156,8 @@ impl ServerStatus {
             responses: api::ResponseMemory::new(budget),
             requests: MemoryPool::new(budget, listener::REQUESTS_PERCENT),
             dropped: Arc::default(),
+            #[cfg(feature = "objects")]
+            objects: metrics::ObjectCounters::default(),
         })
     }
 

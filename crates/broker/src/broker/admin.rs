@@ -6,3 +6,4 @@ pub(crate) mod clients;
 pub(crate) mod lag;
 pub(crate) mod listing;
 pub(crate) mod policy;
+pub(crate) mod usage;

@@ -223,6 +223,11 @@ impl ReadPosition {
         self.snapshot.as_ref().map_or(0, |(offsets, _)| size_of_val(&**offsets))
     }
 
+    /// Returns the offset up to which [`Self::backlog`] has counted.
+    pub(super) fn counted_end(&self) -> u64 {
+        self.next.max(self.snapshot_end).max(self.count.map_or(0, |count| count.end))
+    }
+
     /// Moves back to `offset`, because the last `records` records of a read were not delivered.
     /// `is_exact` is `false` if the read has skipped records.
     pub(super) fn rewind(&mut self, offset: u64, records: usize, is_exact: bool) {

@@ -11,6 +11,7 @@ use super::{TenantId, Tenants};
 use crate::broker::Broker;
 use crate::broker::admin::clients::ClientInfo;
 use crate::broker::admin::lag::ConsumerLag;
+use crate::broker::admin::usage::ConsumerLoads;
 use crate::context::metrics::BrokerStats;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 
@@ -89,6 +90,23 @@ impl Tenants {
             all.extend(backlogs.map(|backlog| (broker.tenant().clone(), backlog)));
         }
         keep_largest(&mut all, limit, |backlog| backlog.bytes);
+        all
+    }
+
+    /// Returns the shared consumers of each tenant, with at most `limit` of them by name.
+    pub fn consumer_loads(&self, limit: usize) -> Vec<PerTenant<ConsumerLoads>> {
+        let of = |broker: &Arc<Broker>| (broker.tenant().clone(), broker.consumer_loads(limit));
+        self.all().iter().map(of).collect()
+    }
+
+    /// Returns the streams whose names continue `prefix`, with their sizes in bytes, largest first.
+    pub fn stream_sizes(&self, prefix: &[u8]) -> Vec<PerTenant<(Bytes, u64)>> {
+        let mut all = Vec::new();
+        for broker in self.all() {
+            let sizes = broker.stream_sizes(prefix).into_iter();
+            all.extend(sizes.map(|size| (broker.tenant().clone(), size)));
+        }
+        keep_largest(&mut all, usize::MAX, |(_, bytes)| *bytes);
         all
     }
 

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use ureq::http::{Method, Request, Uri, header, request};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
+use ureq::{AsSendBody, BodyReader, SendBody};
 
 use super::error::{CliError, ErrorClass};
 use super::secret::Secret;
@@ -168,22 +169,85 @@ impl Client {
         resource: &Resource,
         body: Option<&impl Serialize>,
     ) -> Result<Value, CliError> {
-        if self.server.read_only && method != Method::GET {
-            return Err(CliError::usage("--watch cannot be used with commands that make changes"));
-        }
+        self.check_method(&method)?;
         let body = match body {
             Some(body) => serde_json::to_vec(body)
                 .map_err(|error| CliError::local("failed to serialize the request", error))?,
             None => Vec::new(),
         };
         let (status, text) = self.exchange(method, resource, body)?;
+        self.parse_response(status, &text)
+    }
+
+    /// Sends a PUT request with a body of any size, and returns the JSON response.
+    pub(crate) fn upload(
+        &self,
+        resource: &Resource,
+        content: &mut dyn Read,
+    ) -> Result<Value, CliError> {
+        self.check_method(&Method::PUT)?;
+        // The server can then reject the request before the body is sent.
+        let request = self.request(Method::PUT, resource).header(header::EXPECT, "100-continue");
+        let request = request.body(SendBody::from_reader(content)).map_err(invalid_request)?;
+        let mut text = String::new();
+        let (status, mut body) = self.stream(request)?;
+        body.read_to_string(&mut text).map_err(|error| self.unreachable(&error.into()))?;
+        self.parse_response(status, &text)
+    }
+
+    /// Sends a GET request with an optional `Range` header, and returns a body of any size.
+    pub(crate) fn download(
+        &self,
+        resource: &Resource,
+        range: Option<&str>,
+    ) -> Result<BodyReader<'static>, CliError> {
+        let mut request = self.request(Method::GET, resource);
+        if let Some(range) = range {
+            request = request.header(header::RANGE, range);
+        }
+        let (status, mut body) = self.stream(request.body(()).map_err(invalid_request)?)?;
+        if (200..300).contains(&status) {
+            return Ok(body);
+        }
+        let mut text = String::new();
+        let read = body.read_to_string(&mut text);
+        read.map_err(|error| CliError::local(&self.server.url, error))?;
+        Err(error_from_response(status, &text))
+    }
+
+    /// Sends a request without a limit on its total time, and returns the status and the body.
+    fn stream(
+        &self,
+        request: Request<impl AsSendBody>,
+    ) -> Result<(u16, BodyReader<'static>), CliError> {
+        let request = self
+            .agent
+            .configure_request(request)
+            .timeout_global(None)
+            .timeout_connect(Some(self.server.timeout))
+            .timeout_recv_response(Some(self.server.timeout))
+            .timeout_per_read(Some(STREAM_IDLE_TIMEOUT))
+            .build();
+        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let status = response.status().as_u16();
+        Ok((status, response.into_body().into_with_config().limit(u64::MAX).reader()))
+    }
+
+    fn check_method(&self, method: &Method) -> Result<(), CliError> {
+        if self.server.read_only && method != Method::GET {
+            return Err(CliError::usage("--watch cannot be used with commands that make changes"));
+        }
+        Ok(())
+    }
+
+    fn parse_response(&self, status: u16, text: &str) -> Result<Value, CliError> {
         if !(200..300).contains(&status) {
-            return Err(error_from_response(status, &text));
+            return Err(error_from_response(status, text));
         }
         if text.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(&text).map_err(|_| {
+        serde_json::from_str(text).map_err(|_| {
             CliError::new(
                 ErrorClass::Failed,
                 format!("the response from {} is not JSON", self.server.url),
@@ -198,24 +262,7 @@ impl Client {
         resource: &Resource,
         on_line: &mut dyn FnMut(Value) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
-        let request = self.request(Method::GET, resource).body(()).map_err(invalid_request)?;
-        let request = self
-            .agent
-            .configure_request(request)
-            .timeout_global(None)
-            .timeout_connect(Some(self.server.timeout))
-            .timeout_recv_response(Some(self.server.timeout))
-            .timeout_per_read(Some(STREAM_IDLE_TIMEOUT))
-            .build();
-        let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
-        let status = response.status().as_u16();
-        let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
-        if status != 200 {
-            let mut text = String::new();
-            let read = body.read_to_string(&mut text);
-            read.map_err(|error| CliError::local(&self.server.url, error))?;
-            return Err(error_from_response(status, &text));
-        }
+        let body = self.download(resource, None)?;
         for line in BufReader::new(body).lines() {
             let line = line.map_err(|error| self.unreachable(&error.into()))?;
             // An empty line is a keep-alive.
@@ -306,7 +353,7 @@ fn invalid_request(error: ureq::http::Error) -> CliError {
 /// Converts an error response, using the server's message and hint if there are any.
 fn error_from_response(status: u16, text: &str) -> CliError {
     let kind = match status {
-        400 | 405 | 413 | 422 => ErrorClass::Usage,
+        400 | 405 | 413 | 416 | 422 => ErrorClass::Usage,
         401 | 403 => ErrorClass::PermissionDenied,
         404 => ErrorClass::NotFound,
         409 | 412 => ErrorClass::Conflict,

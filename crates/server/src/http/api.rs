@@ -10,6 +10,7 @@
 //! response_memory  limits the memory of large responses
 //! subject_scan     an ordered scan over stored and retained subjects
 //! monitoring       /varz, /connz, /jsz and /healthz; small builds omit them
+//! objects          uploads and downloads of objects; small builds omit them
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! audit_hook       records changes in the audit log
@@ -31,6 +32,8 @@ mod extract;
 #[cfg(feature = "monitoring")]
 mod monitoring;
 mod ndjson;
+#[cfg(feature = "objects")]
+mod objects;
 #[cfg(feature = "openapi")]
 mod openapi;
 #[cfg(not(feature = "openapi"))]
@@ -71,6 +74,8 @@ pub(super) fn router(memory: Arc<ResponseMemory>) -> Router<Arc<ServerStatus>> {
     let router = serve(resources());
     #[cfg(feature = "monitoring")]
     let router = router.merge(monitoring::router());
+    #[cfg(feature = "objects")]
+    let router = router.merge(routes::nested_names());
     router
         .layer(map_response_with_state(memory, response_memory::charge_response))
         .layer(from_fn(browser::response_headers))

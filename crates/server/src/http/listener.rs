@@ -5,6 +5,8 @@
 //! one peer cannot lock out others. A request in progress is evicted for a connection of the same
 //! peer only if it has stalled, because the peer would otherwise only retry it.
 //!
+//! The handler of an upload restarts both limits after each part that it has taken from the body.
+//!
 //! Requests count against the memory budget. When they exceed their share, a connection with a large
 //! request is closed, preferably one that is stalled or idle.
 
@@ -118,9 +120,11 @@ struct SlotTable {
 #[derive(Debug)]
 struct Slot<Socket = std::net::TcpStream> {
     peer: IpAddr,
-    /// The time of the last response, or of the connect.
+    /// The time of the last response or renewal, or of the connect.
     last_response: Instant,
     phase: Phase,
+    /// The handler has restarted the limits since the last read.
+    is_renewed: bool,
     /// The memory of the current request, or of the read buffer that earlier requests left.
     memory: PoolCharge,
     /// A duplicate of the socket, with which the connection is evicted.
@@ -134,7 +138,10 @@ impl ConnectionSlots {
 
     fn set_phase(&self, number: u64, phase: Phase) {
         if let Some(slot) = self.lock().by_number.get_mut(&number) {
-            slot.phase = phase;
+            slot.phase = match phase {
+                Phase::Body(since) => Phase::Body(since.max(slot.last_response)),
+                Phase::Idle | Phase::Headers | Phase::Executing => phase,
+            };
         }
     }
 
@@ -188,7 +195,8 @@ impl ConnectionSlots {
         let number = table.next;
         table.next += 1;
         let (last_response, memory) = (Instant::now(), self.requests.charge(0));
-        let slot = Slot { peer, last_response, phase: Phase::Idle, memory, socket };
+        let slot =
+            Slot { peer, last_response, phase: Phase::Idle, is_renewed: false, memory, socket };
         table.by_number.insert(number, slot);
         Ok((SlotPermit { number, slots: self.clone() }, evicted))
     }
@@ -223,7 +231,32 @@ async fn track_request(
     request: Request,
 ) -> Request {
     slots.set_phase(peer.slot, Phase::Executing);
+    #[cfg(feature = "objects")]
+    let request = RequestLimits { slots: slots.clone(), slot: peer.slot }.attach(request);
     request.map(|body| Body::new(TrackedBody { body, slots, slot: peer.slot, since: None }))
+}
+
+/// The byte and time limits of a request, as an extension of that request.
+#[cfg(feature = "objects")]
+#[derive(Clone, Debug)]
+pub(super) struct RequestLimits {
+    slots: Arc<ConnectionSlots>,
+    slot: u64,
+}
+
+#[cfg(feature = "objects")]
+impl RequestLimits {
+    fn attach(self, mut request: Request) -> Request {
+        request.extensions_mut().insert(self);
+        request
+    }
+
+    /// Restarts the limits. The caller accounts for the memory of what it has read so far.
+    pub(super) fn renew(&self) {
+        if let Some(slot) = self.slots.lock().by_number.get_mut(&self.slot) {
+            (slot.is_renewed, slot.last_response) = (true, Instant::now());
+        }
+    }
 }
 
 /// A request body that records in the connection's slot whether the handler waits for it.
@@ -272,6 +305,12 @@ impl SlotPermit {
         {
             slot.phase = Phase::Headers;
         }
+    }
+
+    /// Returns `true` once after the handler has restarted the limits.
+    fn take_renewal(&self) -> bool {
+        let slots = &mut self.slots.lock().by_number;
+        slots.get_mut(&self.number).is_some_and(|slot| std::mem::take(&mut slot.is_renewed))
     }
 
     fn on_response(&self, now: Instant) {
@@ -384,6 +423,10 @@ impl AsyncRead for LimitedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.permit.take_renewal() {
+            self.request_bytes = 0;
+            self.deadline.as_mut().reset(Instant::now() + REQUEST_TIME);
+        }
         if self.request_bytes > REQUEST_BYTES {
             return Poll::Ready(Err(io::Error::other("the request is too large")));
         }
@@ -447,6 +490,7 @@ mod tests {
             peer: address(peer),
             last_response: began + Duration::from_secs(seconds),
             phase: if is_busy { Phase::Executing } else { Phase::Idle },
+            is_renewed: false,
             memory: MemoryPool::new(&Arc::default(), 100).charge(0),
             socket: (),
         };

@@ -6,13 +6,16 @@
 
 mod compat;
 mod encoder;
+#[cfg(feature = "objects")]
+mod objects;
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{ConsumerLag, PerTenant, StatEntry, TenantStats};
+use broker::{ConsumerLag, ConsumerLoads, PerTenant, StatEntry, TenantStats};
 use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS};
 use model::budget::MemoryClass;
 use prometheus_client::collector::Collector;
@@ -27,6 +30,8 @@ use crate::os::process;
 pub(crate) use compat::SYS_TOPICS;
 pub(crate) use compat::sys_topic_values;
 use encoder::{Family, MetricsEncoder, Value};
+#[cfg(feature = "objects")]
+pub(super) use objects::ObjectCounters;
 pub(super) use prometheus_text::CONTENT_TYPE;
 
 /// Maximum number of queues, group partitions or consumers that one metric names.
@@ -106,6 +111,9 @@ impl Collector for ServerCollector {
         broker(out, &tenants)?;
         queues(out, &tenants)?;
         consumers(out, &tenants)?;
+        shared_consumers(out, services)?;
+        #[cfg(feature = "objects")]
+        status.objects.encode(out, services)?;
         memory(out, services)?;
         storage(out, services)?;
         monitor(out, services)
@@ -243,6 +251,41 @@ fn consumers(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result
     let mut family = out.counters("consumer_pinned_records_dropped_total", help)?;
     for (tenant, dropped) in &tenants.dropped_records {
         family.sample(&[("tenant", tenant), ("consumer", &dropped.consumer)], dropped.records)?;
+    }
+    Ok(())
+}
+
+fn shared_consumers(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+    let tenants = services.tenants.consumer_loads(TOP_COUNT);
+    let sum = |of: fn(&ConsumerLoads) -> u64| tenants.iter().map(|(_, all)| of(all)).sum::<u64>();
+    let help = "Shared consumers, such as those of JetStream.";
+    out.gauge("shared_consumers", help, sum(|all| all.consumers))?;
+    let help = "Records of all shared consumers: pending (not delivered yet) or unacked.";
+    let mut family = out.gauges("shared_consumers_records", help)?;
+    family.sample(&[("state", "pending")], sum(|all| all.total.pending))?;
+    family.sample(&[("state", "unacked")], sum(|all| all.total.unacked))?;
+    let mut largest = Vec::new();
+    for (tenant, all) in &tenants {
+        largest.extend(all.largest.iter().map(|(name, load)| (&**tenant, name, load)));
+    }
+    largest.sort_by_key(|(.., load)| Reverse(load.outstanding()));
+    let help = "Pending and unacked records of the 50 shared consumers that have the most. For a \
+                consumer with a filter, pending includes the records that it has not examined yet.";
+    let mut family = out.gauges("shared_consumer_records", help)?;
+    for (tenant, name, load) in largest.into_iter().take(TOP_COUNT) {
+        let stream = String::from_utf8_lossy(&name.stream);
+        let consumer = String::from_utf8_lossy(&name.name);
+        let partition = name.partition.to_string();
+        for (state, records) in [("pending", load.pending), ("unacked", load.unacked)] {
+            let labels = [
+                ("tenant", tenant),
+                ("stream", &stream),
+                ("partition", &partition),
+                ("consumer", &consumer),
+                ("state", state),
+            ];
+            family.sample(&labels, records)?;
+        }
     }
     Ok(())
 }

@@ -7,6 +7,10 @@ use model::fields::{Carrier, Row};
 use model::filter::Filter;
 use model::render;
 use model::subject::Subject;
+#[cfg(feature = "monitoring")]
+pub use nats::monitoring;
+#[cfg(feature = "objects")]
+pub use nats::objects;
 use protocol::{Protocol, QueueOptions};
 use websocket::HandshakeConfig;
 
@@ -82,6 +86,15 @@ pub fn monitored_server(node: &protocol::Node) -> serde_json::Value {
 #[cfg(feature = "monitoring")]
 pub fn monitored_stream_name(details: &protocol::StreamDetails) -> String {
     nats::StreamName::of(details).to_string()
+}
+
+/// Returns the subject of a subscription of such a client. A leading wildcard subscribes on two
+/// exchanges, and the second subscription, which has an odd number, is omitted.
+#[cfg(feature = "monitoring")]
+pub fn monitored_subscription(status: broker::SubscriptionStatus) -> Option<String> {
+    let filter = status.number.is_multiple_of(2).then_some(status.filter)?;
+    let subject = Filter::mqtt(&filter.clone().into()).ok().and_then(|of| of.to_nats().ok());
+    Some(subject.map_or(filter, |name| String::from_utf8_lossy(&name).into_owned()))
 }
 
 /// The exchange of the MQTT topics that start with `$`.

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{Actor, Broker};
-use protocol::{BindTarget, Binding, Declare, Delete, Operation, Request, StreamRef};
+use protocol::{
+    BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation, Request,
+    StreamRef,
+};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -80,6 +83,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
             Operation::Delete => ("delete group", text(&propose.key)),
             Operation::Describe => return None,
         },
+        Request::Consumer(request) => describe_consumer(request)?,
         // Messages and queries are not audited. Changes of users and roles create their own events.
         Request::Authenticate(_)
         | Request::SelectTenant(_)
@@ -113,7 +117,6 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::Cancel(_)
         | Request::SetPrefetch { .. }
         | Request::Pull(_)
-        | Request::Consumer(_)
         | Request::InitProducerId
         | Request::DescribePolicy
         | Request::ChangePolicy(_) => return None,
@@ -126,6 +129,16 @@ fn stream(stream: &StreamRef) -> String {
         StreamRef::Name(name) => text(name),
         StreamRef::Id(id) => format!("{:032x}", u128::from_be_bytes(*id)),
     }
+}
+
+fn describe_consumer(request: &ConsumerRequest) -> Option<(&'static str, String)> {
+    let ConsumerRequest { consumer, operation, .. } = request;
+    let action = if let ConsumerOperation::Pause(until) = operation {
+        if until.is_some() { "pause consumer" } else { "resume consumer" }
+    } else {
+        (*operation == ConsumerOperation::Delete).then_some("delete consumer")?
+    };
+    Some((action, format!("{} of stream {}", text(&consumer.name), text(&consumer.stream))))
 }
 
 fn describe_binding(binding: &Binding) -> String {

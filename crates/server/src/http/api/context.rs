@@ -242,6 +242,12 @@ impl ApiContext {
         self.admin_client.is_none() || tenant == &**self.broker.tenant()
     }
 
+    /// Returns the broker client of the selected tenant. Its requests are not audited.
+    #[cfg(feature = "objects")]
+    pub(super) fn client(&self) -> &driver::LocalClient {
+        &self.client
+    }
+
     /// Returns the client that checks `admin` grants.
     fn admin_client(&self) -> &driver::LocalClient {
         self.admin_client.as_ref().unwrap_or(&self.client)

@@ -58,6 +58,11 @@ impl HttpError {
         self.body.code == code
     }
 
+    /// Returns the broker's error, if the broker has rejected the request.
+    pub(super) fn cause(&self) -> Option<&RequestError> {
+        self.cause.as_ref()
+    }
+
     /// Adds the kind and name of the resource to the message, which the broker's errors omit.
     pub(super) fn for_resource(mut self, kind: &str, name: &str) -> Self {
         self.body.message = match self.cause.take().as_ref().and_then(predicate) {

@@ -211,6 +211,8 @@ struct ConnzQuery {
     cid: Option<u64>,
     /// `true` or `1` adds the user and the account.
     auth: String,
+    /// `true` or `1` adds the subjects of the subscriptions.
+    subs: String,
 }
 
 #[derive(Debug)]
@@ -237,6 +239,8 @@ struct ConnInfo {
     in_bytes: u64,
     out_bytes: u64,
     subscriptions: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -269,6 +273,7 @@ impl ConnInfo {
             in_bytes: snapshot.received,
             out_bytes: snapshot.sent,
             subscriptions: stats.subscriptions,
+            subscriptions_list: Vec::new(),
             name: stats.name,
             lang: stats.language,
             version: stats.version,
@@ -298,6 +303,9 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
         let text = format!("offset and limit together must not exceed {LISTED_MAX}");
         return Err(HttpError::invalid(text).hint("GET /api/v1/connections lists all connections"));
     }
+    if query.subs == "detail" {
+        return Err(HttpError::invalid("subs=detail is not supported").hint("use subs=1"));
+    }
     let keep_first = |found: &mut Vec<OpenConnection>| {
         found.sort_unstable_by_key(|one| query.sort.key(one));
         found.truncate(kept);
@@ -321,8 +329,18 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
     }
     keep_first(&mut found);
     let (now_ms, with_user) = (read_clocks().unix_ms, is_set(&query.auth));
-    let page = found.into_iter().skip(query.offset);
-    let connections: Vec<_> = page.map(|one| ConnInfo::new(one, now_ms, with_user)).collect();
+    let (mut connections, mut bytes) = (Vec::new(), 0);
+    for one in found.into_iter().skip(query.offset) {
+        let broker = is_set(&query.subs).then(|| services.tenants.broker(&one.client.0)).flatten();
+        let held = broker.map(|of| of.live_subscriptions(one.snapshot.conn)).unwrap_or_default();
+        let subscriptions_list: Vec<_> =
+            held.into_iter().filter_map(protocols::monitored_subscription).collect();
+        bytes += subscriptions_list.iter().map(|one| size_of_val(one) + one.len()).sum::<usize>();
+        connections.push(ConnInfo { subscriptions_list, ..ConnInfo::new(one, now_ms, with_user) });
+        if bytes >= permit.max_bytes() {
+            break;
+        }
+    }
     permit.respond(&Connz {
         server_id: services.cluster_id.clone(),
         now: timestamp(now_ms),

@@ -59,6 +59,12 @@ impl ResponseMemory {
         Err(HttpError::new(Code::Unavailable, text).hint(hint))
     }
 
+    /// Charges the buffers of a streaming response, or fails like [`Self::admit`].
+    #[cfg(feature = "objects")]
+    pub(super) fn reserve(&self, bytes: usize) -> ApiResult<PoolCharge> {
+        self.admit(bytes).map(|()| self.unsent.charge(bytes))
+    }
+
     /// Returns a body that is charged until it has been sent.
     fn charged_body(&self, bytes: Bytes) -> Body {
         let length = bytes.len();

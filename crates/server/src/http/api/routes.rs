@@ -3,8 +3,11 @@
 mod alarms;
 mod audit;
 mod bans;
+#[cfg(feature = "objects")]
+mod buckets;
 mod config;
 mod connections;
+pub(super) mod consumers;
 mod events;
 mod exchanges;
 mod groups;
@@ -33,6 +36,8 @@ mod tokens;
 mod trace;
 mod users;
 
+#[cfg(feature = "objects")]
+pub(super) use buckets::nested_names;
 #[cfg(feature = "monitoring")]
 pub(super) use connections::{ConnectionScan, client_infos};
 
@@ -48,6 +53,8 @@ pub(super) fn resources() -> Routes {
     let routes = Routes::new();
     #[cfg(feature = "profile")]
     let routes = routes.merge(profile::routes());
+    #[cfg(feature = "objects")]
+    let routes = routes.merge(buckets::routes());
     routes
         .merge(node::routes())
         .merge(login::routes())
@@ -78,5 +85,6 @@ pub(super) fn resources() -> Routes {
         .merge(queue_messages::routes())
         .merge(exchanges::routes())
         .merge(groups::routes())
+        .merge(consumers::routes())
         .merge(storage::routes())
 }

@@ -1,14 +1,18 @@
-//! `/jsz`: the streams of one tenant that the caller can describe, without reading any record.
+//! `/jsz`: the streams of one tenant that the caller can describe, and their consumers.
 
+use admin_api::Code;
 use axum::response::Response;
 use driver::read_clocks;
 use protocol::{
-    Durability, InspectStreams, Reply, Request, StreamDetail, StreamDetails, StreamSelector,
+    ConsumerName, ConsumerOperation, Durability, InspectStreams, Reply, Request, StreamDetail,
+    StreamDetails, StreamSelector,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::{LISTED_MAX, is_set, timestamp};
 use crate::http::api::extract::PlainQuery;
+use crate::http::api::routes::consumers;
 use crate::http::api::{ApiContext, ApiResult, HttpError};
 use crate::registry::protocols;
 
@@ -21,6 +25,12 @@ const DEFAULT_ACCOUNT: &str = "$G";
 pub(super) struct JszQuery {
     accounts: String,
     streams: String,
+    consumers: String,
+    /// Adds the configurations of the streams and consumers.
+    config: String,
+    /// Adds the Raft groups, of which a single server has none.
+    #[serde(rename = "raft")]
+    _raft: String,
 }
 
 /// The bytes in memory and on disk.
@@ -58,7 +68,11 @@ struct Account {
 struct Stream {
     name: String,
     created: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<Value>,
     state: StreamState,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumer_detail: Vec<Value>,
 }
 
 #[derive(Debug, Serialize)]
@@ -94,7 +108,51 @@ impl Stream {
             consumer_count: contents.consumers,
         };
         let name = protocols::monitored_stream_name(details);
-        Self { name, created: timestamp(details.created_ms), state }
+        let created = timestamp(details.created_ms);
+        Self { name, created, config: None, state, consumer_detail: Vec::new() }
+    }
+
+    /// Adds the configurations and the consumers that the query asks for. `room` is the number of
+    /// bytes that the response can still take.
+    async fn with_details(
+        mut self,
+        cx: &ApiContext,
+        (query, details): (&JszQuery, &StreamDetails),
+        room: &mut usize,
+    ) -> ApiResult<Self> {
+        let mut take = |value: Value| {
+            // A parsed value takes several times the memory of its text.
+            *room = room.checked_sub(4 * value.to_string().len()).ok_or_else(|| {
+                HttpError::invalid("the consumers and configurations do not fit in one response")
+                    .hint("GET /api/v1/consumers lists all consumers")
+            })?;
+            ApiResult::Ok(value)
+        };
+        if is_set(&query.config) {
+            self.config = Some(take(protocols::monitoring::stream_config(details))?);
+        }
+        let stream = details.declaration.name.clone();
+        let of = ConsumerName { stream, partition: details.partition, ..ConsumerName::default() };
+        let mut has_more = is_set(&query.consumers) && details.contents.consumers > 0;
+        while has_more {
+            let skip = self.consumer_detail.len();
+            let list = ConsumerOperation::List { skip, limit: 256, exact: true };
+            let page = match consumers::operate(cx, of.clone(), list).await {
+                // The stream was deleted meanwhile.
+                Err(error) if error.is(Code::NotFound) => break,
+                other => other?,
+            };
+            has_more = !page.consumers.is_empty() && skip + page.consumers.len() < page.total;
+            for status in &page.consumers {
+                let now_ms = read_clocks().unix_ms;
+                let mut info = protocols::monitoring::consumer_info(details, status, now_ms);
+                if let Some(fields) = info.as_object_mut().filter(|_| self.config.is_none()) {
+                    fields.remove("config");
+                }
+                self.consumer_detail.push(take(info)?);
+            }
+        }
+        Ok(self)
     }
 }
 
@@ -105,7 +163,8 @@ pub(super) async fn show(
     let server_id = cx.require_describe("metrics")?.cluster_id.clone();
     let permit = cx.page_permit().await;
     let mut jsz = Jsz { server_id, now: timestamp(read_clocks().unix_ms), ..Jsz::default() };
-    let (with_streams, mut stream_detail) = (is_set(&query.streams), Vec::new());
+    let with_streams = is_set(&query.streams) || is_set(&query.consumers);
+    let (mut stream_detail, mut room) = (Vec::new(), permit.max_bytes());
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip: jsz.streams, limit: 1024 };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
@@ -118,7 +177,10 @@ pub(super) async fn show(
         }
         for details in &page.partitions {
             jsz.add(details);
-            stream_detail.extend(with_streams.then(|| Stream::new(details)));
+            if with_streams {
+                let stream = Stream::new(details).with_details(&cx, (&query, details), &mut room);
+                stream_detail.push(stream.await?);
+            }
         }
         if jsz.streams >= page.total || page.partitions.is_empty() {
             break;
