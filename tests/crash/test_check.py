@@ -132,6 +132,24 @@ def of_partitions(*events):
     return [producer(), session({"k": "least"}), *sends, *deliveries, *events, DRAINED, *ends]
 
 
+def of_consumer(*events):
+    """Returns the history of a shared consumer that has delivered k/0, which was acknowledged."""
+    receiver = {"e": "receiver", "r": "s", "kind": "consumer", "takes": {"k": "least"}}
+    return [producer(), receiver, *sent(0, log=None), delivered("k/0"), *events, DRAINED]
+
+
+def key_write(ident, expected, outcome):
+    """Returns a conditional write. Its outcome is the new revision, "conflict" or "unknown"."""
+    replies = {"conflict": [{"e": "key_conflict", "id": ident}], "unknown": []}
+    reply = replies.get(outcome, [{"e": "key_written", "id": ident, "revision": outcome}])
+    return [{"e": "key_write", "id": ident, "key": "lock", "expected": expected}, *reply]
+
+
+def key_value(ident, revision):
+    read = {"e": "key_read", "c": "c", "key": "lock"}
+    return [read, read | {"e": "key_value", "id": ident, "revision": revision}]
+
+
 # Each case is (rule, name, faulty history, correct history, part of the expected message).
 CASES = [
     (
@@ -476,6 +494,48 @@ CASES = [
         [*commit(9), *commit(5), *position(5), DRAINED],
         "is 9 after 5 was acknowledged",
     ),
+    (
+        6,
+        "a confirmed acknowledgement that a crash undoes",
+        of_consumer({"e": "confirmed", "r": "s", "id": "k/0"}, CRASH, delivered("k/0", redelivered=True)),
+        of_consumer(CRASH, delivered("k/0")),
+        "after a confirmed acknowledgement",
+    ),
+    (
+        6,
+        "a redelivery that a consumer does not count",
+        of_consumer(delivered("k/0")),
+        of_consumer(delivered("k/0", redelivered=True)),
+        "again as a first delivery",
+    ),
+    (
+        8,
+        "two writes that replace the same revision",
+        [key_write("a", 0, 1), key_write("b", 0, 2), DRAINED],
+        [key_write("a", 0, 1), key_write("b", 0, "conflict"), DRAINED],
+        "b expected the revision 0 but replaced 1",
+    ),
+    (
+        8,
+        "an acknowledged write of a key that a crash undoes",
+        [key_write("a", 0, 1), CRASH, key_value(None, 0), DRAINED],
+        [key_write("a", 0, "unknown"), CRASH, key_value(None, 0), DRAINED],
+        "has the revision 0 after it had 1",
+    ),
+    (
+        8,
+        "a conflict without another write",
+        [key_write("a", 0, "conflict"), DRAINED],
+        [key_write("a", 0, "conflict"), key_write("b", 0, "unknown"), key_value("b", 1), DRAINED],
+        "never changed",
+    ),
+    (
+        5,
+        "a rejected write that a key holds",
+        [key_write("a", 0, "conflict"), key_value("a", 1), DRAINED],
+        [key_write("a", 0, "unknown"), key_value("a", 1), DRAINED],
+        "a was rejected but has the revision 1",
+    ),
 ]
 
 
@@ -491,7 +551,7 @@ def test_checker_reports_fault_and_accepts_correct_history(case):
 
 def test_every_rule_has_at_least_two_cases():
     rules = [case[0] for case in CASES]
-    assert all(rules.count(rule) >= 2 for rule in range(8)), rules
+    assert all(rules.count(rule) >= 2 for rule in range(9)), rules
 
 
 def test_redeliveries_after_processed_acknowledgements_are_counted():

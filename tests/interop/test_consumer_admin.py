@@ -19,7 +19,7 @@ def test_consumer_is_shown_paused_resumed_and_deleted(robustmq, token, tmp_path)
     wire.request(f"{token}.a", b"5")
 
     # The metric is read first, because a description makes the broker count the backlog.
-    labels = f'tenant="",stream="{token}",partition="0",consumer="c"'
+    labels = f'stream="{token}",partition="0",consumer="c"'
     metrics = robustmq.http("/metrics")[1]
     assert f'robust_shared_consumer_records{{{labels},state="pending"}} 4' in metrics
     assert f'robust_shared_consumer_records{{{labels},state="unacked"}} 1' in metrics

@@ -102,7 +102,9 @@ def test_connz_lists_each_subscription_once(start):
     server = start()
     subjects = ["a.b", "a.*.c", "a.>", ">", "$KV.b.>"]
     with RawClient(server.address("nats")) as client:
-        client.send("".join(f"SUB {subject} {sid}\r\n" for sid, subject in enumerate(subjects)) + "SUB q g 9\r\n").ping()
+        client.send(
+            "".join(f"SUB {subject} {sid}\r\n" for sid, subject in enumerate(subjects)) + "SUB q g 9\r\n"
+        ).ping()
         assert get(server, "/connz?subs=1")["connections"][0]["subscriptions_list"] == [*subjects, "q"]
         assert "subscriptions_list" not in get(server, "/connz")["connections"][0]
 

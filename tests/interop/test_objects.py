@@ -115,7 +115,7 @@ def test_object_is_shared_with_the_command_line_tools(robustmq, token, tmp_path)
     assert ctl.run("object", "list", token, "-o", "name").split() == ["in", "text"]
     assert "not found" in ctl.run("object", "put", "missing", "x", tmp_path / "in", code=5)
     assert ctl.json("bucket", "list", "--match", token)[0]["max_bytes"] == 10 * MIB
-    assert f'robust_bucket_bytes{{tenant="",bucket="{token}"}}' in robustmq.http("/metrics")[1]
+    assert f'robust_bucket_bytes{{bucket="{token}"}}' in robustmq.http("/metrics")[1]
     ctl.run("bucket", "delete", token, "--yes")
     ctl.run("bucket", "show", token, code=5)
 

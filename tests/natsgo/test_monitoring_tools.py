@@ -40,7 +40,7 @@ def test_prometheus_exporter_exports_metrics(server):
             return page.read().decode()
 
     command = [cache() / "bin/prometheus-nats-exporter", "-addr", "127.0.0.1", "-port", str(port)]
-    command += ["-varz", "-connz_detailed", "-healthz", "-jsz", "streams", f"http://127.0.0.1:{server.ports['http']}"]
+    command += ["-varz", "-connz_detailed", "-healthz", "-jsz", "all", f"http://127.0.0.1:{server.ports['http']}"]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL) as exporter:
         try:
             wait_until(scrape, "the exporter listens")

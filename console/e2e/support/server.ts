@@ -1,6 +1,7 @@
 import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
@@ -89,6 +90,15 @@ export class Server {
       topic,
     ]);
     return output.split("\n").filter(Boolean);
+  }
+
+  /** Creates a durable JetStream consumer. */
+  async createConsumer(stream: string, name: string) {
+    const body = JSON.stringify({ stream_name: stream, config: { durable_name: name, ack_policy: "explicit" } });
+    const socket = connect(Number(this.ports.nats), "127.0.0.1");
+    socket.write(`CONNECT {"verbose":false}\r\nSUB _INBOX.test 1\r\n`);
+    socket.write(`PUB $JS.API.CONSUMER.CREATE.${stream}.${name} _INBOX.test ${body.length}\r\n${body}\r\n`);
+    for await (const chunk of socket) if (String(chunk).includes("MSG _INBOX.test")) break;
   }
 
   private mqttOptions() {

@@ -48,6 +48,8 @@ export const VIEWS: Record<string, View> = {
       await page.getByRole("dialog").getByRole("table").waitFor();
     },
   },
+  consumers: { url: "/consumers" },
+  buckets: { url: "/buckets" },
   retained: { url: "/retained" },
   connections: { url: "/connections" },
   sessions: { url: "/sessions" },

@@ -49,9 +49,14 @@ export type ListQuery<P extends Path<"get">> =
   Input<"get", P> extends { query?: infer Query } ? NonNullable<Query> : never;
 export type ListItem<P extends ListPath> = Output<"get", P> extends { items: (infer Item)[] } ? Item : never;
 
-async function fetchPage<P extends ListPath>(path: P, query: ListQuery<P>): Promise<Page<ListItem<P>>> {
-  const read = async (more: object) =>
-    (await api.get(path, { query: { ...query, ...more } } as unknown as Input<"get", P>)) as Page<ListItem<P>>;
+/** The values of the placeholders in the path of a list. */
+export type PathParams = Record<string, string>;
+
+async function fetchPage<P extends ListPath>(path: P, query: ListQuery<P>, pathParams: PathParams) {
+  const read = async (more: object) => {
+    const input = { path: pathParams, query: { ...query, ...more } };
+    return (await api.get(path, input as unknown as Input<"get", P>)) as Page<ListItem<P>>;
+  };
   let page = await read({});
   for (let empty = 0; page.items.length === 0 && page.next && empty < MAX_EMPTY_PAGES; empty++) {
     page = await read({ after: page.next });
@@ -60,10 +65,14 @@ async function fetchPage<P extends ListPath>(path: P, query: ListQuery<P>): Prom
 }
 
 /** Reads one page of a list. The previous page stays visible until the next one arrives. */
-export function usePage<P extends ListPath>(path: P, query: ListQuery<P>, { enabled = true } = {}) {
+export function usePage<P extends ListPath>(
+  path: P,
+  query: ListQuery<P>,
+  { enabled = true, pathParams = {} }: { enabled?: boolean; pathParams?: PathParams } = {},
+) {
   return useQuery({
-    queryKey: [selectedTenant(), path, "page", query],
-    queryFn: () => fetchPage(path, query),
+    queryKey: [selectedTenant(), path, "page", query, pathParams],
+    queryFn: () => fetchPage(path, query, pathParams),
     placeholderData: (previous) => previous,
     enabled,
   });

@@ -1,6 +1,7 @@
 // The pages of the console. The sidebar, the tabs, the page headers and the command palette derive from this table.
 
 import {
+  Archive,
   BellRing,
   Building2,
   Cable,
@@ -27,6 +28,7 @@ import { Connections } from "@/pages/clients/Connections";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
+import { Consumers } from "@/pages/groups/Consumers";
 import { GroupDetail } from "@/pages/groups/GroupDetail";
 import { Groups } from "@/pages/groups/Groups";
 import { Bans } from "@/pages/limits/Bans";
@@ -34,6 +36,8 @@ import { Quotas } from "@/pages/limits/Quotas";
 import { Tenants } from "@/pages/limits/Tenants";
 import { Explorer } from "@/pages/messages/Explorer";
 import { Retained } from "@/pages/messages/Retained";
+import { BucketDetail } from "@/pages/objects/BucketDetail";
+import { Buckets } from "@/pages/objects/Buckets";
 import { Overview } from "@/pages/overview/Overview";
 import { Bindings } from "@/pages/queues/Bindings";
 import { Exchanges } from "@/pages/queues/Exchanges";
@@ -95,7 +99,15 @@ export const SECTIONS: Section[] = [
   {
     group: "resources",
     icon: UsersRound,
-    routes: [{ path: "/groups", text: t.groups, page: Groups, detail: GroupDetail }],
+    routes: [
+      { path: "/groups", text: t.groups, page: Groups, detail: GroupDetail },
+      { path: "/consumers", text: t.consumers, page: Consumers },
+    ],
+  },
+  {
+    group: "resources",
+    icon: Archive,
+    routes: [{ path: "/buckets", text: t.buckets, page: Buckets, detail: BucketDetail }],
   },
   { group: "resources", icon: Pin, routes: [{ path: "/retained", text: t.retained, page: Retained }] },
   {

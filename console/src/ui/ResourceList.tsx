@@ -1,6 +1,6 @@
 import { ChevronLeft, ChevronRight, Plus, SearchX } from "lucide-react";
 import { type ReactNode, useState } from "react";
-import { type ListItem, type ListPath, type ListQuery, toGlob, usePage } from "@/api/queries";
+import { type ListItem, type ListPath, type ListQuery, type PathParams, toGlob, usePage } from "@/api/queries";
 import { type Area, usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { setParams, useParam } from "@/lib/url";
@@ -17,6 +17,7 @@ const REVERSED_PAGE_SIZE = 1000;
 
 interface ResourceListProps<P extends ListPath> extends Omit<TableProps<ListItem<P>>, "rows"> {
   path: P;
+  pathParams?: PathParams;
   query?: ListQuery<P>;
   text: { search: string; empty: StateText };
   /** Controls that change `query`. */
@@ -33,13 +34,13 @@ interface ResourceListProps<P extends ListPath> extends Omit<TableProps<ListItem
 
 /** A table that the server filters and pages. The search text and the page are in the URL. */
 export function ResourceList<P extends ListPath>(props: ResourceListProps<P>) {
-  const { path, query, text, filters, filtered, reversed, create, tools, area, actions, ...table } = props;
+  const { path, pathParams, query, text, filters, filtered, reversed, create, tools, area, actions, ...table } = props;
   const editable = usePermissions().canAlter(area);
   const search = useParam("search");
   const after = useParam("after");
   const match = toGlob(useDebounced(search));
   const limit = reversed ? REVERSED_PAGE_SIZE : PAGE_SIZE;
-  const page = usePage(path, { ...(query as ListQuery<P>), match, after, limit });
+  const page = usePage(path, { ...(query as ListQuery<P>), match, after, limit }, { pathParams });
 
   const createButton = create && (
     <Button variant="primary" icon={Plus} onClick={() => openDialog(create.dialog)}>
