@@ -198,7 +198,8 @@ pub struct AccessCheck {
     pub client: String,
     /// The action: `publish`, `consume`, `create`, `delete`, `alter`, `describe` or `purge`.
     pub action: String,
-    /// The resource kind: `subject`, `stream`, `queue`, `exchange`, `group`, `session` or `admin`.
+    /// The resource kind: `subject`, `stream`, `queue`, `exchange`, `group`, `session`, `mailbox`,
+    /// `agent` or `admin`.
     pub kind: String,
     /// The resource name.
     pub name: String,

@@ -23,6 +23,7 @@
 //! subject     the subject tree, and the names and records of one subject
 //! queue       queues, exchanges and bindings
 //! group       consumer groups
+//! mailbox     the mailboxes of agents
 //! consumer    shared consumers
 //! object      buckets and objects
 //! storage     storage engine statistics
@@ -38,6 +39,7 @@ mod error;
 mod event;
 mod group;
 mod login;
+mod mailbox;
 mod message;
 mod node;
 mod object;
@@ -66,6 +68,7 @@ pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 pub use login::{Login, LoginSession, LoginStatus};
+pub use mailbox::{Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority, MailboxSpec, NewMailboxMessage, SentMailboxMessage};
 pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
 pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};

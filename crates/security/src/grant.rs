@@ -126,11 +126,15 @@ pub enum ResourceKind {
     Session,
     /// An area of the admin API.
     Admin,
+    /// A mailbox of an agent.
+    Mailbox,
+    /// A registered agent, tool or agent pipeline.
+    Agent,
 }
 
 impl ResourceKind {
     /// All kinds.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Subject,
         Self::Stream,
         Self::Queue,
@@ -138,6 +142,8 @@ impl ResourceKind {
         Self::Group,
         Self::Session,
         Self::Admin,
+        Self::Mailbox,
+        Self::Agent,
     ];
 
     /// Returns the name used in grants.
@@ -150,6 +156,8 @@ impl ResourceKind {
             Self::Group => "group",
             Self::Session => "session",
             Self::Admin => "admin",
+            Self::Mailbox => "mailbox",
+            Self::Agent => "agent",
         }
     }
 
@@ -157,17 +165,18 @@ impl ResourceKind {
     pub const fn separator(self) -> u8 {
         match self {
             Self::Subject | Self::Session => b'/',
-            Self::Stream | Self::Queue | Self::Exchange | Self::Group | Self::Admin => b'.',
+            Self::Stream | Self::Queue | Self::Exchange | Self::Group | Self::Admin | Self::Mailbox | Self::Agent => b'.',
         }
     }
 
     /// Returns the actions that apply to this kind.
     pub fn actions(self) -> Actions {
-        use Action::{Alter, Consume, Create, Delete, Describe, Publish};
+        use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
         match self {
             Self::Subject => Actions::of([Publish, Consume]),
             Self::Stream | Self::Queue => Actions::of(Action::ALL),
-            Self::Exchange => Actions::of([Publish, Consume, Create, Delete, Alter, Describe]),
+            Self::Mailbox => Actions::of([Publish, Consume, Create, Delete, Describe, Purge]),
+            Self::Exchange | Self::Agent => Actions::of([Publish, Consume, Create, Delete, Alter, Describe]),
             Self::Group => Actions::of([Consume, Delete, Describe]),
             Self::Session => Actions::of([Consume]),
             Self::Admin => Actions::of([Describe, Alter]),
@@ -220,7 +229,7 @@ pub enum GrantError {
     /// The resource kind is unknown.
     #[error(
         "unknown resource kind {0:?}; expected subject, stream, queue, exchange, group, \
-         session or admin"
+         session, mailbox, agent or admin"
     )]
     Kind(String),
     /// The action does not apply to the resource kind.

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use crate::pattern::Glob;
-use crate::{Action, Actions, Effect, Grant, ResourceKind, Symbol};
+use crate::{Action, Actions, Effect, Grant, Pattern, ResourceKind, Symbol};
+
+/// The streams that store the messages and the definitions of all mailboxes.
+const MAILBOX_STREAMS: [&str; 2] = ["mq9.mail", "mq9.state"];
 
 /// The result of checking a name against the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +133,28 @@ impl<'a> PermissionsBuilder<'a> {
             };
             let actions = actions_of(grant);
             rules.push(Rule { grant: grant.clone(), actions, glob, source: source.clone() });
+            if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Mailbox) {
+                self.deny_mailbox_streams(grant, &source);
+            }
         }
+    }
+
+    /// Extends a deny for mailboxes to the streams that store all mailboxes (ADR 38).
+    fn deny_mailbox_streams(&mut self, grant: &Grant, source: &Arc<str>) {
+        let mut actions = Actions::default();
+        if grant.actions.has(Action::Consume) {
+            actions = actions.with([Action::Consume]);
+        }
+        if grant.actions.has(Action::Delete) || grant.actions.has(Action::Purge) {
+            actions = actions.with([Action::Delete, Action::Purge, Action::Alter]);
+        }
+        let kind = ResourceKind::Stream;
+        let globs = MAILBOX_STREAMS
+            .iter()
+            .filter(|_| actions != Actions::default())
+            .filter_map(|name| name.parse::<Pattern>().ok()?.bind(b"", b"", kind.separator()));
+        let rule = |glob| Rule { grant: grant.clone(), actions, glob, source: source.clone() };
+        self.permissions.kinds[kind as usize].deny.extend(globs.map(rule));
     }
 
     pub(crate) fn finish(mut self) -> Permissions {

@@ -157,7 +157,7 @@ pub(crate) struct CanIArgs {
     user: String,
     /// The action: publish, consume, create, delete, alter, describe or purge.
     action: String,
-    /// The resource kind: subject, stream, queue, exchange, group, session or admin.
+    /// The resource kind: subject, stream, queue, exchange, group, session, mailbox, agent or admin.
     kind: String,
     /// The resource name.
     name: String,

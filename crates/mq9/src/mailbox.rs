@@ -1,0 +1,36 @@
+//! Mailboxes: small durable channels with an owner, priorities and groups of readers (ADR 58).
+//!
+//! All messages are records of the stream `mq9.mail`. Definitions, group cursors and delayed
+//! messages are records of `mq9.state`. An index in memory, which is rebuilt from both streams, has
+//! the offset of each message. An idle mailbox is only an entry in that index.
+//!
+//! ```text
+//! api          the operations and their permissions
+//! maintenance  expiry, delayed messages and the deletion of obsolete records
+//! lease        leased fetches, on the broker's shared consumers
+//! store        writes and reads that keep the index and the streams in step
+//! load         rebuilds the index
+//! index        all mailboxes of a tenant, with their deadlines and their owners' usage
+//! contents     one mailbox
+//! records      the stored formats
+//! types        arguments, results, limits and metrics
+//! ```
+
+mod api;
+mod contents;
+mod index;
+mod lease;
+mod load;
+mod maintenance;
+mod records;
+mod store;
+mod types;
+
+pub use admin_api::MailboxPriority as Priority;
+pub use api::Mailboxes;
+pub(crate) use api::{MessageSummary, Poll};
+pub(crate) use types::Cursors;
+pub use types::{
+    Created, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox, NewMessage,
+    Outcome, Query, Start,
+};

@@ -1,0 +1,620 @@
+//! The operations on mailboxes, and their permissions.
+//!
+//! A deny grant always rejects an operation. Otherwise it needs an allow grant, unless the caller
+//! owns the mailbox or sends to a public or generated address.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::MailboxPriority as Priority;
+use security::{Action, Decision, ResourceKind};
+use service::{Caller, ServiceContext, now_ms};
+use tokio::sync::futures::OwnedNotified;
+use tokio::time::Instant;
+
+use super::contents::{Mailbox, PENDING};
+use super::index::{Index, MailboxRef, not_found};
+use super::lease::{LeaseGroup, Leases};
+use super::maintenance;
+use super::records::{self, Definition, GroupState, OBJECT, Options, StateRecord};
+use super::store::{Store, no_group, random};
+use super::types::{
+    Created, Cursors, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox,
+    NewMessage, Outcome, Query, Start, after, count,
+};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The beginning of every generated address. No client can choose such an address.
+const GENERATED_PREFIX: &str = "m-";
+const ADDRESS_BYTES_MAX: usize = 128;
+const DESCRIPTION_BYTES_MAX: usize = 1024;
+const LIMIT_DEFAULT: u32 = 100;
+const LIMIT_MAX: u32 = 1_000;
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const LEASE_MIN: Duration = Duration::from_millis(100);
+const LEASE_MAX: Duration = Duration::from_secs(12 * 3600);
+/// The number of mailboxes that a listing visits before it lets other tasks run.
+const SCAN_STEP: usize = 1_000;
+/// Maximum number of messages in a summary.
+const SUMMARY_MAX: usize = 10_000;
+
+fn check_address(address: &str) -> Result<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_token = |token: &str| !token.is_empty() && token.bytes().all(is_allowed);
+    if address.len() <= ADDRESS_BYTES_MAX && address.split('.').all(is_token) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "invalid mailbox address: use at most {ADDRESS_BYTES_MAX} letters, digits, '-' and '_', \
+         with single dots between them"
+    )))
+}
+
+fn limit_of(limit: Option<u32>) -> usize {
+    limit.filter(|limit| *limit > 0).unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX) as usize
+}
+
+fn is_permitted(caller: &Caller, action: Action, address: &str, mailbox: Option<&Mailbox>) -> bool {
+    let is_implied = |mailbox: &Mailbox| {
+        let is_open = mailbox.definition.public || address.starts_with(GENERATED_PREFIX);
+        // Anonymous clients are not one user, and a token with a scope has only its roles' grants.
+        let is_owner = !caller.user().is_empty() && **caller.user() == *mailbox.definition.owner;
+        (is_owner || (is_open && action == Action::Publish)) && caller.identity.scope.is_none()
+    };
+    match caller.permissions.decide(action, ResourceKind::Mailbox, address.as_bytes()) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => mailbox.is_some_and(is_implied),
+    }
+}
+
+fn message_not_found() -> Error {
+    Error::new(ErrorKind::NotFound, "message not found")
+}
+
+/// A message without its content.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MessageSummary {
+    pub(crate) id: u64,
+    pub(crate) priority: Priority,
+    pub(crate) created_ms: i64,
+}
+
+/// One step of a subscription, which needs no acknowledgements.
+#[derive(Debug)]
+pub(crate) struct Poll<'a> {
+    /// The id of the mailbox, after the first step.
+    pub(crate) mailbox: Option<u64>,
+    /// The position of the subscription. `u64::MAX` excludes a priority.
+    pub(crate) cursors: Cursors,
+    /// The group whose members take turns. Its position is used instead of the subscription's.
+    pub(crate) group: Option<&'a str>,
+    pub(crate) wait: Duration,
+}
+
+/// The mailboxes of one tenant. It is cheap to clone, and all its methods are cancel safe.
+#[derive(Clone, Debug)]
+pub struct Mailboxes {
+    store: Arc<Store>,
+    leases: Arc<Leases>,
+}
+
+impl Mailboxes {
+    /// Loads the mailboxes of a tenant and starts their maintenance.
+    pub(crate) async fn open(
+        context: &ServiceContext,
+        tenant: &str,
+        limits: Limits,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self> {
+        let store = Arc::new(Store::open(context, tenant, limits, metrics).await?);
+        context.spawn(maintenance::run(store.clone()));
+        Ok(Self { leases: Arc::new(Leases::new(store.clone())), store })
+    }
+
+    /// Returns the caller that can do everything with every mailbox.
+    pub fn system(&self) -> &Caller {
+        &self.store.system
+    }
+
+    /// Returns `true` if the tenant or one of the streams was deleted. The tenant must then be opened
+    /// again.
+    pub fn is_closed(&self) -> bool {
+        self.store.is_closed()
+    }
+
+    /// Completes when [`Self::is_closed`] becomes `true`.
+    pub async fn closed(&self) {
+        self.store.closed().await;
+    }
+
+    fn deny(&self, caller: &Caller, action: Action, address: &str) -> Error {
+        let required = format!("{} mailbox {address}", action.as_str());
+        let message = format!("permission denied: this requires the grant `allow {required}`");
+        self.store.context.audit_denial(caller, required);
+        Error::new(ErrorKind::Denied, message)
+    }
+
+    fn authorize(&self, caller: &Caller, action: Action, address: &str) -> Result<MailboxRef> {
+        check_address(address)?;
+        let (found, is_permitted) = self.store.with_index(|index| {
+            let mailbox = index.live(address, now_ms());
+            (mailbox.map(MailboxRef::of), is_permitted(caller, action, address, mailbox))
+        });
+        // An owner or a sender needs no grant, and must still learn that a mailbox has expired.
+        let target = found.ok_or_else(|| not_found(address))?;
+        if is_permitted { Ok(target) } else { Err(self.deny(caller, action, address)) }
+    }
+
+    /// Like [`Self::authorize`], and waits for the earlier writes to the mailbox.
+    async fn access(&self, caller: &Caller, action: Action, address: &str) -> Result<MailboxRef> {
+        let target = self.authorize(caller, action, address)?;
+        self.store.settle(&target).await?;
+        Ok(target)
+    }
+
+    /// Checks that a mailbox exists and that the caller can perform an action on it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is invalid, the mailbox does not exist, or the permission is missing.
+    pub fn check(&self, caller: &Caller, action: Action, address: &str) -> Result<()> {
+        self.authorize(caller, action, address).map(drop)
+    }
+
+    /// Creates a mailbox that belongs to the caller, and returns when it is durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a setting is invalid, the permission is missing, the address is in use, or a limit is
+    /// reached.
+    pub async fn create(&self, caller: &Caller, new: NewMailbox) -> Result<Created> {
+        let address = self.check_new(caller, &new)?;
+        self.store.create_streams().await?;
+        let target = MailboxRef { address: address.as_str().into(), id: u64::from_le_bytes(random()?) };
+        let write = self.store.with_index(|index| {
+            if let Some(existing) = index.live(&address, now_ms()) {
+                let Definition { owner, public, .. } = &existing.definition;
+                if new.idempotent && (*public || **owner == **caller.user()) {
+                    return Ok(Err(MailboxRef::of(existing)));
+                }
+                let message = format!("mailbox {address} already exists");
+                return Err(Error::new(ErrorKind::Conflict, message));
+            }
+            let definition = self.define(index, caller, &target, new)?;
+            let record = StateRecord::Mailbox(definition.clone()).encode(&address);
+            index.insert(Mailbox::new(target.address.clone(), definition, PENDING));
+            Ok(Ok(self.store.state.append(&self.store.client, &[OBJECT], record)))
+        })?;
+        let write = match write {
+            Ok(write) => write,
+            Err(existing) => {
+                self.store.settle(&existing).await?;
+                return Ok(Created { address, is_new: false });
+            }
+        };
+        let apply = move |index: &mut Index, written: Result<u64>| {
+            let applied = index.update(&target, |mailbox, _| {
+                mailbox.offset = *written.as_ref().unwrap_or(&PENDING);
+                mailbox.notify();
+            });
+            match (&written, applied) {
+                (Ok(offset), Err(_)) => index.garbage.state.push(*offset),
+                (Err(_), Ok(())) => drop(index.remove(&target.address)),
+                (Ok(_), Ok(())) | (Err(_), Err(_)) => {}
+            }
+            written.map(|_| Created { address, is_new: true })
+        };
+        self.store.complete(write, apply).await
+    }
+
+    /// Checks the settings and the permissions for a new mailbox, and returns its address.
+    fn check_new(&self, caller: &Caller, new: &NewMailbox) -> Result<String> {
+        let address = match &new.name {
+            Some(name) if name.starts_with(GENERATED_PREFIX) => {
+                let message = format!("addresses that start with {GENERATED_PREFIX} are reserved for generated ones");
+                return Err(Error::invalid(message));
+            }
+            Some(name) => name.clone(),
+            None => format!("{GENERATED_PREFIX}{:032x}", u128::from_le_bytes(random()?)),
+        };
+        check_address(&address)?;
+        if !is_permitted(caller, Action::Create, &address, None) {
+            let shown = new.name.clone().unwrap_or_else(|| format!("{GENERATED_PREFIX}*"));
+            return Err(self.deny(caller, Action::Create, &shown));
+        }
+        if new.description.len() > DESCRIPTION_BYTES_MAX {
+            let message = format!("a description can have at most {DESCRIPTION_BYTES_MAX} bytes");
+            return Err(Error::invalid(message));
+        }
+        if new.max_deliveries == Some(0) {
+            return Err(Error::invalid("max_deliveries must be at least 1"));
+        }
+        if let Some(dead_letter) = &new.dead_letter {
+            let target = self.authorize(caller, Action::Publish, dead_letter)?;
+            if !self.store.update(&target, |of, _| *of.definition.owner == **caller.user())? {
+                let message = format!("the dead-letter mailbox {dead_letter} has another owner");
+                return Err(Error::invalid(message));
+            }
+        }
+        Ok(address)
+    }
+
+    /// Checks the limits for a new mailbox, and returns its definition.
+    fn define(&self, index: &mut Index, caller: &Caller, target: &MailboxRef, new: NewMailbox) -> Result<Definition> {
+        // An expired mailbox can still have the address.
+        let expired = index.remove(&target.address);
+        count(&self.store.metrics.expired, usize::try_from(expired).unwrap_or(usize::MAX));
+        let (owner, limits) = (caller.user().as_ref().to_owned(), &self.store.limits);
+        if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
+            let message = "the user has too many mailboxes; delete some, or raise mq9.max_mailboxes_per_user";
+            return Err(Error::new(ErrorKind::Limit, message));
+        }
+        index.admit_memory(&owner, self.store.owner_memory_max())?;
+        let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;
+        let options = Options { description, max_deliveries, dead_letter };
+        let (ttl, created_ms) = (ttl.unwrap_or(limits.default_ttl), now_ms());
+        Ok(Definition {
+            id: target.id,
+            slot: index.allocate_slot(),
+            owner,
+            public,
+            created_ms,
+            expires_ms: (!ttl.is_zero()).then(|| after(created_ms, ttl)),
+            options: (options != Options::default()).then(|| Box::new(options)),
+        })
+    }
+
+    /// Describes a mailbox.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::check`].
+    pub fn describe(&self, caller: &Caller, address: &str) -> Result<admin_api::Mailbox> {
+        let target = self.authorize(caller, Action::Describe, address)?;
+        self.store.update(&target, |mailbox, _| mailbox.describe())
+    }
+
+    /// Lists the mailboxes that the caller can describe, or the public ones.
+    pub async fn list(&self, caller: &Caller, query: MailboxQuery) -> MailboxPage {
+        self.list_matching(caller, query, |_| true).await
+    }
+
+    /// Like [`Self::list`], for the addresses that meet a condition.
+    pub async fn list_matching(
+        &self,
+        caller: &Caller,
+        query: MailboxQuery,
+        matches: impl Fn(&str) -> bool + Send + Sync,
+    ) -> MailboxPage {
+        let (limit, mut mailboxes) = (limit_of(query.limit), Vec::new());
+        let mut from = match query.after.clone().filter(|after| *after >= query.prefix) {
+            Some(after) => Bound::Excluded(after),
+            None => Bound::Included(query.prefix.clone()),
+        };
+        let view = |mailbox: &Mailbox| {
+            let (action, address) = (Action::Describe, &*mailbox.address);
+            if mailbox.is_expired(now_ms()) || !matches(address) {
+                return None;
+            }
+            if query.public_only {
+                let is_denied = caller.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes());
+                return (!is_denied).then(|| mailbox.describe_public());
+            }
+            is_permitted(caller, action, address, Some(mailbox)).then(|| mailbox.describe())
+        };
+        while mailboxes.len() <= limit {
+            let last = self.store.with_index(|index| {
+                let all = index.scan(from.as_ref().map(String::as_str), query.public_only);
+                let mut last = None;
+                for mailbox in all.take_while(|of| of.address.starts_with(&query.prefix)).take(SCAN_STEP) {
+                    mailboxes.extend(view(mailbox));
+                    last = Some(&mailbox.address);
+                    if mailboxes.len() > limit {
+                        break;
+                    }
+                }
+                last.map(|address| address.as_ref().to_owned())
+            });
+            let Some(last) = last else { return MailboxPage { mailboxes, next: None } };
+            from = Bound::Excluded(last);
+            tokio::task::yield_now().await;
+        }
+        mailboxes.truncate(limit);
+        MailboxPage { next: mailboxes.last().map(|last| last.address.clone()), mailboxes }
+    }
+
+    /// Durably deletes a mailbox with its messages and groups.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the storage fails. The deletion is then repeated later.
+    pub async fn delete(&self, caller: &Caller, address: &str) -> Result<()> {
+        let target = self.access(caller, Action::Delete, address).await?;
+        self.store.with_index(|index| index.update(&target, |_, _| ()).map(|()| index.remove(address)))?;
+        maintenance::collect(&self.store).await
+    }
+
+    /// Sends a message, and returns its id when it is durable. A delayed message has no id yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the message is invalid, a limit is reached or the storage
+    /// fails.
+    pub async fn send(&self, caller: &Caller, address: &str, message: NewMessage) -> Result<Option<u64>> {
+        let sent = self.try_send(caller, address, message).await;
+        sent.inspect_err(|error| {
+            count(&self.store.metrics.rejected, 1);
+            // A sender that has given no reply subject does not see the error.
+            if let Some(suppressed) = self.store.log.admit(now_ms()) {
+                tracing::info!(user = &**caller.user(), suppressed, %error, "rejected a message for a mailbox");
+            }
+        })
+    }
+
+    async fn try_send(&self, caller: &Caller, address: &str, message: NewMessage) -> Result<Option<u64>> {
+        let target = self.authorize(caller, Action::Publish, address)?;
+        let now_ms = now_ms();
+        let message = records::accept(message, caller.user(), now_ms)?;
+        if message.created_ms > now_ms {
+            return self.store.append_delayed(&target, message).await.map(|()| None);
+        }
+        self.store.append(&target, message, None).await.map(Some)
+    }
+
+    /// Returns the next messages, highest priority first. It waits until there is one.
+    ///
+    /// Without a lease, the same messages are returned until they are acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, also during the wait, or if the group is of the other kind.
+    pub async fn fetch(&self, caller: &Caller, address: &str, fetch: Fetch) -> Result<Vec<Message>> {
+        let deadline = Instant::now() + fetch.wait.min(WAIT_MAX);
+        let target = self.access(caller, Action::Consume, address).await?;
+        if fetch.lease.is_some_and(|time| !(LEASE_MIN..=LEASE_MAX).contains(&time)) {
+            return Err(Error::invalid("a lease must last between 100 milliseconds and 12 hours"));
+        }
+        if fetch.lease.is_some() && (fetch.group.is_none() || fetch.reset) {
+            return Err(Error::invalid("a lease needs a group, and cannot be combined with a reset"));
+        }
+        let start = self.store.update(&target, |mailbox, _| mailbox.cursors_at(fetch.start))?;
+        let lease_id = match &fetch.group {
+            Some(name) => self.join(&target, name, start, (fetch.lease.is_some(), fetch.reset)).await?,
+            None => None,
+        };
+        let limit = limit_of(fetch.limit);
+        loop {
+            let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
+            let (found, wakeup_ms) = match (fetch.group.as_deref(), lease_id.zip(fetch.lease)) {
+                (Some(name), Some((id, time))) => {
+                    let found = self.leases.lease(LeaseGroup { target: &target, name, id }, time, limit).await?;
+                    (found, self.store.update_group(&target, name, |of| of.wakeups.first().copied())?)
+                }
+                (Some(name), None) => {
+                    let cursors = self.store.update_group(&target, name, |of| of.state.cursors)?;
+                    (self.read_from(&target, &cursors, limit).await?, None)
+                }
+                (None, _) => (self.read_from(&target, &start, limit).await?, None),
+            };
+            let Some(messages) = found else { continue };
+            if !messages.is_empty() || !self.wait(caller, changed, deadline, wakeup_ms).await {
+                count(&self.store.metrics.fetched, messages.len());
+                return Ok(messages);
+            }
+            let current = self.store.context.refresh(caller);
+            let current = current.ok_or_else(|| Error::no_tenant(&caller.tenant))?;
+            self.authorize(&current, Action::Consume, address)?;
+        }
+    }
+
+    /// Creates a group at `start`, or moves it there, and returns its lease id.
+    async fn join(
+        &self,
+        target: &MailboxRef,
+        name: &str,
+        start: Cursors,
+        (leases, reset): (bool, bool),
+    ) -> Result<Option<u64>> {
+        let is_unsaved = self.store.open_group(target, name, |_| {
+            let lease_id = if leases { Some(u64::from_le_bytes(random()?)) } else { None };
+            Ok(GroupState { name: name.to_owned(), lease_id, cursors: start })
+        })?;
+        let lease_id = self.store.update_group(target, name, |group| group.state.lease_id)?;
+        if lease_id.is_some() != leases {
+            let kind = if leases { "without" } else { "with" };
+            let message = format!("group {name:?} fetches {kind} leases; use another group");
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+        if reset {
+            self.store.update_group(target, name, |group| group.state.cursors = start)?;
+        }
+        if is_unsaved || reset {
+            self.store.save_group(target, name).await?;
+        }
+        Ok(lease_id)
+    }
+
+    /// Reads the messages after a position. Returns `None` if all that it has selected were gone.
+    async fn read_from(&self, target: &MailboxRef, cursors: &Cursors, limit: usize) -> Result<Option<Vec<Message>>> {
+        let entries = self.store.update(target, |of, _| of.select(cursors, limit, now_ms()))?;
+        let messages = self.store.read(target, &entries).await?;
+        Ok((entries.is_empty() || !messages.is_empty()).then_some(messages))
+    }
+
+    /// Waits for a change of a mailbox or for a wakeup. Returns `false` if the wait is over.
+    async fn wait(&self, caller: &Caller, changed: OwnedNotified, deadline: Instant, wakeup_ms: Option<i64>) -> bool {
+        let now = Instant::now();
+        let until = |at_ms: i64| Duration::from_millis(at_ms.saturating_sub(now_ms()).max(0).unsigned_abs());
+        let end = wakeup_ms.map_or(deadline, |at_ms| deadline.min(now + until(at_ms).min(WAIT_MAX)));
+        now < deadline
+            && tokio::select! {
+                biased;
+                () = caller.disconnected() => false,
+                () = self.store.closed() => false,
+                () = changed => true,
+                () = tokio::time::sleep_until(end) => end < deadline,
+            }
+    }
+
+    /// Durably records the result of processing a message. A group that does not exist is created at
+    /// the oldest message. A message that was already removed needs no acknowledgement.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the message has never existed or the outcome needs a lease.
+    pub async fn ack(&self, caller: &Caller, address: &str, group: &str, id: u64, outcome: Outcome) -> Result<()> {
+        let target = self.access(caller, Action::Consume, address).await?;
+        let (entry, next_id, lease_id) = self.store.update(&target, |mailbox, _| {
+            let lease_id = mailbox.group_mut(group).and_then(|group| group.state.lease_id);
+            (mailbox.entry(id), mailbox.next_id, lease_id)
+        })?;
+        if lease_id.is_none() && outcome != Outcome::Processed {
+            return Err(Error::invalid(format!("group {group:?} has no leases, so it can only acknowledge")));
+        }
+        let entry = match entry {
+            Some(entry) if entry.offset != PENDING => entry,
+            None if id < next_id => return Ok(()),
+            Some(_) | None => return Err(message_not_found()),
+        };
+        if let Some(lease_id) = lease_id {
+            let group = LeaseGroup { target: &target, name: group, id: lease_id };
+            return self.leases.settle(group, entry, outcome).await;
+        }
+        self.store.open_group(&target, group, |mailbox| Ok(cursor_group(mailbox, group)))?;
+        self.store.update_group(&target, group, |group| {
+            let cursor = &mut group.state.cursors[entry.priority as usize];
+            *cursor = (id + 1).max(*cursor);
+        })?;
+        self.store.save_group(&target, group).await
+    }
+
+    /// Returns the oldest messages that match a query.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the storage fails.
+    pub async fn query(&self, caller: &Caller, address: &str, mut query: Query) -> Result<Vec<Message>> {
+        let target = self.access(caller, Action::Consume, address).await?;
+        query.tags.sort_unstable();
+        query.tags.dedup();
+        let (limit, mut found, mut bytes) = (limit_of(query.limit), Vec::new(), 0);
+        loop {
+            let entries = self.store.update(&target, |of, _| of.search(&query, limit.max(64), now_ms()))?;
+            let Some(last) = entries.last() else { return Ok(found) };
+            query.from_id = Some(last.id + 1);
+            for message in self.store.read(&target, &entries).await? {
+                if !query.tags.iter().all(|tag| message.tags.contains(tag)) {
+                    continue;
+                }
+                bytes += records::message_bytes(&message) as usize;
+                if !found.is_empty() && bytes > super::contents::RESPONSE_BYTES {
+                    return Ok(found);
+                }
+                found.push(message);
+                if found.len() == limit {
+                    return Ok(found);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Durably deletes a message.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the mailbox has no such message or the storage fails.
+    pub async fn delete_message(&self, caller: &Caller, address: &str, id: u64) -> Result<()> {
+        let target = self.access(caller, Action::Purge, address).await?;
+        let is_removed = self.store.update(&target, |mailbox, garbage| {
+            let is_live = mailbox.entry(id).is_some_and(|of| of.offset != PENDING && !of.is_expired(now_ms()));
+            is_live && mailbox.remove(id, garbage)
+        })?;
+        if !is_removed {
+            return Err(message_not_found());
+        }
+        maintenance::collect(&self.store).await
+    }
+
+    /// Durably deletes a group with its position and its leases.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::check`] does, or if the group does not exist or the storage fails.
+    pub async fn delete_group(&self, caller: &Caller, address: &str, group: &str) -> Result<()> {
+        let target = self.access(caller, Action::Consume, address).await?;
+        let removed = self.store.update(&target, |mailbox, garbage| {
+            mailbox.notify();
+            mailbox.remove_group(group).map(|group| garbage.add_group(&group))
+        })?;
+        removed.ok_or_else(|| no_group(&target, group))?;
+        maintenance::collect(&self.store).await
+    }
+
+    /// Lists the oldest messages without their contents.
+    pub(crate) async fn summarize(&self, caller: &Caller, address: &str) -> Result<Vec<MessageSummary>> {
+        let target = self.access(caller, Action::Consume, address).await?;
+        let mut all: Vec<MessageSummary> = self.store.update(&target, |mailbox, _| {
+            let live = mailbox.live(now_ms());
+            live.map(|of| MessageSummary { id: of.id, priority: of.priority, created_ms: of.created_ms }).collect()
+        })?;
+        all.sort_unstable_by_key(|summary| summary.id);
+        all.truncate(SUMMARY_MAX);
+        Ok(all)
+    }
+
+    /// Returns the next messages of a subscription and advances it.
+    ///
+    /// If there are none, it waits for a change and still returns none. So a subscription that has
+    /// ended meanwhile takes no message from its group, and each step has current permissions.
+    pub(crate) async fn poll(&self, caller: &Caller, address: &str, poll: &mut Poll<'_>) -> Result<Vec<Message>> {
+        let target = self.authorize(caller, Action::Consume, address)?;
+        if *poll.mailbox.get_or_insert(target.id) != target.id {
+            return Err(not_found(address));
+        }
+        let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
+        let found = match poll.group {
+            Some(group) => self.take(&target, group, &poll.cursors).await?,
+            None => self.read_from(&target, &poll.cursors, limit_of(None)).await?,
+        };
+        if found.as_ref().is_some_and(Vec::is_empty) {
+            self.wait(caller, changed, Instant::now() + poll.wait, None).await;
+        }
+        let messages = found.unwrap_or_default();
+        for message in messages.iter().filter(|_| poll.group.is_none()) {
+            poll.cursors[message.priority as usize] = message.id + 1;
+        }
+        count(&self.store.metrics.fetched, messages.len());
+        Ok(messages)
+    }
+
+    /// Takes the next message of a group at or after `floor`, and durably moves the group past it.
+    /// Returns `None` if that message was gone.
+    async fn take(&self, target: &MailboxRef, group: &str, floor: &Cursors) -> Result<Option<Vec<Message>>> {
+        self.join(target, group, Cursors::default(), (false, false)).await?;
+        let entry = self.store.update(target, |mailbox, _| {
+            let cursors = mailbox.group_mut(group)?.state.cursors;
+            let cursors = std::array::from_fn(|lane| cursors[lane].max(floor[lane]));
+            let entry = mailbox.select(&cursors, 1, now_ms()).pop()?;
+            mailbox.group_mut(group)?.state.cursors[entry.priority as usize] = entry.id + 1;
+            Some(entry)
+        })?;
+        let Some(entry) = entry else { return Ok(Some(Vec::new())) };
+        let messages = self.store.read(target, &[entry]).await?;
+        self.store.save_group(target, group).await?;
+        Ok(Some(messages).filter(|messages| !messages.is_empty()))
+    }
+
+    /// Ends the waits of all polls of a mailbox, after one of its subscriptions has ended.
+    pub(crate) fn end_polls(&self, caller: &Caller, address: &str) -> Result<()> {
+        let target = self.authorize(caller, Action::Consume, address)?;
+        self.store.update(&target, |mailbox, _| mailbox.notify())
+    }
+}
+
+/// Returns a group without leases at the oldest message.
+fn cursor_group(mailbox: &Mailbox, name: &str) -> GroupState {
+    GroupState { name: name.to_owned(), lease_id: None, cursors: mailbox.cursors_at(Start::Earliest) }
+}
