@@ -68,7 +68,10 @@ pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 pub use login::{Login, LoginSession, LoginStatus};
-pub use mailbox::{Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority, MailboxSpec, NewMailboxMessage, SentMailboxMessage};
+pub use mailbox::{
+    Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority,
+    MailboxSpec, NewMailboxMessage, SentMailboxMessage,
+};
 pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
 pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};

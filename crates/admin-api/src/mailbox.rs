@@ -65,7 +65,9 @@ pub struct MailboxSpec {
 }
 
 /// The priority of a message. Higher priorities are fetched first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum MailboxPriority {
     /// The highest priority.

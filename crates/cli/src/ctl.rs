@@ -37,8 +37,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use command_context::CommandContext;
 use commands::{
-    access, ban, cert, config, connection, context, debug, docs, doctor, group, login, message,
-    queue, quota, record, server, storage, stream, subject, tenant, top,
+    access, ban, cert, config, connection, context, debug, docs, doctor, group, login, mailbox,
+    message, queue, quota, record, server, storage, stream, subject, tenant, top,
 };
 use error::CliError;
 use http::Resource;
@@ -136,6 +136,9 @@ enum RemoteCommand {
     Publish(message::PublishArgs),
     /// Show messages as they are published.
     Tail(message::TailArgs),
+    /// Manage the mailboxes of agents.
+    #[command(subcommand, visible_alias = "mailboxes")]
+    Mailbox(mailbox::MailboxCommand),
     /// Manage queues.
     #[command(subcommand, visible_alias = "queues")]
     Queue(queue::QueueCommand),
@@ -263,6 +266,7 @@ impl RemoteCommand {
             Self::Retained(command) => command.run(cx),
             Self::Publish(publish) => publish.run(cx),
             Self::Tail(tail) => tail.run(cx),
+            Self::Mailbox(command) => command.run(cx),
             Self::Queue(command) => command.run(cx),
             Self::Exchange(command) => command.run(cx),
             Self::Binding(command) => command.run(cx),

@@ -31,7 +31,12 @@ const WAIT_MARGIN_MS: u64 = 200;
 const POLL_WAIT: Duration = Duration::from_secs(30);
 
 /// Executes a request. `operation` is its subject without `$mq9.AI.`.
-pub(crate) async fn call(mailboxes: &Mailboxes, caller: &Caller, operation: &str, record: Record) -> Result<Record> {
+pub(crate) async fn call(
+    mailboxes: &Mailboxes,
+    caller: &Caller,
+    operation: &str,
+    record: Record,
+) -> Result<Record> {
     let mut tokens = operation.splitn(3, '.');
     let (area, command, rest) = (tokens.next(), tokens.next(), tokens.next());
     let done = || response(&json!({ "error": "" }));
@@ -40,10 +45,14 @@ pub(crate) async fn call(mailboxes: &Mailboxes, caller: &Caller, operation: &str
         ("MAILBOX", "INFO", Some(address)) => {
             Ok(response(&json!({ "error": "", "mailbox": mailboxes.describe(caller, address)? })))
         }
-        ("MAILBOX", "REMOVE", Some(address)) => mailboxes.delete(caller, address).await.map(|()| done()),
+        ("MAILBOX", "REMOVE", Some(address)) => {
+            mailboxes.delete(caller, address).await.map(|()| done())
+        }
         ("MSG", "SEND", Some(address)) => send(mailboxes, caller, (address, None), record).await,
         ("MSG", "FETCH", Some(address)) => fetch(mailboxes, caller, address, &record).await,
-        ("MSG", "ACK", Some(address)) => ack(mailboxes, caller, address, &record).await.map(|()| done()),
+        ("MSG", "ACK", Some(address)) => {
+            ack(mailboxes, caller, address, &record).await.map(|()| done())
+        }
         ("MSG", "QUERY", Some(address)) => query(mailboxes, caller, address, &record).await,
         ("MSG", "DELETE", Some(rest)) => {
             delete_message(mailboxes, caller, rest).await?;
@@ -195,7 +204,8 @@ impl<'a> MessageItem<'a> {
             Ok(_) | Err(_) => (STANDARD.encode(&message.payload), Encoding::Base64),
         };
         let headers = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let lines: String = headers.clone().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
+        let lines: String =
+            headers.clone().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
         Self {
             msg_id: message.id,
             payload,
@@ -219,7 +229,8 @@ fn messages_response(messages: &[Message], encoding: Option<Encoding>) -> Record
         error: &'static str,
         messages: Vec<MessageItem<'a>>,
     }
-    let items = messages.iter().map(|message| MessageItem::new(message, encoding.unwrap_or_default()));
+    let items =
+        messages.iter().map(|message| MessageItem::new(message, encoding.unwrap_or_default()));
     response(&Body { error: "", messages: items.collect() })
 }
 
@@ -241,7 +252,12 @@ struct FetchConfig {
     lease_ms: Option<u64>,
 }
 
-async fn fetch(mailboxes: &Mailboxes, caller: &Caller, address: &str, record: &Record) -> Result<Record> {
+async fn fetch(
+    mailboxes: &Mailboxes,
+    caller: &Caller,
+    address: &str,
+    record: &Record,
+) -> Result<Record> {
     let request: FetchRequest = parse("MSG.FETCH", record)?;
     let config = request.config.unwrap_or_default();
     let lease = config.lease_ms.filter(|ms| *ms > 0).map(Duration::from_millis);
@@ -252,7 +268,9 @@ async fn fetch(mailboxes: &Mailboxes, caller: &Caller, address: &str, record: &R
         Some("earliest") => Start::Earliest,
         Some("from_time") => Start::Time(milliseconds(request.from_time.unwrap_or(0))),
         Some("from_id") => Start::Id(request.from_id.unwrap_or(0)),
-        Some(_) => return Err(Error::invalid("deliver must be latest, earliest, from_time or from_id")),
+        Some(_) => {
+            return Err(Error::invalid("deliver must be latest, earliest, from_time or from_id"));
+        }
     };
     let wait_ms = config.max_wait_ms.unwrap_or(WAIT_DEFAULT_MS);
     let fetch = Fetch {
@@ -305,7 +323,12 @@ struct QueryRequest {
     encoding: Option<Encoding>,
 }
 
-async fn query(mailboxes: &Mailboxes, caller: &Caller, address: &str, record: &Record) -> Result<Record> {
+async fn query(
+    mailboxes: &Mailboxes,
+    caller: &Caller,
+    address: &str,
+    record: &Record,
+) -> Result<Record> {
     let request: QueryRequest = parse("MSG.QUERY", record)?;
     let query = Query {
         key: given(request.key),
@@ -325,10 +348,9 @@ async fn delete_message(mailboxes: &Mailboxes, caller: &Caller, rest: &str) -> R
 }
 
 async fn list_messages(mailboxes: &Mailboxes, caller: &Caller, address: &str) -> Result<Record> {
-    let item = |MessageSummary { id, priority, created_ms }| {
-        json!({ "msg_id": id.to_string(), "priority": version_1_name(priority), "ts": created_ms / 1000 })
-    };
-    let messages: Vec<_> = mailboxes.summarize(caller, address).await?.into_iter().map(item).collect();
+    let item = |MessageSummary { id, priority, created_ms }| json!({ "msg_id": id.to_string(), "priority": version_1_name(priority), "ts": created_ms / 1000 });
+    let messages: Vec<_> =
+        mailboxes.summarize(caller, address).await?.into_iter().map(item).collect();
     Ok(response(&json!({ "mail_id": address, "messages": messages })))
 }
 
@@ -351,7 +373,12 @@ async fn list_public(mailboxes: &Mailboxes, caller: &Caller, record: &Record) ->
 ///
 /// The request has the queue group as its value, and as its key the key of the previous response.
 /// Each header of the response is a message: its subject and its payload.
-pub(crate) async fn poll(mailboxes: &Mailboxes, caller: &Caller, rest: &str, record: &Record) -> Result<Record> {
+pub(crate) async fn poll(
+    mailboxes: &Mailboxes,
+    caller: &Caller,
+    rest: &str,
+    record: &Record,
+) -> Result<Record> {
     let (address, selected) = split_priority(rest);
     let subject_of = |priority: Priority| match selected {
         Some("*" | ">") => format!("$mq9.AI.MAILBOX.MSG.{address}.{}", version_1_name(priority)),

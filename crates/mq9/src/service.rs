@@ -93,7 +93,8 @@ impl Mq9 {
 
     /// Loads the components of a tenant.
     async fn open(&self, name: &str) -> Result<Tenant> {
-        let mailboxes = Mailboxes::open(&self.context, name, self.limits, self.metrics.clone()).await?;
+        let mailboxes =
+            Mailboxes::open(&self.context, name, self.limits, self.metrics.clone()).await?;
         Ok(Tenant { mailboxes })
     }
 
@@ -104,12 +105,16 @@ impl Mq9 {
             return Ok(());
         }
         let subject = render::nats::parse(format!("$mq9.AI.{operation}").as_bytes());
-        let subject = subject.map_err(|error| Error::invalid(format!("invalid subject: {error}")))?;
+        let subject =
+            subject.map_err(|error| Error::invalid(format!("invalid subject: {error}")))?;
         if !caller.permissions.denies(action, kind, subject.as_bytes()) {
             return Ok(());
         }
         self.context.audit_denial(caller, format!("publish subject {subject}"));
-        Err(Error::new(ErrorKind::Denied, format!("permission denied: cannot publish to $mq9.AI.{operation}")))
+        Err(Error::new(
+            ErrorKind::Denied,
+            format!("permission denied: cannot publish to $mq9.AI.{operation}"),
+        ))
     }
 
     async fn dispatch(&self, caller: &Caller, call: ServiceCall) -> Result<Record> {
@@ -117,7 +122,9 @@ impl Mq9 {
         let operation = operation.map_err(|_| Error::invalid("the subject is not UTF-8"))?;
         let tenant = self.tenant(&caller.tenant).await?;
         match operation.split_once(' ') {
-            Some(("poll", rest)) => return commands::poll(&tenant.mailboxes, caller, rest, &call.record).await,
+            Some(("poll", rest)) => {
+                return commands::poll(&tenant.mailboxes, caller, rest, &call.record).await;
+            }
             Some(("end-poll", rest)) => return commands::end_poll(&tenant.mailboxes, caller, rest),
             Some(_) | None => self.check_denies(caller, operation)?,
         }

@@ -48,7 +48,7 @@ impl InternalStream {
     /// Returns the stream's subject that ends with these tokens.
     pub(crate) fn subject(&self, tokens: &[&str]) -> Result<Subject> {
         let all = ["$mq9", self.token].into_iter().chain(tokens.iter().copied());
-        Subject::from_tokens(all.map(str::as_bytes)).map_err(|error| Error::invalid(error.to_string()))
+        Subject::from_tokens(all).map_err(|error| Error::invalid(error.to_string()))
     }
 
     fn reference(&self) -> StreamRef {
@@ -155,7 +155,11 @@ impl InternalStream {
     /// Reads the next records from an offset on. The result is empty at the end of the stream.
     ///
     /// It omits the records that Kafka producers have appended, which have another subject.
-    pub(crate) async fn page(&self, client: &LocalClient, mut from: u64) -> Result<Vec<FoundRecord>> {
+    pub(crate) async fn page(
+        &self,
+        client: &LocalClient,
+        mut from: u64,
+    ) -> Result<Vec<FoundRecord>> {
         loop {
             tokio::task::yield_now().await;
             // With this filter, the engine does not scan the remaining records to count them.

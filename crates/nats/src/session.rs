@@ -11,6 +11,8 @@
 
 #[cfg(feature = "jetstream")]
 mod jetstream;
+#[cfg(feature = "mq9")]
+mod mq9;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -72,6 +74,9 @@ pub(crate) struct NatsSession {
     /// The state of the JetStream API, once the client has used it.
     #[cfg(feature = "jetstream")]
     jetstream: Option<Box<JetStream>>,
+    /// The calls to the mq9 service, once the client has used it.
+    #[cfg(feature = "mq9")]
+    mq9: Option<Box<mq9::Mq9Calls>>,
 }
 
 /// The options from CONNECT, or their defaults.
@@ -152,6 +157,8 @@ impl NatsSession {
             activity: Activity::new(now),
             #[cfg(feature = "jetstream")]
             jetstream: None,
+            #[cfg(feature = "mq9")]
+            mq9: None,
         }
     }
 
@@ -216,6 +223,10 @@ impl NatsSession {
             }
             ClientOp::Pong => {
                 self.pings_out = 0;
+                #[cfg(feature = "mq9")]
+                if let Some(calls) = &mut self.mq9 {
+                    calls.on_pong(out);
+                }
                 Ok(())
             }
             ClientOp::Ok => Ok(()),
@@ -266,6 +277,10 @@ impl NatsSession {
         if self.jetstream.as_ref().is_some_and(|jetstream| jetstream.is_busy()) {
             return true;
         }
+        #[cfg(feature = "mq9")]
+        if self.mq9.as_ref().is_some_and(|calls| calls.is_busy()) {
+            return true;
+        }
         self.pong_due || self.authenticating
     }
 
@@ -285,6 +300,12 @@ impl NatsSession {
             self.ok(out);
             self.echo_acknowledgement(now, &op, out);
             self.with_jetstream(now, out, |api, connection| api.on_request(connection, &op));
+            return Ok(());
+        }
+        #[cfg(feature = "mq9")]
+        if mq9::handles_request(&op.subject) {
+            self.ok(out);
+            self.call_mq9(op, out);
             return Ok(());
         }
         let mut subject = self.subjects.read(&op.subject);
@@ -333,6 +354,11 @@ impl NatsSession {
         };
         if self.subscriptions.len() >= self.peer.node.limits.max_subscriptions {
             encode::err(out.buffer(), "maximum subscriptions exceeded");
+            return Ok(());
+        }
+        #[cfg(feature = "mq9")]
+        if mq9::handles_subscription(&op.subject) {
+            self.subscribe_mailbox(op, filter, out);
             return Ok(());
         }
         let is_private = op.subject.first() == Some(&b'$');
@@ -389,8 +415,8 @@ impl NatsSession {
 
     /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
-        // JetStream calls can wait for long, so a PONG does not wait for them.
-        let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_jetstream));
+        // JetStream and mq9 calls can wait for long, so a PONG does not wait for them.
+        let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
         if let Some((token @ None, request)) = last {
             let barrier = RequestId(self.next_token);
             self.next_token += 1;
@@ -404,10 +430,18 @@ impl NatsSession {
             };
             self.pending.push_back((barrier, PendingReply::Barrier(subject)));
         }
-        if self.pending.is_empty() {
+        self.pong_due = true;
+        self.send_due_pong(out);
+    }
+
+    /// Sends the PONG for a PING, if all earlier requests have completed.
+    fn send_due_pong(&mut self, out: &mut Outbox) {
+        #[cfg(feature = "mq9")]
+        if self.mq9.as_ref().is_some_and(|calls| calls.delays_pong()) {
+            return;
+        }
+        if self.pong_due && self.pending.is_empty() {
             self.pong(out);
-        } else {
-            self.pong_due = true;
         }
     }
 
@@ -471,6 +505,10 @@ impl NatsSession {
             }
             PendingReply::Unsubscribe { number } => {
                 self.subscriptions.remove(number);
+                #[cfg(feature = "mq9")]
+                if let Some(calls) = &mut self.mq9 {
+                    calls.on_unsubscribed(number, out);
+                }
             }
             PendingReply::Subscribe { number, subject, queue } => {
                 if let Reply::Error(error) = reply {
@@ -478,9 +516,7 @@ impl NatsSession {
                 }
             }
         }
-        if self.pong_due && self.pending.is_empty() {
-            self.pong(out);
-        }
+        self.send_due_pong(out);
         if self.pending.is_empty() {
             // Free the buffer so that idle connections use little memory.
             self.pending = VecDeque::new();
@@ -621,6 +657,10 @@ impl Session for NatsSession {
             Input::Reply(id, reply) if is_jetstream(id) => {
                 self.with_jetstream(now, out, |api, cx| api.on_reply(cx, id, reply));
             }
+            #[cfg(feature = "mq9")]
+            Input::Reply(id, reply) if mq9::handles_reply(id) => {
+                self.on_mq9_reply(now, id, reply, out)?;
+            }
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
             Input::Deliveries(deliveries) => {
                 self.activity.on_deliveries(now, deliveries.len());
@@ -656,6 +696,8 @@ impl Session for NatsSession {
         let api = self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory());
         #[cfg(not(feature = "jetstream"))]
         let api = 0;
+        #[cfg(feature = "mq9")]
+        let api = api + self.mq9.as_ref().map_or(0, |calls| calls.memory());
         api + self.subscriptions.memory()
             + self.activity.memory()
             + self.pending.capacity() * size_of::<(RequestId, PendingReply)>()
@@ -676,6 +718,15 @@ fn is_jetstream(id: RequestId) -> bool {
 #[cfg(not(feature = "jetstream"))]
 fn is_jetstream(_: RequestId) -> bool {
     false
+}
+
+/// Returns `true` if a request belongs to a call of the JetStream API or of mq9.
+fn is_api_call(id: RequestId) -> bool {
+    #[cfg(feature = "mq9")]
+    if mq9::handles_reply(id) {
+        return true;
+    }
+    is_jetstream(id)
 }
 
 fn is_denied(reply: &Reply) -> bool {

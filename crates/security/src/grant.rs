@@ -165,7 +165,13 @@ impl ResourceKind {
     pub const fn separator(self) -> u8 {
         match self {
             Self::Subject | Self::Session => b'/',
-            Self::Stream | Self::Queue | Self::Exchange | Self::Group | Self::Admin | Self::Mailbox | Self::Agent => b'.',
+            Self::Stream
+            | Self::Queue
+            | Self::Exchange
+            | Self::Group
+            | Self::Admin
+            | Self::Mailbox
+            | Self::Agent => b'.',
         }
     }
 
@@ -176,7 +182,9 @@ impl ResourceKind {
             Self::Subject => Actions::of([Publish, Consume]),
             Self::Stream | Self::Queue => Actions::of(Action::ALL),
             Self::Mailbox => Actions::of([Publish, Consume, Create, Delete, Describe, Purge]),
-            Self::Exchange | Self::Agent => Actions::of([Publish, Consume, Create, Delete, Alter, Describe]),
+            Self::Exchange | Self::Agent => {
+                Actions::of([Publish, Consume, Create, Delete, Alter, Describe])
+            }
             Self::Group => Actions::of([Consume, Delete, Describe]),
             Self::Session => Actions::of([Consume]),
             Self::Admin => Actions::of([Describe, Alter]),

@@ -48,6 +48,8 @@ pub use sections::jetstream::JetStreamConfig;
 pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
 };
+#[cfg(feature = "mq9")]
+pub use sections::mq9::Mq9Config;
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
 pub use sections::subscriptions::{RetainedConfig, SharedQueueConfig};
@@ -116,6 +118,9 @@ pub struct Config {
     pub audit: AuditConfig,
     /// `[jetstream]`.
     pub jetstream: JetStreamConfig,
+    /// `[mq9]`.
+    #[cfg(feature = "mq9")]
+    pub mq9: Mq9Config,
     /// `[tracing]`.
     pub tracing: TracingConfig,
     /// Client features that only some protocols support.
@@ -406,6 +411,8 @@ impl Config {
             quota: QuotaConfig::default(),
             audit: AuditConfig::default(),
             jetstream: JetStreamConfig::default(),
+            #[cfg(feature = "mq9")]
+            mq9: Mq9Config::default(),
             tracing: TracingConfig::default(),
             clients: ClientConfig::default(),
             shared_subscriptions: SharedQueueConfig::default(),

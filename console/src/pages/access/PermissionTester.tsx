@@ -20,6 +20,8 @@ const ACTIONS: Record<string, string[]> = {
   exchange: ["publish", "consume", "create", "delete", "alter", "describe"],
   group: ["consume", "delete", "describe"],
   session: ["consume"],
+  mailbox: ["publish", "consume", "create", "delete", "describe", "purge"],
+  agent: ["publish", "consume", "create", "delete", "alter", "describe"],
   admin: ["describe", "alter"],
 };
 const FIELDS = ["user", "client", "kind", "action", "name"];

@@ -12,6 +12,7 @@ pub(super) mod docs;
 pub(super) mod doctor;
 pub(super) mod group;
 pub(super) mod login;
+pub(super) mod mailbox;
 pub(super) mod message;
 pub(super) mod object;
 pub(super) mod profile;

@@ -172,7 +172,8 @@ impl Mailboxes {
     pub async fn create(&self, caller: &Caller, new: NewMailbox) -> Result<Created> {
         let address = self.check_new(caller, &new)?;
         self.store.create_streams().await?;
-        let target = MailboxRef { address: address.as_str().into(), id: u64::from_le_bytes(random()?) };
+        let target =
+            MailboxRef { address: address.as_str().into(), id: u64::from_le_bytes(random()?) };
         let write = self.store.with_index(|index| {
             if let Some(existing) = index.live(&address, now_ms()) {
                 let Definition { owner, public, .. } = &existing.definition;
@@ -213,7 +214,9 @@ impl Mailboxes {
     fn check_new(&self, caller: &Caller, new: &NewMailbox) -> Result<String> {
         let address = match &new.name {
             Some(name) if name.starts_with(GENERATED_PREFIX) => {
-                let message = format!("addresses that start with {GENERATED_PREFIX} are reserved for generated ones");
+                let message = format!(
+                    "addresses that start with {GENERATED_PREFIX} are reserved for generated ones"
+                );
                 return Err(Error::invalid(message));
             }
             Some(name) => name.clone(),
@@ -242,13 +245,20 @@ impl Mailboxes {
     }
 
     /// Checks the limits for a new mailbox, and returns its definition.
-    fn define(&self, index: &mut Index, caller: &Caller, target: &MailboxRef, new: NewMailbox) -> Result<Definition> {
+    fn define(
+        &self,
+        index: &mut Index,
+        caller: &Caller,
+        target: &MailboxRef,
+        new: NewMailbox,
+    ) -> Result<Definition> {
         // An expired mailbox can still have the address.
         let expired = index.remove(&target.address);
         count(&self.store.metrics.expired, usize::try_from(expired).unwrap_or(usize::MAX));
         let (owner, limits) = (caller.user().as_ref().to_owned(), &self.store.limits);
         if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
-            let message = "the user has too many mailboxes; delete some, or raise mq9.max_mailboxes_per_user";
+            let message =
+                "the user has too many mailboxes; delete some, or raise mq9.max_mailboxes_per_user";
             return Err(Error::new(ErrorKind::Limit, message));
         }
         index.admit_memory(&owner, self.store.owner_memory_max())?;
@@ -299,7 +309,8 @@ impl Mailboxes {
                 return None;
             }
             if query.public_only {
-                let is_denied = caller.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes());
+                let is_denied =
+                    caller.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes());
                 return (!is_denied).then(|| mailbox.describe_public());
             }
             is_permitted(caller, action, address, Some(mailbox)).then(|| mailbox.describe())
@@ -308,7 +319,9 @@ impl Mailboxes {
             let last = self.store.with_index(|index| {
                 let all = index.scan(from.as_ref().map(String::as_str), query.public_only);
                 let mut last = None;
-                for mailbox in all.take_while(|of| of.address.starts_with(&query.prefix)).take(SCAN_STEP) {
+                for mailbox in
+                    all.take_while(|of| of.address.starts_with(&query.prefix)).take(SCAN_STEP)
+                {
                     mailboxes.extend(view(mailbox));
                     last = Some(&mailbox.address);
                     if mailboxes.len() > limit {
@@ -332,7 +345,8 @@ impl Mailboxes {
     /// Fails as [`Self::check`] does, or if the storage fails. The deletion is then repeated later.
     pub async fn delete(&self, caller: &Caller, address: &str) -> Result<()> {
         let target = self.access(caller, Action::Delete, address).await?;
-        self.store.with_index(|index| index.update(&target, |_, _| ()).map(|()| index.remove(address)))?;
+        self.store
+            .with_index(|index| index.update(&target, |_, _| ()).map(|()| index.remove(address)))?;
         maintenance::collect(&self.store).await
     }
 
@@ -342,7 +356,12 @@ impl Mailboxes {
     ///
     /// Fails as [`Self::check`] does, or if the message is invalid, a limit is reached or the storage
     /// fails.
-    pub async fn send(&self, caller: &Caller, address: &str, message: NewMessage) -> Result<Option<u64>> {
+    pub async fn send(
+        &self,
+        caller: &Caller,
+        address: &str,
+        message: NewMessage,
+    ) -> Result<Option<u64>> {
         let sent = self.try_send(caller, address, message).await;
         sent.inspect_err(|error| {
             count(&self.store.metrics.rejected, 1);
@@ -353,7 +372,12 @@ impl Mailboxes {
         })
     }
 
-    async fn try_send(&self, caller: &Caller, address: &str, message: NewMessage) -> Result<Option<u64>> {
+    async fn try_send(
+        &self,
+        caller: &Caller,
+        address: &str,
+        message: NewMessage,
+    ) -> Result<Option<u64>> {
         let target = self.authorize(caller, Action::Publish, address)?;
         let now_ms = now_ms();
         let message = records::accept(message, caller.user(), now_ms)?;
@@ -370,18 +394,27 @@ impl Mailboxes {
     /// # Errors
     ///
     /// Fails as [`Self::check`] does, also during the wait, or if the group is of the other kind.
-    pub async fn fetch(&self, caller: &Caller, address: &str, fetch: Fetch) -> Result<Vec<Message>> {
+    pub async fn fetch(
+        &self,
+        caller: &Caller,
+        address: &str,
+        fetch: Fetch,
+    ) -> Result<Vec<Message>> {
         let deadline = Instant::now() + fetch.wait.min(WAIT_MAX);
         let target = self.access(caller, Action::Consume, address).await?;
         if fetch.lease.is_some_and(|time| !(LEASE_MIN..=LEASE_MAX).contains(&time)) {
             return Err(Error::invalid("a lease must last between 100 milliseconds and 12 hours"));
         }
         if fetch.lease.is_some() && (fetch.group.is_none() || fetch.reset) {
-            return Err(Error::invalid("a lease needs a group, and cannot be combined with a reset"));
+            return Err(Error::invalid(
+                "a lease needs a group, and cannot be combined with a reset",
+            ));
         }
         let start = self.store.update(&target, |mailbox, _| mailbox.cursors_at(fetch.start))?;
         let lease_id = match &fetch.group {
-            Some(name) => self.join(&target, name, start, (fetch.lease.is_some(), fetch.reset)).await?,
+            Some(name) => {
+                self.join(&target, name, start, (fetch.lease.is_some(), fetch.reset)).await?
+            }
             None => None,
         };
         let limit = limit_of(fetch.limit);
@@ -389,8 +422,14 @@ impl Mailboxes {
             let changed = self.store.update(&target, |mailbox, _| mailbox.changed())?;
             let (found, wakeup_ms) = match (fetch.group.as_deref(), lease_id.zip(fetch.lease)) {
                 (Some(name), Some((id, time))) => {
-                    let found = self.leases.lease(LeaseGroup { target: &target, name, id }, time, limit).await?;
-                    (found, self.store.update_group(&target, name, |of| of.wakeups.first().copied())?)
+                    let found = self
+                        .leases
+                        .lease(LeaseGroup { target: &target, name, id }, time, limit)
+                        .await?;
+                    (
+                        found,
+                        self.store.update_group(&target, name, |of| of.wakeups.first().copied())?,
+                    )
                 }
                 (Some(name), None) => {
                     let cursors = self.store.update_group(&target, name, |of| of.state.cursors)?;
@@ -437,17 +476,31 @@ impl Mailboxes {
     }
 
     /// Reads the messages after a position. Returns `None` if all that it has selected were gone.
-    async fn read_from(&self, target: &MailboxRef, cursors: &Cursors, limit: usize) -> Result<Option<Vec<Message>>> {
+    async fn read_from(
+        &self,
+        target: &MailboxRef,
+        cursors: &Cursors,
+        limit: usize,
+    ) -> Result<Option<Vec<Message>>> {
         let entries = self.store.update(target, |of, _| of.select(cursors, limit, now_ms()))?;
         let messages = self.store.read(target, &entries).await?;
         Ok((entries.is_empty() || !messages.is_empty()).then_some(messages))
     }
 
     /// Waits for a change of a mailbox or for a wakeup. Returns `false` if the wait is over.
-    async fn wait(&self, caller: &Caller, changed: OwnedNotified, deadline: Instant, wakeup_ms: Option<i64>) -> bool {
+    async fn wait(
+        &self,
+        caller: &Caller,
+        changed: OwnedNotified,
+        deadline: Instant,
+        wakeup_ms: Option<i64>,
+    ) -> bool {
         let now = Instant::now();
-        let until = |at_ms: i64| Duration::from_millis(at_ms.saturating_sub(now_ms()).max(0).unsigned_abs());
-        let end = wakeup_ms.map_or(deadline, |at_ms| deadline.min(now + until(at_ms).min(WAIT_MAX)));
+        let until = |at_ms: i64| {
+            Duration::from_millis(at_ms.saturating_sub(now_ms()).max(0).unsigned_abs())
+        };
+        let end =
+            wakeup_ms.map_or(deadline, |at_ms| deadline.min(now + until(at_ms).min(WAIT_MAX)));
         now < deadline
             && tokio::select! {
                 biased;
@@ -464,14 +517,23 @@ impl Mailboxes {
     /// # Errors
     ///
     /// Fails as [`Self::check`] does, or if the message has never existed or the outcome needs a lease.
-    pub async fn ack(&self, caller: &Caller, address: &str, group: &str, id: u64, outcome: Outcome) -> Result<()> {
+    pub async fn ack(
+        &self,
+        caller: &Caller,
+        address: &str,
+        group: &str,
+        id: u64,
+        outcome: Outcome,
+    ) -> Result<()> {
         let target = self.access(caller, Action::Consume, address).await?;
         let (entry, next_id, lease_id) = self.store.update(&target, |mailbox, _| {
             let lease_id = mailbox.group_mut(group).and_then(|group| group.state.lease_id);
             (mailbox.entry(id), mailbox.next_id, lease_id)
         })?;
         if lease_id.is_none() && outcome != Outcome::Processed {
-            return Err(Error::invalid(format!("group {group:?} has no leases, so it can only acknowledge")));
+            return Err(Error::invalid(format!(
+                "group {group:?} has no leases, so it can only acknowledge"
+            )));
         }
         let entry = match entry {
             Some(entry) if entry.offset != PENDING => entry,
@@ -495,13 +557,19 @@ impl Mailboxes {
     /// # Errors
     ///
     /// Fails as [`Self::check`] does, or if the storage fails.
-    pub async fn query(&self, caller: &Caller, address: &str, mut query: Query) -> Result<Vec<Message>> {
+    pub async fn query(
+        &self,
+        caller: &Caller,
+        address: &str,
+        mut query: Query,
+    ) -> Result<Vec<Message>> {
         let target = self.access(caller, Action::Consume, address).await?;
         query.tags.sort_unstable();
         query.tags.dedup();
         let (limit, mut found, mut bytes) = (limit_of(query.limit), Vec::new(), 0);
         loop {
-            let entries = self.store.update(&target, |of, _| of.search(&query, limit.max(64), now_ms()))?;
+            let entries =
+                self.store.update(&target, |of, _| of.search(&query, limit.max(64), now_ms()))?;
             let Some(last) = entries.last() else { return Ok(found) };
             query.from_id = Some(last.id + 1);
             for message in self.store.read(&target, &entries).await? {
@@ -529,7 +597,9 @@ impl Mailboxes {
     pub async fn delete_message(&self, caller: &Caller, address: &str, id: u64) -> Result<()> {
         let target = self.access(caller, Action::Purge, address).await?;
         let is_removed = self.store.update(&target, |mailbox, garbage| {
-            let is_live = mailbox.entry(id).is_some_and(|of| of.offset != PENDING && !of.is_expired(now_ms()));
+            let is_live = mailbox
+                .entry(id)
+                .is_some_and(|of| of.offset != PENDING && !of.is_expired(now_ms()));
             is_live && mailbox.remove(id, garbage)
         })?;
         if !is_removed {
@@ -554,11 +624,20 @@ impl Mailboxes {
     }
 
     /// Lists the oldest messages without their contents.
-    pub(crate) async fn summarize(&self, caller: &Caller, address: &str) -> Result<Vec<MessageSummary>> {
+    pub(crate) async fn summarize(
+        &self,
+        caller: &Caller,
+        address: &str,
+    ) -> Result<Vec<MessageSummary>> {
         let target = self.access(caller, Action::Consume, address).await?;
         let mut all: Vec<MessageSummary> = self.store.update(&target, |mailbox, _| {
             let live = mailbox.live(now_ms());
-            live.map(|of| MessageSummary { id: of.id, priority: of.priority, created_ms: of.created_ms }).collect()
+            live.map(|of| MessageSummary {
+                id: of.id,
+                priority: of.priority,
+                created_ms: of.created_ms,
+            })
+            .collect()
         })?;
         all.sort_unstable_by_key(|summary| summary.id);
         all.truncate(SUMMARY_MAX);
@@ -569,7 +648,12 @@ impl Mailboxes {
     ///
     /// If there are none, it waits for a change and still returns none. So a subscription that has
     /// ended meanwhile takes no message from its group, and each step has current permissions.
-    pub(crate) async fn poll(&self, caller: &Caller, address: &str, poll: &mut Poll<'_>) -> Result<Vec<Message>> {
+    pub(crate) async fn poll(
+        &self,
+        caller: &Caller,
+        address: &str,
+        poll: &mut Poll<'_>,
+    ) -> Result<Vec<Message>> {
         let target = self.authorize(caller, Action::Consume, address)?;
         if *poll.mailbox.get_or_insert(target.id) != target.id {
             return Err(not_found(address));
@@ -592,7 +676,12 @@ impl Mailboxes {
 
     /// Takes the next message of a group at or after `floor`, and durably moves the group past it.
     /// Returns `None` if that message was gone.
-    async fn take(&self, target: &MailboxRef, group: &str, floor: &Cursors) -> Result<Option<Vec<Message>>> {
+    async fn take(
+        &self,
+        target: &MailboxRef,
+        group: &str,
+        floor: &Cursors,
+    ) -> Result<Option<Vec<Message>>> {
         self.join(target, group, Cursors::default(), (false, false)).await?;
         let entry = self.store.update(target, |mailbox, _| {
             let cursors = mailbox.group_mut(group)?.state.cursors;
@@ -616,5 +705,9 @@ impl Mailboxes {
 
 /// Returns a group without leases at the oldest message.
 fn cursor_group(mailbox: &Mailbox, name: &str) -> GroupState {
-    GroupState { name: name.to_owned(), lease_id: None, cursors: mailbox.cursors_at(Start::Earliest) }
+    GroupState {
+        name: name.to_owned(),
+        lease_id: None,
+        cursors: mailbox.cursors_at(Start::Earliest),
+    }
 }

@@ -16,6 +16,8 @@ use super::types::{Cursors, Message, NEVER, Query, Start};
 
 /// The offset of a record whose write is in flight.
 pub(super) const PENDING: u64 = u64::MAX;
+/// The bit in the offset of a delayed message whose write is in flight.
+pub(super) const RESERVED: u64 = 1 << 63;
 /// The approximate maximum size of the messages in one response, in bytes.
 pub(super) const RESPONSE_BYTES: usize = 512 << 10;
 /// The shortest time between two searches of a mailbox for expired messages, in milliseconds.
@@ -24,7 +26,7 @@ const SWEEP_INTERVAL_MS: i64 = 1_000;
 /// The approximate memory of the entries for a mailbox in the tenant's maps, in bytes.
 const MAP_BYTES: usize = 128;
 /// The approximate memory of a group in bytes.
-pub(super) const GROUP_BYTES: usize = 512;
+const GROUP_BYTES: usize = 512;
 /// The approximate additional memory of a group that leases, in bytes.
 const LEASE_BYTES: usize = 4096;
 const DELAYED_BYTES: usize = 64;
@@ -199,7 +201,16 @@ pub(super) struct Mailbox {
 impl Mailbox {
     pub(super) fn new(address: Arc<str>, definition: Definition, offset: u64) -> Self {
         let entries = VecDeque::new();
-        Self { address, definition, offset, next_id: 0, largest: 0, bytes: 0, entries, activity: None }
+        Self {
+            address,
+            definition,
+            offset,
+            next_id: 0,
+            largest: 0,
+            bytes: 0,
+            entries,
+            activity: None,
+        }
     }
 
     pub(super) fn is_expired(&self, now_ms: i64) -> bool {
@@ -301,7 +312,8 @@ impl Mailbox {
         if entry.key == 0 {
             return None;
         }
-        let is_replaced = |old: &Entry| old.key == entry.key && old.id < entry.id && old.is_stored();
+        let is_replaced =
+            |old: &Entry| old.key == entry.key && old.id < entry.id && old.is_stored();
         self.entries.iter().position(is_replaced)
     }
 
@@ -362,7 +374,9 @@ impl Mailbox {
         let stored = removed.iter().filter(|entry| entry.is_stored());
         garbage.mail.extend(stored.clone().map(|entry| entry.offset));
         if let Some(highest) = stored.map(|entry| entry.id).max()
-            && Priority::ALL.into_iter().all(|priority| self.lane(priority, highest).next().is_none())
+            && Priority::ALL
+                .into_iter()
+                .all(|priority| self.lane(priority, highest).next().is_none())
         {
             garbage.counters.insert(self.address.clone());
         }
@@ -389,7 +403,8 @@ impl Mailbox {
             cursors.min().unwrap_or(0)
         });
         let is_passed = |entry: &Entry| entry.id < floors[entry.priority as usize];
-        let mut oldest = Priority::ALL.into_iter().filter_map(|priority| self.lane(priority, 0).next());
+        let mut oldest =
+            Priority::ALL.into_iter().filter_map(|priority| self.lane(priority, 0).next());
         let has_passed = oldest.any(is_passed);
         drop(oldest);
         if has_passed {
@@ -403,7 +418,10 @@ impl Mailbox {
         garbage.mail.extend(stored.map(|entry| entry.offset));
         garbage.state.extend(Some(self.offset).filter(|offset| *offset != PENDING));
         let Some(activity) = &self.activity else { return };
-        garbage.state.extend(activity.delayed.keys().map(|(_, offset)| *offset).chain(activity.counter));
+        let delayed = activity.delayed.keys().map(|(_, offset)| *offset);
+        garbage
+            .state
+            .extend(delayed.filter(|offset| offset & RESERVED == 0).chain(activity.counter));
         activity.groups.iter().for_each(|group| garbage.add_group(group));
     }
 
@@ -530,7 +548,11 @@ mod tests {
     fn mailbox(priorities: &[Priority]) -> Mailbox {
         let mut mailbox = Mailbox::new("inbox".into(), Definition::default(), 0);
         for (id, priority) in (0..).zip(priorities) {
-            mailbox.insert(Entry::pending(&Message { id, priority: *priority, ..Message::default() }));
+            mailbox.insert(Entry::pending(&Message {
+                id,
+                priority: *priority,
+                ..Message::default()
+            }));
         }
         mailbox
     }

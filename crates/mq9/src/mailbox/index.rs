@@ -46,7 +46,9 @@ impl Accounts {
             return;
         }
         match self.owners.get_mut(owner) {
-            Some(usage) if usage.mailboxes + now.mailboxes > before.mailboxes => usage.adjust(before, now),
+            Some(usage) if usage.mailboxes + now.mailboxes > before.mailboxes => {
+                usage.adjust(before, now)
+            }
             Some(_) => drop(self.owners.remove(owner)),
             None => drop(self.owners.insert(owner.to_owned(), now)),
         }
@@ -140,7 +142,8 @@ impl Index {
         let mut used: Vec<u32> = self.mailboxes.values().map(|of| of.definition.slot).collect();
         used.sort_unstable();
         self.next_slot = used.last().map_or(0, |last| last.saturating_add(1));
-        self.free_slots = (0..self.next_slot).filter(|slot| used.binary_search(slot).is_err()).collect();
+        self.free_slots =
+            (0..self.next_slot).filter(|slot| used.binary_search(slot).is_err()).collect();
     }
 
     /// Adds a mailbox. Its address must be unused.
@@ -241,16 +244,16 @@ impl Index {
         let replaced = mailbox.replaced_by(&entry);
         let bytes = u64::from(entry.bytes.saturating_sub(replaced.map_or(0, |old| old.bytes)));
         let (usage, owner) = (mailbox.usage(), mailbox.definition.owner.clone());
-        // Without a message that is replaced, the count grows by one.
-        let setting = if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox {
-            "max_messages_per_mailbox"
-        } else if usage.bytes + bytes > limits.bytes_per_mailbox {
-            "max_bytes_per_mailbox"
-        } else if self.usage_of(&owner).bytes + bytes > limits.bytes_per_user {
-            "max_bytes_per_user"
-        } else {
-            return self.admit_memory(&owner, owner_max);
-        };
+        let setting =
+            if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox {
+                "max_messages_per_mailbox"
+            } else if usage.bytes + bytes > limits.bytes_per_mailbox {
+                "max_bytes_per_mailbox"
+            } else if self.usage_of(&owner).bytes + bytes > limits.bytes_per_user {
+                "max_bytes_per_user"
+            } else {
+                return self.admit_memory(&owner, owner_max);
+            };
         let message = format!(
             "mailbox {} is full; acknowledge or delete its messages, or raise mq9.{setting}",
             target.address

@@ -68,7 +68,8 @@ async fn describe(store: &Store, consumer: (u64, Priority)) -> Result<Option<Con
 pub(super) async fn delete_consumers(store: &Store, ids: &[u64]) -> Result<()> {
     for ids in ids.chunks(256) {
         let consumers = ids.iter().flat_map(|id| Priority::ALL.map(|priority| (*id, priority)));
-        let replies: Vec<_> = consumers.map(|of| operate(store, of, ConsumerOperation::Delete)).collect();
+        let replies: Vec<_> =
+            consumers.map(|of| operate(store, of, ConsumerOperation::Delete)).collect();
         for reply in replies {
             match reply.await {
                 Ok(_) | Err(RequestError::Consumer(ConsumerError::NotFound)) => {}
@@ -101,7 +102,8 @@ impl Puller {
         let client = client.ok_or_else(|| Error::no_tenant(tenant))?;
         client.set_event_buffer(PULL_BUFFER_BYTES);
         let name = format!("$mq9/inbox/{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let subject = Subject::from_canonical(name.into()).map_err(|_| Error::unexpected_reply())?;
+        let subject =
+            Subject::from_canonical(name.into()).map_err(|_| Error::unexpected_reply())?;
         let inbox = Inbox { exchange: store.mail.exchange().clone(), subject };
         let subscribe = Subscribe {
             number: 0,
@@ -129,7 +131,11 @@ impl Puller {
             let output = delivery.message.envelope.as_ref().map(|envelope| &envelope.output);
             let Some(ConsumerOutput::Record(consumed)) = output else { break };
             let record = MessageRecord::decode(&delivery.message.record);
-            pulled.push(Pulled { offset: consumed.offset, deliveries: consumed.deliveries, record });
+            pulled.push(Pulled {
+                offset: consumed.offset,
+                deliveries: consumed.deliveries,
+                record,
+            });
         }
         Ok(pulled)
     }
@@ -157,12 +163,15 @@ impl Leases {
         limit: usize,
     ) -> Result<Option<Vec<Message>>> {
         let (started_ms, store) = (now_ms(), &self.store);
-        store.update_group(group.target, group.name, |of| of.wakeups.retain(|ms| *ms > started_ms))?;
+        store.update_group(group.target, group.name, |of| {
+            of.wakeups.retain(|ms| *ms > started_ms)
+        })?;
         let (mut messages, mut bytes, mut has_pulled) = (Vec::new(), 0, false);
         for priority in Priority::ALL {
             let largest = store.update(group.target, |mailbox, _| mailbox.largest as usize)?;
             let fitting = RESPONSE_BYTES.saturating_sub(bytes) / largest.max(1);
-            let wanted = (limit - messages.len()).min(fitting).max(usize::from(messages.is_empty()));
+            let wanted =
+                (limit - messages.len()).min(fitting).max(usize::from(messages.is_empty()));
             if wanted == 0 || !self.prepare(group, priority, time).await? {
                 continue;
             }
@@ -182,10 +191,16 @@ impl Leases {
 
     /// Creates or updates the shared consumer of a priority. Returns `false` if the group has no
     /// message of that priority.
-    async fn prepare(&self, group: LeaseGroup<'_>, priority: Priority, time: Duration) -> Result<bool> {
+    async fn prepare(
+        &self,
+        group: LeaseGroup<'_>,
+        priority: Priority,
+        time: Duration,
+    ) -> Result<bool> {
         let (store, lane) = (&self.store, priority as usize);
-        let (from_id, known) = store
-            .update_group(group.target, group.name, |of| (of.state.cursors[lane], of.lease_times[lane]))?;
+        let (from_id, known) = store.update_group(group.target, group.name, |of| {
+            (of.state.cursors[lane], of.lease_times[lane])
+        })?;
         let first = store.update(group.target, |mailbox, _| {
             Some((mailbox.lane(priority, from_id).next()?.offset, mailbox.definition.slot))
         })?;
@@ -223,7 +238,8 @@ impl Leases {
             Some(puller) => puller,
             None => Puller::connect(&self.store).await?,
         };
-        let request = PullRequest { no_wait: true, ..PullRequest::new(puller.inbox.clone(), limit as u64) };
+        let request =
+            PullRequest { no_wait: true, ..PullRequest::new(puller.inbox.clone(), limit as u64) };
         let accepted = operate(&self.store, consumer, ConsumerOperation::Pull(request)).await;
         self.checked(accepted)?;
         let pulled = tokio::time::timeout(PULL_TIMEOUT, puller.receive(limit)).await;
@@ -238,13 +254,20 @@ impl Leases {
     fn checked(&self, reply: std::result::Result<Reply, RequestError>) -> Result<()> {
         self.store.checked(match reply {
             Ok(_) => Ok(()),
-            Err(RequestError::Consumer(ConsumerError::NotFound)) => Err(RequestError::NotFound.into()),
+            Err(RequestError::Consumer(ConsumerError::NotFound)) => {
+                Err(RequestError::NotFound.into())
+            }
             Err(error) => Err(error.into()),
         })
     }
 
     /// Returns a delivered message, or settles it if it is gone or beyond the delivery limit.
-    async fn accept(&self, group: LeaseGroup<'_>, priority: Priority, pulled: Pulled) -> Result<Option<Message>> {
+    async fn accept(
+        &self,
+        group: LeaseGroup<'_>,
+        priority: Priority,
+        pulled: Pulled,
+    ) -> Result<Option<Message>> {
         let message = pulled.record.filter(|of| of.mailbox == group.target.id).map(|of| of.message);
         let (entry, max_deliveries) = self.store.update(group.target, |mailbox, _| {
             let entry = message.as_ref().and_then(|message| mailbox.entry(message.id));
@@ -260,7 +283,11 @@ impl Leases {
                 return Ok(None);
             }
         }
-        let ack = Acknowledgement { offset: pulled.offset, outcome: AckOutcome::Processed, confirm: false };
+        let ack = Acknowledgement {
+            offset: pulled.offset,
+            outcome: AckOutcome::Processed,
+            confirm: false,
+        };
         operate(&self.store, (group.id, priority), ConsumerOperation::Acknowledge(ack)).await?;
         Ok(None)
     }
@@ -275,7 +302,11 @@ impl Leases {
         let Some(address) = address else {
             count(&store.metrics.abandoned, 1);
             if let Some(suppressed) = store.log.admit(now_ms()) {
-                tracing::info!(id, suppressed, "gave up on a message of a mailbox without a dead-letter mailbox");
+                tracing::info!(
+                    id,
+                    suppressed,
+                    "gave up on a message of a mailbox without a dead-letter mailbox"
+                );
             }
             return Ok(());
         };
@@ -308,7 +339,9 @@ impl Leases {
         let steps = after(now_ms(), time + Duration::from_millis(10)) / WAKEUP_STEP_MS;
         let at_ms = (steps + 1).saturating_mul(WAKEUP_STEP_MS);
         self.store.update(group.target, |mailbox, _| {
-            let Some(wakeups) = mailbox.group_mut(group.name).map(|of| &mut of.wakeups) else { return };
+            let Some(wakeups) = mailbox.group_mut(group.name).map(|of| &mut of.wakeups) else {
+                return;
+            };
             let is_earliest = wakeups.insert(at_ms) && wakeups.first() == Some(&at_ms);
             if wakeups.len() > WAKEUPS_MAX {
                 wakeups.pop_last();
@@ -320,7 +353,12 @@ impl Leases {
     }
 
     /// Settles a leased message durably.
-    pub(super) async fn settle(&self, group: LeaseGroup<'_>, entry: Entry, outcome: Outcome) -> Result<()> {
+    pub(super) async fn settle(
+        &self,
+        group: LeaseGroup<'_>,
+        entry: Entry,
+        outcome: Outcome,
+    ) -> Result<()> {
         match outcome {
             Outcome::Processed => self.acknowledge(group, entry, AckOutcome::Processed).await?,
             Outcome::Retry(delay) => {
@@ -331,7 +369,8 @@ impl Leases {
             Outcome::InProgress => {
                 self.acknowledge(group, entry, AckOutcome::InProgress).await?;
                 let lane = entry.priority as usize;
-                let time = self.store.update_group(group.target, group.name, |of| of.lease_times[lane])?;
+                let time =
+                    self.store.update_group(group.target, group.name, |of| of.lease_times[lane])?;
                 return self.wake_after(group, time.unwrap_or_default());
             }
             Outcome::Reject => {
@@ -345,7 +384,12 @@ impl Leases {
         self.advance_cursor(group, entry.priority).await
     }
 
-    async fn acknowledge(&self, group: LeaseGroup<'_>, entry: Entry, outcome: AckOutcome) -> Result<()> {
+    async fn acknowledge(
+        &self,
+        group: LeaseGroup<'_>,
+        entry: Entry,
+        outcome: AckOutcome,
+    ) -> Result<()> {
         let ack = Acknowledgement { offset: entry.offset, outcome, confirm: true };
         let operation = ConsumerOperation::Acknowledge(ack);
         match operate(&self.store, (group.id, entry.priority), operation).await {
@@ -363,13 +407,17 @@ impl Leases {
     async fn advance_cursor(&self, group: LeaseGroup<'_>, priority: Priority) -> Result<()> {
         let (store, limits, lane) = (&self.store, &self.store.limits, priority as usize);
         let usage = store.update(group.target, |mailbox, _| mailbox.usage())?;
-        if usage.messages < limits.messages_per_mailbox / 2 && usage.bytes < limits.bytes_per_mailbox / 2 {
+        if usage.messages < limits.messages_per_mailbox / 2
+            && usage.bytes < limits.bytes_per_mailbox / 2
+        {
             return Ok(());
         }
         let Some(status) = describe(store, (group.id, priority)).await? else { return Ok(()) };
         let from_id = store.update_group(group.target, group.name, |of| of.state.cursors[lane])?;
         store.update(group.target, |mailbox, _| {
-            let settled = mailbox.lane(priority, from_id).take_while(|of| of.offset < status.ack_floor.offset);
+            let settled = mailbox
+                .lane(priority, from_id)
+                .take_while(|of| of.offset < status.ack_floor.offset);
             if let Some(last_id) = settled.last().map(|entry| entry.id)
                 && let Some(group) = mailbox.group_mut(group.name)
             {

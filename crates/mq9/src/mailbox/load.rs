@@ -109,7 +109,12 @@ impl Loader<'_> {
         }
     }
 
-    fn on_group(&mut self, target: &MailboxRef, (offset, next_id): (u64, u64), state: GroupState) -> bool {
+    fn on_group(
+        &mut self,
+        target: &MailboxRef,
+        (offset, next_id): (u64, u64),
+        state: GroupState,
+    ) -> bool {
         let lease_id = state.lease_id;
         let updated = self.index.update(target, |mailbox, garbage| {
             mailbox.next_id = mailbox.next_id.max(next_id);
@@ -126,7 +131,8 @@ impl Loader<'_> {
     }
 
     fn on_message(&mut self, found: &FoundRecord) {
-        let Some(MessageRecord { mailbox, delay_offset, message }) = MessageRecord::decode(&found.record)
+        let Some(MessageRecord { mailbox, delay_offset, message }) =
+            MessageRecord::decode(&found.record)
         else {
             self.unknown += 1;
             return;

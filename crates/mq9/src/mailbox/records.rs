@@ -76,8 +76,15 @@ pub(super) struct GroupState {
 pub(super) enum StateRecord {
     Mailbox(Definition),
     /// The next message id. It is written before the message with the highest id is deleted.
-    Counter { mailbox: u64, next_id: u64 },
-    Group { mailbox: u64, next_id: u64, state: GroupState },
+    Counter {
+        mailbox: u64,
+        next_id: u64,
+    },
+    Group {
+        mailbox: u64,
+        next_id: u64,
+        state: GroupState,
+    },
 }
 
 impl StateRecord {

@@ -11,7 +11,7 @@ use model::log_throttle::LogThrottle;
 use service::{Caller, LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::{Notify, OnceCell, watch};
 
-use super::contents::{Entry, Garbage, Group, Mailbox};
+use super::contents::{Entry, Garbage, Group, Mailbox, RESERVED};
 use super::index::{Index, MailboxRef};
 use super::load::load;
 use super::records::{DELAYED, GroupState, MessageRecord, OBJECT, StateRecord, message_bytes};
@@ -33,7 +33,9 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(error) => Err(Error::new(ErrorKind::Unavailable, format!("no random numbers: {error}"))),
+        Err(error) => {
+            Err(Error::new(ErrorKind::Unavailable, format!("no random numbers: {error}")))
+        }
     }
 }
 
@@ -68,7 +70,8 @@ impl Store {
         limits: Limits,
         metrics: Arc<Metrics>,
     ) -> Result<Self> {
-        let client = context.connect_privileged(tenant, "mq9").ok_or_else(|| Error::no_tenant(tenant))?;
+        let client =
+            context.connect_privileged(tenant, "mq9").ok_or_else(|| Error::no_tenant(tenant))?;
         let system = Caller::of(&client);
         let (mail, state) = (InternalStream::new("mail"), InternalStream::new("state"));
         let mut index = Index::new(MemoryCharge::new(system.memory.clone()), metrics.clone());
@@ -232,12 +235,16 @@ impl Store {
     }
 
     /// Stores a message that enters its mailbox at its `created_ms`.
-    pub(super) async fn append_delayed(self: &Arc<Self>, target: &MailboxRef, message: Message) -> Result<()> {
+    pub(super) async fn append_delayed(
+        self: &Arc<Self>,
+        target: &MailboxRef,
+        message: Message,
+    ) -> Result<()> {
         // It needs room of its own, because the message with its key stays until then.
         let keyless = Message { key: None, ..message.clone() };
         let (due_ms, bytes) = (message.created_ms, message_bytes(&message));
         // The reservation counts against the limits while the write is in flight. It is never due.
-        let reservation = (i64::MAX, u64::from_le_bytes(random()?) | 1 << 63);
+        let reservation = (i64::MAX, u64::from_le_bytes(random()?) | RESERVED);
         let write = self.with_index(|index| {
             self.admit(index, target, &keyless)?;
             index.update(target, |mailbox, _| {
@@ -261,13 +268,18 @@ impl Store {
     }
 
     /// Reads messages. Those that were deleted from the stream are omitted and leave the index.
-    pub(super) async fn read(&self, target: &MailboxRef, entries: &[Entry]) -> Result<Vec<Message>> {
+    pub(super) async fn read(
+        &self,
+        target: &MailboxRef,
+        entries: &[Entry],
+    ) -> Result<Vec<Message>> {
         let mut charge = MemoryCharge::new(self.memory().clone());
         let bytes: usize = entries.iter().map(|entry| entry.bytes as usize).sum();
         if bytes > SMALL_READ_BYTES {
             charge.try_add(bytes)?;
         }
-        let reads: Vec<_> = entries.iter().map(|of| self.mail.read(&self.client, of.offset)).collect();
+        let reads: Vec<_> =
+            entries.iter().map(|of| self.mail.read(&self.client, of.offset)).collect();
         let records = self.checked(try_join_all(reads).await)?;
         let mut messages = Vec::with_capacity(entries.len());
         for (entry, record) in entries.iter().zip(records) {
@@ -307,8 +319,10 @@ impl Store {
                 Err(missing) => missing,
             };
             if groups >= GROUPS_MAX {
-                let message =
-                    format!("mailbox {} has {GROUPS_MAX} groups; delete unused ones", target.address);
+                let message = format!(
+                    "mailbox {} has {GROUPS_MAX} groups; delete unused ones",
+                    target.address
+                );
                 return Err(Error::new(ErrorKind::Limit, message));
             }
             index.admit_memory(&owner, self.owner_memory_max())?;
@@ -332,7 +346,11 @@ impl Store {
     }
 
     /// Makes the current state of a group durable.
-    pub(super) async fn save_group(self: &Arc<Self>, target: &MailboxRef, name: &str) -> Result<()> {
+    pub(super) async fn save_group(
+        self: &Arc<Self>,
+        target: &MailboxRef,
+        name: &str,
+    ) -> Result<()> {
         let write = self.update(target, |mailbox, _| {
             let state = mailbox.group_mut(name)?.state.clone();
             let record = StateRecord::Group { mailbox: target.id, next_id: mailbox.next_id, state };
@@ -342,10 +360,11 @@ impl Store {
         let (target, name) = (target.clone(), name.to_owned());
         let apply = move |index: &mut Index, written: Result<u64>| {
             let offset = written?;
-            let applied = index.update(&target, |mailbox, garbage| match mailbox.group_mut(&name) {
-                Some(group) => garbage.supersede(&mut group.offset, offset),
-                None => garbage.state.push(offset),
-            });
+            let applied =
+                index.update(&target, |mailbox, garbage| match mailbox.group_mut(&name) {
+                    Some(group) => garbage.supersede(&mut group.offset, offset),
+                    None => garbage.state.push(offset),
+                });
             applied.inspect_err(|_| index.garbage.state.push(offset))
         };
         self.complete(write, apply).await

@@ -468,6 +468,8 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     tls::KEYS,
     alarms::KEYS,
     super::sections::jetstream::KEYS,
+    #[cfg(feature = "mq9")]
+    super::sections::mq9::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

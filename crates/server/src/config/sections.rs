@@ -4,6 +4,8 @@ pub(super) mod alarms;
 pub(super) mod auth;
 pub(super) mod jetstream;
 pub(super) mod listeners;
+#[cfg(feature = "mq9")]
+pub(super) mod mq9;
 pub(super) mod protocols;
 pub(super) mod quota;
 pub(super) mod security;

@@ -6,6 +6,8 @@
 
 mod compat;
 mod encoder;
+#[cfg(feature = "mq9")]
+mod mailboxes;
 #[cfg(feature = "objects")]
 mod objects;
 
@@ -114,6 +116,8 @@ impl Collector for ServerCollector {
         shared_consumers(out, services)?;
         #[cfg(feature = "objects")]
         status.objects.encode(out, services)?;
+        #[cfg(feature = "mq9")]
+        mailboxes::encode(out, services.running.mq9.metrics())?;
         memory(out, services)?;
         storage(out, services)?;
         monitor(out, services)

@@ -16,6 +16,9 @@ pub struct ServiceStartError(pub String);
 pub struct RunningServices {
     /// The facilities of the services.
     pub context: ServiceContext,
+    /// The mailboxes of agents.
+    #[cfg(feature = "mq9")]
+    pub mq9: Arc<mq9::Mq9>,
 }
 
 impl RunningServices {
@@ -24,12 +27,21 @@ impl RunningServices {
     /// # Errors
     ///
     /// Returns [`ServiceStartError`] if the configuration of a service cannot be applied.
-    pub fn start(context: ServiceContext, _config: &Config) -> Result<Self, ServiceStartError> {
-        Ok(Self { context })
+    pub fn start(context: ServiceContext, config: &Config) -> Result<Self, ServiceStartError> {
+        // A build can have no service with settings.
+        let _ = config;
+        Ok(Self {
+            #[cfg(feature = "mq9")]
+            mq9: mq9::Mq9::start(context.clone(), config.mq9.limits()),
+            context,
+        })
     }
 
     /// Returns the services that protocol sessions can call.
     pub fn callable(&self) -> Vec<Arc<dyn Service>> {
-        Vec::new()
+        vec![
+            #[cfg(feature = "mq9")]
+            self.mq9.clone(),
+        ]
     }
 }

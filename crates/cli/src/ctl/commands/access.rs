@@ -299,7 +299,8 @@ fn parse_grant(text: &str) -> (&str, BTreeSet<&str>, &str, &str) {
     let actions = match (actions, kind) {
         ("all", "subject") => "publish,consume",
         ("all", "stream" | "queue") => "publish,consume,create,delete,alter,describe,purge",
-        ("all", "exchange") => "publish,consume,create,delete,alter,describe",
+        ("all", "mailbox") => "publish,consume,create,delete,describe,purge",
+        ("all", "exchange" | "agent") => "publish,consume,create,delete,alter,describe",
         ("all", "group") => "consume,delete,describe",
         ("all", "session") => "consume",
         ("all", "admin") => "describe,alter",

@@ -12,6 +12,8 @@ mod events;
 mod exchanges;
 mod groups;
 mod login;
+#[cfg(feature = "mq9")]
+mod mailboxes;
 mod messages;
 mod node;
 mod overview;
@@ -51,6 +53,8 @@ use super::openapi_disabled::{Routes, routes};
 /// Returns the routes of all resources.
 pub(super) fn resources() -> Routes {
     let routes = Routes::new();
+    #[cfg(feature = "mq9")]
+    let routes = routes.merge(mailboxes::routes());
     #[cfg(feature = "profile")]
     let routes = routes.merge(profile::routes());
     #[cfg(feature = "objects")]
