@@ -279,9 +279,9 @@ def test_confirmed_acknowledgement_survives_kill(own_server):
 @pytest.mark.parametrize("retention", ["workqueue", "interest"])
 def test_message_at_the_delivery_limit_stays_and_is_announced(own_server, retention):
     wire, observer = Wire(own_server), Wire(own_server)
-    observer.raw.send("SUB $JS.EVENT.ADVISORY.CONSUMER.*.s.c 3\r\n").ping()
     wire.stream("s", retention=retention)
     wire.put("s", max_deliver=3, ack_wait=30_000 * MILLISECOND)
+    observer.raw.send("SUB $JS.EVENT.ADVISORY.CONSUMER.*.s.c 3\r\n").ping()
     for number in range(41):
         wire.request("s.a", b"%d" % number)
     wire.pull("s", batch=49)

@@ -30,6 +30,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
+use model::intern::Interner;
 use model::subject::Subject;
 use protocol::{ConnId, ConsumerAdvisory, ConsumerConfig, ConsumerName};
 use storage::{LogId, ReadError, SubmitError};
@@ -65,6 +66,7 @@ pub(crate) struct SharedConsumers {
     changed_logs: BTreeSet<LogId>,
     /// The events that the handler has yet to publish.
     advisories: Vec<ConsumerAdvisory>,
+    configs: Interner<ConsumerConfig>,
     last_id: u64,
     /// The estimated memory in bytes.
     memory: usize,
@@ -83,6 +85,7 @@ impl SharedConsumers {
             saturated: HashSet::new(),
             changed_logs: BTreeSet::new(),
             advisories: Vec::new(),
+            configs: Interner::default(),
             last_id: 0,
             memory: 0,
         }
@@ -111,7 +114,7 @@ impl SharedConsumers {
     /// Returns the id and the configuration of a consumer.
     pub(crate) fn find(&self, name: &ConsumerName) -> Option<(ConsumerId, &ConsumerConfig)> {
         let id = *self.by_name.get(name)?;
-        Some((id, &self.map.get(&id)?.config))
+        Some((id, &*self.map.get(&id)?.config))
     }
 
     /// Returns the consumers of the partition that `name` refers to, in name order.
@@ -124,7 +127,7 @@ impl SharedConsumers {
             (&other.stream, other.partition) == (&name.stream, name.partition)
         };
         let names = self.by_name.range(first..).take_while(move |(other, _)| is_same(other));
-        names.filter_map(|(name, id)| Some((*id, name, &self.map.get(id)?.config)))
+        names.filter_map(|(name, id)| Some((*id, name, &*self.map.get(id)?.config)))
     }
 
     /// Returns `true` if a client has the same user as the creator of a consumer.

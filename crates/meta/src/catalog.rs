@@ -24,7 +24,7 @@ use crate::stream_options::{Extension, read_extension, write_extension};
 
 /// Maximum number of partitions per stream.
 pub const PARTITIONS_MAX: u32 = 1024;
-/// Maximum number of streams per catalog.
+/// Maximum number of streams per catalog, without the internal ones.
 pub const STREAMS_MAX: usize = 100_000;
 /// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
@@ -118,7 +118,8 @@ pub type RowChange = (Bytes, Option<Bytes>);
 /// Commands append their row changes to a `changes` argument, and the caller stores them.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    streams: BTreeMap<Bytes, Stream>,
+    /// The values are boxed, because about half of the slots of a tree are unused.
+    streams: BTreeMap<Bytes, Box<Stream>>,
     views: BTreeMap<Bytes, View>,
     by_id: BTreeMap<[u8; 16], Bytes>,
     exchanges: BTreeMap<Bytes, ExchangeDeclaration>,
@@ -202,11 +203,11 @@ impl Catalog {
         } else {
             self.wildcard_streams.insert(&stream.name, &stream.filters);
         }
-        self.streams.insert(stream.name.clone(), stream);
+        self.streams.insert(stream.name.clone(), Box::new(stream));
     }
 
     fn take_stream(&mut self, name: &[u8]) -> Option<Stream> {
-        let stream = self.streams.remove(name)?;
+        let stream = *self.streams.remove(name)?;
         self.memory -= stream.memory();
         self.by_id.remove(&stream.id);
         self.wildcard_streams.remove(&stream.name, &stream.filters);
@@ -250,13 +251,13 @@ impl Catalog {
 
     /// Returns all streams in name order.
     pub fn streams(&self) -> impl Iterator<Item = &Stream> {
-        self.streams.values()
+        self.streams.values().map(Box::as_ref)
     }
 
     /// Returns the streams whose names sort after `after`, or all streams for `None`.
     pub fn streams_after(&self, after: Option<&[u8]>) -> impl Iterator<Item = &Stream> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.streams.range::<[u8], _>((from, Bound::Unbounded)).map(|(_, stream)| stream)
+        self.streams.range::<[u8], _>((from, Bound::Unbounded)).map(|(_, stream)| &**stream)
     }
 
     /// Returns the streams that capture a subject that `filter` matches, in name order.
@@ -265,10 +266,10 @@ impl Catalog {
         let mut candidates = self.wildcard_streams.candidates(filter);
         candidates.sort_unstable();
         candidates.dedup();
-        let wildcard = candidates.into_iter().filter_map(|name| self.streams.get(name));
+        let wildcard = candidates.into_iter().filter_map(|name| self.stream(name));
         let mut streams: Vec<&Stream> = wildcard
             .filter(|stream| stream.filters.iter().any(|captured| captured.overlaps(filter)))
-            .chain(literal.filter_map(|name| self.streams.get(name)))
+            .chain(literal.filter_map(|name| self.stream(name)))
             .collect();
         streams.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         streams.dedup_by(|a, b| a.name == b.name);
@@ -282,7 +283,7 @@ impl Catalog {
 
     /// Returns the stream with this name.
     pub fn stream(&self, name: &[u8]) -> Option<&Stream> {
-        self.streams.get(name)
+        self.streams.get(name).map(Box::as_ref)
     }
 
     /// Returns all views in name order.
@@ -344,7 +345,9 @@ impl Catalog {
         if self.streams.contains_key(name) {
             return Err(RequestError::Exists);
         }
-        if self.streams.len() >= STREAMS_MAX {
+        if self.streams.len() >= STREAMS_MAX
+            && self.streams().filter(|stream| !stream.internal).count() >= STREAMS_MAX
+        {
             return Err(RequestError::Limit("streams"));
         }
         check_options(&declaration.options)?;

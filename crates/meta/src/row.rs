@@ -63,9 +63,9 @@ impl Writer {
         self.bytes(&[byte])
     }
 
-    /// Returns the encoded row.
+    /// Returns the encoded row. It has no spare capacity, because the engine keeps it in memory.
     pub fn finish(self) -> Bytes {
-        self.0.freeze()
+        Bytes::copy_from_slice(&self.0)
     }
 }
 

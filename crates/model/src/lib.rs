@@ -25,6 +25,7 @@ mod escape;
 pub mod fields;
 pub mod filter;
 pub mod index;
+pub mod intern;
 pub mod limits;
 pub mod log_throttle;
 pub mod record;

@@ -107,6 +107,8 @@ pub struct State<P> {
     touched_files: HashSet<u64>,
     dirty: Dirty,
     usage: MemoryUsage,
+    /// The retention policies that logs without other additional state share.
+    policies: model::intern::Interner<log::Extra>,
     /// The LSN of the last applied group.
     applied: u64,
     /// The LSN up to which the loaded checkpoint includes all effects.
@@ -178,6 +180,7 @@ impl<P: Location> State<P> {
             touched_files: HashSet::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
+            policies: model::intern::Interner::default(),
             applied: 0,
             checkpoint_lsn: 0,
         }
@@ -433,6 +436,13 @@ impl<P: Location> State<P> {
         extra.readers = readers.unwrap_or_default();
         self.changed(id);
         self.expire_acked(id, Vec::new());
+        self.share_policy(id);
+    }
+
+    fn share_policy(&mut self, id: LogId) {
+        if let Some(log) = self.logs.get_mut(id) {
+            log.share_policy(&mut self.policies);
+        }
     }
 
     /// Releases all data of a dropped log except the records that queues pin.

@@ -128,6 +128,10 @@ func grantsOf(user block) (grants []string) {
 		if rule["allow"] == nil {
 			grants = append(grants, fmt.Sprintf("allow %s subject **", action))
 		}
+		// In nats-server, a user who can publish to the API can use all streams and consumers.
+		if name == "publish" && (rule["allow"] == nil || slices.Contains(list(rule["allow"]), "$JS.API.>")) {
+			grants = append(grants, "allow create,alter,delete,purge,consume stream **", "allow consume,delete group **")
+		}
 		for _, effect := range []string{"allow", "deny"} {
 			for _, subject := range list(rule[effect]) {
 				pattern := strings.NewReplacer(".", "/", ">", "*/**").Replace(fmt.Sprint(subject))

@@ -182,7 +182,7 @@ impl BrokerState {
     /// Adds the captures of streams and all bindings to the router.
     fn restore_routes(&mut self, router: &mut Router) {
         for stream in self.catalog.streams().filter(|s| !s.internal) {
-            router.set_capture(stream.logs[0], Arc::new(target_stream_of(stream)));
+            router.set_capture(stream.logs[0], target_stream_of(stream));
         }
         let bindings: Vec<_> = self.catalog.bindings().cloned().collect();
         for binding in bindings {

@@ -87,7 +87,8 @@ pub(super) struct Consumer {
     pub(super) name: ConsumerName,
     /// The number of partitions of the stream.
     pub(super) partitions: u32,
-    pub(super) config: ConsumerConfig,
+    /// Consumers with equal configurations share them.
+    pub(super) config: Arc<ConsumerConfig>,
     pub(super) selection: Selection,
     /// The client that has last configured a push or temporary consumer, unless it was anonymous.
     pub(super) creator: Option<Arc<Principal>>,
@@ -106,9 +107,10 @@ pub(super) struct Consumer {
     /// The value of [`removals`] when the unsettled records were last compared with the log.
     pub(super) checked_removals: u64,
     pub(super) pulls: PullQueue,
-    pub(super) throttle: DeliveryThrottle,
-    pub(super) pin: Option<Pin>,
-    pub(super) binding: Option<PushBinding>,
+    /// Few consumers need the next three values, so they are boxed.
+    pub(super) throttle: Option<Box<DeliveryThrottle>>,
+    pub(super) pin: Option<Box<Pin>>,
+    pub(super) binding: Option<Box<PushBinding>>,
     /// The engine time from which inactivity is measured.
     pub(super) active_ms: i64,
     pub(super) phase: Phase,
@@ -139,7 +141,7 @@ impl Consumer {
             config_memory: consumer_memory(&name, &config),
             name,
             partitions: 1,
-            config,
+            config: Arc::new(config),
             creator: None,
             creator_check: None,
             created_ms,
@@ -150,7 +152,7 @@ impl Consumer {
             ack_floor: ConsumerProgress::default(),
             checked_removals: u64::MAX,
             pulls: PullQueue::default(),
-            throttle: DeliveryThrottle::default(),
+            throttle: None,
             pin: None,
             binding: None,
             active_ms: clock_ms,
@@ -189,6 +191,16 @@ impl Consumer {
     /// Returns `true` if a pull request or a subscriber wants records.
     pub(super) fn has_demand(&self) -> bool {
         !self.pulls.is_empty() || self.binding.is_some()
+    }
+
+    /// Returns the engine time of the next delivery, while one is being delayed.
+    fn resume_ms(&self) -> Option<i64> {
+        self.throttle.as_ref()?.resume_ms
+    }
+
+    /// Returns `true` if the consumer delays its deliveries.
+    fn is_paced(&self) -> bool {
+        self.config.original_pace || self.config.max_rate.is_some()
     }
 
     /// Returns the offset below which the consumer needs no record.
@@ -239,8 +251,8 @@ impl Consumer {
         let times = [
             self.acks.deadlines().map(|(earliest, _)| earliest),
             self.binding.as_ref().map(|binding| binding.heartbeat_ms),
-            self.pin.map(|pin| pin.until_ms),
-            self.throttle.resume_ms,
+            self.pin.as_ref().map(|pin| pin.until_ms),
+            self.resume_ms(),
             pause.map(|ms| clock_ms.saturating_add(ms)),
         ];
         let always = self.pulls.due_ms().min(self.inactive_at(clock_ms, unix_ms));
@@ -280,7 +292,7 @@ impl Consumer {
         }
         self.config_memory = consumer_memory(&self.name, &config);
         self.creator_check = None;
-        let old = std::mem::replace(&mut self.config, config);
+        let old = Arc::unwrap_or_clone(std::mem::replace(&mut self.config, Arc::new(config)));
         if !matches!(self.pull_selection(), PullSelection::Pinned(_)) {
             self.pin = None;
         }
@@ -447,7 +459,7 @@ impl Consumer {
         self.selection = Selection::new(self.log(), &self.config.filters);
         self.position = ReadPosition::new(next, self.position.snapshot_end);
         self.ack_floor = ConsumerProgress { sequence: 0, offset: next, active_ms: None };
-        (self.sequence, self.delivered_ms, self.throttle) = (0, None, DeliveryThrottle::default());
+        (self.sequence, self.delivered_ms, self.throttle) = (0, None, None);
         effects.is_changed = true;
         Ok(())
     }
@@ -501,7 +513,7 @@ impl Consumer {
     pub(super) fn status(&self) -> ConsumerStatus {
         ConsumerStatus {
             consumer: self.name.clone(),
-            config: self.config.clone(),
+            config: ConsumerConfig::clone(&self.config),
             created_ms: self.created_ms,
             delivered: ConsumerProgress {
                 sequence: self.sequence,
@@ -514,7 +526,7 @@ impl Consumer {
             backlog: self.position.backlog(),
             waiting: self.pulls.len() as u64,
             is_bound: self.binding.is_some(),
-            pin: self.pin.map(|pin| (pin.id, pin.since_ms)),
+            pin: self.pin.as_ref().map(|pin| (pin.id, pin.since_ms)),
         }
     }
 }
@@ -538,6 +550,7 @@ pub(crate) fn consumer_memory(name: &ConsumerName, config: &ConsumerConfig) -> u
         }
     };
     heap_bytes(size_of::<Consumer>())
+        + heap_bytes(size_of::<ConsumerConfig>())
         + slot_bytes::<(ConsumerName, ConsumerId)>()
         + heap_bytes(name.stream.len())
         + heap_bytes(name.name.len())

@@ -122,7 +122,7 @@ impl SharedConsumers {
         match (existing, put.mode) {
             (Some(old), mode) => {
                 put.config.paused_until_ms = old.config.paused_until_ms;
-                if mode == PutMode::Create && old.config != put.config {
+                if mode == PutMode::Create && *old.config != put.config {
                     return Err(RequestError::Exists);
                 }
                 old.check_update(&put.config)?;
@@ -174,7 +174,10 @@ impl SharedConsumers {
         (consumer.phase, consumer.creator) = (Phase::Creating, put.creator);
         let mut ops = Vec::new();
         if consumer.config.is_stored {
-            ops.extend([rows::config_op(id, &consumer), rows::position_op(id, &consumer)]);
+            ops.push(rows::config_op(id, &consumer));
+            // A consumer without a position row is restored at offset 0.
+            let has_position = consumer.position.next.max(consumer.position.snapshot_end) > 0;
+            ops.extend(has_position.then(|| rows::position_op(id, &consumer)));
             ops.extend(rules.needs_cursors.then(|| rows::cursor_op(id, &consumer, true)));
         }
         self.insert(id, Box::new(consumer), rules);
@@ -263,6 +266,7 @@ impl SharedConsumers {
         mut consumer: Box<Consumer>,
         rules: StreamRules,
     ) {
+        self.configs.share(&mut consumer.config);
         let partition = self.by_log.entry(consumer.log()).or_default();
         partition.count += 1;
         partition.rules = rules;

@@ -189,7 +189,7 @@ impl ReceiverLookup<'_> {
                 let permissions = self.authorizer.permissions(conn);
                 let is_creator = is_temporary(&consumer.config)
                     && consumer.is_creator(self.authorizer.principal(conn).as_deref());
-                let named = (&consumer.name, &consumer.config);
+                let named = (&consumer.name, &*consumer.config);
                 if check_consumer(self.catalog, &permissions, Action::Consume, named, is_creator)
                     .is_err()
                 {

@@ -46,7 +46,7 @@ pub(super) fn config_op(id: ConsumerId, consumer: &Consumer) -> Op {
         .number(u64::from(consumer.name.partition))
         .number(consumer.created_ms.cast_unsigned())
         .bytes(&consumer.creator.as_ref().map(|of| of.encode_with_client()).unwrap_or_default());
-    let value = Bytes::copy_from_slice(&write_config(row, &consumer.config).finish());
+    let value = write_config(row, &consumer.config).finish();
     Op::Put { table: table::CONSUMERS, key: config_key(consumer), value }
 }
 

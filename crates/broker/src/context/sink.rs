@@ -44,6 +44,10 @@ pub(crate) struct ReplyTo {
 }
 
 impl ReplyTo {
+    /// The destination for work that no connection waits for.
+    pub(crate) const NOBODY: Self =
+        Self { conn: ConnId { worker: 0, slot: u32::MAX, generation: 0 }, request_id: None };
+
     /// Returns the destination for work on behalf of `conn` that sends no reply.
     pub(crate) fn silent(conn: ConnId) -> Self {
         Self { conn, request_id: None }

@@ -251,6 +251,7 @@ pub(crate) struct Router {
     memory: usize,
     conditions: HashMap<u64, Arc<HeaderMatch>>,
     streams: HashMap<u64, Arc<TargetStream>>,
+    stream_options: model::intern::Interner<protocol::StreamOptions>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
     /// The source of random round-robin start positions. Many routes carry only one message, so a
     /// fixed start would always choose the same member.
@@ -370,11 +371,12 @@ impl Router {
         self.conditions.remove(&binding);
     }
 
-    pub(crate) fn set_capture(&mut self, id: u64, stream: Arc<TargetStream>) {
+    pub(crate) fn set_capture(&mut self, id: u64, mut stream: TargetStream) {
+        self.stream_options.share(&mut stream.options);
         for filter in &stream.filters {
             self.insert(&stream.exchange_of(filter), filter, RouteTarget::Capture(id));
         }
-        self.streams.insert(id, stream);
+        self.streams.insert(id, Arc::new(stream));
     }
 
     pub(crate) fn clear_capture(&mut self, id: u64) {

@@ -1,5 +1,7 @@
 //! Chooses the stream and partition that store a message.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use meta::Stream;
 use meta::catalog::PredecessorLog;
@@ -34,7 +36,8 @@ pub(crate) struct TargetStream {
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
     /// created.
     pub(crate) promoted: Option<PredecessorLog>,
-    pub(crate) options: StreamOptions,
+    /// Streams with equal options share them.
+    pub(crate) options: Arc<StreamOptions>,
     /// The rules of every append.
     pub(crate) rules: Option<Box<AppendRules>>,
 }
@@ -151,7 +154,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
             || stream.options.transform.is_some()
             || append_rules(stream).is_some_and(|rules| !rules.is_unconditional()),
         promoted: stream.predecessor,
-        options: stream.options.clone(),
+        options: Arc::new(stream.options.clone()),
         rules: append_rules(stream),
     }
 }

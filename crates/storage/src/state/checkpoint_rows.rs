@@ -287,6 +287,7 @@ impl<P: Location> State<P> {
             let extra = log.extra_mut();
             extra.policy = *policy;
             extra.counted_from = value.counted_from;
+            self.share_policy(id);
         }
     }
 }

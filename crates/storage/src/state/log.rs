@@ -13,9 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
+use model::intern::Interner;
 use model::subject::Subject;
 
 use super::Location;
@@ -122,7 +124,8 @@ pub(super) struct Log<P> {
     pub(super) visible_bytes: u64,
     /// The total size of all indexed batches, visible or pinned.
     pub(super) bytes: u64,
-    extra: Option<Box<Extra>>,
+    /// Logs share this value only while it contains nothing but their policy.
+    extra: Option<Arc<Extra>>,
 }
 
 /// A [`LogRow`] and its status flags in one struct, to avoid padding.
@@ -177,6 +180,33 @@ pub(super) struct Extra {
     pub(super) dedup: DedupWindow,
     /// The positions of the log's cursors. Maintained only with interest retention.
     pub(super) readers: BTreeSet<Reader>,
+}
+
+impl Extra {
+    fn has_only_policy(&self) -> bool {
+        // The pattern names every field, so that a new one cannot be lost by mistake.
+        let Self {
+            refs,
+            ref_counts,
+            producers,
+            floors,
+            deleted,
+            unpinned,
+            policy: _,
+            counted_from,
+            dedup,
+            readers,
+        } = self;
+        refs.is_empty()
+            && ref_counts.is_empty()
+            && producers.is_empty()
+            && floors.is_empty()
+            && deleted.last().or(unpinned.last()).is_none()
+            && *counted_from == 0
+            && dedup.order.is_empty()
+            && dedup.seen.is_empty()
+            && readers.is_empty()
+    }
 }
 
 /// The floor and name of a cursor, ordered by floor.
@@ -292,7 +322,23 @@ impl<P: Location> Log<P> {
     }
 
     pub(super) fn extra_mut(&mut self) -> &mut Extra {
-        self.extra.get_or_insert_default()
+        let extra = self.extra.get_or_insert_default();
+        if Arc::strong_count(extra) > 1 {
+            *extra = Arc::new(Extra { policy: extra.policy.clone(), ..Extra::default() });
+        }
+        Arc::get_mut(extra).expect("a shared value was just replaced")
+    }
+
+    /// Returns the additional state, unless it has no entries because it is absent or shared.
+    fn own_extra(&mut self) -> Option<&mut Extra> {
+        self.extra.as_mut().and_then(Arc::get_mut)
+    }
+
+    /// Shares the additional state with other logs, if it contains nothing but the policy.
+    pub(super) fn share_policy(&mut self, policies: &mut Interner<Extra>) {
+        if let Some(extra) = self.extra.as_mut().filter(|extra| extra.has_only_policy()) {
+            policies.share_by(extra, |one, other| one.policy == other.policy);
+        }
     }
 
     /// Returns `true` if the index has no batches or extents.
@@ -519,7 +565,7 @@ impl<P: Location> Log<P> {
         let bytes = self.bytes_between(before, first);
         self.visible_bytes = self.visible_bytes.saturating_sub(bytes);
         self.row.first = first;
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.own_extra() {
             extra.deleted.remove_below(first);
         }
         Some((before, first))
@@ -593,7 +639,7 @@ impl<P: Location> Log<P> {
 
     /// Removes a queue reference to a record. Returns `true` if it was the last one.
     pub(super) fn remove_ref(&mut self, offset: Offset) -> bool {
-        let Some(extra) = &mut self.extra else { return false };
+        let Some(extra) = self.own_extra() else { return false };
         let Some(count) = extra.ref_counts.get_mut(&offset) else { return false };
         *count -= 1;
         if *count == 0 {
@@ -652,7 +698,7 @@ impl<P: Location> Log<P> {
 
     /// Removes all cursor pins.
     pub(super) fn clear_floors(&mut self) {
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.own_extra() {
             extra.floors.clear();
         }
     }
@@ -752,7 +798,7 @@ impl<P: Location> Log<P> {
     /// Restores the invariants after the checkpoint rows are loaded.
     pub(super) fn loaded(&mut self) {
         let first = self.row.first;
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.own_extra() {
             extra.dedup.sort();
             extra.deleted.remove_below(first);
         }

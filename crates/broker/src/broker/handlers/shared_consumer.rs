@@ -321,6 +321,7 @@ impl BrokerState {
         }
         self.consumers.check_put(&mut put, stream, cx.shared.node.get().stream_limits.consumers)?;
         let rules = StreamRules::of(stream);
+        put.name.stream = stream.name.clone();
         let old = existing.map_or(0, |(_, config)| consumer_memory(&put.name, config));
         let (id, is_same) = existing.map(|(id, config)| (id, *config == put.config)).unzip();
         let own = consumer_memory(&put.name, &put.config).saturating_sub(old);

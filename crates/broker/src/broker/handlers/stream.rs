@@ -547,7 +547,7 @@ impl BrokerState {
             if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(stream)) {
                 cx.shared.reauthorize(affected);
             }
-            let target = std::sync::Arc::new(target_stream_of(stream));
+            let target = target_stream_of(stream);
             cx.shared.router.update(|router| {
                 router.clear_capture(*first);
                 router.set_capture(*first, target);

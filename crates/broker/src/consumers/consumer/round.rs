@@ -68,7 +68,9 @@ impl Consumer {
         self.round += 1;
         self.handle_ack_deadlines(round);
         self.pin.take_if(|pin| pin.until_ms <= clock_ms);
-        self.throttle.resume_ms.take_if(|resume_ms| *resume_ms <= clock_ms);
+        if let Some(throttle) = &mut self.throttle {
+            throttle.resume_ms.take_if(|resume_ms| *resume_ms <= clock_ms);
+        }
         if self.pulls.due_ms() <= clock_ms {
             self.handle_pull_deadlines(round);
         }
@@ -84,10 +86,9 @@ impl Consumer {
             self.end_no_wait_pulls(round);
             return RoundStart::Idle;
         }
-        let is_paced = self.config.original_pace || self.config.max_rate.is_some();
-        let most = if is_paced { PACED_RECORDS } else { ROUND_RECORDS };
+        let most = if self.is_paced() { PACED_RECORDS } else { ROUND_RECORDS };
         let credit = if can_push { most } else { self.pulls.credit(most) };
-        if self.throttle.resume_ms.is_some() {
+        if self.resume_ms().is_some() {
             return RoundStart::Idle;
         }
         let Some(bounds) = round.cx.engine().bounds(self.log()).filter(|_| credit > 0) else {
@@ -190,7 +191,7 @@ impl Consumer {
         };
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         let heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
-        let new = || PushBinding { window: FlowWindow::default(), heartbeat_ms };
+        let new = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
         let binding = self.binding.get_or_insert_with(new);
         if binding.heartbeat_ms <= round.clock_ms {
             binding.heartbeat_ms = heartbeat_ms;
@@ -301,13 +302,14 @@ impl Consumer {
             && candidate.offset >= self.position.next;
         let replayed_ms = is_replayed.then_some(record.timestamp_ms);
         let bytes = self.config.max_rate.map_or(0, |_| record.size() as u64 + RECORD_OVERHEAD);
-        let is_sent = self.throttle.admit(replayed_ms, round.clock_ms)
+        let is_sent = (!self.is_paced()
+            || self.throttle.get_or_insert_default().admit(replayed_ms, round.clock_ms))
             && match push {
                 Some((to, receivers)) => self.push(round, (to, receivers), candidate),
                 None => self.answer_pull(round, candidate, skipped),
             };
-        if is_sent {
-            self.throttle.count(&self.config, (bytes, replayed_ms), round.clock_ms);
+        if is_sent && let Some(throttle) = &mut self.throttle {
+            throttle.count(&self.config, (bytes, replayed_ms), round.clock_ms);
         }
         is_sent
     }
@@ -373,7 +375,7 @@ impl Consumer {
         skipped: &mut Vec<WaitingPull>,
     ) -> bool {
         while let Some(mut pull) = self.pulls.pop() {
-            let pin = self.pin.map(|pin| pin.id);
+            let pin = self.pin.as_ref().map(|pin| pin.id);
             if pull.request.pin.is_some_and(|own| Some(own) != pin) {
                 self.end_pull(round, pull, PullEnd::PinMismatch);
                 continue;
@@ -434,7 +436,7 @@ impl Consumer {
     fn assign_pin(&mut self, round: &mut Round<'_, impl Context>) -> Option<u64> {
         let PullSelection::Pinned(ms) = self.pull_selection() else { return None };
         let (since_ms, until_ms) = (round.cx.now().unix_ms, add_ms(round.clock_ms, ms));
-        let new = || Pin { id: round.secrets.next_u64(), since_ms, until_ms };
+        let new = || Box::new(Pin { id: round.secrets.next_u64(), since_ms, until_ms });
         Some(self.pin.get_or_insert_with(new).id)
     }
 

@@ -91,15 +91,16 @@ impl BrokerHandle {
         else {
             return;
         };
-        let (Some(subject), Some(conn)) = (pending.message.subject(), pending.conn()) else {
-            return;
-        };
+        let Some(subject) = pending.message.subject() else { return };
         let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_ref();
         let stored = stream.map(|stream| stream.stored_subject(subject));
         let filter = Filter::literal(stored.as_ref().unwrap_or(subject));
         let reply = stored_reply(pending);
         let waiting = pending.reply_to.as_mut().filter(|_| reply.is_some());
-        let reply_to = ReplyTo { conn, request_id: waiting.and_then(|to| to.request_id.take()) };
+        let reply_to = waiting.map_or(ReplyTo::NOBODY, |to| ReplyTo {
+            conn: to.conn,
+            request_id: to.request_id.take(),
+        });
         let reply = reply.unwrap_or(Reply::Done);
         self.continue_purge(
             cx,
