@@ -86,7 +86,7 @@ def test_tenant_is_an_account_with_its_quota(start, tmp_path):
     password = init_admin(tmp_path)
     server = start('disabled_tenants = [""]')
     api = Api(server, "admin", password)
-    assert api.request("PUT", "tenants/acme", {})[0] < 300
+    assert api.request("PUT", "tenants/acme")[0] < 300
     assert api.request("PUT", "quotas/tenant:acme", {"streams": 1, "stored_bytes": 1 << 20})[0] < 300
     assert api.request("PUT", "users/ada", {"tenant": "acme", "grants": ["allow all stream **"]})[0] < 300
     set_password(server, password, "ada", "ada-secret")

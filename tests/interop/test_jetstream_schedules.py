@@ -108,7 +108,8 @@ def test_schedule_needs_the_grants_for_its_target_and_source(tmp_path):
 def test_schedule_headers_of_other_protocols_have_no_effect(server, token):
     js = JetStream(server)
     js.create(token, allow_msg_schedules=True)
-    message = {"subject": f"{token}/http", "payload": "x", "headers": schedule(at(0), f"{token}.never")}
+    headers = [{"name": k, "value": {"text": v}} for k, v in schedule(at(0), f"{token}.never").items()]
+    message = {"subject": f"{token}/http", "value": {"text": "x"}, "headers": headers}
     status, body = Api(server).request("POST", "messages", message)
     assert status < 300, json.dumps(body)
     js.publish(f"{token}.timer", b"", schedule(at(0.2), f"{token}.done"))
