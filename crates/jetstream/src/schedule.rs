@@ -8,7 +8,6 @@ mod cron;
 
 use bytes::Bytes;
 use model::fields::SourceProtocol;
-use model::filter::Filter;
 use model::record::{Address, Exchange, Header, Record};
 use model::render;
 use model::subject::Subject;
@@ -61,6 +60,13 @@ struct ScheduleHeaders {
     /// The text of the TTL, and its value in milliseconds unless it is `never`.
     ttl: Option<(Bytes, Option<u64>)>,
     has_rollup: bool,
+}
+
+impl ScheduleHeaders {
+    fn subjects(&self) -> ScheduleSubjects {
+        let (target, source) = (self.target.clone(), self.source.clone());
+        ScheduleSubjects { target, source, has_ttl: self.ttl.is_some() }
+    }
 }
 
 /// The effect of a message's headers on the schedules of its stream.
@@ -139,14 +145,12 @@ fn parse(block: &[u8], subject: &Subject) -> Parsed<Option<Instruction>> {
 /// Adds the schedule headers of a published message to its write.
 pub(crate) fn apply(block: &[u8], subject: &Subject, write: &mut StreamWrite) -> Parsed<()> {
     write.schedule = match parse(block, subject)? {
-        Some(Instruction::Start(ScheduleHeaders { target, source, ttl, .. })) => {
+        Some(Instruction::Start(headers)) => {
             // A subject has one schedule.
             write.rollup = Some(Rollup::Subject);
-            Some(ScheduleSubjects { target, source, has_ttl: ttl.is_some() })
+            Some(headers.subjects())
         }
-        Some(Instruction::Stop(target)) => {
-            Some(ScheduleSubjects { target, source: None, has_ttl: false })
-        }
+        Some(Instruction::Stop(subject)) => Some(ScheduleRecord::Stop(subject).subjects()),
         None => None,
     };
     Ok(())
@@ -203,8 +207,8 @@ impl Schedule for StoredSchedule {
         }
     }
 
-    fn source(&self) -> Option<Filter> {
-        self.headers.source.as_ref().map(Filter::literal)
+    fn subjects(&self) -> ScheduleSubjects {
+        self.headers.subjects()
     }
 
     fn message(&self, content: &Record, unix_ms: i64, next_ms: Option<i64>) -> Publish {

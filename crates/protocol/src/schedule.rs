@@ -2,7 +2,6 @@
 //!
 //! A protocol defines the form of such a record. The broker finds the records and keeps the time.
 
-use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
 
@@ -29,6 +28,18 @@ pub enum ScheduleRecord {
     Stop(Subject),
 }
 
+impl ScheduleRecord {
+    /// Returns the subjects that the record refers to.
+    pub fn subjects(&self) -> ScheduleSubjects {
+        match self {
+            Self::Start(schedule) => schedule.subjects(),
+            Self::Stop(subject) => {
+                ScheduleSubjects { target: subject.clone(), source: None, has_ttl: false }
+            }
+        }
+    }
+}
+
 /// A parsed schedule. Times are Unix times in milliseconds.
 pub trait Schedule: std::fmt::Debug {
     /// Returns the time of the only run, or `None` if the schedule repeats.
@@ -37,8 +48,8 @@ pub trait Schedule: std::fmt::Debug {
     /// Returns the first run of a repeating schedule after `after_ms`, if there is one.
     fn next_after(&self, after_ms: i64) -> Option<i64>;
 
-    /// Returns the subject whose last record supplies the content, if the schedule names one.
-    fn source(&self) -> Option<Filter>;
+    /// Returns the subjects that the schedule refers to.
+    fn subjects(&self) -> ScheduleSubjects;
 
     /// Returns the message of a run at `unix_ms`. `content` is the source's record, or else the
     /// schedule's own, and `next_ms` is the time of the following run.

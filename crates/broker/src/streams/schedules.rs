@@ -63,7 +63,7 @@ impl ScheduleReader<'_> {
 
     /// Returns the last record of a schedule's source, if there is one.
     fn source_record(&self, schedule: &dyn Schedule) -> Result<Option<Record>, ReadError> {
-        let last = schedule.source().map(|filter| self.engine.last(self.log, &filter));
+        let last = schedule.subjects().source.map(|source| self.last_offset(&source));
         let Some(offset) = last.transpose()?.flatten() else { return Ok(None) };
         let found = RecordReader::new(self.engine, self.cache, self.log).record(offset)?;
         Ok(found.map(|found| found.record))

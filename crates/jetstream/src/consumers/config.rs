@@ -225,6 +225,9 @@ impl Config {
         let pause_until = status.config.paused_until_ms.map(|ms| Timestamp(ms).to_string());
         let name = String::from_utf8_lossy(&status.consumer.name).into_owned();
         let mut config = Self { name, pause_until, ..stored };
+        for (value, usual) in config.usual_values() {
+            *value = if *value == 0 { usual } else { *value };
+        }
         let needs_level = config.pause_until.is_some() || !config.priority_groups.is_empty();
         let values = [
             ("level", crate::API_LEVEL.to_string()),
@@ -233,6 +236,20 @@ impl Config {
         ];
         config.metadata.extend(values.map(|(key, value)| (format!("{SERVER_KEYS}{key}"), value)));
         config
+    }
+
+    /// Returns the fields that normalization never leaves at 0, each with the value that 0 stands
+    /// for in the stored form. This makes that form smaller.
+    fn usual_values(&mut self) -> impl Iterator<Item = (&mut i64, i64)> {
+        let has_acks = self.ack_policy != Acks::None;
+        let has_wait = has_acks && self.ack_policy != Acks::FlowControl && self.backoff.is_empty();
+        let fields = [
+            Some((&mut self.max_deliver, -1)),
+            has_wait.then_some((&mut self.ack_wait, ACK_WAIT)),
+            has_acks.then_some((&mut self.max_ack_pending, MAX_ACK_PENDING)),
+            self.deliver_subject.is_empty().then_some((&mut self.max_waiting, MAX_WAITING)),
+        ];
+        fields.into_iter().flatten()
     }
 
     /// Returns the name that the client has chosen.
@@ -570,7 +587,10 @@ impl Config {
             false => &self.backoff[..],
         };
         // The broker keeps the end of the pause, because it changes without an update.
-        let stored = Self { pause_until: None, ..self.clone() };
+        let mut stored = Self { pause_until: None, ..self.clone() };
+        for (value, usual) in stored.usual_values() {
+            *value = if *value == usual { 0 } else { *value };
+        }
         Ok(ConsumerConfig {
             filters: self.filters()?,
             start: self.start()?,

@@ -183,7 +183,9 @@ impl BrokerHandle {
             }
         }
         self.check_publish_denies(cx, (Some(conn), permissions), address, publish)?;
-        self.check_schedule(cx, permissions, publish)?;
+        if let Some(write) = &publish.stream_write {
+            self.check_schedule(cx, permissions, write.schedule.as_ref())?;
+        }
         cx.reply_target = target;
         Ok(())
     }

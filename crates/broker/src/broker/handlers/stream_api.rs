@@ -9,7 +9,7 @@ use model::filter::Filter;
 use model::record::Address;
 use model::subject::Subject;
 use protocol::{
-    ApiAccount, ApiCall, Durability, Notice, Publish, Reply, RequestError, ScheduleSubjects,
+    ApiAccount, ApiCall, Durability, NewRecord, Notice, Reply, RequestError, ScheduleSubjects,
 };
 use security::{Action, Permissions, ResourceKind};
 
@@ -61,14 +61,36 @@ impl BrokerHandle {
         }
     }
 
+    /// Checks the schedules among records that a client writes together. They can be copies, which
+    /// no session has parsed.
+    pub(crate) fn check_written_schedules(
+        &mut self,
+        cx: &RequestContext<'_>,
+        permissions: &Permissions,
+        records: &[NewRecord],
+    ) -> Result<(), String> {
+        let is_allowed = |action| {
+            permissions.allows_all(action, ResourceKind::Subject)
+                && !denies::has_deny(permissions, action)
+        };
+        if is_allowed(Action::Publish) && is_allowed(Action::Consume) {
+            return Ok(());
+        }
+        records.iter().try_for_each(|new| {
+            let Address::Subject(_, subject) = &new.to else { return Ok(()) };
+            let found =
+                cx.shared.protocols.0.iter().find_map(|of| of.schedule(subject, &new.record));
+            self.check_schedule(cx, permissions, found.map(|found| found.subjects()).as_ref())
+        })
+    }
+
     /// Checks that the publisher of a schedule could do what the schedule does.
     pub(crate) fn check_schedule(
         &mut self,
         cx: &RequestContext<'_>,
         permissions: &Permissions,
-        publish: &Publish,
+        schedule: Option<&ScheduleSubjects>,
     ) -> Result<(), String> {
-        let schedule = publish.stream_write.as_ref().and_then(|write| write.schedule.as_ref());
         let Some(ScheduleSubjects { target, source, .. }) = schedule else { return Ok(()) };
         let denied = |action, subject: &Subject| {
             describe_permission((action, ResourceKind::Subject, subject.as_bytes()))

@@ -110,6 +110,7 @@ impl BrokerHandle {
     ) -> Result<(), String> {
         // A request with more records is rejected anyway.
         let records = &write.records[..write.records.len().min(WRITE_RECORDS_MAX)];
+        self.check_written_schedules(cx, permissions, records)?;
         match &write.target {
             WriteTarget::Copy { partition, .. } => {
                 self.check_stream(permissions, Action::Publish, &partition.stream)?;
