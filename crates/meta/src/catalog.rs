@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use model::filter::Filter;
+use model::intern::Interner;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
@@ -54,8 +56,8 @@ pub struct Stream {
     /// The log that stored the stream's subjects before the stream was created, if they were read
     /// through views. Those records are below the stream's first offset.
     pub predecessor: Option<PredecessorLog>,
-    /// The other settings.
-    pub options: StreamOptions,
+    /// The other settings. The catalog lets streams with equal ones share them.
+    pub options: Arc<StreamOptions>,
     /// The Unix time of the creation in milliseconds, or 0 if it is unknown.
     pub created_ms: i64,
     /// The filters that the stream had earlier. It can still hold records of their subjects.
@@ -134,6 +136,7 @@ pub struct Catalog {
     wildcard_streams: PrefixIndex,
     /// The subject and the name of each view.
     view_subjects: BTreeSet<(Bytes, Bytes)>,
+    options: Interner<StreamOptions>,
     next_log: u64,
     /// The estimated memory of all streams, views, exchanges and bindings in bytes.
     memory: usize,
@@ -192,7 +195,8 @@ impl Catalog {
         self.memory
     }
 
-    fn insert_stream(&mut self, stream: Stream) {
+    fn insert_stream(&mut self, mut stream: Stream) {
+        self.options.share(&mut stream.options);
         self.take_stream(&stream.name);
         self.memory += stream.memory();
         self.by_id.insert(stream.id, stream.name.clone());
@@ -686,7 +690,7 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
         retention,
         durability,
         predecessor,
-        options,
+        options: Arc::new(options),
         created_ms,
         former_filters,
     })
@@ -844,7 +848,7 @@ mod tests {
             retention,
             durability: Durability::Durable,
             predecessor: None,
-            options: StreamOptions::default(),
+            options: Arc::default(),
             created_ms: 0,
             former_filters: Vec::new(),
         }
@@ -882,8 +886,12 @@ mod tests {
             ..StreamOptions::default()
         };
         let plain = stream(Retention::default());
-        let written =
-            Stream { options, created_ms: 4, former_filters: plain.filters.clone(), ..plain };
+        let written = Stream {
+            options: options.into(),
+            created_ms: 4,
+            former_filters: plain.filters.clone(),
+            ..plain
+        };
         assert_eq!(read(write_stream(&written)), Ok(written));
     }
 

@@ -8,7 +8,7 @@ const RECENT_MAX: usize = 16;
 
 /// The most recently used values. A value that has left the list stays valid, but a new equal one
 /// gets its own allocation.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Interner<T>(VecDeque<Arc<T>>);
 
 impl<T> Default for Interner<T> {

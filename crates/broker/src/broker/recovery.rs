@@ -149,7 +149,7 @@ impl BrokerState {
         if let Some(mut stream) = self.catalog.stream(&declaration.name).cloned() {
             let differs = !declaration.filters.is_empty() && stream.filters != declaration.filters;
             // A client that updates a stream must not be able to prevent the next start.
-            if differs && stream.options != declaration.options {
+            if differs && *stream.options != declaration.options {
                 tracing::warn!(
                     "a client has changed the subjects of stream {:?}, so its configured filters \
                      are ignored; update them in the configuration",
@@ -341,7 +341,7 @@ pub(super) fn system_stream(
             retention: Retention::default(),
             durability: wanted.durability,
             predecessor: None,
-            options: protocol::StreamOptions::default(),
+            options: Arc::default(),
             created_ms: 0,
             former_filters: Vec::new(),
         }

@@ -251,7 +251,6 @@ pub(crate) struct Router {
     memory: usize,
     conditions: HashMap<u64, Arc<HeaderMatch>>,
     streams: HashMap<u64, Arc<TargetStream>>,
-    stream_options: model::intern::Interner<protocol::StreamOptions>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
     /// The source of random round-robin start positions. Many routes carry only one message, so a
     /// fixed start would always choose the same member.
@@ -371,8 +370,7 @@ impl Router {
         self.conditions.remove(&binding);
     }
 
-    pub(crate) fn set_capture(&mut self, id: u64, mut stream: TargetStream) {
-        self.stream_options.share(&mut stream.options);
+    pub(crate) fn set_capture(&mut self, id: u64, stream: TargetStream) {
         for filter in &stream.filters {
             self.insert(&stream.exchange_of(filter), filter, RouteTarget::Capture(id));
         }

@@ -36,7 +36,6 @@ pub(crate) struct TargetStream {
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
     /// created.
     pub(crate) promoted: Option<PredecessorLog>,
-    /// Streams with equal options share them.
     pub(crate) options: Arc<StreamOptions>,
     /// The rules of every append.
     pub(crate) rules: Option<Box<AppendRules>>,
@@ -154,7 +153,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
             || stream.options.transform.is_some()
             || append_rules(stream).is_some_and(|rules| !rules.is_unconditional()),
         promoted: stream.predecessor,
-        options: Arc::new(stream.options.clone()),
+        options: stream.options.clone(),
         rules: append_rules(stream),
     }
 }

@@ -36,7 +36,7 @@ impl BrokerState {
             meta::catalog::check_options(options)?;
             check_processing(options, old.logs.len())?;
             let StreamOptions { first_offset, consumption, deny_delete, deny_purge, .. } =
-                old.options;
+                *old.options;
             if options.consumption != consumption
                 || options.counter != old.options.counter
                 || (deny_delete && !options.deny_delete)
@@ -45,7 +45,7 @@ impl BrokerState {
                 return Err(RequestError::Stream(StreamViolation::PermanentOption));
             }
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
-            new.options = StreamOptions { first_offset, metadata, ..options.clone() };
+            new.options = StreamOptions { first_offset, metadata, ..options.clone() }.into();
         }
         if new.options.no_capture {
             if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
@@ -113,7 +113,7 @@ impl BrokerState {
     ) -> Result<(), RequestError> {
         let violation = |stream: &Stream| {
             let is_delete = matches!(selector, PurgeSelector::Offsets(_));
-            match &stream.options {
+            match &*stream.options {
                 options if options.sealed => Some(StreamViolation::Sealed),
                 options if is_delete => {
                     options.deny_delete.then_some(StreamViolation::DeleteDenied)

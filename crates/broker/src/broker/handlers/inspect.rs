@@ -253,7 +253,7 @@ impl BrokerState {
             partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
             retention: stream.retention.clone(),
             durability: stream.durability,
-            options: stream.options.clone(),
+            options: protocol::StreamOptions::clone(&stream.options),
             dry_run: false,
         };
         let contents = PartitionContents {

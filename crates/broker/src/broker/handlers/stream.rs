@@ -311,7 +311,7 @@ impl BrokerState {
             retention: declaration.retention.clone(),
             durability: declaration.durability,
             predecessor,
-            options: StreamOptions { metadata, ..declaration.options.clone() },
+            options: StreamOptions { metadata, ..declaration.options.clone() }.into(),
             created_ms: cx.now.unix_ms,
             former_filters: Vec::new(),
         };
@@ -342,11 +342,12 @@ impl BrokerState {
             }
         });
         ops.extend(create_ops);
+        // The catalog's copy shares its options with other streams.
+        let stream = self.catalog.stream(&stream.name).expect("the stream was just added").clone();
         Self::register_capture(cx, &stream);
         self.consumers.configure_stream(cx, &mut self.timers, &stream);
-        let name = &stream.name;
-        self.start_expiry(cx, name);
-        Ok(self.catalog.stream(name).expect("the stream was just added").clone())
+        self.start_expiry(cx, &stream.name);
+        Ok(stream)
     }
 
     /// Returns the durable sessions that receive messages of a stream with these filters.
