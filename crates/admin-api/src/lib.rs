@@ -26,10 +26,12 @@
 //! mailbox     the mailboxes of agents
 //! consumer    shared consumers
 //! object      buckets and objects
+//! agent       AI agents, tools, tasks and pipeline runs
 //! storage     storage engine statistics
 //! ```
 
 mod access;
+mod agent;
 mod alarm;
 mod audit;
 mod config;
@@ -56,6 +58,11 @@ mod trace;
 pub use access::{
     AccessCheck, AccessCheckResult, Ban, CreatedToken, FirstUser, NewBan, NewPassword, NewToken,
     Role, RoleSpec, Tenant, Token, User, UserFilter, UserSpec, Verdict,
+};
+pub use agent::{
+    Agent, AgentMatches, AgentPipeline, AgentPipelineStep, AgentQuery, AgentStatus, AgentTask,
+    NewAgentTask, NewPipelineRun, PipelineRun, PipelineRunStep, SearchMode, TaskState, TokenUsage,
+    Tool, WaitQuery,
 };
 pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};

@@ -36,6 +36,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use command_context::CommandContext;
+use commands::agent::AgentCommand;
 use commands::{
     access, ban, cert, config, connection, context, debug, docs, doctor, group, login, mailbox,
     message, queue, quota, record, server, storage, stream, subject, tenant, top,
@@ -160,6 +161,9 @@ enum RemoteCommand {
     /// List, upload, download and delete objects.
     #[command(subcommand, visible_alias = "objects")]
     Object(commands::object::ObjectCommand),
+    /// Manage AI agents, their tools, tasks and pipeline runs.
+    #[command(subcommand, visible_alias = "agents")]
+    Agent(AgentCommand),
     /// Manage users.
     #[command(subcommand, visible_alias = "users")]
     User(access::UserCommand),
@@ -278,6 +282,7 @@ impl RemoteCommand {
             Self::Role(command) => command.run(cx),
             Self::CanI(check) => check.run(cx),
             Self::Token(command) => command.run(cx),
+            Self::Agent(command) => command.run(cx),
             Self::Ban(command) => command.run(cx),
             Self::Quota(command) => command.run(cx),
             Self::Tenant(command) => command.run(cx),

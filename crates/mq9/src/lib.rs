@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! service   the state of each tenant, and the dispatch of `$mq9.AI.` requests
+//! agents    the registry, discovery, invocation and pipeline runs
 //! commands  the JSON requests of versions 1 and 2 for mailboxes
 //! mailbox   the typed API of mailboxes, and their index
 //! stream    the streams in which the service stores its data
@@ -9,6 +10,7 @@
 //! error     errors
 //! ```
 
+pub mod agents;
 mod commands;
 mod error;
 mod json;

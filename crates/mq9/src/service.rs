@@ -13,6 +13,7 @@ use protocol::ServiceCall;
 use security::{Action, ResourceKind};
 use service::{Caller, Service, ServiceContext};
 
+use crate::agents::{self, AgentMetrics, AgentOptions, AgentStats, Agents};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::{Limits, Mailboxes, Metrics};
 use crate::stream::InternalStream;
@@ -23,6 +24,8 @@ use crate::{commands, json};
 pub struct Tenant {
     /// The mailboxes.
     pub mailboxes: Mailboxes,
+    /// The agents, tools and pipelines.
+    pub agents: Agents,
 }
 
 /// A tenant, once it is open. The lock is fair, so calls that wait for it keep their order.
@@ -33,15 +36,16 @@ type TenantSlot = Arc<tokio::sync::Mutex<Option<Tenant>>>;
 pub struct Mq9 {
     context: ServiceContext,
     limits: Limits,
+    agents: AgentOptions,
     metrics: Arc<Metrics>,
     tenants: Mutex<HashMap<String, TenantSlot>>,
 }
 
 impl Mq9 {
     /// Creates the service, and opens the tenants that have used it, so that their deadlines apply.
-    pub fn start(context: ServiceContext, limits: Limits) -> Arc<Self> {
+    pub fn start(context: ServiceContext, limits: Limits, agents: AgentOptions) -> Arc<Self> {
         let (metrics, tenants) = Default::default();
-        let service = Arc::new(Self { context: context.clone(), limits, metrics, tenants });
+        let service = Arc::new(Self { context: context.clone(), limits, agents, metrics, tenants });
         context.spawn(service.clone().resume());
         service
     }
@@ -60,6 +64,13 @@ impl Mq9 {
     /// Returns the statistics of the mailboxes.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// Returns the counters of the agent services, and the current numbers of each open tenant.
+    pub fn agent_metrics(&self) -> (&AgentMetrics, Vec<AgentStats>) {
+        let tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
+        let stats = |slot: &TenantSlot| Some(slot.try_lock().ok()?.as_ref()?.agents.stats());
+        (&self.agents.metrics, tenants.values().filter_map(stats).collect())
     }
 
     /// Returns the state of a tenant, which is loaded on first use.
@@ -95,7 +106,10 @@ impl Mq9 {
     async fn open(&self, name: &str) -> Result<Tenant> {
         let mailboxes =
             Mailboxes::open(&self.context, name, self.limits, self.metrics.clone()).await?;
-        Ok(Tenant { mailboxes })
+        let agents =
+            Agents::open(self.context.clone(), mailboxes.clone(), self.agents.clone()).await;
+        let agents = agents.inspect_err(|_| mailboxes.close())?;
+        Ok(Tenant { mailboxes, agents })
     }
 
     /// Fails if a grant denies publishing to the subject of a request.
@@ -127,6 +141,11 @@ impl Mq9 {
             }
             Some(("end-poll", rest)) => return commands::end_poll(&tenant.mailboxes, caller, rest),
             Some(_) | None => self.check_denies(caller, operation)?,
+        }
+        if operation.starts_with("AGENT.") || operation.starts_with("API.") {
+            // The future is large, and must not enlarge that of every mailbox request.
+            let reply = agents::subjects::call(&tenant.agents, caller, operation, &call.record);
+            return Ok(json::response(&Box::pin(reply).await?));
         }
         commands::call(&tenant.mailboxes, caller, operation, call.record).await
     }

@@ -42,6 +42,8 @@ pub use reload_mode::ReloadMode;
 pub use renamed::renamed_key_error;
 pub use schema::{KEYS, Key};
 pub use secret::Secret;
+#[cfg(feature = "mq9")]
+pub use sections::agents::AgentsConfig;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
 pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
 pub use sections::jetstream::JetStreamConfig;
@@ -121,6 +123,9 @@ pub struct Config {
     /// `[mq9]`.
     #[cfg(feature = "mq9")]
     pub mq9: Mq9Config,
+    /// `[agents]`.
+    #[cfg(feature = "mq9")]
+    pub agents: AgentsConfig,
     /// `[tracing]`.
     pub tracing: TracingConfig,
     /// Client features that only some protocols support.
@@ -413,6 +418,8 @@ impl Config {
             jetstream: JetStreamConfig::default(),
             #[cfg(feature = "mq9")]
             mq9: Mq9Config::default(),
+            #[cfg(feature = "mq9")]
+            agents: AgentsConfig::default(),
             tracing: TracingConfig::default(),
             clients: ClientConfig::default(),
             shared_subscriptions: SharedQueueConfig::default(),

@@ -1,5 +1,7 @@
 //! The protocols, services and storage engines that this build includes.
 
+#[cfg(feature = "mq9")]
+mod agents;
 pub mod engines;
 pub mod protocols;
 pub mod services;

@@ -1,6 +1,7 @@
 //! The commands of `robust-ctl`: their arguments, requests and table columns.
 
 pub(super) mod access;
+pub(super) mod agent;
 pub(super) mod ban;
 pub(super) mod cert;
 pub(super) mod config;

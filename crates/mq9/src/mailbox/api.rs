@@ -124,6 +124,11 @@ impl Mailboxes {
         self.store.is_closed()
     }
 
+    /// Makes the service open the tenant again, because its state in memory is out of date.
+    pub(crate) fn close(&self) {
+        self.store.close();
+    }
+
     /// Completes when [`Self::is_closed`] becomes `true`.
     pub async fn closed(&self) {
         self.store.closed().await;

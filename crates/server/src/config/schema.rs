@@ -470,6 +470,8 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     super::sections::jetstream::KEYS,
     #[cfg(feature = "mq9")]
     super::sections::mq9::KEYS,
+    #[cfg(feature = "mq9")]
+    super::sections::agents::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

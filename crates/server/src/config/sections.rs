@@ -1,5 +1,7 @@
 //! The types and keys of the larger configuration sections.
 
+#[cfg(feature = "mq9")]
+pub(super) mod agents;
 pub(super) mod alarms;
 pub(super) mod auth;
 pub(super) mod jetstream;

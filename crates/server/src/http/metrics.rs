@@ -4,6 +4,8 @@
 //! The number of series does not depend on the number of clients, subjects, queues or groups.
 //! Metrics with a resource name in a label cover only the largest resources, next to a total.
 
+#[cfg(feature = "mq9")]
+mod agents;
 mod compat;
 mod encoder;
 #[cfg(feature = "mq9")]
@@ -118,6 +120,8 @@ impl Collector for ServerCollector {
         status.objects.encode(out, services)?;
         #[cfg(feature = "mq9")]
         mailboxes::encode(out, services.running.mq9.metrics())?;
+        #[cfg(feature = "mq9")]
+        agents::encode(out, &services.running.mq9)?;
         memory(out, services)?;
         storage(out, services)?;
         monitor(out, services)

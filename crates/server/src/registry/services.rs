@@ -16,7 +16,7 @@ pub struct ServiceStartError(pub String);
 pub struct RunningServices {
     /// The facilities of the services.
     pub context: ServiceContext,
-    /// The mailboxes of agents.
+    /// The mailboxes, registry and tasks of agents.
     #[cfg(feature = "mq9")]
     pub mq9: Arc<mq9::Mq9>,
 }
@@ -32,7 +32,11 @@ impl RunningServices {
         let _ = config;
         Ok(Self {
             #[cfg(feature = "mq9")]
-            mq9: mq9::Mq9::start(context.clone(), config.mq9.limits()),
+            mq9: mq9::Mq9::start(
+                context.clone(),
+                config.mq9.limits(),
+                super::agents::options(config).map_err(ServiceStartError)?,
+            ),
             context,
         })
     }

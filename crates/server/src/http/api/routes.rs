@@ -1,5 +1,7 @@
 //! The handlers of the admin API, one module per resource.
 
+#[cfg(feature = "mq9")]
+mod agents;
 mod alarms;
 mod audit;
 mod bans;
@@ -54,7 +56,7 @@ use super::openapi_disabled::{Routes, routes};
 pub(super) fn resources() -> Routes {
     let routes = Routes::new();
     #[cfg(feature = "mq9")]
-    let routes = routes.merge(mailboxes::routes());
+    let routes = routes.merge(mailboxes::routes()).merge(agents::routes());
     #[cfg(feature = "profile")]
     let routes = routes.merge(profile::routes());
     #[cfg(feature = "objects")]

@@ -1,0 +1,185 @@
+//! Finds agents by capability, by ranked full text and by meaning (ADR 59).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use admin_api::{AgentMatches, AgentQuery, SearchMode};
+use agent_search::{EmbedError, Embedder, Match, TextIndex, VectorIndex};
+use service::{Caller, MemoryCharge};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::spawn_blocking;
+
+use super::environment::{Environment, check_length, closed, invalid, lock};
+use super::registry::Registry;
+use crate::error::Result;
+
+/// The default and the maximum number of agents on a page.
+const PAGE_DEFAULT: u32 = 20;
+const PAGE_MAX: u32 = 100;
+/// Maximum length of a query in bytes.
+const QUERY_BYTES_MAX: usize = 1024;
+/// After this time a semantic search uses full text. The mq9 SDKs wait 5 seconds for a reply.
+const SEMANTIC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of queries of a tenant that the model embeds at a time.
+const CONCURRENT_QUERIES: usize = 4;
+
+type Embedded<T> = std::result::Result<T, EmbedError>;
+
+/// The search indexes of a tenant. They are caches of the registry, and are used on blocking threads.
+#[derive(Debug)]
+pub(super) struct Discovery {
+    env: Arc<Environment>,
+    registry: Arc<Registry>,
+    /// Created by the first search.
+    text: Arc<Mutex<Option<TextIndex>>>,
+    vectors: Arc<Mutex<(VectorIndex, MemoryCharge)>>,
+    queries: Arc<Semaphore>,
+    is_indexing: AtomicBool,
+    /// The error that was logged last, so that a lasting failure is logged once.
+    last_error: std::sync::Mutex<Option<EmbedError>>,
+}
+
+impl Discovery {
+    pub(super) fn new(env: Arc<Environment>, registry: Arc<Registry>) -> Self {
+        Self {
+            text: Arc::default(),
+            vectors: Arc::new(Mutex::new((VectorIndex::default(), env.charge(0)))),
+            queries: Arc::new(Semaphore::new(CONCURRENT_QUERIES)),
+            is_indexing: AtomicBool::new(false),
+            last_error: std::sync::Mutex::default(),
+            env,
+            registry,
+        }
+    }
+
+    pub(super) async fn search(
+        self: &Arc<Self>,
+        caller: &Caller,
+        query: AgentQuery,
+    ) -> Result<AgentMatches> {
+        let (limit, page) = (query.limit.unwrap_or(PAGE_DEFAULT), query.page.unwrap_or(1));
+        if !(1..=PAGE_MAX).contains(&limit) || page == 0 {
+            return Err(invalid(format!("limit must be 1 to {PAGE_MAX}, and page starts at 1")));
+        }
+        let given = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
+        let (mut mode, text) = match (given(&query.semantic), given(&query.text)) {
+            (Some(text), _) => (SearchMode::Semantic, text),
+            (None, Some(text)) => (SearchMode::Text, text),
+            (None, None) => (SearchMode::List, String::new()),
+        };
+        check_length("the query", &text, QUERY_BYTES_MAX)?;
+
+        // A caller who can see no agent causes no search.
+        let is_worthwhile =
+            mode != SearchMode::List && !self.registry.visible_agents(caller, &query).is_empty();
+        let (mut ranked, mut fallback) = (Vec::new(), None);
+        if mode == SearchMode::Semantic && (is_worthwhile || self.env.options.embedder.is_none()) {
+            match self.by_meaning(text.clone()).await {
+                Ok(matches) => ranked = matches,
+                Err(EmbedError(reason)) => {
+                    self.env.options.metrics.search_fallbacks.increment();
+                    (mode, fallback) = (SearchMode::Text, Some(reason));
+                }
+            }
+        }
+        if mode == SearchMode::Text && is_worthwhile {
+            ranked = self.by_text(text).await?;
+        }
+
+        let visible = self.registry.visible_agents(caller, &query);
+        let found: Vec<(&str, Option<f32>)> = if mode == SearchMode::List {
+            visible.iter().map(|name| (name.as_str(), None)).collect()
+        } else {
+            ranked
+                .retain(|found| visible.binary_search_by(|n| n.as_str().cmp(&found.name)).is_ok());
+            ranked.iter().map(|found| (&*found.name, Some(found.score))).collect()
+        };
+        let skipped = (page as usize - 1).saturating_mul(limit as usize);
+        let agents =
+            found.iter().skip(skipped).take(limit as usize).filter_map(|&(name, score)| {
+                self.registry.agent(name).ok().map(|agent| admin_api::Agent { score, ..agent })
+            });
+        Ok(AgentMatches { agents: agents.collect(), total: found.len() as u64, mode, fallback })
+    }
+
+    async fn by_text(&self, query: String) -> Result<Vec<Match>> {
+        let mut index = self.text.clone().lock_owned().await;
+        let documents = self.registry.documents();
+        let search = move || index.get_or_insert_default().search(&documents, &query);
+        spawn_blocking(search).await.map_err(|_| closed())
+    }
+
+    async fn by_meaning(self: &Arc<Self>, query: String) -> Embedded<Vec<Match>> {
+        let Some(embedder) = &self.env.options.embedder else {
+            return Err(EmbedError("no embedding model is configured (agents.embeddings)".into()));
+        };
+        let search = async {
+            while !self.index_batch(embedder).await? {}
+            let (permit, embedder) = (self.queries.clone().acquire_owned().await, embedder.clone());
+            let mut vectors = blocking(move || {
+                let _permit = permit;
+                embedder.embed(&[query.as_str()])
+            })
+            .await?;
+            let mut index = self.vectors.clone().lock_owned().await;
+            blocking(move || index.0.search(vectors.pop().unwrap_or_default())).await
+        };
+        let Ok(result) = tokio::time::timeout(SEMANTIC_TIMEOUT, search).await else {
+            self.index_in_background();
+            return Err(EmbedError("the embedding model is still loading or is busy".into()));
+        };
+        self.log(result.as_ref().err());
+        result
+    }
+
+    /// Embeds some of the agents that have changed. Returns `true` if none is left.
+    async fn index_batch(&self, embedder: &Arc<dyn Embedder>) -> Embedded<bool> {
+        let mut vectors = self.vectors.clone().lock_owned().await;
+        let (documents, embedder) = (self.registry.documents(), embedder.clone());
+        blocking(move || {
+            let (index, charge) = &mut *vectors;
+            let result = index.update(&documents, &*embedder);
+            charge.set(index.bytes());
+            result
+        })
+        .await
+    }
+
+    /// Starts to embed the agents that have changed, so that a search need not wait for it.
+    pub(super) fn index_in_background(self: &Arc<Self>) {
+        let Some(embedder) = self.env.options.embedder.clone() else { return };
+        if self.is_indexing.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let this = self.clone();
+        self.env.spawn(async move {
+            let mut result = Ok(false);
+            while result == Ok(false) {
+                let before = this.registry.documents();
+                result = this.index_batch(&embedder).await;
+                result =
+                    result.map(|done| done && Arc::ptr_eq(&before, &this.registry.documents()));
+            }
+            this.is_indexing.store(false, Ordering::Relaxed);
+            if let Err(error) = &result {
+                this.log(Some(error));
+            }
+        });
+    }
+
+    fn log(&self, error: Option<&EmbedError>) {
+        let mut last = lock(&self.last_error);
+        if let Some(error) = error.filter(|&error| last.as_ref() != Some(error)) {
+            tracing::warn!("semantic discovery uses full text instead: {error}");
+        }
+        *last = error.cloned();
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Embedded<T> + Send + 'static,
+) -> Embedded<T> {
+    let result = spawn_blocking(work).await;
+    result.unwrap_or_else(|error| Err(EmbedError(format!("the embedding model failed: {error}"))))
+}

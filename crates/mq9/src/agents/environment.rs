@@ -1,0 +1,177 @@
+//! What the agent services of one tenant share: the store, the mailboxes and the permission checks.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use security::{Action, Decision, ResourceKind};
+use service::{Caller, MemoryCharge, ServiceContext, now_ms};
+use tokio::task::JoinHandle;
+
+use super::options::AgentOptions;
+use super::store::Store;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mailbox::Mailboxes;
+
+/// The longest timeout of a task or run.
+const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+/// What the agent services of one tenant share.
+#[derive(Debug)]
+pub(super) struct Environment {
+    pub(super) context: ServiceContext,
+    pub(super) mailboxes: Mailboxes,
+    pub(super) options: AgentOptions,
+    pub(super) store: Store,
+}
+
+impl Environment {
+    /// Starts a task that ends when the tenant is closed.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<Option<T>> {
+        let mailboxes = self.mailboxes.clone();
+        let task = Box::pin(task);
+        self.context.spawn(async move {
+            tokio::select! {
+                biased;
+                () = mailboxes.closed() => None,
+                result = task => Some(result),
+            }
+        })
+    }
+
+    /// Runs a change to its end even if the caller stops waiting, so that the store and the memory
+    /// agree.
+    pub(super) async fn complete<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        self.spawn(change).await.ok().flatten().unwrap_or_else(|| Err(closed()))
+    }
+
+    /// Fails, and records the denial, unless [`permits`] is true.
+    pub(super) fn authorize(
+        &self,
+        caller: &Caller,
+        action: Action,
+        resource: &str,
+        owner: &str,
+    ) -> Result<()> {
+        match permits(caller, action, resource, owner) {
+            true => Ok(()),
+            false => Err(self.deny(caller, format!("{} agent {resource}", action.as_str()))),
+        }
+    }
+
+    /// Records a denied action in the audit log, and returns its error.
+    pub(super) fn deny(&self, caller: &Caller, action: String) -> Error {
+        let user = if caller.user().is_empty() { "anonymous" } else { &**caller.user() };
+        let message = format!("permission denied: user {user} cannot {action}");
+        self.context.audit_denial(caller, action);
+        Error::new(ErrorKind::Denied, message)
+    }
+
+    /// Charges memory for new data, if the budget has room.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<MemoryCharge> {
+        let mut charge = self.charge(0);
+        charge.try_add(bytes)?;
+        Ok(charge)
+    }
+
+    /// Charges memory for data that was accepted earlier.
+    pub(super) fn charge(&self, bytes: usize) -> MemoryCharge {
+        let mut charge = MemoryCharge::new(self.mailboxes.system().memory.clone());
+        charge.set(bytes);
+        charge
+    }
+
+    /// Returns the caller that [`encode_caller`] has stored, with its current permissions.
+    pub(super) fn restore_caller(&self, stored: &str) -> Result<Caller> {
+        let tenant = &self.mailboxes.system().tenant;
+        let bytes = STANDARD.decode(stored).ok();
+        bytes.and_then(|bytes| self.context.restore_caller(tenant, bytes.into())).ok_or_else(|| {
+            Error::new(ErrorKind::Denied, "the identity of the caller cannot be restored")
+        })
+    }
+
+    /// Schedules the removal of a result that was produced at `finished_ms`.
+    pub(super) fn retain_result(&self, key: &str, finished_ms: i64) {
+        self.store.expire(key, finished_ms.saturating_add(millis(self.options.result_retention)));
+    }
+}
+
+/// Returns `true` if a grant allows the action or the caller is the named owner, and no grant denies
+/// it. A token with a scope has only the grants of its roles.
+pub(super) fn permits(caller: &Caller, action: Action, resource: &str, owner: &str) -> bool {
+    match caller.permissions.decide(action, ResourceKind::Agent, resource.as_bytes()) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => {
+            !owner.is_empty() && owner == &**caller.user() && caller.identity.scope.is_none()
+        }
+    }
+}
+
+/// Returns `true` if the caller counts as the user who has started a task or run on a resource. A
+/// token with a scope does so only where it could have started it.
+pub(super) fn is_starter(caller: &Caller, starter: &str, resource: &str) -> bool {
+    starter == &**caller.user()
+        && (caller.identity.scope.is_none() || permits(caller, Action::Publish, resource, ""))
+}
+
+pub(super) fn encode_caller(caller: &Caller) -> String {
+    STANDARD.encode(caller.encode())
+}
+
+pub(super) fn closed() -> Error {
+    Error::new(ErrorKind::Unavailable, "the agent service of the tenant has stopped; try again")
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, message)
+}
+
+pub(super) fn not_found(kind: &str, name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, format!("{kind} {name} does not exist"))
+}
+
+/// Fails if a field of a request is longer than `max` bytes.
+pub(super) fn check_length(field: &str, text: &str, max: usize) -> Result<()> {
+    match text.len() <= max {
+        true => Ok(()),
+        false => Err(invalid(format!("{field} has {} bytes, but the limit is {max}", text.len()))),
+    }
+}
+
+/// Returns the Unix time in milliseconds at which a timeout that starts now ends.
+pub(super) fn deadline(timeout: Duration) -> Result<i64> {
+    if timeout.is_zero() || timeout > TIMEOUT_MAX {
+        return Err(invalid("timeout_ms must be between 1 millisecond and 7 days"));
+    }
+    Ok(now_ms() + millis(timeout))
+}
+
+/// Returns the time that remains until a Unix time in milliseconds.
+pub(super) fn until(unix_ms: i64) -> Duration {
+    Duration::from_millis(unix_ms.saturating_sub(now_ms()).max(0).unsigned_abs())
+}
+
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Returns 96 bits from the system's random generator in hexadecimal.
+pub(super) fn random_id() -> Result<String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Error::new(ErrorKind::Unavailable, format!("cannot generate an id: {error}"))
+    })?;
+    Ok(format!("{:024x}", u128::from_be_bytes(bytes) >> 32))
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,88 @@
+//! The settings and counters of the agent services.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use admin_api::TaskState;
+use agent_search::Embedder;
+
+/// The settings of the agent services. The limits apply to each tenant.
+#[derive(Clone, Debug)]
+pub struct AgentOptions {
+    /// The time without a heartbeat after which an agent is offline, unless it registers its own.
+    pub heartbeat_timeout: Duration,
+    /// Maximum number of registered agents.
+    pub max_agents: usize,
+    /// Maximum number of unfinished tasks, and of unfinished pipeline runs.
+    pub max_tasks: usize,
+    /// The time for which finished tasks and runs are kept.
+    pub result_retention: Duration,
+    /// The model for semantic discovery.
+    pub embedder: Option<Arc<dyn Embedder>>,
+    /// The counters that all tenants share.
+    pub metrics: Arc<AgentMetrics>,
+}
+
+/// A number that only one statistic depends on.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// Returns the current value.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn increment(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The numbers of finished tasks or runs by their final state.
+#[derive(Debug, Default)]
+pub struct Outcomes([Counter; 4]);
+
+impl Outcomes {
+    /// Returns the name and the count of each final state.
+    pub fn counts(&self) -> [(&'static str, u64); 4] {
+        let names = ["completed", "failed", "canceled", "timed_out"];
+        std::array::from_fn(|index| (names[index], self.0[index].get()))
+    }
+
+    pub(super) fn count(&self, state: TaskState) {
+        match state {
+            TaskState::Queued | TaskState::Working => {}
+            TaskState::Completed => self.0[0].increment(),
+            TaskState::Failed => self.0[1].increment(),
+            TaskState::Canceled => self.0[2].increment(),
+            TaskState::TimedOut => self.0[3].increment(),
+        }
+    }
+}
+
+/// The counters of the agent services since the start of the server.
+#[derive(Debug, Default)]
+pub struct AgentMetrics {
+    /// Finished tasks.
+    pub tasks: Outcomes,
+    /// Finished pipeline runs.
+    pub runs: Outcomes,
+    /// Partial results that newer ones have displaced from a task's buffer.
+    pub partials_dropped: Counter,
+    /// Semantic searches that have used full text instead.
+    pub search_fallbacks: Counter,
+}
+
+/// The current numbers of a tenant.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AgentStats {
+    /// Registered agents.
+    pub agents: u64,
+    /// Agents that are online.
+    pub online: u64,
+    /// Unfinished tasks.
+    pub tasks: u64,
+    /// Unfinished pipeline runs.
+    pub runs: u64,
+}

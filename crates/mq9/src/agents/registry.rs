@@ -1,0 +1,605 @@
+//! The registered agents and tools, their liveness, and the assignment of tasks to them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use admin_api::{Agent, AgentQuery, AgentStatus, Tool};
+use agent_search::Documents;
+use security::{Action, ResourceKind};
+use serde::{Deserialize, Serialize};
+use service::{Caller, MemoryCharge, now_ms};
+use tokio::sync::oneshot;
+
+use super::environment::{Environment, check_length, invalid, lock, millis, not_found, permits};
+use super::registration::{Registration, TOOL_PREFIX};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mailbox::NewMailbox;
+
+/// The prefix of the keys of registrations in the store.
+pub(super) const KEY_PREFIX: &str = "agent/";
+/// Maximum number of tools of a tenant.
+const TOOLS_MAX: usize = 1_000;
+/// Maximum length of the text of a heartbeat in bytes.
+const REPORT_BYTES_MAX: usize = 1024;
+
+/// What an invocation is addressed to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// The agent with this name.
+    Agent(String),
+    /// Any agent with this capability.
+    Capability(String),
+    /// The tool with this name.
+    Tool(String),
+}
+
+impl Target {
+    /// Returns the target of a request that must set exactly one of these fields.
+    pub(super) fn one_of(
+        agent: Option<String>,
+        capability: Option<String>,
+        tool: Option<String>,
+    ) -> Result<Self> {
+        match (agent, capability, tool) {
+            (Some(name), None, None) => Ok(Self::Agent(name)),
+            (None, Some(name), None) => Ok(Self::Capability(name)),
+            (None, None, Some(name)) => Ok(Self::Tool(name)),
+            _ => Err(invalid("exactly one of agent, capability and tool must be set")),
+        }
+    }
+
+    /// Returns the name that grants match, unless the target is a capability.
+    pub(super) fn resource(&self) -> Option<String> {
+        match self {
+            Self::Agent(name) => Some(name.clone()),
+            Self::Tool(name) => Some(format!("{TOOL_PREFIX}{name}")),
+            Self::Capability(_) => None,
+        }
+    }
+
+    fn not_found(&self) -> Error {
+        let message = match self {
+            Self::Capability(name) => {
+                format!("no agent that you can invoke has the capability {name}")
+            }
+            Self::Agent(_) | Self::Tool(_) => format!("{self} does not exist"),
+        };
+        Error::new(ErrorKind::NotFound, message)
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Agent(name) => write!(f, "agent {name}"),
+            Self::Capability(name) => write!(f, "capability {name}"),
+            Self::Tool(name) => write!(f, "tool {name}"),
+        }
+    }
+}
+
+/// The agent or tool that has been given a task.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Assignee {
+    pub(super) name: String,
+    pub(super) resource: String,
+    pub(super) owner: String,
+    pub(super) mailbox: String,
+}
+
+impl Assignee {
+    /// Returns `true` if the caller can invoke this agent. A deny for its mailbox also applies.
+    pub(super) fn accepts(&self, caller: &Caller) -> bool {
+        can_invoke(caller, &self.resource, &self.owner, &self.mailbox)
+    }
+}
+
+fn can_invoke(caller: &Caller, resource: &str, owner: &str, mailbox: &str) -> bool {
+    permits(caller, Action::Publish, resource, owner)
+        && !caller.permissions.denies(Action::Publish, ResourceKind::Mailbox, mailbox.as_bytes())
+}
+
+/// What is known about an agent since the server started.
+#[derive(Debug, Default)]
+struct Activity {
+    last_seen_ms: Option<i64>,
+    online_since_ms: i64,
+    report: Option<String>,
+    answered: u64,
+    total_latency_ms: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    resource: String,
+    registration: Arc<Registration>,
+    heartbeat_timeout_ms: i64,
+    activity: Activity,
+    _charge: MemoryCharge,
+}
+
+impl Entry {
+    fn is_online(&self, now: i64) -> bool {
+        self.activity.last_seen_ms.is_some_and(|seen| now - seen < self.heartbeat_timeout_ms)
+    }
+
+    /// Records a sign of life. Returns `true` if the agent was offline.
+    fn touch(&mut self) -> bool {
+        let now = now_ms();
+        let was_offline = !self.is_online(now);
+        if was_offline {
+            self.activity.online_since_ms = now;
+        }
+        self.activity.last_seen_ms = Some(now);
+        was_offline
+    }
+
+    fn serves(&self, target: &Target) -> bool {
+        let own = &self.registration;
+        match target {
+            Target::Agent(name) => !own.is_tool && own.name == *name,
+            Target::Tool(name) => own.is_tool && own.name == *name,
+            Target::Capability(name) => own.capabilities.binary_search(name).is_ok(),
+        }
+    }
+
+    fn accepts(&self, caller: &Caller) -> bool {
+        can_invoke(caller, &self.resource, &self.registration.owner, &self.registration.mailbox)
+    }
+
+    fn is_visible(&self, caller: &Caller) -> bool {
+        permits(caller, Action::Describe, &self.resource, &self.registration.owner)
+    }
+
+    fn assignee(&self) -> Assignee {
+        let Registration { name, owner, mailbox, .. } = &*self.registration;
+        let resource = self.resource.clone();
+        Assignee { name: name.clone(), resource, owner: owner.clone(), mailbox: mailbox.clone() }
+    }
+}
+
+/// A task that waits for an agent with free capacity.
+#[derive(Debug)]
+struct Waiter {
+    target: Target,
+    caller: Caller,
+    /// `false` if the task is for a capability that an online agent had at the invocation.
+    accepts_offline: bool,
+    assigned: oneshot::Sender<Assignee>,
+}
+
+/// The numbers of tasks by resource name. They do not end with a registration, because an agent can
+/// finish its tasks after it has deregistered.
+#[derive(Debug, Default)]
+struct Counts(HashMap<String, u32>);
+
+impl Counts {
+    fn get(&self, resource: &str) -> u32 {
+        self.0.get(resource).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, resource: &str, change: i32) {
+        match self.get(resource).saturating_add_signed(change) {
+            0 => self.0.remove(resource),
+            count => self.0.insert(resource.to_owned(), count),
+        };
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The agents and tools by resource name.
+    entries: BTreeMap<String, Entry>,
+    /// The searchable text of each agent.
+    documents: Arc<Documents>,
+    /// The waiting tasks by ticket number, which is their order of arrival.
+    waiting: BTreeMap<u64, Waiter>,
+    /// The resource name of each ticket's assignee.
+    assigned: HashMap<u64, String>,
+    active: Counts,
+    queued: Counts,
+    last_ticket: u64,
+}
+
+impl State {
+    fn has_capacity(&self, entry: &Entry) -> bool {
+        entry.registration.max_concurrency.is_none_or(|max| self.active.get(&entry.resource) < max)
+    }
+
+    fn named(&self, target: &Target) -> Result<&Entry> {
+        let entry = target.resource().and_then(|resource| self.entries.get(&resource));
+        entry.filter(|entry| entry.serves(target)).ok_or_else(|| target.not_found())
+    }
+
+    /// Returns the agents that can take a task.
+    fn candidates(&self, caller: &Caller, target: &Target) -> Vec<&Entry> {
+        let mut found: Vec<_> = match target {
+            Target::Capability(_) => self.entries.values().filter(|e| e.serves(target)).collect(),
+            Target::Agent(_) | Target::Tool(_) => self.named(target).into_iter().collect(),
+        };
+        found.retain(|entry| entry.accepts(caller));
+        found
+    }
+
+    fn occupy(&mut self, ticket: u64, resource: &str) {
+        self.active.add(resource, 1);
+        self.assigned.insert(ticket, resource.to_owned());
+    }
+
+    fn take_waiter(&mut self, ticket: u64) -> Option<Waiter> {
+        let waiter = self.waiting.remove(&ticket)?;
+        if let Some(resource) = waiter.target.resource() {
+            self.queued.add(&resource, -1);
+        }
+        Some(waiter)
+    }
+
+    /// Gives the oldest suitable waiting tasks to an agent, as far as it has capacity.
+    fn dispatch(&mut self, resource: &str) {
+        let (now, mut from) = (now_ms(), 0);
+        while let Some(entry) = self.entries.get(resource).filter(|e| self.has_capacity(e)) {
+            let suits = |waiter: &Waiter| {
+                entry.serves(&waiter.target)
+                    && (waiter.accepts_offline || entry.is_online(now))
+                    && entry.accepts(&waiter.caller)
+            };
+            let Some((&ticket, _)) = self.waiting.range(from..).find(|(_, w)| suits(w)) else {
+                return;
+            };
+            let assignee = entry.assignee();
+            self.occupy(ticket, resource);
+            if let Some(waiter) = self.take_waiter(ticket) {
+                // The ticket holds the receiver for as long as it waits.
+                let _ = waiter.assigned.send(assignee);
+            }
+            from = ticket;
+        }
+    }
+
+    fn view(&self, entry: &Entry) -> Agent {
+        let (own, activity, now) = (&*entry.registration, &entry.activity, now_ms());
+        let status = match (entry.is_online(now), self.has_capacity(entry)) {
+            (false, _) => AgentStatus::Offline,
+            (true, false) => AgentStatus::Busy,
+            (true, true) => AgentStatus::Online,
+        };
+        let uptime_ms = if entry.is_online(now) { now - activity.online_since_ms } else { 0 };
+        Agent {
+            name: own.name.clone(),
+            description: own.description.clone(),
+            kind: own.kind.clone(),
+            capabilities: own.capabilities.clone(),
+            mailbox: own.mailbox.clone(),
+            owner: own.owner.clone(),
+            status,
+            max_concurrency: own.max_concurrency,
+            model: own.model.clone(),
+            metadata: own.parsed().get("metadata").cloned(),
+            active_tasks: self.active.get(&entry.resource),
+            queued_tasks: self.queued.get(&entry.resource),
+            total_processed: activity.answered,
+            avg_latency_ms: activity.total_latency_ms / activity.answered.max(1),
+            uptime_seconds: uptime_ms.max(0).unsigned_abs() / 1000,
+            last_seen_ms: activity.last_seen_ms,
+            report_info: activity.report.clone(),
+            score: None,
+        }
+    }
+}
+
+/// A task's place in the queue, and then its share of an agent's `max_concurrency`. Dropping the
+/// ticket releases both.
+#[derive(Debug)]
+pub(super) struct Ticket {
+    registry: Arc<Registry>,
+    number: u64,
+    assignee: Option<Assignee>,
+    waiting: Option<oneshot::Receiver<Assignee>>,
+}
+
+impl Ticket {
+    /// Returns the agent that was assigned without waiting.
+    pub(super) fn assignee(&self) -> Option<&Assignee> {
+        self.assignee.as_ref()
+    }
+
+    /// Waits for an agent. Returns `None` if the target is gone. This method is cancel safe.
+    pub(super) async fn assigned(&mut self) -> Option<Assignee> {
+        if let Some(waiting) = &mut self.waiting {
+            self.assignee = waiting.await.ok();
+            self.waiting = None;
+        }
+        self.assignee.clone()
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut state = lock(&self.registry.state);
+        state.take_waiter(self.number);
+        if let Some(resource) = state.assigned.remove(&self.number) {
+            state.active.add(&resource, -1);
+            state.dispatch(&resource);
+        }
+    }
+}
+
+/// The agents and tools of a tenant.
+#[derive(Debug)]
+pub(super) struct Registry {
+    env: Arc<Environment>,
+    state: Mutex<State>,
+    /// Held during a durable change, so that its checks stay true until it is applied.
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl Registry {
+    pub(super) fn new(env: Arc<Environment>) -> Self {
+        Self { env, state: Mutex::default(), changing: tokio::sync::Mutex::default() }
+    }
+
+    /// Adds a stored registration. The agent is offline until it is heard from.
+    pub(super) fn restore(&self, registration: Registration) {
+        let charge = self.env.charge(registration.memory());
+        self.insert(registration, charge);
+    }
+
+    fn insert(&self, registration: Registration, charge: MemoryCharge) {
+        let (mut state, resource) = (lock(&self.state), registration.resource());
+        if !registration.is_tool {
+            let text = registration.search_text.as_str().into();
+            Arc::make_mut(&mut state.documents).insert(resource.as_str().into(), text);
+        }
+        let own_timeout = registration.heartbeat_timeout_ms.map(std::time::Duration::from_millis);
+        let entry = Entry {
+            resource: resource.clone(),
+            registration: Arc::new(registration),
+            heartbeat_timeout_ms: millis(own_timeout.unwrap_or(self.env.options.heartbeat_timeout)),
+            activity: state.entries.remove(&resource).map(|old| old.activity).unwrap_or_default(),
+            _charge: charge,
+        };
+        state.entries.insert(resource, entry);
+    }
+
+    /// Creates or replaces a registration, and creates its mailbox if necessary.
+    pub(super) async fn register(&self, caller: &Caller, mut new: Registration) -> Result<()> {
+        let _changing = self.changing.lock().await;
+        let resource = new.resource();
+        let old = lock(&self.state).entries.get(&resource).map(|e| e.registration.clone());
+        if let Some(old) = &old {
+            self.env.authorize(caller, Action::Alter, &resource, &old.owner)?;
+            new.owner.clone_from(&old.owner);
+        } else {
+            self.env.authorize(caller, Action::Create, &resource, "")?;
+            self.check_limit(new.is_tool)?;
+            new.owner = caller.user().as_ref().to_owned();
+        }
+        let charge = self.env.reserve(new.memory())?;
+        self.prepare_mailbox(caller, &new).await?;
+        if old.as_deref() != Some(&new) {
+            self.env.store.put(&format!("{KEY_PREFIX}{resource}"), &new).await?;
+            self.insert(new, charge);
+        }
+        let mut state = lock(&self.state);
+        if let Some(entry) = state.entries.get_mut(&resource) {
+            entry.touch();
+        }
+        state.dispatch(&resource);
+        Ok(())
+    }
+
+    fn check_limit(&self, is_tool: bool) -> Result<()> {
+        let state = lock(&self.state);
+        let agents = state.documents.len();
+        let message = match is_tool {
+            true if state.entries.len() - agents >= TOOLS_MAX => {
+                format!("the tenant has {TOOLS_MAX} tools, which is the limit; deregister one")
+            }
+            false if agents >= self.env.options.max_agents => {
+                format!("the tenant has {agents} agents; deregister one or raise agents.max_agents")
+            }
+            true | false => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Limit, message))
+    }
+
+    /// Tasks are sent with the service's permissions, so the mailbox must belong to the agent's owner.
+    async fn prepare_mailbox(&self, caller: &Caller, new: &Registration) -> Result<()> {
+        let mailboxes = &self.env.mailboxes;
+        let is_missing = mailboxes.describe(mailboxes.system(), &new.mailbox).is_err();
+        if is_missing && new.owner == **caller.user() {
+            let mailbox = NewMailbox {
+                name: Some(new.mailbox.clone()),
+                ttl: Some(std::time::Duration::ZERO),
+                description: format!("The tasks of {}", new.resource()),
+                idempotent: true,
+                ..NewMailbox::default()
+            };
+            mailboxes.create(caller, mailbox).await?;
+        }
+        mailboxes.check(caller, Action::Consume, &new.mailbox)?;
+        self.check_mailbox_owner(&new.mailbox, &new.owner)
+    }
+
+    /// Fails unless a mailbox exists and belongs to `owner`.
+    pub(super) fn check_mailbox_owner(&self, address: &str, owner: &str) -> Result<()> {
+        let mailboxes = &self.env.mailboxes;
+        if mailboxes.describe(mailboxes.system(), address)?.owner == owner {
+            return Ok(());
+        }
+        let message = format!("mailbox {address} belongs to another user than the agent does");
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Removes a registration. The tasks that wait for it by name fail.
+    pub(super) async fn deregister(&self, caller: &Caller, target: &Target) -> Result<()> {
+        let _changing = self.changing.lock().await;
+        let resource = self.find(caller, Action::Delete, target)?.resource();
+        self.env.store.delete(&[format!("{KEY_PREFIX}{resource}")]).await?;
+        let mut state = lock(&self.state);
+        state.entries.remove(&resource);
+        Arc::make_mut(&mut state.documents).remove(resource.as_str());
+        state.waiting.retain(|_, waiter| waiter.target != *target);
+        state.queued.0.remove(&resource);
+        Ok(())
+    }
+
+    /// Returns a registration without a permission check.
+    pub(super) fn registration(&self, target: &Target) -> Result<Arc<Registration>> {
+        lock(&self.state).named(target).map(|entry| entry.registration.clone())
+    }
+
+    /// Returns the name of the first agent with this mailbox that the caller can see.
+    pub(super) fn agent_with_mailbox(&self, caller: &Caller, mailbox: &str) -> Result<String> {
+        let has_mailbox = |own: &Registration| !own.is_tool && own.mailbox == mailbox;
+        let state = lock(&self.state);
+        let found =
+            state.entries.values().find(|e| has_mailbox(&e.registration) && e.is_visible(caller));
+        found.map(|e| e.resource.clone()).ok_or_else(|| not_found("an agent with mailbox", mailbox))
+    }
+
+    /// Returns a registration on which the caller may perform `action`. Only a caller with a grant
+    /// learns that it does not exist.
+    pub(super) fn find(
+        &self,
+        caller: &Caller,
+        action: Action,
+        target: &Target,
+    ) -> Result<Arc<Registration>> {
+        let found = self.registration(target);
+        let owner = found.as_ref().map_or("", |found| found.owner.as_str());
+        self.env.authorize(caller, action, &target.resource().unwrap_or_default(), owner)?;
+        found
+    }
+
+    pub(super) fn heartbeat(
+        &self,
+        caller: &Caller,
+        name: &str,
+        report: Option<String>,
+    ) -> Result<()> {
+        check_length("report_info", report.as_deref().unwrap_or_default(), REPORT_BYTES_MAX)?;
+        self.find(caller, Action::Alter, &Target::Agent(name.to_owned()))?;
+        self.observe(name, |activity| activity.report = report.or(activity.report.take()));
+        Ok(())
+    }
+
+    /// Records that an agent has sent a partial result, or an answer after `latency_ms`.
+    pub(super) fn count_reply(&self, resource: &str, latency_ms: Option<u64>) {
+        self.observe(resource, |activity| {
+            activity.answered += u64::from(latency_ms.is_some());
+            activity.total_latency_ms += latency_ms.unwrap_or(0);
+        });
+    }
+
+    fn observe(&self, resource: &str, update: impl FnOnce(&mut Activity)) {
+        let mut state = lock(&self.state);
+        let Some(entry) = state.entries.get_mut(resource) else { return };
+        update(&mut entry.activity);
+        if entry.touch() {
+            state.dispatch(resource);
+        }
+    }
+
+    /// Returns an agent without a permission check.
+    pub(super) fn agent(&self, name: &str) -> Result<Agent> {
+        let state = lock(&self.state);
+        let entry = state.entries.get(name).ok_or_else(|| not_found("agent", name))?;
+        Ok(state.view(entry))
+    }
+
+    /// Returns the sorted names of the agents that the caller can see and that pass a query's filters.
+    pub(super) fn visible_agents(&self, caller: &Caller, query: &AgentQuery) -> Vec<String> {
+        let (capability, now) = (query.capability.clone().map(Target::Capability), now_ms());
+        let passes = |entry: &&Entry| {
+            !entry.registration.is_tool
+                && capability.as_ref().is_none_or(|capability| entry.serves(capability))
+                && query.online.is_none_or(|online| online == entry.is_online(now))
+                && entry.is_visible(caller)
+        };
+        lock(&self.state).entries.values().filter(passes).map(|e| e.resource.clone()).collect()
+    }
+
+    pub(super) fn tools(&self, caller: &Caller) -> Vec<Tool> {
+        let state = lock(&self.state);
+        let visible =
+            state.entries.values().filter(|e| e.registration.is_tool && e.is_visible(caller));
+        visible.map(|entry| tool_view(&entry.registration)).collect()
+    }
+
+    pub(super) fn documents(&self) -> Arc<Documents> {
+        lock(&self.state).documents.clone()
+    }
+
+    /// Returns the numbers of registered agents and of those that are online.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        let (state, now) = (lock(&self.state), now_ms());
+        let online = state.entries.values().filter(|e| !e.registration.is_tool && e.is_online(now));
+        (state.documents.len(), online.count())
+    }
+
+    /// Fails unless there is an agent for the target that the caller can invoke.
+    pub(super) fn check_target(&self, caller: &Caller, target: &Target) -> Result<()> {
+        if !lock(&self.state).candidates(caller, target).is_empty() {
+            return Ok(());
+        }
+        if target.resource().is_none() {
+            return Err(target.not_found());
+        }
+        let found = self.find(caller, Action::Publish, target)?;
+        Err(self.env.deny(caller, format!("publish mailbox {}", found.mailbox)))
+    }
+
+    /// Assigns a task to the least loaded agent with capacity, or else queues it. For a capability,
+    /// offline agents are considered only if none is online.
+    pub(super) fn enqueue(self: &Arc<Self>, caller: &Caller, target: &Target) -> Ticket {
+        let (mut state, now) = (lock(&self.state), now_ms());
+        state.last_ticket += 1;
+        let number = state.last_ticket;
+        let candidates = state.candidates(caller, target);
+        let accepts_offline =
+            target.resource().is_some() || !candidates.iter().any(|entry| entry.is_online(now));
+        let usable = candidates
+            .iter()
+            .filter(|entry| state.has_capacity(entry) && (accepts_offline || entry.is_online(now)));
+        let best = usable.min_by_key(|entry| {
+            (state.active.get(&entry.resource), Reverse(entry.activity.last_seen_ms))
+        });
+        let (assignee, mut waiting) = (best.map(|entry| entry.assignee()), None);
+        let exists = !candidates.is_empty();
+        if let Some(assignee) = &assignee {
+            state.occupy(number, &assignee.resource);
+        } else if exists {
+            let (assigned, receiver) = oneshot::channel();
+            let (target, caller) = (target.clone(), caller.clone());
+            if let Some(resource) = target.resource() {
+                state.queued.add(&resource, 1);
+            }
+            state.waiting.insert(number, Waiter { target, caller, accepts_offline, assigned });
+            waiting = Some(receiver);
+        }
+        Ticket { registry: self.clone(), number, assignee, waiting }
+    }
+
+    /// Returns the ticket of a task that was assigned before a restart.
+    pub(super) fn reoccupy(self: &Arc<Self>, assignee: Assignee) -> Ticket {
+        let mut state = lock(&self.state);
+        state.last_ticket += 1;
+        let number = state.last_ticket;
+        state.occupy(number, &assignee.resource);
+        Ticket { registry: self.clone(), number, assignee: Some(assignee), waiting: None }
+    }
+}
+
+pub(super) fn tool_view(tool: &Registration) -> Tool {
+    Tool {
+        name: tool.name.clone(),
+        description: tool.description.clone(),
+        input_schema: tool.parsed(),
+        mailbox: tool.mailbox.clone(),
+        owner: tool.owner.clone(),
+    }
+}

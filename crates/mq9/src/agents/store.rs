@@ -1,0 +1,240 @@
+//! Durable JSON values by key, in the stream `mq9.agents`.
+//!
+//! A write appends a record and then deletes the key's previous one. Only the offsets are in memory.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::record::Record;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use service::{LocalClient, MemoryCharge, now_ms};
+use tokio::sync::{Notify, OnceCell};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::mailbox::Mailboxes;
+use crate::stream::InternalStream;
+
+/// Beyond this number or total size in bytes of the values that will expire, the oldest expire early.
+const EXPIRING_MAX: usize = 100_000;
+const EXPIRING_BYTES_MAX: usize = 1 << 30;
+/// Maximum number of records that one request deletes.
+const REMOVAL_BATCH: usize = 1_000;
+/// The time for which removals are collected into a batch.
+const REMOVAL_DELAY: Duration = Duration::from_millis(200);
+/// The approximate memory of an index entry.
+const ENTRY_BYTES: usize = 256;
+
+#[derive(Clone, Copy, Debug)]
+struct Location {
+    offset: u64,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Index {
+    current: HashMap<String, Location>,
+    /// The offsets of replaced records that are not deleted yet.
+    replaced: BTreeSet<u64>,
+    /// The sizes of the values that will expire, by their Unix time in milliseconds and key.
+    expiring: BTreeMap<(i64, String), usize>,
+    expiring_bytes: usize,
+    charge: MemoryCharge,
+}
+
+impl Index {
+    fn insert(&mut self, key: &str, new: Location) {
+        let current = self.current.entry(key.to_owned()).or_insert(new);
+        if current.offset != new.offset {
+            self.replaced.insert(current.offset.min(new.offset));
+        }
+        if current.offset < new.offset {
+            *current = new;
+        }
+        self.charge.set(self.current.len() * ENTRY_BYTES);
+    }
+
+    /// Returns the time at which the next value expires.
+    fn next_expiry(&self) -> Option<i64> {
+        let is_full =
+            self.expiring.len() > EXPIRING_MAX || self.expiring_bytes > EXPIRING_BYTES_MAX;
+        self.expiring.first_key_value().map(|((at, _), _)| if is_full { 0 } else { *at })
+    }
+
+    /// Takes a batch of expired keys with their times.
+    fn take_expired(&mut self, now: i64) -> Vec<(i64, String)> {
+        let mut expired = Vec::new();
+        while expired.len() < REMOVAL_BATCH
+            && self.next_expiry().is_some_and(|at| at <= now)
+            && let Some((entry, bytes)) = self.expiring.pop_first()
+        {
+            self.expiring_bytes -= bytes;
+            expired.push(entry);
+        }
+        expired
+    }
+}
+
+/// The durable state of a tenant's agent services.
+#[derive(Debug)]
+pub(super) struct Store {
+    client: LocalClient,
+    mailboxes: Mailboxes,
+    stream: InternalStream,
+    created: OnceCell<()>,
+    index: Mutex<Index>,
+    has_garbage: Notify,
+}
+
+impl Store {
+    pub(super) fn new(client: LocalClient, mailboxes: Mailboxes) -> Self {
+        let charge = MemoryCharge::new(mailboxes.system().memory.clone());
+        let index = Index {
+            current: HashMap::new(),
+            replaced: BTreeSet::new(),
+            expiring: BTreeMap::new(),
+            expiring_bytes: 0,
+            charge,
+        };
+        Self {
+            client,
+            mailboxes,
+            stream: InternalStream::new("agents"),
+            created: OnceCell::new(),
+            index: Mutex::new(index),
+            has_garbage: Notify::new(),
+        }
+    }
+
+    fn index(&self) -> std::sync::MutexGuard<'_, Index> {
+        self.index.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Closes the tenant if an administrator has deleted the stream, so that it is loaded again.
+    fn checked<T>(&self, result: Result<T>) -> Result<T> {
+        result.map_err(|error| {
+            if error.kind != ErrorKind::NotFound {
+                return error;
+            }
+            tracing::warn!("the stream mq9.agents was deleted; its agents and tasks are lost");
+            self.mailboxes.close();
+            Error::new(ErrorKind::Unavailable, "the stream mq9.agents was deleted; try again")
+        })
+    }
+
+    /// Passes each stored key and value to `visit`, in the order of the writes. A key can occur again
+    /// with a newer value.
+    pub(super) async fn load(&self, mut visit: impl FnMut(&str, &[u8])) -> Result<()> {
+        if !self.stream.exists(&self.client).await? {
+            return Ok(());
+        }
+        let mut from = 0;
+        loop {
+            let page = self.stream.page(&self.client, from).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            from = last.offset + 1;
+            for found in &page {
+                let (Some(key), Some(value)) = (&found.record.key, &found.record.value) else {
+                    continue;
+                };
+                let key = String::from_utf8_lossy(key);
+                self.index().insert(&key, Location { offset: found.offset, bytes: value.len() });
+                visit(&key, value);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Stores a value durably.
+    pub(super) async fn put(&self, key: &str, value: &(impl Serialize + Sync)) -> Result<()> {
+        self.created.get_or_try_init(|| self.stream.create(&self.client)).await?;
+        let value = Bytes::from(serde_json::to_vec(value).map_err(|error| corrupt(key, &error))?);
+        let (bytes, name) = (value.len(), Bytes::copy_from_slice(key.as_bytes()));
+        let record = Record { key: Some(name), value: Some(value), ..Record::default() };
+        let offset = self.checked(self.stream.append(&self.client, &["state"], record).await)?;
+        self.index().insert(key, Location { offset, bytes });
+        self.has_garbage.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.index().current.contains_key(key)
+    }
+
+    pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        let Some(location) = self.index().current.get(key).copied() else { return Ok(None) };
+        let record = self.checked(self.stream.read(&self.client, location.offset).await)?;
+        let value = record.and_then(|record| record.value);
+        value.map(|json| serde_json::from_slice(&json).map_err(|e| corrupt(key, &e))).transpose()
+    }
+
+    /// Deletes values durably. Replaced records go first, so that none can reappear after a restart.
+    pub(super) async fn delete(&self, keys: &[String]) -> Result<()> {
+        let replaced: Vec<u64> = self.index().replaced.iter().copied().collect();
+        for batch in replaced.chunks(REMOVAL_BATCH) {
+            self.checked(self.stream.remove(&self.client, batch).await)?;
+            let mut index = self.index();
+            for offset in batch {
+                index.replaced.remove(offset);
+            }
+        }
+        let offset_of = |key: &String| self.index().current.get(key).map(|found| found.offset);
+        let mut offsets: Vec<u64> = keys.iter().filter_map(offset_of).collect();
+        offsets.sort_unstable();
+        if !offsets.is_empty() {
+            self.checked(self.stream.remove(&self.client, &offsets).await)?;
+        }
+        let mut index = self.index();
+        for key in keys {
+            index.current.remove(key);
+        }
+        let bytes = index.current.len() * ENTRY_BYTES;
+        index.charge.set(bytes);
+        Ok(())
+    }
+
+    /// Schedules the deletion of a value that will not change any more.
+    pub(super) fn expire(&self, key: &str, at_ms: i64) {
+        let mut index = self.index();
+        let Some(Location { bytes, .. }) = index.current.get(key).copied() else { return };
+        if index.expiring.insert((at_ms, key.to_owned()), bytes).is_none() {
+            index.expiring_bytes += bytes;
+        }
+        self.has_garbage.notify_one();
+    }
+
+    /// Waits until records are replaced or have expired, deletes a batch of them, and returns the
+    /// expired keys.
+    pub(super) async fn collect_garbage(&self) -> Result<Vec<String>> {
+        loop {
+            let (is_clean, next) = {
+                let index = self.index();
+                (index.replaced.is_empty(), index.next_expiry())
+            };
+            let wait_ms = next.map(|at| at.saturating_sub(now_ms()));
+            match wait_ms {
+                _ if !is_clean => break,
+                None => self.has_garbage.notified().await,
+                Some(ms) if ms > 0 => {
+                    let wait = Duration::from_millis(ms.unsigned_abs());
+                    let _ = tokio::time::timeout(wait, self.has_garbage.notified()).await;
+                }
+                Some(_) => break,
+            }
+        }
+        tokio::time::sleep(REMOVAL_DELAY).await;
+        let expired = self.index().take_expired(now_ms());
+        let keys: Vec<String> = expired.iter().map(|(_, key)| key.clone()).collect();
+        if let Err(error) = self.delete(&keys).await {
+            expired.iter().for_each(|(at_ms, key)| self.expire(key, *at_ms));
+            return Err(error);
+        }
+        Ok(keys)
+    }
+}
+
+fn corrupt(key: &str, error: &serde_json::Error) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("the stored form of {key} is invalid: {error}"))
+}

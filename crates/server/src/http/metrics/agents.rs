@@ -1,0 +1,30 @@
+//! The metrics of the agent registry, tasks and pipeline runs.
+
+use std::fmt;
+
+use mq9::Mq9;
+use mq9::agents::AgentStats;
+
+use super::encoder::MetricsEncoder;
+
+pub(super) fn encode(out: &mut MetricsEncoder<'_>, service: &Mq9) -> fmt::Result {
+    let (metrics, tenants) = service.agent_metrics();
+    let sum = |read: fn(&AgentStats) -> u64| tenants.iter().map(read).sum::<u64>();
+    out.gauge("agents_registered", "Registered agents.", sum(|of| of.agents))?;
+    out.gauge("agents_online", "Agents with a recent heartbeat.", sum(|of| of.online))?;
+    out.gauge("agent_tasks", "Tasks that are queued or in progress.", sum(|of| of.tasks))?;
+    out.gauge("agent_runs", "Unfinished runs of agent pipelines.", sum(|of| of.runs))?;
+    for (name, help, outcomes) in [
+        ("agent_tasks_finished_total", "Finished tasks by state.", &metrics.tasks),
+        ("agent_runs_finished_total", "Finished runs of agent pipelines by state.", &metrics.runs),
+    ] {
+        let mut family = out.counters(name, help)?;
+        for (state, count) in outcomes.counts() {
+            family.sample(&[("state", state)], count)?;
+        }
+    }
+    let help = "Partial results that newer ones displaced from the buffer of a task.";
+    out.counter("agent_partials_dropped_total", help, metrics.partials_dropped.get())?;
+    let help = "Semantic searches for agents that used full text instead.";
+    out.counter("agent_search_fallbacks_total", help, metrics.search_fallbacks.get())
+}
