@@ -3,6 +3,7 @@
 import {
   Archive,
   BellRing,
+  Bot,
   Building2,
   Cable,
   Gauge,
@@ -24,6 +25,9 @@ import { PermissionTester } from "@/pages/access/PermissionTester";
 import { Roles } from "@/pages/access/Roles";
 import { Tokens } from "@/pages/access/Tokens";
 import { Users } from "@/pages/access/Users";
+import { AgentDetail, Agents } from "@/pages/agents/Agents";
+import { RunDetail, Runs } from "@/pages/agents/Runs";
+import { Tools } from "@/pages/agents/Tools";
 import { Connections } from "@/pages/clients/Connections";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
@@ -118,6 +122,15 @@ export const SECTIONS: Section[] = [
       { path: "/connections", text: t.connections, page: Connections, area: "connections" },
       { path: "/sessions", text: t.sessions, page: Sessions, area: "connections" },
       { path: "/subscriptions", text: t.subscriptions, page: Subscriptions, area: "connections" },
+    ],
+  },
+  {
+    group: "resources",
+    icon: Bot,
+    routes: [
+      { path: "/agents", text: t.agents, page: Agents, detail: AgentDetail },
+      { path: "/agent-tools", text: t.agentTools, page: Tools },
+      { path: "/agent-runs", text: t.agentRuns, page: Runs, detail: RunDetail },
     ],
   },
   {

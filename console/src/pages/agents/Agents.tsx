@@ -1,0 +1,103 @@
+import { api, type Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { setParams } from "@/lib/url";
+import { Backlog, Badge, Badges, type Tone } from "@/ui/Badge";
+import { confirmed } from "@/ui/FormDialog";
+import { Link } from "@/ui/Link";
+import { Card, Facts, PageHeader } from "@/ui/layout";
+import { ResourceList } from "@/ui/ResourceList";
+import { Loaded } from "@/ui/states";
+import type { Column } from "@/ui/Table";
+
+const text = t.agents;
+
+const TONES: Record<Schema<"AgentStatus">, Tone> = { online: "good", busy: "warning", offline: "neutral" };
+
+function Status({ status }: { status: Schema<"AgentStatus"> }) {
+  return <Badge tone={TONES[status]}>{text.statuses[status]}</Badge>;
+}
+
+const columns: Column<Schema<"Agent">>[] = [
+  {
+    header: t.common.name,
+    cell: ({ name }) => (
+      <Link to="/agents" params={{ name }} className="name">
+        {name}
+      </Link>
+    ),
+  },
+  { header: t.common.state, cell: ({ status }) => <Status status={status} /> },
+  { header: text.capabilities, cell: ({ capabilities }) => <Badges values={capabilities} />, layout: "wrap" },
+  { header: text.active, cell: ({ active_tasks }) => format.number(active_tasks), layout: "number" },
+  {
+    header: text.queued,
+    cell: ({ queued_tasks }) => <Backlog amount={queued_tasks} format={format.number} />,
+    layout: "number",
+  },
+  {
+    header: text.processed,
+    cell: ({ total_processed }) => format.number(total_processed),
+    layout: "number",
+    secondary: true,
+  },
+];
+
+function actions({ name }: Schema<"Agent">) {
+  return [
+    confirmed({
+      name,
+      consequence: text.deleteConsequence,
+      run: () => api.delete("/agents/{name}", { path: { name } }).then(() => setParams({ name: null })),
+    }),
+  ];
+}
+
+export function Agents() {
+  return <ResourceList path="/agents" text={text} columns={columns} rowKey={({ name }) => name} actions={actions} />;
+}
+
+export function AgentDetail({ name }: { name: string }) {
+  const query = useGet("/agents/{name}", { path: { name } });
+  return (
+    <>
+      <PageHeader
+        title={name}
+        description={query.data?.description}
+        parent={{ path: "/agents", title: text.title }}
+        actions={query.data && actions(query.data)}
+      />
+      <Loaded query={query}>
+        {(agent) => (
+          <>
+            <Facts
+              variant="tiles"
+              facts={[
+                [t.common.state, <Status key="status" status={agent.status} />],
+                [text.active, format.number(agent.active_tasks)],
+                [text.queued, format.number(agent.queued_tasks)],
+                [text.processed, format.number(agent.total_processed)],
+                [text.latency, agent.total_processed > 0 ? format.duration(agent.avg_latency_ms) : NONE],
+              ]}
+            />
+            <Card title={text.registration}>
+              <Facts
+                facts={[
+                  [text.capabilities, <Badges key="capabilities" values={agent.capabilities} />],
+                  [text.mailbox, agent.mailbox],
+                  [text.owner, format.user(agent.owner)],
+                  [text.concurrency, format.limit(agent.max_concurrency, format.number)],
+                  [t.common.type, agent.type],
+                  [text.model, agent.model],
+                  [text.lastSeen, agent.last_seen_ms == null ? NONE : format.dateTime(agent.last_seen_ms)],
+                  [text.report, agent.report_info],
+                ]}
+              />
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}

@@ -1,0 +1,26 @@
+import { api, type Schema } from "@/api/client";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { confirmed } from "@/ui/FormDialog";
+import { ResourceList } from "@/ui/ResourceList";
+import type { Column } from "@/ui/Table";
+
+const text = t.agentTools;
+
+const columns: Column<Schema<"Tool">>[] = [
+  { header: t.common.name, cell: ({ name }) => name },
+  { header: text.purpose, cell: ({ description }) => description || NONE, layout: "wrap" },
+  { header: t.agents.mailbox, cell: ({ mailbox }) => mailbox, secondary: true },
+  { header: t.agents.owner, cell: ({ owner }) => format.user(owner), secondary: true },
+];
+
+function actions({ name }: Schema<"Tool">) {
+  const run = () => api.delete("/agent-tools/{name}", { path: { name } });
+  return [confirmed({ name, consequence: t.agents.deleteConsequence, run })];
+}
+
+export function Tools() {
+  return (
+    <ResourceList path="/agent-tools" text={text} columns={columns} rowKey={({ name }) => name} actions={actions} />
+  );
+}
