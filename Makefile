@@ -24,7 +24,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
-FULL_STEPS := lint-full interop-auth build interop-release natsgo crash-test site fuzz packages edge
+FULL_STEPS := lint-full interop-auth build interop-release natsgo crash-test embeddings site fuzz packages edge
 
 .PHONY: help run test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -73,7 +73,7 @@ lint: toolchain clients ## formatting, layers, clippy, and the Python, TypeScrip
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
 	scripts/console.sh run lint
-	shellcheck -x .ci/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
+	shellcheck -x .ci/run examples/agents/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
 lint-full: toolchain ## clippy for the edge feature set, and rustdoc
 	cargo clippy -q -p server --no-default-features --features mqtt,nats,ring --locked -- -D warnings
@@ -107,6 +107,10 @@ crash-smoke: test-build clients
 
 crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
+
+embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
+	cargo build -q --locked -p server --features local-embeddings
+	$(WITH_TEST_BUILD) $(PYTEST) -s tests/embeddings
 
 site: build ## build the documentation into target/book and run its commands
 	@scripts/install-clients.sh docs

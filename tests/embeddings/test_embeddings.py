@@ -1,0 +1,38 @@
+"""Semantic discovery with the real model. The server needs the Cargo feature local-embeddings (`make embeddings`)."""
+
+from pathlib import Path
+
+from harness.agents import AgentClient
+from harness.server import Server
+from harness.waiting import wait_until
+
+
+def read(name):
+    return [line.split("\t") for line in Path(__file__).with_name(name).read_text().splitlines()]
+
+
+def test_paraphrased_queries_find_their_agents(tmp_path):
+    agents, queries = read("agents.tsv"), read("queries.tsv")
+    assert (len(agents), len(queries)) == (100, 20)
+    server = Server(tmp_path, more='[agents]\nembeddings = "local"\n')
+    try:
+        with AgentClient(server) as client:
+            for name, description in agents:
+                client.register(name, description=description)
+
+            def is_indexed():
+                fallback = client.ok("AGENT.DISCOVER", {"semantic": "anything"}).get("fallback")
+                assert fallback is None or "still loading" in fallback, fallback
+                return fallback is None
+
+            wait_until(is_indexed, "the model is downloaded and all agents are indexed", 600)
+            hits = {"semantic": 0, "text": 0}
+            for mode in hits:
+                for name, query in queries:
+                    reply = client.ok("AGENT.DISCOVER", {mode: query, "limit": 3})
+                    assert reply["mode"] == mode, reply
+                    hits[mode] += name in [agent["name"] for agent in reply["agents"]]
+    finally:
+        server.close()
+    print(f"in the top three, of 20: {hits}")
+    assert hits["semantic"] >= 18
