@@ -309,7 +309,7 @@ impl AmqpSession {
             }
             // No action is needed: deliveries are not buffered here, and TCP backpressure throttles
             // publishers.
-            Notice::PermissionsReduced(_) | Notice::Throttled(_) => Ok(()),
+            Notice::PermissionsReduced(_) | Notice::Throttled(_) | Notice::Interest(_) => Ok(()),
             // AMQP cannot announce a shutdown.
             Notice::LameDuck => Ok(()),
             Notice::SessionTakenOver => Err(Close::SessionTakenOver),

@@ -106,6 +106,11 @@ impl ConnectionState {
         Some(removed)
     }
 
+    /// Removes and returns all subscriptions.
+    pub(crate) fn take_subscriptions(&mut self) -> Vec<ActiveSubscription> {
+        std::mem::take(&mut self.subscriptions)
+    }
+
     pub(crate) fn into_subscriptions(self) -> Vec<ActiveSubscription> {
         self.subscriptions
     }

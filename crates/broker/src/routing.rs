@@ -7,6 +7,7 @@ pub(crate) mod cost;
 pub(crate) mod exclusive;
 pub(crate) mod groups;
 pub(crate) mod headers;
+pub(crate) mod interest;
 pub(crate) mod large;
 pub(crate) mod member_limits;
 pub(crate) mod reply_alias;

@@ -8,6 +8,7 @@ use broker::{BrokerEvent, ConnectionSink, HostedDispatcher, Quota, TenantDispatc
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Now, Request, RequestId, StreamRef};
+use security::Identity;
 
 /// A broker event together with the tenant that it belongs to.
 pub(crate) type TenantEvent = (TenantId, BrokerEvent);
@@ -22,6 +23,12 @@ pub trait BrokerApi: Send + 'static {
     /// authenticate before any request is served. Returns `false` if the port currently accepts no
     /// connections.
     fn on_connect(&mut self, _conn: ConnId, _address: IpAddr, _port: u16, _login: bool) -> bool {
+        true
+    }
+
+    /// Registers a connection that the server has made to `address`. Returns `false` if the identity
+    /// is not accepted.
+    fn on_outgoing(&mut self, _: Now, _conn: ConnId, _address: IpAddr, _: Identity) -> bool {
         true
     }
 
@@ -107,6 +114,10 @@ impl BrokerApi for HostedDispatcher {
 
     fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
         self.get_mut().is_some_and(|tenants| tenants.on_connect(conn, address, port, login))
+    }
+
+    fn on_outgoing(&mut self, now: Now, conn: ConnId, address: IpAddr, identity: Identity) -> bool {
+        self.get_mut().is_some_and(|of| of.set_authenticated(now, conn, Some(address), identity))
     }
 
     fn mark_over_limit(&mut self, conn: ConnId) {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  worker            one thread with its own poll: event loop, accept, handshakes, reads and writes
-//!  injector          connections accepted elsewhere, such as QUIC streams
+//!  injector          connections set up elsewhere: QUIC streams and outgoing links
 //!  memory_network    connections without sockets, for benchmarks
 //!  local_client      in-process broker clients for the HTTP API
 //!  connection_table  the connections of one worker; the broker's sink
@@ -77,7 +77,7 @@ pub use transport::certificate;
 pub use transport::listener::{Listener, ListenerInfo};
 #[cfg(feature = "memory-transport")]
 pub use transport::memory::MemoryPeer;
-pub use transport::state::BridgedPeer;
+pub use transport::state::{BridgedPeer, Outgoing};
 
 use broker_api::TenantEvent;
 use injector::ConnectionInjector;

@@ -325,6 +325,7 @@ impl Session for KafkaSession {
             Input::Notice(
                 Notice::SessionTakenOver
                 | Notice::ConsumerCancelled(_)
+                | Notice::Interest(_)
                 | Notice::LameDuck
                 | Notice::PublishingBlocked(_)
                 | Notice::PermissionsReduced(_)

@@ -489,6 +489,28 @@ impl Filter {
         render::kafka::to_bytes(&self.as_literal().ok_or(RenderError::Wildcard)?)
     }
 
+    /// Returns one or two filters that together match at least the same subjects, and whose only
+    /// wildcards are [`FilterToken::One`] and [`FilterToken::TailOne`]. Every protocol can express
+    /// them. They own their bytes and have the scope [`WildcardScope::All`].
+    pub fn portable(&self) -> impl Iterator<Item = Self> + use<> {
+        let of = |parts: &[&[u8]]| Self::from_text(&parts.concat(), WildcardScope::All);
+        let any = self.text.iter().position(|byte| *byte == b'#');
+        let (first, second) = match any.map(|at| &self.text[..at]) {
+            None => (of(&[&self.text]), None),
+            Some(prefix) if prefix.ends_with(b"+/") => (of(&[prefix, b"#"]), None),
+            Some(prefix) => {
+                let parent = prefix.strip_suffix(b"/").filter(|parent| !parent.is_empty());
+                (of(&[prefix, b"+/#"]), parent.map(|parent| of(&[parent])))
+            }
+        };
+        std::iter::once(first).chain(second)
+    }
+
+    /// Copies text that satisfies the invariant of a filter.
+    pub(crate) fn from_text(text: &[u8], scope: WildcardScope) -> Self {
+        Self::normalized(Bytes::copy_from_slice(text), scope)
+    }
+
     /// Encodes the stored form, `[scope: u8][text]`.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {

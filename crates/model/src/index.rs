@@ -146,6 +146,25 @@ impl<T> FilterIndex<T> {
         }
     }
 
+    /// Calls `report` once for each filter, with its items.
+    pub fn for_each_filter<'a>(&'a self, mut report: impl FnMut(&Filter, Items<'a, T>)) {
+        for (text, members) in self.literals.iter() {
+            let filter = Filter::from_text(text, WildcardScope::All);
+            members.report(&mut |items| report(&filter, items));
+        }
+        let roots = [
+            (&self.all, WildcardScope::All),
+            (&self.inboxes, WildcardScope::Inboxes),
+            (&self.public, WildcardScope::Public),
+        ];
+        for (root, scope) in roots {
+            root.visit(&mut Vec::new(), &mut |text, members| {
+                let filter = Filter::from_text(text, scope);
+                members.report(&mut |items| report(&filter, items));
+            });
+        }
+    }
+
     fn root_mut(&mut self, scope: WildcardScope) -> &mut Node<T> {
         match scope {
             WildcardScope::All => &mut self.all,
@@ -263,6 +282,27 @@ impl<T> Default for Node<T> {
 impl<T> Node<T> {
     fn is_empty(&self) -> bool {
         self.items.is_empty() && self.is_leaf()
+    }
+
+    /// Reports the text and the items of each filter below this node. `path` has the levels up to
+    /// this node, each with a separator before it.
+    fn visit<'a>(&'a self, path: &mut Vec<u8>, report: &mut dyn FnMut(&[u8], &'a SmallSet<T>)) {
+        if !self.items.is_empty() {
+            report(path.get(1..).unwrap_or_default(), &self.items);
+        }
+        let mut descend = |level: &[u8], node: &'a Self| {
+            let length = path.len();
+            path.push(b'/');
+            path.extend_from_slice(level);
+            node.visit(path, report);
+            path.truncate(length);
+        };
+        match &self.children {
+            Children::List(list) => list.iter().for_each(|(token, node)| descend(token, node)),
+            Children::Table(table) => table.iter().for_each(|(token, node)| descend(token, node)),
+        }
+        self.one.iter().for_each(|node| descend(b"+", node));
+        self.any.iter().for_each(|node| descend(b"#", node));
     }
 
     fn is_leaf(&self) -> bool {

@@ -133,6 +133,11 @@ impl Record {
             .is_some_and(|expires| expires <= unix_ms)
     }
 
+    /// Returns the routing by another server, if the message has arrived over a link.
+    pub fn forwarded(&self) -> Option<&Forwarded> {
+        self.properties.as_ref()?.forwarded.as_deref()
+    }
+
     /// Returns the size that counts against limits and budgets: key, payload and headers, in bytes.
     pub fn size(&self) -> usize {
         let headers: usize = self
@@ -160,6 +165,7 @@ impl Record {
                 + of(&properties.message_id)
                 + properties.reply_to.as_ref().map_or(0, Address::memory)
                 + properties.raw.as_ref().map_or(0, |raw| heap_bytes(raw.block.len()))
+                + properties.forwarded.as_deref().map_or(0, Forwarded::memory)
                 + properties.deaths.iter().map(of_death).sum::<usize>()
         });
         let headers = self.headers.len() * size_of::<Header>()
@@ -195,6 +201,27 @@ pub struct Properties {
     pub queue_ttl: Option<QueueTtl>,
     /// The dead-letter history, newest first, with at most [`DEATHS_MAX`] entries.
     pub deaths: Vec<Death>,
+    /// Set if the message has arrived over a link from another server. It is not stored.
+    pub forwarded: Option<Box<Forwarded>>,
+}
+
+/// The routing that another server has already done for a message (ADR 57).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct Forwarded {
+    /// Identifies that server or its cluster, to which the message must not return.
+    pub origin: u64,
+    /// `true` if the message must not be sent over any other link.
+    pub is_isolated: bool,
+    /// The only named groups that receive the message.
+    pub groups: Vec<Bytes>,
+}
+
+impl Forwarded {
+    fn memory(&self) -> usize {
+        let name = |name: &Bytes| size_of::<Bytes>() + heap_bytes(name.len());
+        size_of::<Self>() + self.groups.iter().map(name).sum::<usize>()
+    }
 }
 
 /// Maximum number of entries in the dead-letter history of a message.

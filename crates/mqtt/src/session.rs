@@ -444,6 +444,7 @@ impl Session {
             Notice::ConsumerCancelled(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
+            | Notice::Interest(_)
             | Notice::LameDuck
             | Notice::PublishDenied(_) => return Ok(()),
         };

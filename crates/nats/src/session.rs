@@ -638,6 +638,7 @@ impl NatsSession {
             // A NATS connection has no broker session, and its messages are transient.
             Notice::SessionTakenOver
             | Notice::PublishingBlocked(_)
+            | Notice::Interest(_)
             | Notice::Throttled(_)
             | Notice::PermissionsReduced(_) => Ok(()),
         }

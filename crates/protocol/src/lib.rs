@@ -21,6 +21,7 @@ mod delivery;
 mod detach;
 mod group_admin;
 mod handover;
+mod link;
 mod outbox;
 mod random;
 mod reply;
@@ -50,6 +51,7 @@ pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, 
 pub use detach::{detach, detach_record, detached, detached_address};
 pub use group_admin::{GroupAdmin, GroupPosition, GroupStatus};
 pub use handover::Handover;
+pub use link::{Interest, InterestChanges, LinkOpened, LinkRequest, LinkSubscribe, OpenLink};
 pub use outbox::Outbox;
 pub use random::{SecureRandom, Seed};
 pub use reply::{

@@ -81,6 +81,8 @@ pub enum Reply {
     Policy(Policy),
     /// Reply to `ChangePolicy`: the result of each change.
     PolicyChanged(Vec<Result<(), ChangeError>>),
+    /// Reply to [`crate::LinkRequest::Open`].
+    LinkOpened(Box<crate::LinkOpened>),
 }
 
 /// The reason why a request failed.

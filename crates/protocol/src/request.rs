@@ -127,6 +127,8 @@ pub enum Request {
     DescribePolicy,
     /// Applies changes to users and roles in order. Reply: `PolicyChanged` or `Error`.
     ChangePolicy(Vec<Change>),
+    /// Operates on a link to another server. [`crate::LinkRequest`] lists the replies.
+    Link(Box<crate::LinkRequest>),
 }
 
 /// The point at which a publish is acknowledged. It never lowers the durability of the stream.

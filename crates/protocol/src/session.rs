@@ -129,6 +129,8 @@ pub enum Notice {
     /// [`crate::RequestError::UnknownOutcome`], and gets no reply. The client can connect again. The
     /// connection closes after this input in any case.
     BrokerClosed,
+    /// The interest has changed. Only a link gets this notice ([`crate::LinkRequest::Open`]).
+    Interest(Box<crate::InterestChanges>),
 }
 
 /// The handling of at-most-once deliveries to a peer that does not read fast enough.
@@ -306,7 +308,7 @@ pub trait Protocol: Send + Sync {
     /// Returns the lowercase name, which is used as the configuration section and the metric label.
     fn name(&self) -> &'static str;
 
-    /// Returns the default port.
+    /// Returns the default port, or 0 if the protocol has no listener by default.
     fn port(&self) -> u16;
 
     /// Creates the session for a new connection.

@@ -242,6 +242,14 @@ impl Permissions {
         self.deny_rules(action, ResourceKind::Subject).any(|rule| rule.glob.covers(filter))
     }
 
+    /// Returns `true` if `action` may be allowed on a subject that a filter matches. False positives
+    /// are possible.
+    pub fn allows_some_subject(&self, action: Action, filter: &[Symbol]) -> bool {
+        let mut rules = self.kinds[ResourceKind::Subject as usize].allow.iter();
+        rules.any(|rule| rule.actions.has(action) && rule.glob.overlaps(filter))
+            && !self.denies_all_subjects(action, filter)
+    }
+
     /// Describes a grant that denies `action` on a subject that a filter may match, if there is
     /// one. `is_excluded` returns `true` for a prefix that no match of the filter has.
     pub fn overlapping_deny(

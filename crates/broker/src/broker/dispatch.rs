@@ -121,6 +121,7 @@ impl BrokerHandle {
             other @ (Request::Subscribe(_)
             | Request::Unsubscribe(_)
             | Request::LimitSubscription { .. }
+            | Request::Link(_)
             | Request::PutSessionState(_)
             | Request::Settle(_)
             | Request::Declare(_)
@@ -142,6 +143,7 @@ impl BrokerHandle {
                 // Acknowledgements are on the message path and add no state.
                 let before = (!matches!(other, Request::Settle(_))).then(|| state.state_memory(cx));
                 state.request(cx, reply_to, other);
+                state.announce_interest(cx);
                 if let Some(before) = before {
                     state.account_request(cx, conn, before);
                 }
@@ -225,6 +227,7 @@ impl BrokerHandle {
             EventKind::Limit(LimitEvent::PublishingBlocked) | EventKind::Tick | EventKind::Noop => {
             }
         }
+        self.announce_interest(cx);
         self.catch_up(cx);
         self.publish_dead_letters(cx);
     }
@@ -255,6 +258,7 @@ impl BrokerHandle {
 
     /// Runs the work that was deferred until the broker lock is released.
     pub(crate) fn run_deferred(&mut self, cx: &mut RequestContext<'_>) {
+        self.announce_interest(cx);
         self.publish_wills(cx);
         self.catch_up(cx);
         self.publish_dead_letters(cx);
@@ -416,6 +420,7 @@ impl BrokerState {
             Request::LimitSubscription { number, remaining } => {
                 self.limit_subscription(cx, reply_to, number, remaining)
             }
+            Request::Link(request) => self.link_request(cx, reply_to, *request),
             Request::AttachSession(attach) => self.attach_session(cx, reply_to, attach),
             Request::DetachSession(detach) => self.detach_session(cx, reply_to, detach),
             Request::PutSessionState(put) => self.put_session_state(cx, reply_to, &put),

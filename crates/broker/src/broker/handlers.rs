@@ -18,6 +18,7 @@ pub(crate) mod deadline;
 pub(crate) mod expire;
 pub(crate) mod fetch;
 pub(crate) mod inspect;
+pub(crate) mod link;
 pub(crate) mod list_offset;
 pub(crate) mod maintenance;
 pub(crate) mod produce;

@@ -117,6 +117,11 @@ pub(crate) fn group_key(group: &SubscriptionGroup, filter: &Filter) -> Bytes {
     }
 }
 
+/// Returns the name of a named group, or `None` for the key of another kind.
+pub(crate) fn group_name(key: &Bytes) -> Option<Bytes> {
+    key.starts_with(NAMED).then(|| key.slice(NAMED.len()..))
+}
+
 /// Returns the display name of the group with this key.
 pub(crate) fn group_label(key: &Bytes) -> Bytes {
     if let Some(name) = key.strip_prefix(NAMED) {

@@ -14,11 +14,13 @@ use model::index::{FilterIndex, Items};
 use model::record::Exchange;
 use model::sorted_set::SortedSet;
 use model::subject::Subject;
-use protocol::{ConnId, HeaderMatch, HeaderMatchMode, Matched};
+use protocol::{ConnId, HeaderMatch, HeaderMatchMode, LinkOpened, Matched, Message, OpenLink};
+use security::Permissions;
 
 use super::cost::{CostEntry, MatchCost};
-use super::groups::is_deleted_when_unused;
+use super::groups::{group_name, is_deleted_when_unused};
 use super::headers::condition_steps;
+use super::interest::{Contribution, InterestTable, MayPublish};
 use super::large::{LargeRoute, SliceSize, Subscriber, entries_of, other_entries, subscriber_of};
 use super::target::TargetStream;
 use crate::context::ids::{QueueId, SessionId};
@@ -74,6 +76,23 @@ impl RouteTarget {
             | Self::Capture(_) => 0,
         }
     }
+
+    /// Returns what the entry adds to the interest that links announce.
+    fn contribution(&self) -> Contribution {
+        let plain = |conn| Contribution { conn, group: None, weight: 1 };
+        match self {
+            Self::Live { conn, .. } => plain(Some(*conn)),
+            Self::Member { group, member } => Contribution {
+                conn: Some(member.conn),
+                group: group_name(group),
+                weight: member.remote_weight.max(1),
+            },
+            Self::Durable { .. }
+            | Self::Queue { .. }
+            | Self::Exchange { .. }
+            | Self::Capture(_) => plain(None),
+        }
+    }
 }
 
 /// Estimates the memory of a live subscription outside the index. `group` is the length of its
@@ -91,6 +110,8 @@ pub(crate) struct GroupMember {
     pub(crate) conn: ConnId,
     pub(crate) number: u32,
     pub(crate) no_local: bool,
+    /// The number of members behind a link, or 0 for a local member.
+    pub(crate) remote_weight: u16,
 }
 
 /// The receivers of one subject. A route is computed once and shared until the router changes.
@@ -205,8 +226,25 @@ pub(crate) struct LiveTarget {
 pub(crate) struct GroupTarget {
     /// The group is a shared subscription and uses the configured balancing strategy.
     pub(crate) is_share: bool,
+    /// The name of a named group.
+    name: Option<Bytes>,
+    /// The local members in the order in which they joined, and then those behind links.
     pub(crate) members: Vec<GroupMember>,
     pub(crate) round_robin: AtomicUsize,
+}
+
+impl GroupTarget {
+    /// Returns `false` if another server has given the message to a member of this group, or has
+    /// not known the group.
+    pub(crate) fn accepts(&self, message: &Message) -> bool {
+        let named = message.record.forwarded().zip(self.name.as_ref());
+        named.is_none_or(|(forwarded, name)| forwarded.groups.contains(name))
+    }
+
+    /// Returns the local members and the members behind links.
+    pub(crate) fn split(&self) -> (&[GroupMember], &[GroupMember]) {
+        self.members.split_at(self.members.partition_point(|member| member.remote_weight == 0))
+    }
 }
 
 /// The destination of a header binding.
@@ -256,6 +294,8 @@ pub(crate) struct Router {
     /// fixed start would always choose the same member.
     random: AtomicU64,
     pub(crate) slice_size: SliceSize,
+    /// The counts that links announce. It is `None` while there is no link.
+    interest: Option<Box<InterestTable>>,
 }
 
 impl Router {
@@ -270,8 +310,12 @@ impl Router {
         let routes = self.exchanges.entry_ref(exchange).or_default();
         let (memory, steps) = (routes.memory(), routes.cost.total());
         let (outside, next_hop) = (target.memory(filter), bound_exchange(&target).cloned());
+        let contribution = self.interest.is_some().then(|| target.contribution());
         if !routes.index.insert(filter, target) {
             return false;
+        }
+        if let Some((table, contribution)) = self.interest.as_mut().zip(contribution) {
+            table.count((exchange, filter), &contribution, true);
         }
         routes.cost.add(entry);
         self.memory += routes.memory() - memory + outside;
@@ -297,6 +341,9 @@ impl Router {
         let (memory, steps) = (routes.memory(), routes.cost.total());
         if !routes.index.remove(filter, target) {
             return false;
+        }
+        if let Some(table) = &mut self.interest {
+            table.count((exchange, filter), &target.contribution(), false);
         }
         routes.cost.remove(entry);
         self.memory -= memory - routes.memory() + target.memory(filter);
@@ -355,6 +402,24 @@ impl Router {
         let chained = own_chained + next_hop.map_or(0, |next_hop| self.unchained_steps(next_hop));
         let is_within = |before: u64, added: u64| added == 0 || before + added <= limit;
         is_within(cost.total(), own) && is_within(self.chained_steps, chained)
+    }
+
+    /// Returns the counts that links announce, if there is a link.
+    pub(crate) fn interest(&self) -> Option<&InterestTable> {
+        self.interest.as_deref()
+    }
+
+    /// Counts all entries for the first link.
+    fn count_interest(&self, open: &OpenLink, may_publish: MayPublish) -> InterestTable {
+        let mut table = InterestTable::new(open, may_publish);
+        for exchange in [&Exchange::SHARED, &open.private] {
+            let Some(routes) = self.exchanges.get(exchange) else { continue };
+            routes.index.for_each_filter(|filter, items| {
+                items.for_each(|of| table.count((exchange, filter), &of.contribution(), true));
+            });
+        }
+        table.discard_changes();
+        table
     }
 
     /// Returns the number of entries over all exchanges.
@@ -683,11 +748,11 @@ impl RouteBuilder {
             .members
             .into_iter()
             .map(|(group, mut members)| {
-                members.sort_unstable();
+                members.sort_unstable_by_key(|member| (member.remote_weight > 0, *member));
                 let is_share = is_deleted_when_unused(&group);
                 let random = next_random(&mut random.fetch_add(1, Ordering::Relaxed));
                 let round_robin = AtomicUsize::new(usize::from((random >> 48) as u16));
-                GroupTarget { is_share, members, round_robin }
+                GroupTarget { is_share, name: group_name(&group), members, round_robin }
             })
             .collect();
         let Self { queues, conditional, .. } = self;
@@ -703,11 +768,20 @@ pub(crate) struct SharedRouter {
     epoch: AtomicU64,
     /// A copy of the router's memory estimate, which can be read without the lock.
     memory: AtomicUsize,
+    /// Whether a link exists, and whether the interest has changed since it was announced.
+    has_links: AtomicBool,
+    has_interest_changes: AtomicBool,
 }
 
 impl SharedRouter {
     pub(crate) fn new() -> Self {
-        Self { router: RwLock::default(), epoch: AtomicU64::new(1), memory: AtomicUsize::new(0) }
+        Self {
+            router: RwLock::default(),
+            epoch: AtomicU64::new(1),
+            memory: AtomicUsize::new(0),
+            has_links: AtomicBool::new(false),
+            has_interest_changes: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Router> {
@@ -718,9 +792,54 @@ impl SharedRouter {
     pub(crate) fn update<R>(&self, change: impl FnOnce(&mut Router) -> R) -> R {
         let mut router = self.router.write().expect("the router lock is not poisoned");
         let result = change(&mut router);
-        self.memory.store(router.memory, Ordering::Relaxed);
+        self.summarize(&mut router);
         self.invalidate();
         result
+    }
+
+    /// Drops an unused interest table, and updates the values that are read without the lock.
+    fn summarize(&self, router: &mut Router) {
+        router.interest.take_if(|table| table.is_unused());
+        let table = router.interest();
+        let memory = router.memory + table.map_or(0, InterestTable::memory);
+        self.memory.store(memory, Ordering::Relaxed);
+        self.has_links.store(table.is_some(), Ordering::Relaxed);
+        let has_changes = table.is_some_and(InterestTable::has_changes);
+        self.has_interest_changes.store(has_changes, Ordering::Relaxed);
+    }
+
+    /// Adds a link and returns its current interest.
+    pub(crate) fn open_link(
+        &self,
+        conn: ConnId,
+        identity: (Arc<str>, Arc<Permissions>),
+        open: &OpenLink,
+        may_publish: MayPublish,
+    ) -> LinkOpened {
+        let mut router = self.router.write().expect("the router lock is not poisoned");
+        let table = router.interest.take();
+        let table = table.unwrap_or_else(|| Box::new(router.count_interest(open, may_publish)));
+        let opened = router.interest.insert(table).open(conn, identity, open);
+        self.summarize(&mut router);
+        opened
+    }
+
+    /// Changes the interest table, if there is one. Cached routes stay valid.
+    pub(crate) fn with_interest<R>(&self, act: impl FnOnce(&mut InterestTable) -> R) -> Option<R> {
+        let mut router = self.router.write().expect("the router lock is not poisoned");
+        let result = router.interest.as_deref_mut().map(act);
+        self.summarize(&mut router);
+        result
+    }
+
+    /// Returns `true` if a connection is an open link.
+    pub(crate) fn is_link(&self, conn: ConnId) -> bool {
+        self.has_links.load(Ordering::Relaxed)
+            && self.read().interest().is_some_and(|table| table.is_open(conn))
+    }
+
+    pub(crate) fn has_interest_changes(&self) -> bool {
+        self.has_interest_changes.load(Ordering::Relaxed)
     }
 
     /// Invalidates all cached routes.

@@ -95,6 +95,7 @@ cases! {
     Request::ApiCall(_) => api_call_is_accounted: [api_call];
     Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
     Request::GetRecords(_) => get_records_is_accounted: [get_records];
+    Request::Link(_) => link_is_accounted: [link_subscriptions];
     Request::CallService(_) => call_service_is_accounted: [call_service];
     Request::DescribeQueue(_) => describe_queue_is_accounted: [describe_queue];
     Request::DescribeExchange(_) => describe_exchange_is_accounted: [describe_exchange];

@@ -537,6 +537,24 @@ pub fn api_call(step: &mut Step<'_>) -> Sent {
     send(Request::ApiCall(protocol::ApiCall::Admit(Address::Queue(step.name(SHORT_STRING)))))
 }
 
+pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
+    let request = if step.number == 0 {
+        let (name, markers) = (step.name(SHORT_STRING), filter("$marker/+".to_owned()));
+        let (cluster, private) = (name.clone(), Exchange::named("private"));
+        let open = protocol::OpenLink { name, cluster, is_isolated: false, private, markers };
+        protocol::LinkRequest::Open(open)
+    } else {
+        protocol::LinkRequest::Subscribe(protocol::LinkSubscribe {
+            number: step.number,
+            exchange: Exchange::SHARED,
+            filter: filter(step.text(SHORT_STRING)),
+            group: Some(step.name(SHORT_STRING)),
+            weight: 2,
+        })
+    };
+    send(Request::Link(Box::new(request)))
+}
+
 pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
     send(Request::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
 }

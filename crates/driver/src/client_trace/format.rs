@@ -138,6 +138,7 @@ pub(crate) fn request(request: &Request) -> String {
             }
         }
         Request::ApiCall(protocol::ApiCall::Count { .. }) => "end a call".to_owned(),
+        Request::Link(_) => "update link".to_owned(),
         Request::InspectStreams(_) => "inspect streams".to_owned(),
         Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
         Request::WriteRecords(write) => format!("write {} records", write.records.len()),

@@ -9,7 +9,7 @@ use websocket::ProtocolError;
 
 use crate::connection::Connection;
 use crate::transport::close::CloseReason;
-use crate::transport::state::{BridgedPeer, HandshakeStage};
+use crate::transport::state::{BridgedPeer, HandshakeStage, Outgoing};
 
 impl Connection {
     /// Returns the remaining handshakes, or `None` once the session has started.
@@ -27,7 +27,10 @@ impl Connection {
 
     /// Returns `true` if the connection uses TLS or QUIC.
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.tls.is_some() || self.bridged().is_some()
+        self.tls.is_some()
+            || self
+                .bridged()
+                .is_some_and(|peer| peer.outgoing.as_ref().is_none_or(|of| of.is_encrypted))
     }
 
     /// Returns the names in the verified client certificate.
@@ -42,6 +45,11 @@ impl Connection {
     /// stream.
     pub(crate) fn first_stream_prefix(&self) -> Option<Bytes> {
         self.bridged()?.first_stream_prefix.clone()
+    }
+
+    /// Returns the settings of a connection that the server has made itself.
+    pub(crate) fn outgoing(&self) -> Option<&Outgoing> {
+        self.bridged()?.outgoing.as_ref()
     }
 
     fn bridged(&self) -> Option<&BridgedPeer> {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use protocol::Certificate;
+use protocol::{Certificate, Now, Peer, Session};
+use security::Identity;
 use websocket::FrameDecoder;
 
 use crate::transport::listener::ListenerInfo;
@@ -56,8 +57,7 @@ impl SocketAddrs {
     }
 }
 
-/// The peer of a connection that is encrypted and terminated outside the driver, such as a QUIC
-/// stream.
+/// The peer of a connection that was set up outside the driver, such as a QUIC stream.
 #[derive(Clone, Debug)]
 pub struct BridgedPeer {
     /// The client address.
@@ -68,6 +68,25 @@ pub struct BridgedPeer {
     pub certificate: Option<Arc<Certificate>>,
     /// For an additional stream, the first bytes of the connection's first stream.
     pub first_stream_prefix: Option<Bytes>,
+    /// Set if the server has made the connection itself.
+    pub outgoing: Option<Outgoing>,
+}
+
+/// A connection that the server has made to another server.
+#[derive(Clone)]
+pub struct Outgoing {
+    /// The identity with which the session's requests are authorized.
+    pub identity: Identity,
+    /// Whether the transport is encrypted.
+    pub is_encrypted: bool,
+    /// Creates the session. It is dropped without a call if the connection is not admitted.
+    pub open: Arc<dyn Fn(Now, Peer) -> Box<dyn Session> + Send + Sync>,
+}
+
+impl std::fmt::Debug for Outgoing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Outgoing").field("user", &self.identity.user).finish_non_exhaustive()
+    }
 }
 
 /// The handshakes that must complete before a session starts.

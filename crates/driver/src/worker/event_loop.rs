@@ -243,12 +243,11 @@ impl<R: BrokerApi> Worker<R> {
         };
         if !waits {
             let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
-            connection.session = self.new_session(
-                conn,
-                info,
-                addrs,
-                (addrs.local.port(), connection.first_stream_prefix()),
-            );
+            let origin = (addrs.local.port(), connection.first_stream_prefix());
+            connection.session = match connection.outgoing() {
+                Some(outgoing) => self.new_outgoing_session(conn, outgoing, addrs),
+                None => self.new_session(conn, info, addrs, origin),
+            };
             if connection.session.is_none() {
                 return self.release_slot(info.admission);
             }

@@ -17,7 +17,7 @@ use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
 use crate::transport::proxy_protocol;
 use crate::transport::proxy_protocol::ProxyHeader;
-use crate::transport::state::{SocketAddrs, forwarded_client};
+use crate::transport::state::{Outgoing, SocketAddrs, forwarded_client};
 use crate::transport::tls::HandshakeProgress;
 use crate::worker::Worker;
 
@@ -266,6 +266,24 @@ impl<R: BrokerApi> Worker<R> {
             Some(first) => handler.open_stream(self.now, peer, first),
             None => handler.open(self.now, peer),
         })
+    }
+
+    /// Creates the session of a connection that the server has made. Returns `None` if the broker
+    /// rejects its identity.
+    pub(super) fn new_outgoing_session(
+        &mut self,
+        conn: ConnId,
+        outgoing: &Outgoing,
+        SocketAddrs { remote, local }: SocketAddrs,
+    ) -> Option<Box<dyn Session>> {
+        let mut seed = protocol::Seed([0; 32]);
+        getrandom::fill(&mut seed.0).ok()?;
+        let node = Arc::clone(&self.table.shared.settings.node.get());
+        let encrypted = outgoing.is_encrypted;
+        let peer = Peer { remote, local, seed, conn, auth_required: false, encrypted, node };
+        let identity = outgoing.identity.clone();
+        let is_accepted = self.broker.on_outgoing(self.now, conn, remote.ip(), identity);
+        is_accepted.then(|| (outgoing.open)(self.now, peer))
     }
 
     /// Announces a new session, applies its rate limits, and notifies it if publishing is blocked.

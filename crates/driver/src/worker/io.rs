@@ -3,6 +3,7 @@
 
 use std::io::{self, IoSlice, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ const READ_BUDGET_OVERLOADED: usize = 1;
 /// Buffered output at which a write is issued.
 const FLUSH_BYTES: usize = 64 * 1024;
 
-/// Maximum number of deliveries passed to a session in one input.
+/// The number of deliveries after which an input to a session ends with the current message.
 const DELIVERY_BATCH: usize = 256;
 
 /// Maximum buffer capacity that a reused outbox keeps.
@@ -278,6 +279,7 @@ impl<R: BrokerApi> Worker<R> {
                         Notice::SessionTakenOver
                         | Notice::ConsumerCancelled(_)
                         | Notice::Draining
+                        | Notice::Interest(_)
                         | Notice::LameDuck
                         | Notice::PermissionsReduced(_)
                         | Notice::PublishDenied(_)
@@ -317,7 +319,14 @@ impl<R: BrokerApi> Worker<R> {
         deliveries: &[Delivery],
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
-        for slice in deliveries.chunks(DELIVERY_BATCH) {
+        let mut rest = deliveries;
+        while !rest.is_empty() {
+            // The deliveries of one message stay together, because a link sends them as one.
+            let is_boundary =
+                |end: &usize| !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message);
+            let end = (DELIVERY_BATCH..rest.len()).find(is_boundary).unwrap_or(rest.len());
+            let slice;
+            (slice, rest) = rest.split_at(end);
             self.feed(slot, Input::Deliveries(slice), out)?;
             if !self.table.rate_limiters.is_empty() {
                 let now = self.now.instant;

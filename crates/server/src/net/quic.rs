@@ -229,6 +229,7 @@ impl QuicEndpoint {
             local: self.local,
             certificate,
             first_stream_prefix: None,
+            outgoing: None,
         };
         let flow = Arc::new(FlowControl {
             connection: connection.clone(),

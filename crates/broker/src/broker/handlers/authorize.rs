@@ -118,6 +118,7 @@ impl BrokerHandle {
             | Request::Reread(_)
             | Request::Unsubscribe(_)
             | Request::LimitSubscription { .. }
+            | Request::Link(_)
             | Request::DetachSession(_)
             | Request::PutSessionState(_)
             | Request::Settle(_)
@@ -329,7 +330,7 @@ fn requester_permissions(cx: &RequestContext<'_>, target: &ReplyTarget) -> Arc<P
     })
 }
 
-fn check_subscribe_request(
+pub(super) fn check_subscribe_request(
     cx: &RequestContext<'_>,
     permissions: &Permissions,
     subscribe: &Subscribe,

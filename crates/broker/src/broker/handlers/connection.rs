@@ -13,6 +13,7 @@ impl BrokerState {
     pub(crate) fn on_disconnect(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
         self.detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
+        self.close_link(cx, conn);
         self.remove_consumers(cx, conn);
         self.consumers.on_connection_ready(cx, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);

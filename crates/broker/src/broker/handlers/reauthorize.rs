@@ -46,6 +46,10 @@ impl BrokerHandle {
         broker.lock().remove_denied_bindings(cx);
         let connections = broker.lock().connections.with_sessions(is_affected);
         for (conn, _) in &connections {
+            // What a link was told depends on its permissions, so it must connect again.
+            if shared.router.is_link(*conn) {
+                cx.sink.notice(*conn, Notice::Kicked);
+            }
             let permissions = self.permissions.get(&shared.authorizer, *conn);
             for number in broker.lock().end_denied_subscriptions(cx, *conn, &permissions) {
                 cx.sink.notice(*conn, Notice::ConsumerCancelled(number));

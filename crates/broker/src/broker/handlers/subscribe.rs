@@ -63,7 +63,7 @@ impl BrokerState {
 
     /// Checks the limits on the number, the memory and the matching work of subscriptions.
     /// `session` is the session that will own a durable subscription.
-    fn admit_subscription(
+    pub(super) fn admit_subscription(
         &mut self,
         cx: &RequestContext<'_>,
         (conn, session): (ConnId, Option<SessionId>),
@@ -218,6 +218,18 @@ impl BrokerState {
         filter: &Filter,
         replaced: &[ActiveSubscription],
     ) -> u64 {
+        self.subscribe_weighted(cx, (conn, 0), subscribe, filter, replaced)
+    }
+
+    /// Adds a live subscription. In a group, it has the [`GroupMember::remote_weight`].
+    pub(super) fn subscribe_weighted(
+        &mut self,
+        cx: &RequestContext<'_>,
+        (conn, remote_weight): (ConnId, u16),
+        subscribe: &Subscribe,
+        filter: &Filter,
+        replaced: &[ActiveSubscription],
+    ) -> u64 {
         let Subscribe { number, no_local, .. } = *subscribe;
         self.leave_groups(cx, replaced);
         let target = match &subscribe.group {
@@ -232,7 +244,7 @@ impl BrokerState {
                 let sequence = self.groups.add_live(&group, conn, number);
                 RouteTarget::Member {
                     group: Box::new(group),
-                    member: GroupMember { sequence, conn, number, no_local },
+                    member: GroupMember { sequence, conn, number, no_local, remote_weight },
                 }
             }
         };

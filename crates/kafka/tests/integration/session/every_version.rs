@@ -128,6 +128,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::Unbind(_)
         | Request::CheckPublishDenies(_)
         | Request::ApiCall(_)
+        | Request::Link(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::WriteRecords(_)

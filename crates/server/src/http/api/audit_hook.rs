@@ -106,6 +106,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::DescribeStreams { .. }
         | Request::CheckPublishDenies(_)
         | Request::ApiCall(_)
+        | Request::Link(_)
         | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::WriteRecords(_)

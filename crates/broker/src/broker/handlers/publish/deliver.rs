@@ -193,13 +193,18 @@ impl BrokerHandle {
         matched
     }
 
-    /// Chooses the group member that receives a message, preferring members that are not paused.
+    /// Chooses the group member that receives a message, preferring members that are not paused. A
+    /// member behind a link is chosen only if no local one can be.
     pub(super) fn next_member<'a>(
         &self,
         cx: &RequestContext<'_>,
         group: &'a GroupTarget,
         message: &Message,
     ) -> Option<&'a GroupMember> {
+        if !group.accepts(message) {
+            return None;
+        }
+        let (local, remote) = group.split();
         let nth = group.round_robin.fetch_add(1, Ordering::Relaxed);
         let strategy = if group.is_share {
             cx.shared.shared_subscriptions.strategy
@@ -209,15 +214,20 @@ impl BrokerHandle {
         let random = next_random(&mut (nth as u64));
         let key = strategy.key(random, message, |conn| self.broker.lock().client_hash(conn));
         let paused = &cx.shared.paused;
-        cx.shared.member_limits.choose(|is_below_limit| {
+        let member = cx.shared.member_limits.choose(|is_below_limit| {
             let choose = |include_paused: bool| {
-                strategy.choose(group.members.len(), (nth, key), |at| {
-                    let member = group.members.get(at).filter(|member| is_below_limit(member))?;
+                strategy.choose(local.len(), (nth, key), |at| {
+                    let member = local.get(at).filter(|member| is_below_limit(member))?;
                     let is_own = member.no_local && message.publisher == Some(member.conn);
                     (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
                 })
             };
-            group.members.get(choose(false).or_else(|| choose(true))?)
+            local.get(choose(false).or_else(|| choose(true))?)
+        });
+        member.or_else(|| {
+            let is_other = |member: &GroupMember| message.publisher != Some(member.conn);
+            choose_weighted(remote, random, |of| is_other(of) && !paused.contains(of.conn))
+                .or_else(|| choose_weighted(remote, random, is_other))
         })
     }
 }
@@ -274,6 +284,21 @@ impl BrokerState {
             self.timers.flush_soon(cx);
         }
     }
+}
+
+/// Chooses an eligible member behind a link, with a probability in proportion to its weight.
+fn choose_weighted(
+    members: &[GroupMember],
+    random: u64,
+    is_eligible: impl Fn(&GroupMember) -> bool,
+) -> Option<&GroupMember> {
+    let eligible = || members.iter().filter(|member| is_eligible(member));
+    let total = eligible().map(|member| u64::from(member.remote_weight)).sum();
+    let (point, mut end) = (random.checked_rem(total)?, 0);
+    eligible().find(|member| {
+        end += u64::from(member.remote_weight);
+        point < end
+    })
 }
 
 pub(crate) fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
