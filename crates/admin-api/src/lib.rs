@@ -15,6 +15,7 @@
 //! quota       quotas
 //! audit       the audit log
 //! connection  connections, sessions and subscriptions
+//! link        leaf node links
 //! event       live events over WebSocket
 //! trace       client traces
 //! profile     CPU profiles
@@ -40,6 +41,7 @@ mod consumer;
 mod error;
 mod event;
 mod group;
+mod link;
 mod login;
 mod mailbox;
 mod message;
@@ -74,6 +76,7 @@ pub use consumer::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery};
 pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
+pub use link::Link;
 pub use login::{Login, LoginSession, LoginStatus};
 pub use mailbox::{
     Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority,

@@ -187,6 +187,9 @@ enum RemoteCommand {
     /// List and kick client connections.
     #[command(subcommand, visible_alias = "connections")]
     Connection(connection::ConnectionCommand),
+    /// List leaf node links.
+    #[command(subcommand, visible_aliases = ["links", "leafnode"])]
+    Link(commands::link::LinkCommand),
     /// List and delete client sessions.
     #[command(subcommand, visible_alias = "sessions")]
     Session(connection::SessionCommand),
@@ -287,6 +290,7 @@ impl RemoteCommand {
             Self::Quota(command) => command.run(cx),
             Self::Tenant(command) => command.run(cx),
             Self::Connection(command) => command.run(cx),
+            Self::Link(command) => command.run(cx),
             Self::Session(command) => command.run(cx),
             Self::Subscription(command) => command.run(cx),
             Self::Trace(trace) => trace.run(cx),

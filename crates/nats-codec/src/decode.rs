@@ -311,14 +311,14 @@ const VERBS: &[(&[u8], Verb)] = &[
 ];
 
 /// Checks that an incomplete line can still start with a known verb.
-fn unfinished(buffer: &[u8], verbs: &[&str]) -> Result<(), DecodeError> {
+pub(crate) fn unfinished(buffer: &[u8], verbs: &[&str]) -> Result<(), DecodeError> {
     // A tab is also a valid separator, so compare only the text before it.
     let tab = buffer.iter().take(8).position(|byte| *byte == b'\t');
     let start = buffer.get(..tab.unwrap_or(buffer.len()).min(8)).unwrap_or_default();
     if may_start(start, verbs) { Ok(()) } else { Err(DecodeError::UnknownOperation) }
 }
 
-fn check_length(line: Line, start: usize, limits: &Limits) -> Result<(), DecodeError> {
+pub(crate) fn check_length(line: Line, start: usize, limits: &Limits) -> Result<(), DecodeError> {
     if line.end.saturating_sub(start) > limits.control_line_max {
         return Err(DecodeError::ControlLineTooLong);
     }
@@ -326,7 +326,12 @@ fn check_length(line: Line, start: usize, limits: &Limits) -> Result<(), DecodeE
 }
 
 /// An operation without arguments.
-fn bare<T>(buffer: &mut BytesMut, line: Line, start: usize, op: T) -> Result<T, DecodeError> {
+pub(crate) fn bare<T>(
+    buffer: &mut BytesMut,
+    line: Line,
+    start: usize,
+    op: T,
+) -> Result<T, DecodeError> {
     if start != line.end {
         return Err(DecodeError::BadArguments);
     }
@@ -335,7 +340,7 @@ fn bare<T>(buffer: &mut BytesMut, line: Line, start: usize, op: T) -> Result<T, 
 }
 
 /// The text of `-ERR 'text'`, without its quotes if it has them.
-fn error_text(buffer: &mut BytesMut, line: Line, start: usize) -> Bytes {
+pub(crate) fn error_text(buffer: &mut BytesMut, line: Line, start: usize) -> Bytes {
     let mut raw = buffer.split_to(line.next).freeze();
     raw.truncate(line.end);
     raw.advance(start);

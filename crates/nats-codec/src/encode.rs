@@ -150,7 +150,7 @@ pub fn message_len_max(subject: &[u8], sid: &[u8], reply: Option<&[u8]>, body: u
     5 + subject.len() + sid.len() + reply.map_or(0, <[u8]>::len) + 2 * DIGITS_MAX + 8 + body
 }
 
-fn json_line(out: &mut BytesMut, verb: &[u8], json: &[u8], end: &[u8]) {
+pub(crate) fn json_line(out: &mut BytesMut, verb: &[u8], json: &[u8], end: &[u8]) {
     out.reserve(verb.len() + json.len() + end.len());
     out.put_slice(verb);
     out.put_slice(json);
@@ -161,7 +161,7 @@ fn reserve_head(out: &mut BytesMut, subject: &[u8], sid: &[u8], reply: Option<&[
     out.reserve(message_len_max(subject, sid, reply, body));
 }
 
-fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
+pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
     out.reserve(2 * DIGITS_MAX + 3);
     if headers != 0 {
         put_number(out, headers as u64);

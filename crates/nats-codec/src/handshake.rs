@@ -255,7 +255,7 @@ impl Info {
 
 /// Rejects JSON that is not an object. serde would otherwise decode an array as a struct by
 /// position.
-fn object(json: &[u8]) -> Result<(), DecodeError> {
+pub(crate) fn object(json: &[u8]) -> Result<(), DecodeError> {
     if json.trim_ascii_start().first() == Some(&b'{') { Ok(()) } else { Err(DecodeError::BadJson) }
 }
 

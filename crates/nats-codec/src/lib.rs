@@ -5,11 +5,12 @@
 //!  encode    operations -> bytes, written directly into a `BytesMut`
 //!  headers   the `NATS/1.0` block of HPUB and HMSG
 //!  handshake the JSON of INFO and CONNECT
+//!  leaf      the leaf node protocol, in both directions
 //!  subject   validation of subjects and wildcards
 //! ```
 //!
-//! Both directions can be decoded, so load generators and tests can act as clients. The route,
-//! gateway and leaf node protocols are not implemented, and subjects are not interpreted.
+//! Both directions can be decoded, so load generators and tests can act as clients. The route
+//! and gateway protocols are not implemented, and subjects are not interpreted.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -26,6 +27,7 @@
 
 pub mod encode;
 pub mod headers;
+pub mod leaf;
 pub mod subject;
 
 mod decode;

@@ -10,7 +10,7 @@ use nats_codec::encode;
 use protocol::{ConsumerOutput, Delivery, Message, Now, Outbox, Request};
 
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
-use crate::{field_map, publish};
+use crate::{field_map, link, publish};
 
 /// Payloads above this are shared with the outbox instead of copied.
 const COPY_MAX: usize = 2048;
@@ -40,8 +40,8 @@ impl Receiver<'_> {
                 continue;
             }
             let block = if self.headers { header_block(message, now) } else { Bytes::new() };
-            let unescaped = unescaped_subject(message);
-            let name = unescaped.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
+            let original = original_subject(message);
+            let name = original.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
             for number in delivery.matched.as_slice() {
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
                 let is_last = subscription.count();
@@ -73,7 +73,10 @@ impl Receiver<'_> {
                 return out.extend_from_slice(b" ");
             }
             if let Some(reply) = self.reply(message) {
-                render::nats::write(reply, out);
+                match link::remote_record(&message.record) {
+                    Some((ack, _)) => out.extend_from_slice(&ack),
+                    None => render::nats::write(reply, out),
+                }
                 out.extend_from_slice(b" ");
             }
         };
@@ -99,7 +102,7 @@ impl Receiver<'_> {
     ///
     /// The reply subject is unchanged between NATS clients. An alias replaces a reply address or
     /// correlation ID that the control line cannot carry.
-    fn reply<'m>(&self, message: &'m Message) -> Option<&'m model::subject::Subject> {
+    pub(crate) fn reply<'m>(&self, message: &'m Message) -> Option<&'m model::subject::Subject> {
         let properties = message.record.properties.as_deref()?;
         match properties.reply_to.as_ref()? {
             Address::Subject(exchange, subject) if exchange == self.private => Some(subject),
@@ -139,14 +142,18 @@ impl SubjectCache {
     }
 }
 
-/// Returns the subject as it was published, if its publisher did not escape wildcard tokens.
-fn unescaped_subject(message: &Message) -> Option<Vec<u8>> {
+/// Returns the subject as it was published, if its publisher did not escape wildcard tokens, or if
+/// a consumer of another server has sent the message to an inbox.
+fn original_subject(message: &Message) -> Option<Vec<u8>> {
     let properties = message.record.properties.as_deref()?;
+    if let Some((_, stored)) = link::remote_record(&message.record) {
+        return Some(stored.into());
+    }
     let subject = message.subject().filter(|_| properties.unescaped_wildcards)?;
     Some(publish::unescape_wildcards(&render::nats::to_bytes(subject)))
 }
 
-fn header_block(message: &Message, now: Now) -> Bytes {
+pub(crate) fn header_block(message: &Message, now: Now) -> Bytes {
     let own = field_map::block(message, now.unix_ms);
     #[cfg(feature = "jetstream")]
     if let Some(envelope) = &message.envelope {

@@ -6,6 +6,7 @@
 //! publish        converts PUB and HPUB to publish requests
 //! deliver        encodes deliveries as MSG and HMSG
 //! field_map      converts between headers and record fields
+//! link           the conversions that links to other servers share
 //! info           builds INFO
 //! activity       counts messages for monitoring
 //! auth           extracts the credentials from CONNECT
@@ -20,6 +21,7 @@ mod auth;
 mod deliver;
 mod field_map;
 mod info;
+pub mod link;
 mod publish;
 mod session;
 mod subscriptions;

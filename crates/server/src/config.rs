@@ -47,6 +47,7 @@ pub use sections::agents::AgentsConfig;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
 pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
 pub use sections::jetstream::JetStreamConfig;
+pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
 pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
 };
@@ -69,7 +70,7 @@ pub use value::{
 pub struct ProtocolSection {
     /// The name of the protocol and of its section.
     pub name: &'static str,
-    /// The default port.
+    /// The default port, or 0 if the protocol has no listener by default.
     pub port: u16,
     /// Whether the protocol supports WebSocket.
     pub websocket: bool,
@@ -126,6 +127,8 @@ pub struct Config {
     /// `[agents]`.
     #[cfg(feature = "mq9")]
     pub agents: AgentsConfig,
+    /// `[leafnode]`.
+    pub leafnode: LeafnodeConfig,
     /// `[tracing]`.
     pub tracing: TracingConfig,
     /// Client features that only some protocols support.
@@ -420,6 +423,7 @@ impl Config {
             mq9: Mq9Config::default(),
             #[cfg(feature = "mq9")]
             agents: AgentsConfig::default(),
+            leafnode: LeafnodeConfig::default(),
             tracing: TracingConfig::default(),
             clients: ClientConfig::default(),
             shared_subscriptions: SharedQueueConfig::default(),
@@ -460,7 +464,9 @@ fn loopback_addresses(port: u16) -> Addresses {
 
 fn default_listeners(port: u16) -> Listeners {
     let mut listeners = Listeners::default();
-    listeners[Transport::Plain] = loopback_addresses(port).into();
+    if port != 0 {
+        listeners[Transport::Plain] = loopback_addresses(port).into();
+    }
     listeners
 }
 

@@ -25,6 +25,8 @@ pub mod cli;
 pub mod config;
 pub mod http;
 mod lame_duck;
+#[cfg(feature = "leafnode")]
+mod links;
 pub mod monitor;
 pub mod net;
 pub mod os;

@@ -3,5 +3,7 @@
 #[cfg(feature = "mq9")]
 mod agents;
 pub mod engines;
+#[cfg(feature = "leafnode")]
+pub mod links;
 pub mod protocols;
 pub mod services;

@@ -121,6 +121,8 @@ pub fn run(
         .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
     let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
+    #[cfg(feature = "leafnode")]
+    crate::links::configure(&loaded.config);
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
     let status = ServerStatus::new(VERSION, &budget);
     let certificates = open_certificates(&loaded.config.tls)?;
@@ -182,6 +184,8 @@ pub fn run(
     let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
     serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector(), &budget)?;
+    #[cfg(feature = "leafnode")]
+    crate::links::connect(config, &running.context, &protocols, &driver.injector())?;
     let monitor = start_monitor(config, &engine, &tenants, &budget, certificates.clone())?;
     let targets = ReloadTargets {
         tenants: tenants.clone(),

@@ -17,6 +17,14 @@ pub fn now_ms() -> i64 {
     driver::read_clocks().unix_ms
 }
 
+/// Returns an identity that can use every resource of its tenant. Its user name is `name` with the
+/// prefix `$`.
+pub fn privileged_identity(name: &str) -> Identity {
+    let kinds = ResourceKind::ALL.into_iter().filter(|kind| *kind != ResourceKind::Admin);
+    let grants = kinds.filter_map(|kind| format!("allow all {} **", kind.as_str()).parse().ok());
+    Identity { builtin: false, grants: grants.collect(), ..Identity::builtin(&format!("${name}")) }
+}
+
 /// The facilities that the server gives to services. It is cheap to clone.
 ///
 /// All tasks share one thread with the HTTP API. A task must therefore yield often, and must run
@@ -57,11 +65,7 @@ impl ServiceContext {
     /// prefix `$`. The service must authorize its own callers. Returns `None` if the tenant does not
     /// exist.
     pub fn connect_privileged(&self, tenant: &str, name: &str) -> Option<LocalClient> {
-        let kinds = ResourceKind::ALL.into_iter().filter(|kind| *kind != ResourceKind::Admin);
-        let grants =
-            kinds.filter_map(|kind| format!("allow all {} **", kind.as_str()).parse().ok());
-        let user = Identity::builtin(&format!("${name}"));
-        self.connect(tenant, Identity { builtin: false, grants: grants.collect(), ..user })
+        self.connect(tenant, privileged_identity(name))
     }
 
     /// Returns the caller for an identity, or `None` if the tenant does not exist.

@@ -13,7 +13,7 @@ mod registry;
 
 pub use backoff::Backoff;
 pub use caller::Caller;
-pub use context::{ServiceContext, now_ms};
+pub use context::{ServiceContext, now_ms, privileged_identity};
 pub use driver::{CallError, LocalClient, LocalEvent, PendingReply};
 pub use memory::{MemoryCharge, OutOfMemory};
 pub use registry::{CALL_BYTES_MAX, CALLS_MAX, Service, ServiceRegistry};

@@ -12,6 +12,7 @@ pub(super) mod debug;
 pub(super) mod docs;
 pub(super) mod doctor;
 pub(super) mod group;
+pub(super) mod link;
 pub(super) mod login;
 pub(super) mod mailbox;
 pub(super) mod message;

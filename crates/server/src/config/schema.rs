@@ -472,6 +472,8 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     super::sections::mq9::KEYS,
     #[cfg(feature = "mq9")]
     super::sections::agents::KEYS,
+    #[cfg(feature = "leafnode")]
+    super::sections::leafnode::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

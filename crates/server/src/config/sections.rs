@@ -5,6 +5,7 @@ pub(super) mod agents;
 pub(super) mod alarms;
 pub(super) mod auth;
 pub(super) mod jetstream;
+pub(super) mod leafnode;
 pub(super) mod listeners;
 #[cfg(feature = "mq9")]
 pub(super) mod mq9;

@@ -74,6 +74,7 @@ impl LoadedConfig {
         self.check_transport()?;
         self.check_node()?;
         self.check_jetstream()?;
+        self.check_leafnode()?;
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),
             given => given,

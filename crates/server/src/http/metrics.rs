@@ -8,6 +8,8 @@
 mod agents;
 mod compat;
 mod encoder;
+#[cfg(feature = "leafnode")]
+mod links;
 #[cfg(feature = "mq9")]
 mod mailboxes;
 #[cfg(feature = "objects")]
@@ -110,6 +112,8 @@ impl Collector for ServerCollector {
         certificates(out, services)?;
         protocols(out, services)?;
         topics(out, services)?;
+        #[cfg(feature = "leafnode")]
+        links::encode(out)?;
         workers(out, services)?;
         let tenants = services.tenants.overview(TOP_COUNT);
         broker(out, &tenants)?;

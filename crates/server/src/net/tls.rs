@@ -22,6 +22,8 @@ use crate::config::TlsConfig;
 use files::PemFiles;
 
 pub use files::TlsConfigError;
+#[cfg(feature = "leafnode")]
+pub(crate) use files::client_config;
 #[cfg(feature = "external-login")]
 pub(crate) use files::load_ca_file;
 

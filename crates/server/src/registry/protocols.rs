@@ -33,6 +33,12 @@ registry! {
     "kafka" => kafka::Kafka,
     "nats" => nats::Nats::default(),
     "amqp" => amqp::Amqp,
+    "leafnode" => leafnode::Leafnode(super::links::links().clone()),
+}
+
+/// Returns `false` for a protocol that only other servers speak.
+pub fn serves_clients(protocol: &str) -> bool {
+    protocol != "leafnode"
 }
 
 /// Returns the configuration section of each protocol.

@@ -7,7 +7,7 @@ use crate::config::schema::{Key, key};
 use crate::config::{ByteSize, Config, ConfigDuration, OptionalLimit};
 
 /// The protocols that a build can omit. Their sections get a specific error in such a build.
-pub(in crate::config) const OPTIONAL: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
+pub(in crate::config) const OPTIONAL: &[&str] = &["mqtt", "kafka", "nats", "amqp", "leafnode"];
 
 /// The key of the URL path for WebSocket upgrades.
 pub(in crate::config) const WEBSOCKET_PATH: &str = "mqtt.websocket_path";

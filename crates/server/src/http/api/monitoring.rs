@@ -1,10 +1,12 @@
-//! `/varz`, `/connz`, `/jsz` and `/healthz` in the JSON shapes of nats-server, so that its tools
+//! `/varz`, `/connz`, `/jsz`, `/leafz` and `/healthz` in the JSON shapes of nats-server, so that its tools
 //! work unchanged. They describe the clients of the protocol that the registry names.
 //!
 //! A field without an equivalent is omitted. `/varz` is authorized like `/metrics`, and `/connz`
 //! like the list of connections. `/healthz` is open, like the other health probes.
 
 mod jsz;
+#[cfg(feature = "leafnode")]
+mod leafz;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,7 +38,10 @@ const LISTED_MAX: usize = 10_000;
 const CPU_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
-    Router::new()
+    let router = Router::new();
+    #[cfg(feature = "leafnode")]
+    let router = router.route("/leafz", get(leafz::show));
+    router
         .route("/varz", get(varz).layer(Extension(Arc::new(Mutex::new(CpuUse::new())))))
         .route("/connz", get(connz))
         .route("/jsz", get(jsz::show))

@@ -13,6 +13,8 @@ pub(super) mod consumers;
 mod events;
 mod exchanges;
 mod groups;
+#[cfg(feature = "leafnode")]
+mod links;
 mod login;
 #[cfg(feature = "mq9")]
 mod mailboxes;
@@ -59,6 +61,8 @@ pub(super) fn resources() -> Routes {
     let routes = routes.merge(mailboxes::routes()).merge(agents::routes());
     #[cfg(feature = "profile")]
     let routes = routes.merge(profile::routes());
+    #[cfg(feature = "leafnode")]
+    let routes = routes.merge(links::routes());
     #[cfg(feature = "objects")]
     let routes = routes.merge(buckets::routes());
     routes

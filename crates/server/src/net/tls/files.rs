@@ -191,6 +191,38 @@ pub(crate) fn load_ca_file(
     Ok((authorities, roots))
 }
 
+/// Builds the configuration of an outgoing connection. An empty `ca_file` selects the system's CA
+/// certificates, and an empty `cert_file` no client certificate.
+///
+/// # Errors
+///
+/// Returns a [`TlsConfigError`] for the first unreadable or invalid file.
+#[cfg(feature = "leafnode")]
+pub(crate) fn client_config(
+    ca_file: &str,
+    (cert_file, key_file): (&str, &str),
+) -> Result<rustls::ClientConfig, TlsConfigError> {
+    use rustls_platform_verifier::BuilderVerifierExt as _;
+
+    let no_roots = |error: Error| config_error("ca_file", ca_file, error.to_string());
+    let client = rustls::ClientConfig::builder_with_provider(Arc::new(provider()));
+    let client = client.with_safe_default_protocol_versions().map_err(no_roots)?;
+    let client = if ca_file.is_empty() {
+        client.with_platform_verifier().map_err(no_roots)?
+    } else {
+        let authorities = certificates("ca_file", ca_file, &read("ca_file", ca_file)?)?;
+        client.with_root_certificates(roots("ca_file", ca_file, authorities)?)
+    };
+    if cert_file.is_empty() {
+        return Ok(client.with_no_client_auth());
+    }
+    let chain = certificates("cert_file", cert_file, &read("cert_file", cert_file)?)?;
+    let invalid = |reason: String| config_error("key_file", key_file, reason);
+    let key = PrivateKeyDer::from_pem_slice(&read("key_file", key_file)?);
+    let key = key.map_err(|error| invalid(error.to_string()))?;
+    client.with_client_auth_cert(chain, key).map_err(|error| invalid(error.to_string()))
+}
+
 fn expiry(
     key: &'static str,
     path: &str,

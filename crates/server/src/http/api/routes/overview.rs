@@ -47,7 +47,10 @@ async fn show(
 ) -> ApiResult<Json<Overview>> {
     let services = cx.require_describe("metrics")?;
     let totals = &services.counters.protocols;
-    let each = services.protocols.iter().zip(totals);
+    // The protocol of links is shown once it is used.
+    let each = services.protocols.iter().zip(totals).filter(|(name, totals)| {
+        crate::registry::protocols::serves_clients(name) || read(&totals.connections_accepted) > 0
+    });
     let mut protocols: Vec<_> = each.map(|(name, totals)| traffic(name, totals)).collect();
     protocols.push(traffic("http", services.local_clients.totals()));
     let (tenants, storage) = (services.tenants.overview(0), services.engine.stats());

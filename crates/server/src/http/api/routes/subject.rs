@@ -49,7 +49,8 @@ fn names(services: &Services, subject: &Subject) -> Vec<SubjectName> {
             port: *port,
         }
     };
-    services.protocols.iter().zip(&services.ports).map(name).collect()
+    let all = services.protocols.iter().zip(&services.ports);
+    all.filter(|(protocol, _)| protocols::serves_clients(protocol)).map(name).collect()
 }
 
 /// Returns the name of a subject in each protocol, and where its messages are stored. The subject

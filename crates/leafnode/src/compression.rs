@@ -1,0 +1,104 @@
+//! The S2 stream format, which is the Snappy framing format with S2 blocks.
+//!
+//! ```text
+//! chunk   [type: u8][length: u24 little-endian][body]
+//! 0xff    the stream identifier
+//! 0x00    [checksum: u32][compressed block]
+//! 0x01    [checksum: u32][plain bytes]
+//! 0x80..  skipped
+//! ```
+//!
+//! Blocks are independent, so a link keeps no compression state.
+
+use bytes::{Buf, BufMut, BytesMut};
+
+/// The first chunk of a stream.
+pub(crate) const STREAM_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
+/// The size of the blocks that are written.
+pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
+/// The largest block of the format.
+pub(crate) const BLOCK_BYTES_MAX: usize = 4 << 20;
+
+const COMPRESSED: u8 = 0x00;
+const PLAIN: u8 = 0x01;
+const FIRST_SKIPPED: u8 = 0x80;
+const HEADER_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
+
+/// Appends bytes to a stream.
+pub(crate) fn write(plain: &[u8], out: &mut BytesMut) {
+    for block in plain.chunks(BLOCK_BYTES) {
+        let encoded = minlz::encode(block);
+        let (kind, body) =
+            if encoded.len() < block.len() { (COMPRESSED, &encoded[..]) } else { (PLAIN, block) };
+        out.put_u8(kind);
+        out.put_uint_le((CHECKSUM_BYTES + body.len()) as u64, HEADER_BYTES - 1);
+        out.put_u32_le(minlz::crc::crc(block));
+        out.put_slice(body);
+    }
+}
+
+/// Moves one chunk from `wire` to `plain`. Returns the number of bytes that it has added, or `None`
+/// if the chunk is incomplete.
+///
+/// # Errors
+///
+/// Returns a description if the chunk is malformed or its block exceeds `block_max` bytes.
+pub(crate) fn read_chunk(
+    wire: &mut BytesMut,
+    plain: &mut BytesMut,
+    block_max: usize,
+) -> Result<Option<usize>, &'static str> {
+    const TOO_LARGE: &str = "an S2 block is too large";
+    const MALFORMED: &str = "an S2 block is malformed";
+    let Some(&[kind, low, middle, high]) = wire.first_chunk() else { return Ok(None) };
+    let length = u32::from_le_bytes([low, middle, high, 0]) as usize;
+    if length > block_max + CHECKSUM_BYTES {
+        return Err(TOO_LARGE);
+    }
+    let Some(body) = wire.get(HEADER_BYTES..HEADER_BYTES + length) else { return Ok(None) };
+    let start = plain.len();
+    if kind < FIRST_SKIPPED {
+        let (checksum, block) = body.split_first_chunk::<CHECKSUM_BYTES>().ok_or(MALFORMED)?;
+        match kind {
+            PLAIN => plain.extend_from_slice(block),
+            COMPRESSED => {
+                let (size, _) = minlz::decode_len(block).map_err(|_| MALFORMED)?;
+                if size > block_max {
+                    return Err(TOO_LARGE);
+                }
+                plain.resize(start + size, 0);
+                minlz::decode_into(&mut plain[start..], block).map_err(|_| MALFORMED)?;
+            }
+            _ => return Err(MALFORMED),
+        }
+        if minlz::crc::crc(&plain[start..]) != u32::from_le_bytes(*checksum) {
+            return Err("an S2 block has a wrong checksum");
+        }
+    }
+    wire.advance(HEADER_BYTES + length);
+    Ok(Some(plain.len() - start))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_round_trips() {
+        let text = "LMSG a 5\r\nhello\r\n".repeat(10_000) + "PING\r\n";
+        let (mut wire, mut plain) = (BytesMut::from(STREAM_IDENTIFIER), BytesMut::new());
+        write(text.as_bytes(), &mut wire);
+        assert!(wire.len() < text.len() / 10);
+        while read_chunk(&mut wire, &mut plain, BLOCK_BYTES).unwrap().is_some() {}
+        assert_eq!(plain, text);
+    }
+
+    #[test]
+    fn block_above_the_limit_is_rejected_before_it_is_decoded() {
+        let (mut wire, mut plain) = (BytesMut::new(), BytesMut::new());
+        write(&[0; 4096], &mut wire);
+        assert!(read_chunk(&mut wire, &mut plain, 1024).is_err());
+        assert!(plain.is_empty());
+    }
+}
