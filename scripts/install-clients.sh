@@ -70,7 +70,7 @@ if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
     stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
 fi
 
-scripts/install-peers.sh nats
+scripts/install-peers.sh nats nats-server
 
 go=$(go_command)
 if ! stamped go "$clients"/go/go.mod "$clients"/go/go.sum "$clients"/go/*.go; then

@@ -64,6 +64,7 @@ export const VIEWS: Record<string, View> = {
   permissions: { url: "/permissions?user=gateway&kind=subject&action=publish&name=factory/line1/oven" },
   tenants: { url: "/tenants" },
   quotas: { url: "/quotas" },
+  links: { url: "/links" },
   bans: { url: "/bans" },
   config: { url: "/config" },
   "config-history": { url: "/config/history" },

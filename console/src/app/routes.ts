@@ -29,6 +29,7 @@ import { AgentDetail, Agents } from "@/pages/agents/Agents";
 import { RunDetail, Runs } from "@/pages/agents/Runs";
 import { Tools } from "@/pages/agents/Tools";
 import { Connections } from "@/pages/clients/Connections";
+import { Links } from "@/pages/clients/Links";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
@@ -122,6 +123,7 @@ export const SECTIONS: Section[] = [
       { path: "/connections", text: t.connections, page: Connections, area: "connections" },
       { path: "/sessions", text: t.sessions, page: Sessions, area: "connections" },
       { path: "/subscriptions", text: t.subscriptions, page: Subscriptions, area: "connections" },
+      { path: "/links", text: t.links, page: Links, area: "connections" },
     ],
   },
   {

@@ -22,7 +22,7 @@ var directKeys = map[string]string{
 
 // The options that are translated separately, or that need no translation.
 var otherOptions = []string{
-	"port", "client_advertise", "log_file", "jetstream", "tls", "websocket",
+	"port", "client_advertise", "log_file", "jetstream", "tls", "websocket", "leafnodes",
 	"authorization", "accounts", "system_account", "no_auth_user",
 }
 
@@ -84,6 +84,7 @@ func translate(options block) block {
 		}
 	}
 	translateJetStream(options, settings)
+	translateLeafnodes(child(options, "leafnodes"), settings)
 	return settings
 }
 
