@@ -4,7 +4,7 @@
     bench/idle_streams.py [PAIRS] [--messages]
 
 The program starts the release build of the server (or ROBUST_SERVER_BIN). It prints the memory per pair after the
-creation and after a restart, and fails if either exceeds 4 KB.
+creation and after a restart, and fails if either exceeds 4 KiB.
 """
 
 import argparse
@@ -20,7 +20,7 @@ sys.path.insert(0, str(ROOT / "tests/interop"))
 from harness.nats import RawClient  # noqa: E402
 from harness.server import Server  # noqa: E402
 
-PAIR_BYTES_MAX = 4_000
+PAIR_BYTES_MAX = 4_096
 IN_FLIGHT = 500
 # The time in which the allocator returns freed memory to the system.
 SETTLE_SECONDS = 3

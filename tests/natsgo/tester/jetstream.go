@@ -31,11 +31,15 @@ func isEnabled(value any) bool {
 }
 
 // mainAccount returns the account that the one tenant stands for: that of `no_auth_user`, or else the first one with
-// JetStream. It returns nil if there is neither.
+// JetStream. It returns nil if there is neither. An account with imports is never chosen, because the tester replaces
+// imports by letting all accounts share the tenant of the exporting one.
 func mainAccount(options block) (found block) {
 	accounts := child(options, "accounts")
 	for _, name := range slices.Sorted(maps.Keys(accounts)) {
 		account := child(accounts, name)
+		if account["imports"] != nil {
+			continue
+		}
 		for _, user := range list(account["users"]) {
 			if name := user.(block)["user"]; name != nil && name == options["no_auth_user"] {
 				return account
