@@ -147,6 +147,20 @@ def test_max_concurrency_queues_tasks_in_order(client):
     client.ok(last["reply_to"], {"output": "late"})
 
 
+def test_leased_task_is_redelivered_until_it_is_answered(client):
+    client.register("a")
+    client.submit("a")
+
+    def lease(wait_ms):
+        body = {"group_name": "workers", "config": {"lease_ms": 200, "max_wait_ms": wait_ms}}
+        return client.ok("MSG.FETCH.agent.a", body)["messages"]
+
+    [first], [second] = lease(10_000), lease(10_000)
+    assert first["payload"] == second["payload"]
+    client.answer("agent.a", output=1)
+    assert lease(500) == []
+
+
 def test_capability_uses_online_agents_with_capacity(client):
     client.register("asleep", capabilities=["c"], heartbeat_timeout_ms=1)
     for name in "ab":
@@ -221,6 +235,8 @@ def test_run_resumes_after_each_kill_without_repeating_a_step(start):
             if step % 2 == 0:
                 client.ok(task["reply_to"], {"output": task["input"] + str(step)})
             server.kill_and_restart()
+        if step < 3:
+            wait_until(lambda: "robust_agent_runs 1" in str(server.http("/metrics")[1]), "the run resumes by itself")
         if step % 2 == 1:
             with AgentClient(server) as client:
                 assert client.answer("agent.a", output=task["input"] + str(step)) == task

@@ -16,6 +16,8 @@ use crate::mailbox::Mailboxes;
 
 /// The longest timeout of a task or run.
 const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// A denied action is shortened to this many bytes, because the caller chooses the name in it.
+const DENIAL_BYTES_MAX: usize = 256;
 
 /// What the agent services of one tenant share.
 #[derive(Debug)]
@@ -67,7 +69,8 @@ impl Environment {
     }
 
     /// Records a denied action in the audit log, and returns its error.
-    pub(super) fn deny(&self, caller: &Caller, action: String) -> Error {
+    pub(super) fn deny(&self, caller: &Caller, mut action: String) -> Error {
+        action.truncate(action.floor_char_boundary(DENIAL_BYTES_MAX));
         let user = if caller.user().is_empty() { "anonymous" } else { &**caller.user() };
         let message = format!("permission denied: user {user} cannot {action}");
         self.context.audit_denial(caller, action);

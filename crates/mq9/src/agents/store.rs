@@ -11,7 +11,7 @@ use model::record::Record;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use service::{LocalClient, MemoryCharge, now_ms};
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::Mailboxes;
@@ -24,6 +24,8 @@ const EXPIRING_BYTES_MAX: usize = 1 << 30;
 const REMOVAL_BATCH: usize = 1_000;
 /// The time for which removals are collected into a batch.
 const REMOVAL_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of values that are read at a time, which limits the memory of reads.
+const CONCURRENT_READS: usize = 8;
 /// The approximate memory of an index entry.
 const ENTRY_BYTES: usize = 256;
 
@@ -86,6 +88,7 @@ pub(super) struct Store {
     created: OnceCell<()>,
     index: Mutex<Index>,
     has_garbage: Notify,
+    reads: Semaphore,
 }
 
 impl Store {
@@ -105,6 +108,7 @@ impl Store {
             created: OnceCell::new(),
             index: Mutex::new(index),
             has_garbage: Notify::new(),
+            reads: Semaphore::new(CONCURRENT_READS),
         }
     }
 
@@ -164,6 +168,7 @@ impl Store {
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        let _permit = self.reads.acquire().await;
         let Some(location) = self.index().current.get(key).copied() else { return Ok(None) };
         let record = self.checked(self.stream.read(&self.client, location.offset).await)?;
         let value = record.and_then(|record| record.value);

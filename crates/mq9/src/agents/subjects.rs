@@ -65,6 +65,7 @@ pub(crate) async fn call(
     if record.value.as_ref().is_some_and(|value| value.len() > REQUEST_BYTES_MAX) {
         return Err(invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
     }
+    let _charge = agents.env.reserve(parsed_size(record.value.as_deref().unwrap_or_default()))?;
     let call = Call { agents, caller, operation, record };
     let mut tokens = operation.splitn(4, '.');
     let [api, kind, verb, name] = std::array::from_fn(|_| tokens.next().unwrap_or_default());
@@ -283,6 +284,16 @@ impl Call<'_> {
             _ => Err(self.unknown()),
         }
     }
+}
+
+/// Estimates the memory of parsed JSON, which can be a hundred times the size of its text.
+fn parsed_size(json: &[u8]) -> usize {
+    let size = |byte: &u8| match byte {
+        b'{' => 640,
+        b'[' | b',' => 64,
+        _ => 1,
+    };
+    json.iter().map(size).sum()
 }
 
 fn wait_of(wait_ms: u64) -> Result<Duration> {
