@@ -27,6 +27,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["broker"],
     &["driver"],
     &["service", "agent-search"],
+    &["stream-task"],
     &["replication", "pipeline", "connectors", "mq9"],
     &["agent-gateway"],
     &["server", "cli"],

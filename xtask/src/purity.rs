@@ -12,6 +12,7 @@ const IO_CRATES: &[&str] = &[
     "storage-journal",
     "driver",
     "service",
+    "stream-task",
     "agent-search",
     "replication",
     "pipeline",

@@ -29,6 +29,7 @@
 //! object      buckets and objects
 //! agent       AI agents, tools, tasks and pipeline runs
 //! storage     storage engine statistics
+//! task        pipelines and connectors
 //! ```
 
 mod access;
@@ -55,6 +56,7 @@ mod quota;
 mod storage;
 mod stream;
 mod subject;
+mod task;
 mod trace;
 
 pub use access::{
@@ -102,5 +104,9 @@ pub use stream::{
 pub use subject::{
     LatestValue, SubjectDetail, SubjectName, SubjectNode, SubjectQuery, SubjectRecordQuery,
     SubjectRecords, SubjectTreeFilter,
+};
+pub use task::{
+    PipelineOutput, PipelineSample, PipelineTest, PipelineTestResult, StreamTaskState,
+    StreamTaskStatus,
 };
 pub use trace::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};

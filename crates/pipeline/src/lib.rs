@@ -1,1 +1,26 @@
-//! Filters, projections and window aggregates over streams.
+//! Pipelines: filters, projections and window aggregates over streams (ADR 62).
+//!
+//! ```text
+//! definition  the settings of a pipeline
+//! expression  CEL expressions over a record
+//! plan        a validated and compiled definition
+//! window      the event-time windows of one group
+//! processor   turns input records into output records, without I/O or clocks
+//! sample      runs a processor on sample records
+//! task        reads the input, and commits position, state and output together
+//! ```
+
+mod definition;
+mod expression;
+mod plan;
+mod processor;
+mod sample;
+mod task;
+#[cfg(test)]
+mod tests;
+mod window;
+
+pub use definition::{BatchDefinition, Definition, DefinitionError, WindowDefinition};
+pub use plan::{Plan, find_cycle};
+pub use sample::run_samples;
+pub use task::Pipeline;

@@ -1,0 +1,127 @@
+//! Pipelines and connectors.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The state of a pipeline or connector.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StreamTaskState {
+    /// It is reading its checkpoint or connecting.
+    #[default]
+    Starting,
+    /// It processes records as they arrive.
+    Running,
+    /// It has failed, and starts again from its checkpoint after a delay.
+    Retrying,
+    /// An operator has paused it.
+    Paused,
+}
+
+impl StreamTaskState {
+    /// All states with their names.
+    pub const ALL: [(Self, &'static str); 4] = [
+        (Self::Starting, "starting"),
+        (Self::Running, "running"),
+        (Self::Retrying, "retrying"),
+        (Self::Paused, "paused"),
+    ];
+}
+
+/// The status of a pipeline or connector. The counters start at 0 when the server starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StreamTaskStatus {
+    /// The name from the configuration file.
+    pub name: String,
+    /// `pipeline`, `mqtt_sink`, `mqtt_source`, `kafka_sink`, `kafka_source` or `webhook_sink`.
+    pub kind: String,
+    /// The tenant; empty for the default tenant.
+    pub tenant: String,
+    /// The state.
+    pub state: StreamTaskState,
+    /// The reason for the state `retrying`.
+    pub error: Option<String>,
+    /// The filter or topic from which records are read.
+    pub from: String,
+    /// The subject or topic to which records are written; empty for a webhook.
+    pub to: String,
+    /// The scheme, host and port of a connector's remote system.
+    pub remote: Option<String>,
+    /// The local stream from which records are read.
+    pub stream: Option<String>,
+    /// The number of unprocessed records; `null` if it is unknown, as for an MQTT source.
+    pub backlog: Option<u64>,
+    /// The age of the oldest unprocessed record in milliseconds; `null` if there is none or it is
+    /// unknown.
+    pub oldest_age_ms: Option<u64>,
+    /// The number of records that were read.
+    pub received: u64,
+    /// The number of records that were written.
+    pub sent: u64,
+    /// The number of records that were skipped as configured, or to prevent a loop.
+    pub filtered: u64,
+    /// The number of records that were published to the dead-letter subject.
+    pub dead_lettered: u64,
+    /// The number of records that were discarded without a dead letter.
+    pub dropped: u64,
+    /// The number of offsets that were removed from the input before they were read. It is an upper
+    /// bound, because it includes records that do not match the filter.
+    pub expired: u64,
+    /// The number of failures after which the pipeline or connector started again.
+    pub failures: u64,
+}
+
+/// A request to run a pipeline on sample records. Nothing is read from or written to a stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PipelineTest {
+    /// The keys of a `[[pipeline]]` table in TOML, without the table header. The default is the
+    /// running pipeline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub definition: Option<String>,
+    /// The input, at most 1,000 records.
+    pub records: Vec<PipelineSample>,
+}
+
+/// A sample record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PipelineSample {
+    /// The subject.
+    pub subject: String,
+    /// The payload.
+    pub payload: String,
+    /// The key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The headers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, String>,
+    /// The timestamp in milliseconds since the Unix epoch. The default is the current time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timestamp_ms: Option<i64>,
+}
+
+/// The output of a pipeline for sample records, after all windows and batches have closed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PipelineTestResult {
+    /// The results and the dead letters.
+    pub records: Vec<PipelineOutput>,
+    /// The number of samples that `from`, `filter` or `on_change` has skipped.
+    pub filtered: u64,
+    /// The number of samples that were dropped because they were late.
+    pub dropped: u64,
+}
+
+/// A record that a pipeline would publish.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PipelineOutput {
+    /// The subject.
+    pub subject: String,
+    /// The payload.
+    pub payload: String,
+    /// The reason, if the record is a dead letter.
+    pub error: Option<String>,
+}

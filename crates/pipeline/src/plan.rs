@@ -1,0 +1,233 @@
+//! Validates a definition and compiles its expressions.
+
+use std::sync::Arc;
+
+use model::subject::Subject;
+
+use crate::expression::{Expression, Variables};
+use crate::window::{Function, Geometry};
+use crate::{Definition, DefinitionError, WindowDefinition};
+
+/// Maximum number of selected fields or aggregates.
+const FIELDS_MAX: usize = 64;
+/// Maximum number of open panes of a group.
+const PANES_MAX: u64 = 600;
+/// Maximum of every duration, which keeps sums of times far from an overflow.
+const DURATION_MS_MAX: u64 = 366 * 86_400_000;
+/// The range of `max_state_bytes`. The encoded state can be twice as large as its estimate, and must
+/// fit into a checkpoint.
+const STATE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=7 << 20;
+/// Maximum number of values in a batch.
+const BATCH_SIZE_MAX: usize = 100_000;
+/// The fields that the result of every window has.
+pub(crate) const WINDOW_FIELDS: [&str; 3] = ["group", "start", "end"];
+
+/// A pipeline that is ready to run.
+#[derive(Debug)]
+pub struct Plan {
+    pub(crate) definition: Definition,
+    pub(crate) variables: Variables,
+    pub(crate) filter: Option<Expression>,
+    pub(crate) select: Vec<(String, Expression)>,
+    pub(crate) group_by: Option<Expression>,
+    pub(crate) on_change: Option<Expression>,
+    pub(crate) window: Option<WindowPlan>,
+    /// A typical output subject, from which the output stream is determined.
+    pub(crate) example_output: Subject,
+}
+
+/// The compiled settings of the windows.
+#[derive(Debug)]
+pub(crate) struct WindowPlan {
+    pub(crate) geometry: Geometry,
+    pub(crate) idle_ms: i64,
+    pub(crate) drop_late: bool,
+    pub(crate) time: Option<Expression>,
+    /// The name and the argument of each aggregate. Only `count()` has no argument.
+    pub(crate) fields: Vec<(String, Option<Expression>)>,
+    /// The function of each aggregate.
+    pub(crate) functions: Vec<Function>,
+}
+
+fn invalid(key: &'static str) -> impl Fn(String) -> DefinitionError {
+    move |message| DefinitionError { key, message }
+}
+
+fn require(key: &'static str, condition: bool, message: &str) -> Result<(), DefinitionError> {
+    if condition { Ok(()) } else { Err(DefinitionError { key, message: message.to_owned() }) }
+}
+
+fn duration(key: &'static str, ms: u64, least: u64) -> Result<i64, DefinitionError> {
+    let is_valid = (least..=DURATION_MS_MAX).contains(&ms);
+    require(key, is_valid, &format!("expected {least}ms to 366d")).map(|()| ms as i64)
+}
+
+fn optional(
+    key: &'static str,
+    source: Option<&str>,
+    variables: &mut Variables,
+) -> Result<Option<Expression>, DefinitionError> {
+    source.map(|source| Expression::compile(source, variables).map_err(invalid(key))).transpose()
+}
+
+impl Plan {
+    /// Validates and compiles a definition.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first invalid setting.
+    pub fn compile(definition: Definition) -> Result<Self, DefinitionError> {
+        check(&definition)?;
+        let mut variables = Variables::new();
+        let used = &mut variables;
+        let mut select = Vec::new();
+        for (name, source) in &definition.select {
+            let expression = Expression::compile(source, used).map_err(invalid("select"))?;
+            select.push((name.clone(), expression));
+        }
+        let filter = optional("filter", definition.filter.as_deref(), used)?;
+        let group_by = optional("group_by", definition.group_by.as_deref(), used)?;
+        let on_change = optional("on_change", definition.on_change.as_deref(), used)?;
+        let window = definition.window.as_ref().map(|one| compile_window(one, used)).transpose()?;
+        let example_input = definition.input.filter.to_string().replace(['+', '#'], "_");
+        let example_output = example(&definition, &example_input).map_err(invalid("to"))?;
+        let is_loop = definition.input.filter.matches(&example_output);
+        require("to", !is_loop, "the output matches `from`, so the pipeline would read it again")?;
+        Ok(Self {
+            definition,
+            variables,
+            filter,
+            select,
+            group_by,
+            on_change,
+            window,
+            example_output,
+        })
+    }
+
+    /// Returns the definition.
+    pub fn definition(&self) -> &Definition {
+        &self.definition
+    }
+
+    /// Returns `true` if the pipeline keeps groups or batches.
+    pub(crate) fn has_state(&self) -> bool {
+        self.on_change.is_some() || self.window.is_some() || self.definition.batch.is_some()
+    }
+
+    /// Returns the settings that give the stored groups their meaning. It is part of the checkpoint.
+    pub(crate) fn state_layout(&self) -> String {
+        let Definition { group_by, on_change, window, to, .. } = &self.definition;
+        let window = window.as_ref().map(|window| {
+            (window.size_ms, window.slide_ms, &window.time, &window.aggregates, to.to_string())
+        });
+        serde_json::json!([group_by, on_change, window]).to_string()
+    }
+}
+
+/// Returns the output subject for an input subject, with `_` for a computed group.
+fn example(definition: &Definition, input: &str) -> Result<Subject, String> {
+    let is_subject = definition.group_by.as_deref().is_none_or(|source| source == "subject");
+    definition.to.render(input, if is_subject { input } else { "_" })
+}
+
+fn check(definition: &Definition) -> Result<(), DefinitionError> {
+    let Definition { select, on_change, to, .. } = definition;
+    require("select", select.len() <= FIELDS_MAX, "expected at most 64 fields")?;
+    if definition.window.is_some() {
+        require("select", select.is_empty(), "the result of a window is defined by `aggregate`")?;
+        let message = "it cannot be combined with `window`; use a second pipeline";
+        require("on_change", on_change.is_none(), message)?;
+        require("to", !to.uses_subject(), "a window has no subject; use {group}")?;
+    } else if definition.group_by.is_some() {
+        let message = "it has no effect without `window`, `on_change` or {group} in `to`";
+        require("group_by", on_change.is_some() || to.uses_group(), message)?;
+    }
+    if let Some(ms) = definition.repeat_after_ms {
+        require("repeat_after", on_change.is_some(), "it has no effect without `on_change`")?;
+        duration("repeat_after", ms, 1)?;
+    }
+    if let Some(batch) = definition.batch {
+        require("batch_size", (1..=BATCH_SIZE_MAX).contains(&batch.size), "expected 1 to 100000")?;
+        duration("batch_timeout", batch.timeout_ms, 1)?;
+    }
+    duration("key_expiry", definition.key_expiry_ms, 1)?;
+    require("max_keys", definition.max_keys > 0, "expected at least 1")?;
+    let fits = STATE_BYTES.contains(&definition.max_state_bytes);
+    require("max_state_bytes", fits, "expected 64KiB to 7MiB")
+}
+
+fn compile_window(
+    window: &WindowDefinition,
+    variables: &mut Variables,
+) -> Result<WindowPlan, DefinitionError> {
+    let geometry = Geometry {
+        size: duration("window", window.size_ms, 1)?,
+        slide: duration("slide", window.slide_ms, 1)?,
+        lateness: duration("allowed_lateness", window.lateness_ms, 0)?,
+    };
+    let is_multiple = window.size_ms.is_multiple_of(window.slide_ms);
+    require("slide", is_multiple, "`window` must be a multiple of `slide`")?;
+    let panes = (window.size_ms + window.lateness_ms) / window.slide_ms;
+    let message = "`window` plus `allowed_lateness` can be at most 600 times `slide`";
+    require("window", panes <= PANES_MAX, message)?;
+    let message = "expected 1 to 64 aggregates, as in { mean = \"mean(value.temp)\" }";
+    require("aggregate", (1..=FIELDS_MAX).contains(&window.aggregates.len()), message)?;
+    let (mut fields, mut functions) = (Vec::new(), Vec::new());
+    for (name, source) in &window.aggregates {
+        let message = "the names group, start and end are reserved";
+        require("aggregate", !WINDOW_FIELDS.contains(&name.as_str()), message)?;
+        let (function, argument) = parse_aggregate(source).ok_or_else(|| {
+            invalid("aggregate")(format!(
+                "expected count(), or min, max, mean, sum or last of an expression, found \
+                 {source:?}"
+            ))
+        })?;
+        fields.push((name.clone(), optional("aggregate", argument, variables)?));
+        functions.push(function);
+    }
+    Ok(WindowPlan {
+        geometry,
+        idle_ms: duration("idle_timeout", window.idle_ms, 1)?,
+        drop_late: window.drop_late,
+        time: optional("time", window.time.as_deref(), variables)?,
+        fields,
+        functions,
+    })
+}
+
+fn parse_aggregate(source: &str) -> Option<(Function, Option<&str>)> {
+    let (name, argument) = source.trim().strip_suffix(')')?.split_once('(')?;
+    let function = match name.trim() {
+        "count" => return argument.trim().is_empty().then_some((Function::Count, None)),
+        "min" => Function::Min,
+        "max" => Function::Max,
+        "mean" => Function::Mean,
+        "sum" => Function::Sum,
+        "last" => Function::Last,
+        _ => return None,
+    };
+    Some((function, Some(argument)))
+}
+
+/// Returns the index of a pipeline that reads its own output through other pipelines. The search
+/// follows example subjects, so it can miss a cycle that depends on the content of records.
+pub fn find_cycle(plans: &[Arc<Plan>]) -> Option<usize> {
+    (0..plans.len()).find(|&origin| {
+        let mut visited = vec![false; plans.len()];
+        let mut subjects = vec![plans[origin].example_output.clone()];
+        while let Some(subject) = subjects.pop() {
+            for (plan, visited) in plans.iter().zip(&mut visited) {
+                let definition = &plan.definition;
+                if !*visited
+                    && definition.tenant == plans[origin].definition.tenant
+                    && definition.input.filter.matches(&subject)
+                {
+                    *visited = true;
+                    subjects.extend(example(definition, &subject.to_string()).ok());
+                }
+            }
+        }
+        visited[origin]
+    })
+}

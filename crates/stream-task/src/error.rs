@@ -1,0 +1,21 @@
+//! The error that ends one attempt of a task.
+
+use std::fmt::Display;
+
+/// The reason why a task has stopped. The task then starts again from its checkpoint. The text is
+/// logged and shown to operators, so it must not contain payloads or secrets.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TaskError(pub String);
+
+impl TaskError {
+    /// Creates the error "failed to `operation`: `cause`".
+    pub fn failed(operation: impl Display, cause: impl Display) -> Self {
+        Self(format!("failed to {operation}: {cause}"))
+    }
+
+    /// Creates the error for a broker reply of the wrong type.
+    pub fn unexpected_reply() -> Self {
+        Self("internal error: unexpected reply from the broker".to_owned())
+    }
+}

@@ -1,0 +1,24 @@
+//! The parts that pipelines and connectors share (ADR 62). Both are tasks: configured loops that move
+//! records and keep their position in a checkpoint.
+//!
+//! ```text
+//! reader       reads the records of a stream that match a filter
+//! checkpoint   stores a position, optionally together with records
+//! dead_letter  publishes the records that a task cannot process
+//! monitor      restarts a failed task, and reports its state and backlog
+//! template     builds output subjects
+//! ```
+
+mod checkpoint;
+mod dead_letter;
+mod error;
+mod monitor;
+mod reader;
+mod template;
+
+pub use checkpoint::{CheckpointStore, default_partition};
+pub use dead_letter::{DeadLetters, Rejected, is_record_error, publish};
+pub use error::TaskError;
+pub use monitor::TaskMonitor;
+pub use reader::{Input, InputRecord, ReadPosition, Start, StreamReader, origin_id};
+pub use template::SubjectTemplate;

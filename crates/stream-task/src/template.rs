@@ -1,0 +1,97 @@
+//! Subjects with placeholders, such as `alerts/{subject}`.
+
+use std::fmt;
+
+use model::subject::Subject;
+
+const SUBJECT: &str = "{subject}";
+const GROUP: &str = "{group}";
+
+/// A subject in which whole levels can be `{subject}` or `{group}`. A placeholder can expand to
+/// several levels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubjectTemplate {
+    levels: Vec<String>,
+}
+
+impl SubjectTemplate {
+    /// Interprets the placeholders of a subject.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if a level has other braces, or if the subject is reserved.
+    pub fn new(subject: &Subject) -> Result<Self, String> {
+        let levels: Vec<String> = subject.to_string().split('/').map(str::to_owned).collect();
+        let is_unknown =
+            |level: &&String| level.contains(['{', '}']) && *level != SUBJECT && *level != GROUP;
+        if let Some(level) = levels.iter().find(is_unknown) {
+            return Err(format!(
+                "unknown placeholder {level:?}; use {SUBJECT} or {GROUP} as a whole level"
+            ));
+        }
+        let template = Self { levels };
+        template.render("_", "_")?;
+        Ok(template)
+    }
+
+    /// Returns `true` if the template contains `{subject}`.
+    pub fn uses_subject(&self) -> bool {
+        self.levels.iter().any(|level| level == SUBJECT)
+    }
+
+    /// Returns `true` if the template contains `{group}`.
+    pub fn uses_group(&self) -> bool {
+        self.levels.iter().any(|level| level == GROUP)
+    }
+
+    /// Replaces the placeholders with texts in the MQTT spelling.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if the result is not a valid subject, or if it is reserved.
+    pub fn render(&self, subject: &str, group: &str) -> Result<Subject, String> {
+        let levels = self.levels.iter().map(|level| match level.as_str() {
+            SUBJECT => subject,
+            GROUP => group,
+            literal => literal,
+        });
+        let text = levels.collect::<Vec<_>>().join("/");
+        match Subject::from_canonical(text.into()) {
+            Ok(subject) if subject.is_none() || subject.is_private() || subject.is_inbox() => {
+                Err("the output subject must not be empty or start with $ or _INBOX".to_owned())
+            }
+            Ok(subject) => Ok(subject),
+            Err(error) => Err(format!("invalid output subject: {error}")),
+        }
+    }
+}
+
+impl fmt::Display for SubjectTemplate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.levels.join("/"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn template(text: &'static str) -> Result<SubjectTemplate, String> {
+        SubjectTemplate::new(&Subject::from_canonical(text.into()).unwrap())
+    }
+
+    #[test]
+    fn template_expands_placeholders() {
+        let subject = template("out/{group}/{subject}").unwrap().render("a/b", "g").unwrap();
+        assert_eq!(subject.to_string(), "out/g/a/b");
+    }
+
+    #[test]
+    fn template_rejects_unknown_placeholders_and_reserved_results() {
+        assert!(template("out/x{group}").is_err());
+        assert!(template("$SYS/{group}").is_err());
+        for group in ["$SYS/x", "_INBOX/x", "a/#", ""] {
+            assert!(template("{group}").unwrap().render("a", group).is_err(), "{group}");
+        }
+    }
+}
