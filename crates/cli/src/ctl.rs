@@ -164,6 +164,12 @@ enum RemoteCommand {
     /// Manage AI agents, their tools, tasks and pipeline runs.
     #[command(subcommand, visible_alias = "agents")]
     Agent(AgentCommand),
+    /// Inspect and test pipelines.
+    #[command(subcommand, visible_alias = "pipelines")]
+    Pipeline(commands::pipeline::PipelineCommand),
+    /// Inspect, pause and resume connectors.
+    #[command(subcommand, visible_alias = "connectors")]
+    Connector(commands::pipeline::ConnectorCommand),
     /// Manage users.
     #[command(subcommand, visible_alias = "users")]
     User(access::UserCommand),
@@ -281,6 +287,8 @@ impl RemoteCommand {
             Self::Consumer(command) => command.run(cx),
             Self::Bucket(command) => command.run(cx),
             Self::Object(command) => command.run(cx),
+            Self::Pipeline(command) => command.run(cx),
+            Self::Connector(command) => command.run(cx),
             Self::User(command) => command.run(cx),
             Self::Role(command) => command.run(cx),
             Self::CanI(check) => check.run(cx),

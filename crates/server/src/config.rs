@@ -4,6 +4,8 @@
 //! ```text
 //!  schema       the table of keys: name, description and value type
 //!  sections     the types and keys of the larger sections
+//!  tables       arrays of tables that declare named objects
+//!  tasks        the definitions of pipelines and connectors
 //!  value        value types and their text forms
 //!  secret       values that are never printed
 //!  parse        reads the file and reports errors with line numbers
@@ -25,6 +27,9 @@ mod schema;
 mod secret;
 mod sections;
 mod show;
+mod tables;
+#[cfg(feature = "pipelines")]
+mod tasks;
 mod validate;
 mod value;
 
@@ -46,6 +51,7 @@ pub use secret::Secret;
 pub use sections::agents::AgentsConfig;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
 pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
+pub use sections::connector::ConnectorConfig;
 pub use sections::jetstream::JetStreamConfig;
 pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
 pub use sections::listeners::{
@@ -53,12 +59,18 @@ pub use sections::listeners::{
 };
 #[cfg(feature = "mq9")]
 pub use sections::mq9::Mq9Config;
+pub use sections::pipeline::PipelineConfig;
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
 pub use sections::subscriptions::{RetainedConfig, SharedQueueConfig};
 pub use sections::tls::{ClientCertificates, TlsConfig, TlsVersion};
 pub use sections::tracing::TracingConfig;
 pub use show::{description, differences, is_key, reference, show, values};
+pub use tables::{Table, TableKeys};
+#[cfg(feature = "connectors")]
+pub use tasks::connector_definitions;
+#[cfg(feature = "pipelines")]
+pub use tasks::{parse_pipeline, pipeline_plans};
 pub use validate::ValidatedConfig;
 pub use value::{
     Addresses, ByteSize, ConfigDuration, ConfigValue, Discard, EngineKind, LogFormat,
@@ -139,6 +151,10 @@ pub struct Config {
     pub retained: RetainedConfig,
     /// `[[stream]]`.
     pub streams: Vec<StreamConfig>,
+    /// `[[pipeline]]`.
+    pub pipelines: Vec<Table<PipelineConfig>>,
+    /// `[[connector]]`.
+    pub connectors: Vec<Table<ConnectorConfig>>,
 }
 
 /// `[node]`.
@@ -429,6 +445,8 @@ impl Config {
             shared_subscriptions: SharedQueueConfig::default(),
             retained: RetainedConfig::default(),
             streams: Vec::new(),
+            pipelines: Vec::new(),
+            connectors: Vec::new(),
         }
     }
 }

@@ -276,6 +276,10 @@ async fn serve_metrics(
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
         return error.into_response();
     }
+    #[cfg(feature = "pipelines")]
+    for monitor in status.services().map(|all| all.running.task_monitors()).unwrap_or_default() {
+        monitor.measure().await;
+    }
     let query = parts.uri.query().unwrap_or_default();
     let system = query.split('&').find_map(|part| part.strip_prefix("compat="));
     match registries.encode(system) {

@@ -17,6 +17,7 @@ pub(super) mod login;
 pub(super) mod mailbox;
 pub(super) mod message;
 pub(super) mod object;
+pub(super) mod pipeline;
 pub(super) mod profile;
 pub(super) mod queue;
 pub(super) mod quota;

@@ -9,6 +9,7 @@ use super::renamed::{renamed_key_error, renamed_section_error};
 use super::schema::{KEYS, Key, SECTION_KEYS, path};
 use super::sections::protocols;
 use super::sections::stream::STREAM_KEYS;
+use super::tables::{Table, TableKeys, check_name};
 use super::value::ConfigValue;
 use super::{
     Config, ConfigError, Endpoints, ProtocolSection, Secret, StreamConfig, Transport, ValueSource,
@@ -51,6 +52,8 @@ pub(super) fn read(
         let word = key.get_ref().as_ref();
         match value.get_ref() {
             DeValue::Array(_) if word == "stream" => streams(loaded, &source, value)?,
+            _ if word == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
+            _ if word == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
             DeValue::Table(table) if is_section(sections, word) => {
                 for (key, value) in table {
                     entry(loaded, sections, &source, word, (key.get_ref().as_ref(), key, value))?;
@@ -135,6 +138,65 @@ fn streams(
         loaded.config.streams.push(stream);
     }
     Ok(())
+}
+
+/// Parses an array of tables that declare named objects.
+fn tables<T: TableKeys>(
+    all: &mut Vec<Table<T>>,
+    source: &SourceFile<'_>,
+    value: &Spanned<DeValue<'_>>,
+) -> Result<(), ConfigError> {
+    let name = T::NAME;
+    let invalid = |message: String| source.invalid(value.span().start, message);
+    if !T::IS_BUILT {
+        let message =
+            format!("this build of the server does not include {name}s; remove [[{name}]]");
+        return Err(invalid(message));
+    }
+    let not_array =
+        || invalid(format!("write [[{name}]] with double brackets, once for each {name}"));
+    for item in value.get_ref().as_array().ok_or_else(not_array)?.iter() {
+        let keys = item.get_ref().as_table().ok_or_else(not_array)?;
+        let table = table(source, item.span().start, keys)?;
+        check_name(&table, all)?;
+        all.push(table);
+    }
+    Ok(())
+}
+
+/// Parses the keys of one table, which are given without its header.
+#[cfg(feature = "pipelines")]
+pub(super) fn single_table<T: TableKeys>(text: &str) -> Result<Table<T>, ConfigError> {
+    let source = SourceFile { name: T::NAME, text };
+    let keys =
+        DeTable::parse(text).map_err(|error| source.invalid(0, error.message().to_owned()))?;
+    let table = table(&source, 0, keys.get_ref())?;
+    check_name(&table, &[]).map(|()| table)
+}
+
+fn table<T: TableKeys>(
+    source: &SourceFile<'_>,
+    at: usize,
+    keys: &DeTable<'_>,
+) -> Result<Table<T>, ConfigError> {
+    let mut table =
+        Table { values: T::default(), source: source.location(at), key_sources: Vec::new() };
+    for (key, value) in keys {
+        let (name, at) = (key.get_ref().as_ref(), key.span().start);
+        let Some(row) = T::KEYS.iter().find(|row| row.name == name) else {
+            let hint = hint(name, T::KEYS.iter().map(|row| row.name), |name| format!("{name:?}"));
+            return Err(
+                source.invalid(at, format!("unknown key {name:?} in [[{}]]{hint}", T::NAME))
+            );
+        };
+        if !(row.read)(&mut table.values, value.get_ref()) {
+            let is_secret = row.expected == Secret::EXPECTED;
+            let found = if is_secret { "a value of another type" } else { &found(source, value) };
+            return Err(source.invalid(at, bad_value(&row.path(), row.expected, found)));
+        }
+        table.key_sources.push((row.name, source.location(at)));
+    }
+    Ok(table)
 }
 
 /// Returns the beginning of a value as it is written in the file.

@@ -4,11 +4,13 @@
 pub(super) mod agents;
 pub(super) mod alarms;
 pub(super) mod auth;
+pub(super) mod connector;
 pub(super) mod jetstream;
 pub(super) mod leafnode;
 pub(super) mod listeners;
 #[cfg(feature = "mq9")]
 pub(super) mod mq9;
+pub(super) mod pipeline;
 pub(super) mod protocols;
 pub(super) mod quota;
 pub(super) mod security;

@@ -7,6 +7,7 @@ use super::parse::{Target, all, find, sections_of};
 use super::schema::path;
 use super::sections::protocols::EXAMPLE;
 use super::sections::stream::STREAM_KEYS;
+use super::tables;
 use super::value::ConfigValue;
 use super::{Config, Endpoints, PROFILES, ProtocolSection, ReloadMode, StreamConfig, ValueSource};
 
@@ -30,6 +31,8 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
             let _ = writeln!(text, "{} = {}", key.name, (key.show)(stream));
         }
     }
+    tables::show(&mut text, &loaded.config.pipelines);
+    tables::show(&mut text, &loaded.config.connectors);
     text
 }
 
@@ -77,6 +80,8 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
         config.streams.iter().any(is_same)
     };
     let keys = all(sections).into_iter().filter(differs).map(|(section, name)| path(section, name));
+    let keys = keys.chain(tables::differences(&config.pipelines, &other.pipelines));
+    let keys = keys.chain(tables::differences(&config.connectors, &other.connectors));
     let streams = other.streams.iter().filter(|stream| !is_declared(stream));
     keys.chain(streams.map(|stream| format!("[[stream]] {}", stream.name))).collect()
 }
@@ -151,6 +156,8 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
             (key.name, (key.show)(&stream), key.description, key.expected);
         let _ = writeln!(text, "| `{name}` | `{value}` | {about} Value: {expected}. |");
     }
+    tables::reference::<super::PipelineConfig>(&mut text);
+    tables::reference::<super::ConnectorConfig>(&mut text);
     let _ = writeln!(text, "\n## Profiles\n\n{ABOUT_PROFILES} Variable `{PROFILE_VARIABLE}`.");
     for (name, profile) in PROFILES {
         let _ = write!(text, "\n### {name}\n\n```toml\n{profile}```\n");

@@ -72,6 +72,10 @@ impl LoadedConfig {
         self.check_message_size()?;
         self.check_tls(sections)?;
         self.check_transport()?;
+        #[cfg(feature = "pipelines")]
+        super::pipeline_plans(config)?;
+        #[cfg(feature = "connectors")]
+        super::connector_definitions(config)?;
         self.check_node()?;
         self.check_jetstream()?;
         self.check_leafnode()?;

@@ -14,6 +14,8 @@ mod links;
 mod mailboxes;
 #[cfg(feature = "objects")]
 mod objects;
+#[cfg(feature = "pipelines")]
+mod tasks;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -119,6 +121,8 @@ impl Collector for ServerCollector {
         broker(out, &tenants)?;
         queues(out, &tenants)?;
         consumers(out, &tenants)?;
+        #[cfg(feature = "pipelines")]
+        tasks::encode(out, services)?;
         shared_consumers(out, services)?;
         #[cfg(feature = "objects")]
         status.objects.encode(out, services)?;

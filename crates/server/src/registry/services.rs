@@ -11,11 +11,40 @@ use crate::config::Config;
 #[error("{0}")]
 pub struct ServiceStartError(pub String);
 
+#[cfg(feature = "pipelines")]
+fn start_pipelines(
+    context: &ServiceContext,
+    config: &Config,
+) -> Result<Vec<pipeline::Pipeline>, ServiceStartError> {
+    let plans = crate::config::pipeline_plans(config);
+    let plans = plans.map_err(|error| ServiceStartError(error.to_string()))?;
+    Ok(plans.into_iter().map(|plan| pipeline::Pipeline::start(context, plan)).collect())
+}
+
+#[cfg(feature = "connectors")]
+fn start_connectors(
+    context: &ServiceContext,
+    config: &Config,
+) -> Result<Vec<Arc<connectors::Connector>>, ServiceStartError> {
+    // The Kafka client adds a second provider to rustls, which then needs an explicit default for the
+    // LDAP client. An error means that there already is one.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let definitions = crate::config::connector_definitions(config);
+    let definitions = definitions.map_err(|error| ServiceStartError(error.to_string()))?;
+    Ok(definitions.into_iter().map(|one| connectors::Connector::start(context, one)).collect())
+}
+
 /// The running services.
 #[derive(Clone, Debug)]
 pub struct RunningServices {
     /// The facilities of the services.
     pub context: ServiceContext,
+    /// The configured pipelines.
+    #[cfg(feature = "pipelines")]
+    pub pipelines: Vec<pipeline::Pipeline>,
+    /// The configured connectors.
+    #[cfg(feature = "connectors")]
+    pub connectors: Vec<Arc<connectors::Connector>>,
     /// The mailboxes, registry and tasks of agents.
     #[cfg(feature = "mq9")]
     pub mq9: Arc<mq9::Mq9>,
@@ -31,6 +60,10 @@ impl RunningServices {
         // A build can have no service with settings.
         let _ = config;
         Ok(Self {
+            #[cfg(feature = "pipelines")]
+            pipelines: start_pipelines(&context, config)?,
+            #[cfg(feature = "connectors")]
+            connectors: start_connectors(&context, config)?,
             #[cfg(feature = "mq9")]
             mq9: mq9::Mq9::start(
                 context.clone(),
@@ -39,6 +72,15 @@ impl RunningServices {
             ),
             context,
         })
+    }
+
+    /// Returns the monitors of all pipelines and connectors.
+    #[cfg(feature = "pipelines")]
+    pub fn task_monitors(&self) -> Vec<&stream_task::TaskMonitor> {
+        let monitors = self.pipelines.iter().map(|pipeline| &*pipeline.monitor);
+        #[cfg(feature = "connectors")]
+        let monitors = monitors.chain(self.connectors.iter().map(|connector| &*connector.monitor));
+        monitors.collect()
     }
 
     /// Returns the services that protocol sessions can call.

@@ -39,13 +39,17 @@ const BEARER: &str = "base64url.bearer.authorization.robustmq.";
 const TENANT: HeaderName = HeaderName::from_static("tenant");
 
 /// The areas of `admin` grants.
-const AREAS: [&str; 13] = [
+const AREAS: &[&str] = &[
     "alarms",
     "audit",
     "bans",
     "config",
     "connections",
+    #[cfg(feature = "connectors")]
+    "connectors",
     "metrics",
+    #[cfg(feature = "pipelines")]
+    "pipelines",
     "profile",
     "quotas",
     "roles",
@@ -383,7 +387,7 @@ impl ApiContext {
         }
         let areas = |action| {
             let allowed = |area: &&str| self.admin_client().has_permission(action, area);
-            AREAS.into_iter().filter(allowed).map(str::to_owned).collect()
+            AREAS.iter().copied().filter(allowed).map(str::to_owned).collect()
         };
         let tenant =
             |services: &Services| services.broker.policy().tenant(&self.identity).to_owned();

@@ -9,6 +9,8 @@ mod bans;
 mod buckets;
 mod config;
 mod connections;
+#[cfg(feature = "connectors")]
+mod connectors;
 pub(super) mod consumers;
 mod events;
 mod exchanges;
@@ -21,6 +23,8 @@ mod mailboxes;
 mod messages;
 mod node;
 mod overview;
+#[cfg(feature = "pipelines")]
+mod pipelines;
 mod policy;
 #[cfg(feature = "profile")]
 mod profile;
@@ -63,6 +67,10 @@ pub(super) fn resources() -> Routes {
     let routes = routes.merge(profile::routes());
     #[cfg(feature = "leafnode")]
     let routes = routes.merge(links::routes());
+    #[cfg(feature = "pipelines")]
+    let routes = routes.merge(pipelines::routes());
+    #[cfg(feature = "connectors")]
+    let routes = routes.merge(connectors::routes());
     #[cfg(feature = "objects")]
     let routes = routes.merge(buckets::routes());
     routes
