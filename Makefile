@@ -24,7 +24,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
-FULL_STEPS := lint-full interop-auth build interop-release natsgo crash-test embeddings site fuzz packages edge
+FULL_STEPS := lint-full interop-auth interop-jvm build interop-release natsgo crash-test embeddings site fuzz packages edge
 
 .PHONY: help run test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -76,18 +76,21 @@ lint: toolchain clients ## formatting, layers, clippy, and the Python, TypeScrip
 	shellcheck -x .ci/run examples/agents/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
 lint-full: toolchain ## clippy for the edge feature set, and rustdoc
-	cargo clippy -q -p server --no-default-features --features mqtt,nats,ring --locked -- -D warnings
+	cargo clippy -q -p server --no-default-features --features mqtt,nats,pipelines,ring --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
 unit: toolchain ## the tests of all crates
 	cargo test -q --workspace --locked --no-fail-fast
 
 interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance" $(PYTEST_ARGS)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
 
 interop-auth: test-build clients ## the protocol tests with authenticated clients
 	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(PROTOCOL_TESTS:%=tests/interop/test_%.py) \
 		$(PARALLEL) -m "not performance" $(PYTEST_ARGS)
+
+interop-jvm: test-build clients ## the connectors against a Kafka broker, and Kafka Connect
+	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
 
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)

@@ -21,5 +21,5 @@ if [ "$target" = x86_64-unknown-linux-musl ]; then
     RUSTFLAGS+=" -C link-arg=--icf=all -C link-arg=--strip-all"
 fi
 cargo zigbuild -q --profile edge --locked --target "$target" -p server \
-    --no-default-features --features mqtt,nats,ring
+    --no-default-features --features mqtt,nats,pipelines,ring
 echo "$CARGO_TARGET_DIR/$target/edge/robust-server"

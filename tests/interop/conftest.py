@@ -74,6 +74,25 @@ def own_server(request, workers, tmp_path):
 
 
 @pytest.fixture
+def configured(request, tmp_path):
+    """A function that starts a server with additional configuration, for a single test."""
+    if EXTERNAL:
+        pytest.skip("needs a dedicated server")
+    servers = []
+
+    def start(more, **options):
+        directory = tmp_path / f"server{len(servers)}"
+        directory.mkdir()
+        servers.append(Server(directory, more=more, **options))
+        return servers[-1]
+
+    yield start
+    for server in servers:
+        server.close()
+        show_log(request, server)
+
+
+@pytest.fixture
 def robustmq(server):
     """The shared server, for tests of behavior that is specific to RobustMQ."""
     if not server.is_robustmq:

@@ -4,6 +4,8 @@ import { ADMIN, Server } from "./server";
 interface Fixtures {
   /** With `false`, the server has no users and the browser is not logged in. */
   withAdmin: boolean;
+  /** Text that is appended to the configuration file. */
+  moreConfig: string;
   server: Server;
   /** Calls the admin API as the administrator, and fails the test on an error. */
   api: (method: string, path: string, body?: object) => Promise<unknown>;
@@ -11,9 +13,11 @@ interface Fixtures {
 
 export const test = base.extend<Fixtures>({
   withAdmin: [true, { option: true }],
+  moreConfig: ["", { option: true }],
 
-  server: async ({ withAdmin }, use) => {
+  server: async ({ withAdmin, moreConfig }, use) => {
     const server = new Server();
+    server.moreConfig = moreConfig;
     try {
       if (withAdmin) server.createAdmin();
       await server.start();

@@ -20,6 +20,8 @@ export class Server {
   private readonly data = join(this.directory, "data");
   private readonly processes: ChildProcess[] = [];
   private ports: Record<string, number> = {};
+  /** Text that is appended to the configuration file. */
+  moreConfig = "";
 
   get url() {
     return `http://127.0.0.1:${this.ports.http}`;
@@ -33,7 +35,8 @@ export class Server {
   async start(environment: Record<string, string> = {}) {
     const config = join(this.directory, "robust.toml");
     const renderer = join(ROOT, "tests/interop/harness/config.py");
-    writeFileSync(config, await run(PYTHON, [renderer, "--data", this.data, "--workers", "1", ...this.portOptions()]));
+    const text = await run(PYTHON, [renderer, "--data", this.data, "--workers", "1", ...this.portOptions()]);
+    writeFileSync(config, text + this.moreConfig);
     const log = await this.launch(BINARY, ["start", "--config", config], /ready in/, environment);
     const listeners = [...log.matchAll(/listening (\w+) \S+:(\d+)/g)];
     this.ports = Object.fromEntries(listeners.map(([, protocol, port]) => [protocol, Number(port)]));

@@ -17,6 +17,7 @@ import {
   Settings2,
   ShieldCheck,
   UsersRound,
+  Workflow,
 } from "lucide-react";
 import type { ComponentType } from "react";
 import { type Area, usePermissions } from "@/api/session";
@@ -55,6 +56,7 @@ import { Audit } from "@/pages/system/Audit";
 import { ConfigHistory } from "@/pages/system/ConfigHistory";
 import { Damage } from "@/pages/system/Damage";
 import { Settings } from "@/pages/system/Settings";
+import { Connectors, Pipelines } from "@/pages/tasks/Tasks";
 
 export interface Route {
   path: string;
@@ -115,6 +117,14 @@ export const SECTIONS: Section[] = [
     routes: [{ path: "/buckets", text: t.buckets, page: Buckets, detail: BucketDetail }],
   },
   { group: "resources", icon: Pin, routes: [{ path: "/retained", text: t.retained, page: Retained }] },
+  {
+    group: "resources",
+    icon: Workflow,
+    routes: [
+      { path: "/pipelines", text: t.pipelines, page: Pipelines, area: "pipelines" },
+      { path: "/connectors", text: t.connectors, page: Connectors, area: "connectors" },
+    ],
+  },
   {
     group: "resources",
     icon: Cable,

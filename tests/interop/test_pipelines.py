@@ -1,0 +1,220 @@
+"""Tests pipelines with real clients: results, dead letters, crashes, the admin API and robust-ctl."""
+
+import json
+import re
+import time
+from collections import defaultdict
+
+import pytest
+from confluent_kafka import Producer
+
+from harness import mqtt
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.kafka import kcat
+from harness.server import run_cli
+from harness.tasks import headers, payloads, records, send, stream, table, wait_for_status
+from harness.waiting import wait_until
+
+ALERTS = {
+    "name": "alerts",
+    "from_": "in/+/temp",
+    "filter": "value.temp > 90",
+    "select": {"sensor": "tokens[1]", "temp": "value.temp"},
+    "to": "out/{subject}",
+}
+SUMS = {
+    "name": "sums",
+    "from_": "in/#",
+    "window": "1s",
+    "time": "value.t",
+    "aggregate": {"n": "count()", "sum": "sum(value.v)", "last": "last(value.v)"},
+    "to": "out/sums",
+}
+
+
+def results(server, name="out"):
+    return [json.loads(payload) for payload in payloads(server, name)]
+
+
+def test_filter_publishes_matches_and_dead_letters_without_a_declared_stream(configured):
+    server = configured(table("pipeline", **ALERTS))
+    with mqtt.Client(server.address("mqtt")) as client:
+        client.subscribe("out/#", 1)
+        client.subscribe("dead-letter/#", 1)
+        for payload in ('{"temp": 20}', '{"temp": 95.5, "unit": "C"}', "oops"):
+            client.publish("in/oven/temp", payload, 1)
+        alert, letter = client.take(2)
+    assert (alert.topic, json.loads(alert.payload)) == ("out/in/oven/temp", {"sensor": "oven", "temp": 95.5})
+    assert (letter.topic, letter.payload) == ("dead-letter/pipeline/alerts", b"oops")
+    properties = dict(letter.properties.UserProperty)
+    assert properties["Robust-Error"].startswith("the payload is not JSON")
+    assert properties["Robust-Error-Subject"] == "in/oven/temp"
+    wait_for_status(server, "pipelines/alerts", received=3, sent=1, filtered=1, dead_lettered=1, backlog=0)
+    assert 'robust_pipeline_dead_letters_total{name="alerts"} 1\n' in server.http("/metrics")[1]
+
+
+def test_results_are_exact_across_kills(configured):
+    pipelines = table("pipeline", **SUMS, idle_timeout="1h", dead_letter="out/dead")
+    pipelines += table("pipeline", name="copy", from_="in/#", to="copy/all", filter="int(value.v) % 3 == 0")
+    pipelines += table("pipeline", name="changes", from_="in/s0", to="changes/all", on_change="int(value.v) / 500")
+    server = configured(stream("in") + stream("out") + stream("copy") + stream("changes") + pipelines)
+    readings = [(f"in/s{v % 20}", {"t": v * 5, "v": v}) for v in range(6000)]
+    for start in range(0, len(readings), 1000):
+        send(server, [*readings[start : start + 500], ("in/bad", "?"), *readings[start + 500 : start + 1000]])
+        server.kill_and_restart()
+    # These records close the remaining windows.
+    send(server, [(f"in/s{sensor}", {"t": 99_000, "v": 5999}) for sensor in range(20)])
+
+    windows = defaultdict(list)
+    for subject, reading in readings:
+        windows[subject, reading["t"] // 1000 * 1000].append(reading["v"])
+    expected = [(*key, len(values), sum(values), values[-1]) for key, values in windows.items()]
+    wait_until(lambda: len(records(server, "out")) >= len(expected) + 6, "all windows are closed", 30)
+    found = [json.loads(payload) for payload in payloads(server, "out") if payload != "?"]
+    assert sorted(tuple(map(one.get, ("group", "start", "n", "sum", "last"))) for one in found) == sorted(expected)
+    assert payloads(server, "out").count("?") == 6
+    wait_until(lambda: len(records(server, "copy")) >= 2000, "all records are copied", 30)
+    assert [one["v"] for one in results(server, "copy")] == list(range(0, 6000, 3))
+    wait_until(lambda: len(records(server, "changes")) >= 12, "all changes are published")
+    assert [one["v"] for one in results(server, "changes")] == list(range(0, 6000, 500))
+
+
+def test_window_and_batch_close_when_the_input_is_idle(configured):
+    pipeline = SUMS | {"window": "100ms", "idle_timeout": "300ms", "batch_size": 10, "batch_timeout": "200ms"}
+    server = configured(stream("in") + stream("out") + table("pipeline", **pipeline, late="drop"))
+    send(server, [("in/a", {"t": 10, "v": 1}), ("in/b", {"t": 20, "v": 2})])
+    wait_until(lambda: sum(map(len, results(server))) == 2, "both windows are published")
+    assert sorted(one["sum"] for batch in results(server) for one in batch) == [1, 2]
+    send(server, [("in/a", {"t": 30, "v": 4})])
+    wait_for_status(server, "pipelines/sums", dropped=1, dead_lettered=0)
+
+
+def test_backlog_in_several_partitions_has_no_late_records(configured):
+    server = configured(table("stream", name="in", partitions=3) + stream("out"))
+    producer = Producer({"bootstrap.servers": "{}:{}".format(*server.address("kafka"))})
+    for number in range(3001):
+        producer.produce("in", b"{}", partition=number % 3, timestamp=1_000_000 + number * 10)
+    assert producer.flush(20) == 0
+    server.more += table("pipeline", name="p", from_="in", window="1s", aggregate={"n": "count()"}, to="out/n")
+    server.kill_and_restart()
+    wait_for_status(server, "pipelines/p", received=3001, dead_lettered=0)
+    wait_until(lambda: len(results(server)) >= 30, "the windows are closed")
+    assert [one["n"] for one in results(server)][:30] == [100] * 30
+
+
+def test_full_output_shows_backlog_and_loses_nothing(configured):
+    output = stream("out", max_records=2, discard="new")
+    server = configured(stream("in") + output + table("pipeline", name="p", from_="in/#", to="out/all"))
+    send(server, [("in/a", 1), ("in/a", 2)])
+    wait_for_status(server, "pipelines/p", sent=2)
+    send(server, [("in/a", 3)])
+    status = wait_for_status(server, "pipelines/p", state="retrying", backlog=1)
+    assert "failed to store the output" in status["error"] and status["oldest_age_ms"] is not None
+    assert Api(server).request("POST", "streams/out/purge", {})[0] == 200
+    wait_until(lambda: results(server) == [3], "the pipeline continues")
+
+
+def test_unstorable_results_become_dead_letters(configured):
+    streams = stream("in") + stream("dead") + table("stream", name="out", filters=["out/+"], max_message_bytes=200)
+    pipeline = table("pipeline", name="p", from_="in/#", group_by="value.to", to="out/{group}", dead_letter="dead/p")
+    server = configured(streams + pipeline)
+    send(server, [("in/a", {"to": to, "pad": "x" * pad}) for to, pad in (("a", 300), ("b/c", 0), ("#", 0), ("d", 0))])
+    wait_for_status(server, "pipelines/p", sent=1, dead_lettered=3, failures=0)
+    assert [one["to"] for one in results(server)] == ["d"]
+    reasons = " ".join(headers(record)["Robust-Error"] for record in records(server, "dead"))
+    assert all(part in reasons for part in ("size limit", "another stream", "invalid output subject"))
+
+
+def test_records_removed_before_they_are_read_are_counted(configured):
+    streams, pipeline = stream("in", max_records=2) + stream("out"), table("pipeline", **ALERTS)
+    server = configured(streams + pipeline)
+    wait_for_status(server, "pipelines/alerts", state="running")
+    server.more = streams
+    server.kill_and_restart()
+    send(server, [("in/a/temp", {"temp": 99})] * 5)
+    server.more = streams + pipeline
+    server.kill_and_restart()
+    wait_for_status(server, "pipelines/alerts", expired=3, sent=2)
+
+
+def test_pipeline_continues_when_a_new_stream_captures_its_output(configured):
+    server = configured(stream("in") + table("pipeline", name="p", from_="in/#", to="out/all"))
+    send(server, [("in/a", 1)])
+    wait_for_status(server, "pipelines/p", sent=1)
+    assert Api(server).request("PUT", "streams/out", {"filters": ["out/#"]})[0] == 201
+    send(server, [("in/a", 2)])
+    wait_for_status(server, "pipelines/p", sent=2)
+    assert kcat(server.address("kafka"), "-C", "-t", "out", "-e", "-q").split() == ["2"]
+
+
+def test_ctl_lists_and_tests_pipelines(configured, tmp_path):
+    server = configured(stream("in") + stream("out") + table("pipeline", **ALERTS))
+    ctl = Ctl(tmp_path, server)
+    ctl.run("setup", "--password-stdin", text="correct horse battery\n")
+    assert re.search(r"alerts +(running|starting) +in/\+/temp", ctl.run("pipeline", "list"))
+    result = json.loads(
+        ctl.run("pipeline", "test", "alerts", "--subject", "in/a/temp", "-o", "json", text='{"temp":91}\n{"temp":1}\n')
+    )
+    assert ([one["payload"] for one in result["records"]], result["filtered"]) == (['{"sensor":"a","temp":91}'], 1)
+
+    draft = tmp_path / "draft.toml"
+    draft.write_text(table("pipeline", **SUMS))
+    samples = "\n".join(json.dumps({"subject": "in/a", "payload": {"t": 5, "v": v}}) for v in (1, 2, "x"))
+    output = ctl.run("pipeline", "test", "sums", "--config", draft, text=samples)
+    assert '"sum":3' in output and "the result is not a finite number" in output
+    assert ctl.json("pipeline", "show", "alerts")["received"] == 0
+
+    admin, password = Api(server, "admin", "correct horse battery"), "another long password"
+    assert admin.request("PUT", "users/viewer", {"grants": ["allow describe admin pipelines"]})[0] == 200
+    assert admin.request("PUT", "users/viewer/password", {"password": password})[0] == 204
+    viewer = Api(server, "viewer", password)
+    assert viewer.request("GET", "pipelines")[0] == 200
+    assert viewer.request("POST", "pipelines/alerts/test", {"records": []})[0] == 403
+    assert viewer.request("GET", "connectors")[0] == viewer.request("POST", "connectors/x/pause")[0] == 403
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"filter": "temp > 1"}, "pipeline.filter: invalid CEL expression"),
+        ({"filtr": "true"}, 'did you mean "filter"?'),
+        ({"slide": "1s"}, "pipeline.slide: it has no effect without `window`"),
+        ({"to": "in/x/temp"}, "the pipeline would read it again"),
+    ],
+)
+def test_invalid_pipeline_is_reported_with_its_line(tmp_path, keys, message):
+    config = tmp_path / "robust.toml"
+    config.write_text(table("pipeline", **ALERTS | keys))
+    done = run_cli("config", "check", "--config", config)
+    assert done.returncode != 0 and message in done.stderr and re.search(r"robust\.toml:\d+", done.stderr)
+
+
+@pytest.mark.performance
+def test_factory_load_within_the_edge_budget(configured):
+    """1,000 sensors send 10,000 messages per second, for five seconds."""
+    streams = stream("in", durability="async", max_bytes="32MiB") + stream("out", durability="async")
+    averages = SUMS | {"aggregate": {"n": "count()", "mean": "mean(value.temp)"}, "idle_timeout": "1s"}
+    pipelines = table("pipeline", **averages) + table("pipeline", **ALERTS | {"to": "alert"})
+    server = configured('[memory]\nbudget = "64MiB"\n' + streams + pipelines)
+    latencies = []
+    with mqtt.Client(server.address("mqtt")) as client, mqtt.RawClient(server.address("mqtt")) as sensors:
+        sensors.connect()
+        client.subscribe("alert")
+        began = time.monotonic()
+        for tick in range(500):
+            time.sleep(max(0, began + tick / 100 - time.monotonic()))
+            packets = []
+            for sensor in range(tick % 10 * 100, tick % 10 * 100 + 100):
+                payload = json.dumps({"t": tick * 10, "temp": 99 if sensor % 100 == 99 else 20})
+                packets.append(mqtt.publish_packet(f"in/s{sensor}/temp", payload.encode()))
+            sent = time.monotonic()
+            sensors.send(b"".join(packets))
+            latencies.append(client.next().timestamp - sent)
+        seconds = time.monotonic() - began
+    wait_for_status(server, "pipelines/sums", received=50_000, sent=5_000, dead_lettered=0)
+    assert {one["n"] for one in results(server)} == {10}
+    median, p99 = (1000 * sorted(latencies)[index] for index in (250, 495))
+    rss = server.rss_bytes(peak=True) >> 20
+    print(f"{50_000 / seconds:.0f} messages/s, alert p50 {median:.1f} ms, p99 {p99:.1f} ms, peak RSS {rss} MiB")
+    assert seconds < 5.5 and median < 5 and rss < 64
