@@ -60,6 +60,17 @@ def test_example_prints_expected_output(protocol, language, cache, tmp_path):
         server.close()
 
 
+@pytest.mark.parametrize(("protocol", "output"), [("mcp", "hello"), ("a2a", "HELLO")])
+def test_gateway_example_prints_expected_output(protocol, output, cache, tmp_path):
+    server = Server(tmp_path)
+    try:
+        program = to_free_ports((EXAMPLES / protocol / "example.py").read_text(), server.ports)
+        done = subprocess.run([cache / "venv/bin/python", "-c", program], capture_output=True, text=True, timeout=60)
+        assert (done.returncode, done.stdout.strip()) == (0, output), done.stderr
+    finally:
+        server.close()
+
+
 def test_every_example_is_included_in_a_page():
     included = set()
     for page in pages():

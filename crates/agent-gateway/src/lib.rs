@@ -1,1 +1,24 @@
-//! The MCP and A2A endpoints for AI agents.
+//! The MCP and A2A endpoints, through which HTTP clients use mailboxes and agents (ADR 61).
+//!
+//! The server authenticates a request and passes it here with a [`Session`]. Nothing is kept between
+//! requests: mailboxes and tasks belong to `mq9`, which also authorizes every operation.
+//!
+//! ```text
+//! gateway       the entry points, and the limits of requests
+//! mcp_endpoint  the Model Context Protocol over streamable HTTP
+//! a2a_endpoint  agent cards and the JSON-RPC binding of A2A 1.0
+//! heartbeat     keeps the connection of a slow response alive
+//! session       the caller of one request
+//! stats         counters for the metrics
+//! ```
+
+mod a2a_endpoint;
+mod gateway;
+mod heartbeat;
+mod mcp_endpoint;
+mod session;
+mod stats;
+
+pub use gateway::{Gateway, REQUESTS_MAX, Rejection};
+pub use session::{AdminView, Listing, Session};
+pub use stats::{Counted, Stats};

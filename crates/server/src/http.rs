@@ -137,6 +137,8 @@ pub struct ServerStatus {
     dropped: Arc<DroppedConnections>,
     #[cfg(feature = "objects")]
     objects: metrics::ObjectCounters,
+    #[cfg(feature = "agent-gateway")]
+    gateway: agent_gateway::Gateway,
 }
 
 impl ServerStatus {
@@ -158,6 +160,8 @@ impl ServerStatus {
             dropped: Arc::default(),
             #[cfg(feature = "objects")]
             objects: metrics::ObjectCounters::default(),
+            #[cfg(feature = "agent-gateway")]
+            gateway: agent_gateway::Gateway::new(version),
         })
     }
 

@@ -11,6 +11,7 @@
 //! subject_scan     an ordered scan over stored and retained subjects
 //! monitoring       /varz, /connz, /jsz and /healthz; small builds omit them
 //! objects          uploads and downloads of objects; small builds omit them
+//! gateway          /mcp and /a2a; small builds omit them
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! audit_hook       records changes in the audit log
@@ -29,6 +30,8 @@ mod cursors;
 mod encoding;
 mod error;
 mod extract;
+#[cfg(feature = "agent-gateway")]
+mod gateway;
 #[cfg(feature = "monitoring")]
 mod monitoring;
 mod ndjson;
@@ -76,6 +79,8 @@ pub(super) fn router(memory: Arc<ResponseMemory>) -> Router<Arc<ServerStatus>> {
     let router = router.merge(monitoring::router());
     #[cfg(feature = "objects")]
     let router = router.merge(routes::nested_names());
+    #[cfg(feature = "agent-gateway")]
+    let router = router.merge(gateway::router());
     router
         .layer(map_response_with_state(memory, response_memory::charge_response))
         .layer(from_fn(browser::response_headers))

@@ -29,7 +29,7 @@ const INDEX: &str = "/index.html";
 /// The directory of the files whose names contain a hash of their content.
 const ASSETS: &str = "assets";
 /// The first path segments of the server's other endpoints.
-const RESERVED: [&str; 3] = ["api", "health", "metrics"];
+const RESERVED: [&str; 6] = [".well-known", "a2a", "api", "health", "mcp", "metrics"];
 
 /// Scripts and styles run only from the server's own files, so that markup in a payload or client
 /// id is harmless even if the console failed to escape it.

@@ -8,6 +8,8 @@
 mod agents;
 mod compat;
 mod encoder;
+#[cfg(feature = "agent-gateway")]
+mod gateway;
 #[cfg(feature = "leafnode")]
 mod links;
 #[cfg(feature = "mq9")]
@@ -126,6 +128,8 @@ impl Collector for ServerCollector {
         shared_consumers(out, services)?;
         #[cfg(feature = "objects")]
         status.objects.encode(out, services)?;
+        #[cfg(feature = "agent-gateway")]
+        gateway::encode(out, &status.gateway)?;
         #[cfg(feature = "mq9")]
         mailboxes::encode(out, services.running.mq9.metrics())?;
         #[cfg(feature = "mq9")]

@@ -58,6 +58,12 @@ impl HttpError {
         self.body.code == code
     }
 
+    /// Returns the message without the hint.
+    #[cfg(feature = "agent-gateway")]
+    pub(super) fn into_message(self) -> String {
+        self.body.message
+    }
+
     /// Returns the broker's error, if the broker has rejected the request.
     pub(super) fn cause(&self) -> Option<&RequestError> {
         self.cause.as_ref()

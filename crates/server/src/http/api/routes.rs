@@ -14,12 +14,12 @@ mod connectors;
 pub(super) mod consumers;
 mod events;
 mod exchanges;
-mod groups;
+pub(super) mod groups;
 #[cfg(feature = "leafnode")]
 mod links;
 mod login;
 #[cfg(feature = "mq9")]
-mod mailboxes;
+pub(super) mod mailboxes;
 mod messages;
 mod node;
 mod overview;
@@ -36,7 +36,7 @@ mod roles;
 mod sessions;
 mod setup;
 mod storage;
-mod streams;
+pub(super) mod streams;
 mod subject;
 mod subject_tree;
 mod subjects;

@@ -62,22 +62,29 @@ async fn call_coordinator<T>(
     responses((status = 200, body = Page<Group>))
 )]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Group>>> {
-    let paginator = Paginator::of(request.page)?;
+    page(&cx, &Paginator::of(request.page)?).await.map(Json)
+}
+
+/// Returns one page of the groups.
+pub(in crate::http::api) async fn page(
+    cx: &ApiContext,
+    paginator: &Paginator,
+) -> ApiResult<Page<Group>> {
     let admin = group_admin()?;
     let mut names =
-        call_coordinator(&cx, admin.list(), |response| admin.decode_list(response)).await?;
+        call_coordinator(cx, admin.list(), |response| admin.decode_list(response)).await?;
     names.sort_unstable();
     let Page { items: names, next } = paginator.page(names.into_iter(), |name| name);
     let mut items = Vec::with_capacity(names.len());
     for name in names {
-        match describe(&cx, admin, &name).await {
+        match describe(cx, admin, &name).await {
             Ok(group) => items.push(Group { offsets: Vec::new(), ..group }),
             // The group was deleted meanwhile, or the caller cannot see it.
             Err(error) if is_hidden(&error) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(Json(Page { items, next }))
+    Ok(Page { items, next })
 }
 
 fn is_hidden(error: &HttpError) -> bool {

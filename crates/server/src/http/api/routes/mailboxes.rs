@@ -29,7 +29,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Converts an error of the mq9 service.
-pub(super) fn failed(cx: &ApiContext, error: mq9::Error) -> HttpError {
+pub(in crate::http::api) fn failed(cx: &ApiContext, error: mq9::Error) -> HttpError {
     let code = match error.kind {
         ErrorKind::Invalid => Code::Invalid,
         ErrorKind::Denied => Code::PermissionDenied,

@@ -43,13 +43,17 @@ pub(super) fn named(name: &str) -> StreamRef {
     responses((status = 200, body = Page<Stream>))
 )]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Stream>>> {
-    let paginator = Paginator::of(request.page)?;
+    Ok(Json(page(&cx, &Paginator::of(request.page)?).await))
+}
+
+/// Returns one page of the streams and views.
+pub(in crate::http::api) async fn page(cx: &ApiContext, paginator: &Paginator) -> Page<Stream> {
     let look = |after: &[u8], limit| {
         let BrokerPage { items, next } =
             cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
         BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
     };
-    Ok(Json(paginator.collect(look, |stream| stream.name.clone()).await))
+    paginator.collect(look, |stream| stream.name.clone()).await
 }
 
 /// Returns a stream or view with its partitions.
