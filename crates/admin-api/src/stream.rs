@@ -109,7 +109,7 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// Maximum number of records per partition.
     pub max_records: Option<u64>,
-    /// Maximum number of records per subject, from 1 to 64.
+    /// Maximum number of records per subject, from 1 to 1,000,000.
     pub max_per_subject: Option<u32>,
     /// The behavior when `max_bytes` or `max_records` is reached.
     pub discard: Discard,

@@ -24,6 +24,7 @@ pub(crate) mod reader;
 pub(crate) mod receivers;
 mod rows;
 mod schedule;
+pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use crate::call::{ApiRequest, Connection, Context, Next};
 use crate::consumers::{self, Consumers};
 use crate::error::{ApiError, ErrorCode};
+use crate::ingest::{self, IncomingMessage, Ingest};
+use crate::transfers::{self, Transfers};
 use crate::{API_LEVEL, account, domain, messages, streams};
 
 /// The bit that distinguishes the ids of this crate's broker requests from those of the session.
@@ -55,10 +57,14 @@ pub struct JetStream {
     reply_bytes: usize,
     next_id: u64,
     consumers: Consumers,
+    ingest: Ingest,
+    /// A published message waits for the broker, and later ones must not overtake it.
+    is_exclusive: bool,
+    transfers: Transfers,
 }
 
 /// The destination and type of a response.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Call {
     reply_to: Option<Bytes>,
     /// The name of the response's schema, without the common prefix and suffix.
@@ -88,11 +94,18 @@ enum Step {
     Stream(streams::Step),
     Message(messages::Step),
     Consumer(consumers::Step),
+    Ingest(ingest::Step),
+    Transfer(transfers::Step),
 }
 
 impl Step {
     fn is_stream_call(&self) -> bool {
         !matches!(self, Self::Consumer(step) if step.is_flow())
+            && !matches!(self, Self::Ingest(step) if step.is_flow())
+    }
+
+    fn is_exclusive(&self) -> bool {
+        matches!(self, Self::Ingest(step) if step.is_exclusive())
     }
 }
 
@@ -110,7 +123,10 @@ impl JetStream {
 
     /// Returns `true` if the session must stop reading until a call has completed.
     pub fn is_busy(&self) -> bool {
-        self.stream_calls >= STREAM_CALLS_MAX || self.reads >= READS_MAX
+        self.stream_calls >= STREAM_CALLS_MAX
+            || self.reads >= READS_MAX
+            || self.is_exclusive
+            || self.ingest.is_busy()
     }
 
     /// Returns the approximate memory of the calls in flight, in bytes.
@@ -118,11 +134,42 @@ impl JetStream {
         self.calls.len() * 2 * size_of::<(Call, Step)>()
             + self.reply_bytes
             + self.consumers.memory()
+            + self.ingest.memory()
+            + self.transfers.memory()
     }
 
     /// Tells the clients of waiting pull requests that the server is shutting down.
     pub fn on_shutdown(&mut self, connection: &mut Connection<'_>) {
         self.consumers.on_shutdown(connection);
+    }
+
+    /// Deletes the streams of unfinished restores. The session calls this when it ends.
+    pub fn on_close(&mut self, connection: &mut Connection<'_>) {
+        self.transfers.abandon(connection);
+    }
+
+    /// Handles a message for which [`IncomingMessage::is_special`] is `true`.
+    pub fn on_publish(&mut self, connection: &mut Connection<'_>, message: IncomingMessage) {
+        let next = self.ingest.start(connection, message).map(Step::Ingest);
+        self.advance(connection, Call::default(), Ok(next));
+    }
+
+    /// Takes the message from [`JetStream::on_publish`] that the last reply has shown to be an
+    /// ordinary one. The session must publish it before it reads further messages.
+    pub fn take_declined(&mut self) -> Option<Box<IncomingMessage>> {
+        self.ingest.declined.take()
+    }
+
+    /// Returns the id and the deliver subject of each snapshot that has not started.
+    pub fn waiting_snapshots(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        self.transfers.waiting()
+    }
+
+    /// Starts a snapshot, because the connection has a subscription to its deliver subject.
+    pub fn start_snapshot(&mut self, connection: &mut Connection<'_>, id: u64) {
+        let cx = &mut Context { connection, reply_to: None };
+        let next = self.transfers.on_message(cx, id, &Bytes::new());
+        self.advance(connection, Call::default(), next.map(|next| next.map(Step::Transfer)));
     }
 
     /// Starts the call that a message asks for.
@@ -185,7 +232,8 @@ impl JetStream {
             return encode::err(connection.out.buffer(), &text);
         }
         // Subscribers can observe the other requests, but cannot answer them.
-        if !message.subject.starts_with(DIRECT_GET) {
+        let is_transfer = message.subject.starts_with(transfers::SUBJECT_PREFIX.as_bytes());
+        if !message.subject.starts_with(DIRECT_GET) && !is_transfer {
             let record = Record { value: Some(message.payload.clone()), ..Record::default() };
             let to = Address::Subject(connection.private.clone(), subject);
             connection.out.send_oneway(Request::PublishSystem(protocol::Publish::new(to, record)));
@@ -219,6 +267,7 @@ impl JetStream {
     pub fn on_reply(&mut self, connection: &mut Connection<'_>, id: RequestId, reply: Reply) {
         let Some((call, step)) = self.calls.remove(&id) else { return };
         self.stream_calls -= usize::from(step.is_stream_call());
+        self.is_exclusive &= !step.is_exclusive();
         self.reads -= usize::from(call.is_read);
         self.reply_bytes -= call.memory();
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
@@ -232,6 +281,10 @@ impl JetStream {
             }
             Step::Message(step) => {
                 messages::resume(cx, step, reply).map(|next| next.map(Step::Message))
+            }
+            Step::Ingest(step) => Ok(self.ingest.resume(cx, step, reply).map(Step::Ingest)),
+            Step::Transfer(step) => {
+                self.transfers.resume(cx, step, reply).map(|next| next.map(Step::Transfer))
             }
             Step::Consumer(step) => {
                 self.consumers.resume(cx, step, reply).map(|next| next.map(Step::Consumer))
@@ -257,6 +310,9 @@ impl JetStream {
             ["API", "STREAM", "MSG", ..] | ["API", "DIRECT", ..] => {
                 Ok(messages::start(cx, request)?.map(Step::Message))
             }
+            ["API", "STREAM", "SNAPSHOT" | "RESTORE" | "TRANSFER", ..] => {
+                Ok(self.transfers.start(cx, request)?.map(Step::Transfer))
+            }
             ["API", "STREAM", ..] => Ok(streams::start(cx, request)?.map(Step::Stream)),
             _ => Err(request.unsupported()),
         }
@@ -274,6 +330,7 @@ impl JetStream {
                 let id = RequestId(ID_BIT | self.next_id);
                 self.next_id += 1;
                 self.stream_calls += usize::from(step.is_stream_call());
+                self.is_exclusive |= step.is_exclusive();
                 self.reads += usize::from(call.is_read);
                 self.reply_bytes += call.memory();
                 self.calls.insert(id, (call, step));
@@ -335,7 +392,7 @@ fn check_api_level(headers: Option<&Bytes>) -> Result<(), ApiError> {
 fn schema(tokens: &[&str]) -> &'static str {
     match tokens.get(1..).unwrap_or_default() {
         ["INFO"] => "account_info",
-        ["STREAM", "CREATE", ..] => "stream_create",
+        ["STREAM", "CREATE" | "TRANSFER", ..] => "stream_create",
         ["STREAM", "UPDATE", ..] => "stream_update",
         ["STREAM", "INFO", ..] => "stream_info",
         ["STREAM", "NAMES"] => "stream_names",

@@ -62,13 +62,36 @@ impl Target {
     }
 }
 
-fn request(stream: &StreamName, name: &str, operation: ConsumerOperation) -> Request {
+pub(crate) fn request(stream: &StreamName, name: &str, operation: ConsumerOperation) -> Request {
     let consumer = ConsumerName {
         stream: stream.stream.clone(),
         partition: stream.partition(),
         name: Bytes::copy_from_slice(name.as_bytes()),
     };
     Request::Consumer(Box::new(ConsumerRequest { consumer, operation }))
+}
+
+/// Returns the configuration of a consumer as JSON, for a snapshot.
+pub(crate) fn config_json(status: &ConsumerStatus) -> Bytes {
+    json!(Config::of(status)).to_string().into()
+}
+
+/// Returns the request that creates a consumer from the result of [`config_json`].
+pub(crate) fn create_request(
+    cx: &Context<'_, '_>,
+    (stream, settings, declaration): (
+        &StreamName,
+        &streams::config::StreamConfig,
+        &protocol::StreamDeclaration,
+    ),
+    json: &[u8],
+) -> Result<Request, ApiError> {
+    let config: Config = parse(json)?;
+    let name = config.name().unwrap_or_default().to_owned();
+    let max_pending = cx.connection.peer.node.stream_limits.max_pending;
+    let config = config.normalized(&name, (settings, max_pending), false)?;
+    let config = Box::new(config.to_broker(declaration, cx.connection.private)?);
+    Ok(request(stream, &name, ConsumerOperation::Put(config, PutMode::CreateOrUpdate)))
 }
 
 /// A consumer call that waits for the broker.

@@ -48,8 +48,6 @@ impl ErrorCode {
     pub const ROLLUP_INVALID: Self = Self::new(500, 10111, "rollup value invalid");
     pub const PEDANTIC: Self = Self::new(400, 10157, "pedantic mode");
     pub const TTL_INVALID: Self = Self::new(400, 10165, "invalid per-message TTL");
-    pub const TTL_NEVER: Self =
-        Self::new(400, 10165, "the TTL \"never\" needs a stream without max_age");
     pub const TTL_DISABLED: Self = Self::new(400, 10166, "per-message TTL is disabled");
     pub const COUNTERS_DISABLED: Self = Self::new(400, 10168, "message counters is disabled");
     pub const ATOMIC_DISABLED: Self = Self::new(400, 10174, "atomic publish is disabled");

@@ -10,6 +10,9 @@
 //! streams    $JS.API.STREAM
 //! messages   $JS.API.STREAM.MSG and $JS.API.DIRECT.GET
 //! publish    the headers and the acknowledgement of a published message
+//! ingest     atomic batches, fast batches and counters
+//! transfers  snapshots and restores
+//! archive    the format of a snapshot
 //! consumers  $JS.API.CONSUMER, $JS.ACK and $JS.FC
 //! schedule   scheduled messages
 //! domain     the subjects of a JetStream domain
@@ -25,10 +28,12 @@
 mod account;
 mod advisory;
 mod api;
+mod archive;
 mod call;
 mod consumers;
 mod domain;
 mod error;
+mod ingest;
 mod json;
 mod messages;
 pub mod monitoring;
@@ -37,16 +42,20 @@ pub mod objects;
 mod publish;
 mod schedule;
 mod streams;
+mod transfers;
 
 pub use api::JetStream;
+pub use archive::{ArchiveEntry, ArchiveReader};
 pub use call::{Connection, Response};
 pub use consumers::output::{consumer_advisory, output_headers, output_size, write_reply_subject};
 pub use domain::{domain_alias, domain_interest};
 pub use error::{ApiError, ErrorCode};
+pub use ingest::IncomingMessage;
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
 pub use name::{StreamName, offset, sequence};
-pub use publish::{PublishAck, PublishHeaders};
+pub use publish::{PublishAck, PublishHeaders, never_expires};
 pub use schedule::read_schedule;
+pub use streams::mapping::republished;
 
 /// The level of the JetStream API that is reported to clients (NATS ADR-44).
 pub const API_LEVEL: u32 = 4;

@@ -74,9 +74,8 @@ struct GetRequest {
 #[serde(default, deny_unknown_fields)]
 struct DeleteRequest {
     seq: u64,
-    /// Clients that cannot ask for anything else omit it, so both values are accepted.
-    #[serde(rename = "no_erase")]
-    _no_erase: bool,
+    /// Clients that cannot ask for anything else omit it, as do those that want a secure delete.
+    no_erase: Option<bool>,
 }
 
 impl GetRequest {
@@ -146,8 +145,13 @@ pub(crate) fn start(
             ))
         }
         ["STREAM", "MSG", "DELETE", token] => {
-            let (name, seq) =
-                (StreamName::parse(token), parse::<DeleteRequest>(request.payload)?.seq);
+            let (name, DeleteRequest { seq, no_erase }) =
+                (StreamName::parse(token), parse(request.payload)?);
+            if !no_erase.unwrap_or(!cx.connection.peer.node.stream_limits.rejects_erase) {
+                return Err(ErrorCode::MESSAGE_DELETE.with(
+                    "RobustMQ cannot overwrite a deleted message; set no_erase to delete it anyway",
+                ));
+            }
             offset(seq).ok_or(ErrorCode::BAD_REQUEST)?;
             Ok(Next::Request(describe(&name), Step::BeforeDelete(name, seq)))
         }

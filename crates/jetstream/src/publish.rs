@@ -1,7 +1,8 @@
 //! The headers that control how a stream stores a message, and the publish acknowledgement.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
+use model::record::Record;
 use model::subject::Subject;
 use protocol::{Reply, RequestError, Rollup, StreamViolation, StreamWrite};
 use serde_json::json;
@@ -10,6 +11,11 @@ use crate::error::{ApiError, ErrorCode};
 use crate::json::parse_filter;
 use crate::name::{StreamName, sequence};
 use crate::schedule;
+
+const INCREMENT_MISSING: ErrorCode =
+    ErrorCode::new(400, 10169, "message counter increment is missing");
+const DUPLICATE_IN_BATCH: ErrorCode =
+    ErrorCode::new(400, 10201, "atomic publish batch contains duplicate message id");
 
 /// The JetStream headers of a published message.
 #[derive(Debug, Default)]
@@ -56,7 +62,7 @@ impl PublishHeaders {
                 (b"Rollup", b"all") => write.rollup = Some(Rollup::All),
                 (b"Rollup", _) => invalid = Some(&ErrorCode::ROLLUP_INVALID),
                 (b"TTL", b"0" | b"0s") => {}
-                (b"TTL", b"never") => (write.has_ttl, write.never_expires) = (true, true),
+                (b"TTL", b"never") => write.has_ttl = true,
                 (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
                 (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
@@ -81,6 +87,24 @@ impl PublishHeaders {
         write.is_invalid = invalid.is_some();
         Self { write: (write != StreamWrite::default()).then(|| Box::new(write)), invalid }
     }
+}
+
+/// Returns `true` if a record has the header `Nats-TTL: never` (NATS ADR-43).
+pub fn never_expires(record: &Record) -> bool {
+    let ttl = record.headers.iter().find(|header| header.name == "Nats-TTL");
+    ttl.is_some_and(|header| header.value.as_deref() == Some(b"never"))
+}
+
+/// Returns a header block without the named headers, and without the empty line at its end.
+pub(crate) fn without_headers(block: &[u8], is_removed: impl Fn(&[u8]) -> bool) -> BytesMut {
+    let mut kept = BytesMut::with_capacity(block.len());
+    for line in block.split_inclusive(|byte| *byte == b'\n') {
+        let name = line.split(|byte| *byte == b':').next().unwrap_or_default();
+        if !line.trim_ascii().is_empty() && !is_removed(name) {
+            kept.extend_from_slice(line);
+        }
+    }
+    kept
 }
 
 /// The response to a published message that has a reply subject.
@@ -131,14 +155,15 @@ pub(crate) fn domain_field(node: &protocol::Node) -> String {
 
 /// Converts the errors that only a stream causes. The sender of any other request could mistake
 /// JSON for the answer of a responder.
-fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiError> {
+pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiError> {
     let failed = ErrorCode::STORE_FAILED;
     if let RequestError::Stream(violation) = error {
         return Some(match violation {
             StreamViolation::Sealed => ErrorCode::STREAM_SEALED.into(),
             StreamViolation::RollupDenied => ErrorCode::ROLLUP_INVALID.with("rollup not permitted"),
             StreamViolation::TtlDenied => ErrorCode::TTL_DISABLED.into(),
-            StreamViolation::HasAgeLimit => ErrorCode::TTL_NEVER.into(),
+            StreamViolation::Duplicate => DUPLICATE_IN_BATCH.into(),
+            StreamViolation::CounterMismatch => INCREMENT_MISSING.into(),
             StreamViolation::SchedulesDenied => ErrorCode::SCHEDULES_DISABLED.into(),
             StreamViolation::ScheduleTarget => schedule::TARGET_INVALID.into(),
             StreamViolation::ScheduleSource => schedule::SOURCE_INVALID.into(),
@@ -151,8 +176,6 @@ fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> Option<ApiE
             StreamViolation::WrongLastId => ErrorCode::WRONG_LAST_ID.into(),
             StreamViolation::DeleteDenied
             | StreamViolation::PurgeDenied
-            | StreamViolation::Duplicate
-            | StreamViolation::CounterMismatch
             | StreamViolation::WrongCheckpoint
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption

@@ -10,6 +10,7 @@
 
 pub(crate) mod config;
 mod info;
+pub(crate) mod mapping;
 
 use model::filter::{Filter, WildcardScope};
 use protocol::{
@@ -20,7 +21,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub(crate) use self::config::StreamConfig;
-use self::info::stream_info;
+pub(crate) use self::info::stream_info;
 use crate::advisory::{StreamAction, stream_action};
 use crate::call::{ApiRequest, Context, Next};
 use crate::error::{ApiError, ErrorCode};
@@ -131,12 +132,12 @@ pub(crate) fn optional_filter(subject: &str) -> Result<Option<Filter>, ApiError>
     (!subject.is_empty()).then(|| parse_filter(subject).ok_or_else(invalid)).transpose()
 }
 
-fn inspect(name: &StreamName, detail: StreamDetail) -> Request {
+pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Request {
     let selector = StreamSelector::One(name.stream_ref(), name.partition());
     Request::InspectStreams(InspectStreams { selector, detail })
 }
 
-const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: None, deleted: false };
+pub(crate) const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: None, deleted: false };
 
 fn respond_with_info(name: StreamName, did_create: bool) -> Next<Step> {
     Next::Request(inspect(&name, CONTENTS), Step::Info { name, did_create, subjects_offset: None })
@@ -222,7 +223,7 @@ pub(crate) fn resume(
         },
         (Step::BeforeUpdate(name, config), reply) => {
             let (old, details) = described(&name, reply)?;
-            config.check_update(&old, details.contents.records)?;
+            config.check_update(&old)?;
             if config.size_limit() != old.size_limit() {
                 crate::account::check_stream(cx, config.size_limit())?;
             }
@@ -294,7 +295,10 @@ fn whole_stream(token: &str) -> Result<StreamName, ApiError> {
     Ok(name)
 }
 
-fn parse_config(token: &str, body: &[u8]) -> Result<(StreamName, Box<StreamConfig>), ApiError> {
+pub(crate) fn parse_config(
+    token: &str,
+    body: &[u8],
+) -> Result<(StreamName, Box<StreamConfig>), ApiError> {
     let config: StreamConfig = parse(body)?;
     if config.name != token {
         return Err(ErrorCode::STREAM_MISMATCH.into());

@@ -96,6 +96,20 @@ impl Protocol for Nats {
     }
 
     #[cfg(feature = "jetstream")]
+    fn never_expires(&self, record: &model::record::Record) -> bool {
+        jetstream::never_expires(record)
+    }
+
+    #[cfg(feature = "jetstream")]
+    fn republished(
+        &self,
+        origin: &protocol::RecordOrigin<'_>,
+        record: &model::record::Record,
+    ) -> Option<model::record::Record> {
+        Some(jetstream::republished(origin, record))
+    }
+
+    #[cfg(feature = "jetstream")]
     fn schedule(
         &self,
         subject: &model::subject::Subject,

@@ -204,7 +204,12 @@ impl NatsSession {
                 self.activity.on_publish(now);
                 self.publish(now, op, out)
             }
-            ClientOp::Subscribe(op) => self.subscribe(&op, out),
+            ClientOp::Subscribe(op) => {
+                self.subscribe(&op, out)?;
+                #[cfg(feature = "jetstream")]
+                self.start_snapshots(now, out);
+                Ok(())
+            }
             ClientOp::Unsubscribe(op) => {
                 if let Some(ids) = self.subscriptions.end(&op.sid, op.max.unwrap_or(0)) {
                     self.unsubscribe(ids, out);
@@ -334,7 +339,7 @@ impl NatsSession {
         let publish = Publish::new(Address::Subject(exchange, subject), record);
         #[cfg(feature = "jetstream")]
         if op.reply.is_some() || op.headers.is_some() {
-            self.publish_capturable(publish, op.subject, op.reply, op.headers.as_ref(), out);
+            self.publish_capturable(now, publish, op.subject, op.reply, op.headers.as_ref(), out);
             return Ok(());
         }
         let request = Request::Publish(publish);
@@ -656,7 +661,7 @@ impl Session for NatsSession {
             }
             #[cfg(feature = "jetstream")]
             Input::Reply(id, reply) if is_jetstream(id) => {
-                self.with_jetstream(now, out, |api, cx| api.on_reply(cx, id, reply));
+                self.on_jetstream_reply(now, (id, reply), out);
             }
             #[cfg(feature = "mq9")]
             Input::Reply(id, reply) if mq9::handles_reply(id) => {
@@ -676,6 +681,10 @@ impl Session for NatsSession {
                 self.notice(&notice, out)?;
             }
             Input::Timeout => self.timeout(now, out)?,
+            #[cfg(feature = "jetstream")]
+            Input::End if self.jetstream.is_some() => {
+                self.with_jetstream(now, out, JetStream::on_close)
+            }
             Input::End => {}
         }
         if self.is_blocked() {

@@ -64,6 +64,11 @@ pub enum ConsumerOperation {
     /// record. Reply: `Done`, once that is durable, or `Error(OutOfRange)` if the offset can lie
     /// before [`ConsumerConfig::start`].
     Reset(Option<u64>),
+    /// Returns the position and the unsettled records. Reply: `ConsumerState`.
+    Export,
+    /// Replaces them. The unsettled records are due for redelivery at once. Reply: `Done`, once
+    /// that is durable.
+    Import(Box<ConsumerState>),
     /// Requests records. Reply: `Done`, if the request is accepted.
     Pull(PullRequest),
     /// Settles a delivered record. Reply: `Done`, or `Error(OutOfRange)` if the consumer has not
@@ -76,6 +81,38 @@ pub enum ConsumerOperation {
         /// One of [`PullConfig::groups`].
         group: Bytes,
     },
+}
+
+/// The position of a consumer and its unsettled records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct ConsumerState {
+    /// The first offset that was not delivered.
+    pub next: u64,
+    /// Below this offset, only the newest record of each subject is delivered.
+    pub snapshot_end: u64,
+    /// The number of deliveries so far.
+    pub sequence: u64,
+    /// [`ConsumerProgress::sequence`] of the acknowledgement floor.
+    pub floor_sequence: u64,
+    /// [`ConsumerProgress::offset`] of the acknowledgement floor.
+    pub floor_offset: u64,
+    /// The records that were delivered and are not settled.
+    pub unsettled: Vec<UnsettledRecord>,
+}
+
+/// A record that a consumer has delivered and that is not settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct UnsettledRecord {
+    /// The offset.
+    pub offset: u64,
+    /// The consumer sequence of its first delivery.
+    pub sequence: u64,
+    /// The number of its deliveries.
+    pub deliveries: u32,
+    /// `true` if it has reached the delivery limit.
+    pub is_exhausted: bool,
 }
 
 /// Selects whether a put can create a consumer and whether it can change one.

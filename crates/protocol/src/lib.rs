@@ -43,8 +43,8 @@ pub use consumer::{
     AckOutcome, AckPolicy, Acknowledgement, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumedRecord,
     ConsumerAdvisory, ConsumerConfig, ConsumerEnvelope, ConsumerError, ConsumerName,
     ConsumerOperation, ConsumerOutput, ConsumerPage, ConsumerProgress, ConsumerRequest,
-    ConsumerStart, ConsumerStatus, DeliveryMode, FixedSetting, Inbox, PullConfig, PullEnd,
-    PullRequest, PullSelection, PushConfig, PutMode, WAITING_PULLS_MAX,
+    ConsumerStart, ConsumerState, ConsumerStatus, DeliveryMode, FixedSetting, Inbox, PullConfig,
+    PullEnd, PullRequest, PullSelection, PushConfig, PutMode, UnsettledRecord, WAITING_PULLS_MAX,
 };
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};

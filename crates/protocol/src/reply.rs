@@ -71,6 +71,8 @@ pub enum Reply {
     Pulled(Option<Box<Pulled>>),
     /// Reply to `Consumer`.
     Consumers(crate::ConsumerPage),
+    /// Reply to [`crate::ConsumerOperation::Export`].
+    ConsumerState(Box<crate::ConsumerState>),
     /// Reply to `Coordinator`: the coordinator's opaque response.
     Coordinator(Bytes),
     /// Reply to `CallService`: the service's response.

@@ -1,7 +1,7 @@
 //! The retention, compaction and durability settings of a stream.
 
 /// The highest allowed value of [`Retention::max_per_subject`].
-pub const PER_SUBJECT_MAX: u32 = 64;
+pub const PER_SUBJECT_MAX: u32 = 1_000_000;
 /// The default of [`Compaction::delete_retention_ms`].
 pub const DELETE_RETENTION_MS: u64 = 86_400_000;
 /// The default of [`Compaction::min_dirty_percent`].
@@ -17,7 +17,8 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// Maximum number of records per partition.
     pub max_records: Option<u64>,
-    /// Maximum number of records per subject, from 1 to [`PER_SUBJECT_MAX`].
+    /// Maximum number of records per subject, from 1 to [`PER_SUBJECT_MAX`]. A limit above 64 is
+    /// applied shortly after each write instead of with it.
     pub max_per_subject: Option<u32>,
     /// If `true`, appends beyond `max_bytes` or `max_records` are rejected. Otherwise the oldest
     /// records are discarded.

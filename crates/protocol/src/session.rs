@@ -369,13 +369,18 @@ pub trait Protocol: Send + Sync {
         None
     }
 
+    /// Returns `true` if a record's publisher has exempted it from the age limit. This has an
+    /// effect only in a stream with [`crate::MessageTtl::Remove`].
+    fn never_expires(&self, _record: &model::record::Record) -> bool {
+        false
+    }
+
     /// Returns a record with the headers that describe its origin, for a stream that republishes
     /// it, or `None` if the protocol has no such headers.
     fn republished(
         &self,
         _origin: &crate::RecordOrigin<'_>,
         _record: &model::record::Record,
-        _unix_ms: i64,
     ) -> Option<model::record::Record> {
         None
     }

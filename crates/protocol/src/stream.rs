@@ -68,6 +68,9 @@ pub struct StreamOptions {
     pub counter: bool,
     /// If `true`, the batches that the broker builds are compressed with Snappy.
     pub compress: bool,
+    /// `true` if the stream had records when its limit per subject was set or lowered. The broker
+    /// maintains this value.
+    pub has_uncounted: bool,
     /// Settings of the protocol that has created the stream. The broker only stores them.
     pub metadata: Bytes,
 }
@@ -167,8 +170,6 @@ pub struct StreamWrite {
     pub schedule: Option<crate::ScheduleSubjects>,
     /// The offset of a record that is deleted in the same write. Only the server can use this.
     pub replaces: Option<u64>,
-    /// `true` if the publisher relies on the record having no age limit.
-    pub never_expires: bool,
     /// `true` if connected subscribers get the message although an expectation is not met.
     pub deliver_unexpected: bool,
     /// `true` if the publisher relies on the removal of the record at its expiry time.
@@ -223,8 +224,6 @@ pub enum StreamViolation {
     DirectDenied,
     /// See [`MessageTtl::Reject`].
     TtlDenied,
-    /// See [`StreamWrite::never_expires`].
-    HasAgeLimit,
     /// See [`StreamOptions::allow_schedules`].
     SchedulesDenied,
     /// The stream does not capture [`crate::ScheduleSubjects::target`].
@@ -263,7 +262,6 @@ impl fmt::Display for StreamViolation {
             Self::RollupDenied => "the stream does not allow rollups",
             Self::DirectDenied => "the stream does not allow direct reads",
             Self::TtlDenied => "the stream does not allow a TTL per message",
-            Self::HasAgeLimit => "the stream has an age limit, which applies to every message",
             Self::SchedulesDenied => "the stream does not allow schedules",
             Self::ScheduleTarget => "the stream does not capture the target of the schedule",
             Self::ScheduleSource => "the stream does not capture the source of the schedule",

@@ -41,6 +41,8 @@ pub struct StreamLimits {
     pub disk_stream_bytes: Option<u64>,
     /// `true` if the stream API must give a size limit to each stream.
     pub requires_max_bytes: bool,
+    /// `true` if a request to delete a record fails unless it waives overwriting the record.
+    pub rejects_erase: bool,
     /// The highest limit on unacknowledged records that the stream API can give to a consumer.
     pub max_pending: Option<u32>,
 }

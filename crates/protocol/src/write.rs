@@ -163,6 +163,8 @@ pub struct TargetPartition {
     pub partitions: u32,
     /// `true` for the default stream.
     pub is_default: bool,
+    /// The options of the stream, in the reply to [`FindPartition`].
+    pub options: Option<Box<crate::StreamOptions>>,
 }
 
 impl TargetPartition {

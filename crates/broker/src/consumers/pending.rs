@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::{Buf, BufMut};
+use protocol::UnsettledRecord;
 
 /// The number of offsets that one page covers.
 const PAGE_OFFSETS: u64 = 64;
@@ -203,6 +204,25 @@ impl PendingAcks {
             self.insert(offset, UnackedRecord { sequence, deliveries, deadline_ms });
         }
         bytes.len().is_multiple_of(ENTRY_BYTES)
+    }
+
+    /// Returns the pending and the exhausted records.
+    pub(super) fn export(&self) -> impl Iterator<Item = UnsettledRecord> {
+        self.pending.iter().chain(&self.exhausted).map(|(offset, record)| UnsettledRecord {
+            offset: *offset,
+            sequence: record.sequence,
+            deliveries: record.deliveries,
+            is_exhausted: record.deadline_ms == EXHAUSTED,
+        })
+    }
+
+    /// Adds an exported record. Its deadline has passed.
+    pub(super) fn import(&mut self, record: &UnsettledRecord) {
+        let (sequence, deliveries) = (record.sequence.max(1), record.deliveries.max(1));
+        let deadline_ms = if record.is_exhausted { EXHAUSTED } else { 0 };
+        self.remove(record.offset);
+        self.insert(record.offset, UnackedRecord { sequence, deliveries, deadline_ms });
+        self.touch(record.offset);
     }
 
     /// Frees the nodes that empty collections keep, so that an idle consumer stays small.

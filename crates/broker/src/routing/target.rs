@@ -27,8 +27,6 @@ pub(crate) struct TargetStream {
     pub(crate) single_subject: bool,
     /// The stream keeps its records only in memory.
     pub(crate) is_volatile: bool,
-    /// The stream removes records by their age.
-    pub(crate) has_age_limit: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
     /// A rule can reject or change an individual record, so publishes cannot share a write.
@@ -146,7 +144,6 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         logs: stream.logs.iter().map(|log| LogId(*log)).collect(),
         single_subject: stream.single_subject().is_some(),
         is_volatile: stream.durability == Durability::Memory,
-        has_age_limit: stream.retention.max_age_ms.is_some(),
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
         checks_each_record: stream.retention.discard_new
             || stream.options.counter

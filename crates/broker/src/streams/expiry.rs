@@ -22,6 +22,7 @@ use meta::Stream;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Header, Record};
 use protocol::{DeleteMarkers, FoundRecord, MessageTtl, Protocol, Publish, Rollup, StreamWrite};
+use roaring::RoaringTreemap;
 use storage::{Engine, LogId, ReadError, ReadLimits};
 
 use super::StreamTimer;
@@ -29,6 +30,7 @@ use super::records::RecordReader;
 use super::retention::{has_deadlines, has_markers, timed_age};
 use super::schedules::{ScheduleIndex, ScheduleReader};
 use super::source::read_available;
+use super::subject_limit::{SubjectLimiter, deferred_limit};
 use crate::context::Context;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::timers::{TimerId, Timers, add_ms};
@@ -87,6 +89,11 @@ struct ExpiryIndex {
     rules: DeadlineRules,
     /// The engine time before which no record reaches the age limit, or `None` if the log was empty.
     age_due_ms: Option<i64>,
+    /// The records that the age limit does not remove.
+    permanent: RoaringTreemap,
+    /// The records below this offset that have reached the age limit were selected.
+    aged_end: u64,
+    subjects: SubjectLimiter,
     schedules: ScheduleIndex,
     /// A pass has read the log to its end.
     has_caught_up: bool,
@@ -98,6 +105,7 @@ struct DeadlineRules {
     has_ttl: bool,
     has_schedules: bool,
     max_age_ms: Option<u64>,
+    max_per_subject: Option<u32>,
 }
 
 impl DeadlineRules {
@@ -106,6 +114,7 @@ impl DeadlineRules {
             has_ttl: stream.options.message_ttl == MessageTtl::Remove,
             has_schedules: stream.options.allow_schedules,
             max_age_ms: timed_age(stream),
+            max_per_subject: deferred_limit(stream),
         }
     }
 
@@ -117,15 +126,21 @@ impl DeadlineRules {
 impl ExpiryIndex {
     /// Returns `true` if a new record can have an earlier deadline than the known ones.
     fn awaits_records(&self) -> bool {
-        self.rules.reads_records() || self.age_due_ms.is_none()
+        self.rules.reads_records()
+            || self.rules.max_per_subject.is_some()
+            || self.age_due_ms.is_none()
     }
 
     /// Returns `true` if the log has records whose deadlines are not known yet.
     fn is_behind(&self, engine: &dyn Engine, log: LogId) -> bool {
-        engine.bounds(log).is_some_and(|bounds| match self.rules.reads_records() {
+        let Some(bounds) = engine.bounds(log) else { return false };
+        let awaits_age = self.rules.max_age_ms.is_some() && self.age_due_ms.is_none();
+        let has_new_deadlines = match self.rules.reads_records() {
             true => self.end < bounds.end,
-            false => self.age_due_ms.is_none() && bounds.records > 0,
-        })
+            false => awaits_age && bounds.records > 0,
+        };
+        has_new_deadlines
+            || (self.rules.max_per_subject.is_some() && self.subjects.is_behind(bounds.end))
     }
 
     /// Returns the milliseconds until the next deadline, which are 0 if it has passed.
@@ -198,6 +213,9 @@ impl RecordExpiry {
             }
             let has_records = engine.bounds(log).is_some_and(|bounds| bounds.records > 0);
             index.age_due_ms = rules.max_age_ms.filter(|_| has_records).map(|_| i64::MIN);
+            if rules.max_per_subject != index.rules.max_per_subject {
+                index.subjects = SubjectLimiter::default();
+            }
             index.rules = rules;
         }
         if !index.is_behind(engine, log) && index.wait_ms(engine.clock_ms(), unix_ms) != Some(0) {
@@ -235,7 +253,8 @@ impl RecordExpiry {
         if !is_deleted {
             index.entries.extend(pass.due.iter().map(|offset| (i64::MIN, *offset)));
         }
-        let memory = LOG_BYTES + (index.entries.len() + index.schedules.len()) * ENTRY_BYTES;
+        let entries = index.entries.len() + index.schedules.len() + 4 * index.subjects.len();
+        let memory = LOG_BYTES + entries * ENTRY_BYTES + index.permanent.serialized_size();
         self.memory = self.memory - state.memory + memory;
         (state.index, state.memory) = (Some(pass.index), memory);
         // After a failure, a timer would cause a busy loop. The next sweep tries again.
@@ -359,6 +378,10 @@ impl ExpiryPass {
         if let Some(age_ms) = self.index.rules.max_age_ms {
             self.select_old(engine, age_ms)?;
         }
+        if let Some(limit) = self.index.rules.max_per_subject {
+            self.has_more |=
+                self.index.subjects.select((engine, self.log), limit, &mut self.due)?;
+        }
         self.due.sort_unstable();
         self.due.dedup();
         let Some(markers) = reader.stream.options.markers.as_deref() else { return Ok(()) };
@@ -381,12 +404,18 @@ impl ExpiryPass {
         let young_after = |wait_ms: u64| {
             engine.appended_since(log, add_ms(clock_ms, wait_ms).saturating_sub_unsigned(age_ms))
         };
-        let young = young_after(0)?.max(bounds.first);
-        if young > bounds.first && self.has_markers {
-            let all = Filter::everything(WildcardScope::All);
-            let old = engine.offsets(log, &all, 0..young, PASS_RECORDS)?;
-            self.has_more |= old.len() == PASS_RECORDS;
-            self.due.extend(old);
+        let index = &mut self.index;
+        // A record that has not been read yet could be permanent.
+        let known = if index.rules.has_ttl { index.end } else { u64::MAX };
+        let young = young_after(0)?.min(known).max(bounds.first);
+        index.permanent.remove_range(..bounds.first);
+        if self.has_markers || index.permanent.min().is_some_and(|first| first < young) {
+            let (all, from) = (Filter::everything(WildcardScope::All), index.aged_end.min(young));
+            let old = engine.offsets(log, &all, from..young, PASS_RECORDS)?;
+            let last = old.get(PASS_RECORDS - 1);
+            index.aged_end = last.map_or(young, |last| last + 1);
+            self.has_more |= last.is_some();
+            self.due.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
         } else if young > bounds.first {
             self.trim = Some(young);
         }
@@ -396,7 +425,9 @@ impl ExpiryPass {
         while young < bounds.end && wait_ms < WAIT_MS.1 && young_after(2 * wait_ms)? <= young {
             wait_ms *= 2;
         }
-        self.index.age_due_ms = (bounds.records > 0).then(|| add_ms(clock_ms, wait_ms));
+        let is_settled = young >= bounds.end && !self.has_more && !self.index.permanent.is_empty();
+        self.index.age_due_ms =
+            (bounds.records > 0 && !is_settled).then(|| add_ms(clock_ms, wait_ms));
         Ok(())
     }
 
@@ -416,6 +447,9 @@ impl ExpiryPass {
             let record = &message.record;
             if index.rules.has_schedules {
                 self.due.extend(index.schedules.add(reader, *offset, message)?);
+            }
+            if index.rules.has_ttl && reader.protocols.iter().any(|of| of.never_expires(record)) {
+                index.permanent.insert(*offset);
             }
             let at = record.properties.as_ref().and_then(|of| of.expires_at_ms);
             let Some(at) = at.filter(|_| index.rules.has_ttl) else { continue };

@@ -9,6 +9,7 @@ use meta::{Catalog, Stream};
 use protocol::{MessageTtl, Retention};
 use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
 
+use super::subject_limit::deferred_limit;
 use crate::context::Context;
 use crate::context::tables::SPOOL;
 
@@ -39,8 +40,8 @@ impl AgeRetention {
                 break;
             }
             timed.extend(has_deadlines(stream).then(|| stream.name.clone()));
-            // A trim would leave no markers.
-            let age = max_age(&stream.retention).filter(|_| !has_markers(stream));
+            // A trim would leave no markers, and would remove the records that never expire.
+            let age = max_age(&stream.retention).filter(|_| !has_ttl(stream));
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
             let Some(age) = age else { continue };
@@ -71,7 +72,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     RetentionPolicy {
         max_records: retention.max_records.filter(|_| expires),
         max_bytes: retention.max_bytes.filter(|_| expires),
-        max_per_subject: retention.max_per_subject,
+        max_per_subject: retention.max_per_subject.filter(|max| *max <= storage::PER_SUBJECT_MAX),
         discard: match retention.discard_new {
             true => DiscardPolicy::New,
             false => DiscardPolicy::Old,
@@ -81,20 +82,25 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     }
 }
 
+fn has_ttl(stream: &Stream) -> bool {
+    stream.options.message_ttl == MessageTtl::Remove
+}
+
 /// Returns `true` if a stream replaces the last expired record of a subject by a marker.
 pub(crate) fn has_markers(stream: &Stream) -> bool {
-    stream.options.message_ttl == MessageTtl::Remove && stream.options.markers.is_some()
+    has_ttl(stream) && stream.options.markers.is_some()
 }
 
 /// Returns the age limit of a stream in milliseconds, if a timer applies it.
 pub(crate) fn timed_age(stream: &Stream) -> Option<u64> {
-    max_age(&stream.retention).filter(|age| *age <= TIMED_AGE_MAX_MS || has_markers(stream))
+    max_age(&stream.retention).filter(|age| *age <= TIMED_AGE_MAX_MS || has_ttl(stream))
 }
 
 /// Returns `true` if the records of a stream have deadlines for which timers are set.
 pub(crate) fn has_deadlines(stream: &Stream) -> bool {
     let options = &stream.options;
-    let is_individual = options.message_ttl == MessageTtl::Remove || options.allow_schedules;
+    let is_individual =
+        has_ttl(stream) || options.allow_schedules || deferred_limit(stream).is_some();
     !options.sealed && (is_individual || timed_age(stream).is_some())
 }
 

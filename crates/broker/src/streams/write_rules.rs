@@ -47,9 +47,6 @@ impl WriteRules {
         if write.has_ttl && options.message_ttl == MessageTtl::Reject {
             return Err(StreamViolation::TtlDenied);
         }
-        if write.never_expires && stream.has_age_limit {
-            return Err(StreamViolation::HasAgeLimit);
-        }
         if write.rollup.is_some() && (!options.allow_rollup || options.deny_purge) {
             return Err(StreamViolation::RollupDenied);
         }

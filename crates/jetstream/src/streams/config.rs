@@ -15,6 +15,7 @@ use protocol::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::mapping::{RepublishConfig, TransformConfig};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{compact, duration_text, is_default, nanos_to_ms};
 use crate::name::StreamName;
@@ -133,6 +134,16 @@ pub(crate) struct StreamConfig {
     pub(crate) consumer_limits: ConsumerLimits,
     allow_msg_ttl: bool,
     #[serde(skip_serializing_if = "is_default")]
+    allow_msg_counter: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    allow_atomic: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    allow_batched: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    subject_transform: Option<TransformConfig>,
+    #[serde(skip_serializing_if = "is_default")]
+    republish: Option<RepublishConfig>,
+    #[serde(skip_serializing_if = "is_default")]
     allow_msg_schedules: bool,
     #[serde(skip_serializing_if = "is_default")]
     subject_delete_marker_ttl: i64,
@@ -151,17 +162,7 @@ pub(crate) struct StreamConfig {
     #[serde(skip_serializing)]
     sources: Vec<Value>,
     #[serde(skip_serializing)]
-    subject_transform: Value,
-    #[serde(skip_serializing)]
-    republish: Value,
-    #[serde(skip_serializing)]
     template_owner: String,
-    #[serde(skip_serializing)]
-    allow_msg_counter: bool,
-    #[serde(skip_serializing)]
-    allow_atomic: bool,
-    #[serde(skip_serializing)]
-    allow_batched: bool,
 }
 
 fn invalid(reason: impl std::fmt::Display) -> ApiError {
@@ -232,11 +233,39 @@ impl StreamConfig {
         if self.subjects.is_empty() {
             self.subjects.push(self.name.replace('~', "."));
         }
+        self.check_processing()?;
         if self.sealed {
             (self.max_age, self.discard, self.allow_rollup_hdrs) = (0, Discard::New, false);
             (self.deny_delete, self.deny_purge) = (true, true);
         }
         Ok(self)
+    }
+
+    /// Checks the settings that transform, republish and count messages.
+    fn check_processing(&mut self) -> Result<(), ApiError> {
+        let transform =
+            self.subject_transform.as_ref().map_or(Ok(None), TransformConfig::to_broker)?;
+        let filters = if self.republish.is_some() { self.filters()? } else { Vec::new() };
+        if let Some(republish) = &mut self.republish {
+            republish.normalize(&filters, transform.as_ref())?;
+        }
+        let is_counter = self.allow_msg_counter;
+        reject_any(&[
+            (
+                is_counter && self.discard == Discard::New && !self.sealed,
+                "counter stream cannot use discard new",
+            ),
+            (is_counter && self.allow_msg_ttl, "counter stream cannot use message TTLs"),
+            (is_counter && self.allow_msg_schedules, "counter stream cannot use message schedules"),
+            (
+                is_counter && self.retention != RetentionPolicy::Limits,
+                "counter stream can only use limits retention",
+            ),
+            (
+                is_counter && !self.sources.is_empty(),
+                "a counter stream with sources is not supported by RobustMQ yet",
+            ),
+        ])
     }
 
     /// Rejects the settings that are not implemented.
@@ -249,18 +278,15 @@ impl StreamConfig {
         let is_placed =
             self.placement.as_object().is_some_and(|fields| fields.values().any(is_set));
         let settings = [
-            (self.max_msgs_per_subject > PER_SUBJECT_MAX.into(), "max_msgs_per_subject above 64"),
-            (self.compression != Compression::None, "compression"),
+            (
+                self.max_msgs_per_subject > PER_SUBJECT_MAX.into(),
+                "max_msgs_per_subject above 1000000",
+            ),
             (is_placed, "placement"),
             (!self.mirror.is_null(), "mirror"),
             (self.mirror_direct, "mirror_direct"),
             (!self.sources.is_empty(), "sources"),
-            (!self.subject_transform.is_null(), "subject_transform"),
-            (!self.republish.is_null(), "republish"),
             (!self.template_owner.is_empty(), "template_owner"),
-            (self.allow_msg_counter, "allow_msg_counter"),
-            (self.allow_atomic, "allow_atomic"),
-            (self.allow_batched, "allow_batched"),
         ];
         match settings.iter().find(|(is_used, _)| *is_used) {
             Some((_, setting)) => Err(ErrorCode::STREAM_INVALID_CONFIG.unsupported(setting)),
@@ -310,12 +336,13 @@ impl StreamConfig {
         reject_any(&[(self.sealed, "stream configuration for create can not be sealed")])
     }
 
-    /// Checks that a stream with `records` messages can change from `old` to this configuration.
-    pub(crate) fn check_update(&self, old: &Self, records: u64) -> Result<(), ApiError> {
+    /// Checks that a stream can change from `old` to this configuration.
+    pub(crate) fn check_update(&self, old: &Self) -> Result<(), ApiError> {
         let conditions = [
             (self.storage != old.storage, "change storage type"),
             (self.persist_mode != old.persist_mode, "change persist mode"),
             (self.retention != old.retention, "change retention policy"),
+            (self.allow_msg_counter != old.allow_msg_counter, "change message counter setting"),
             (old.sealed && !self.sealed, "unseal a sealed stream"),
             (old.deny_delete && !self.deny_delete, "cancel deny message deletes"),
             (old.deny_purge && !self.deny_purge, "cancel deny purge"),
@@ -324,13 +351,6 @@ impl StreamConfig {
         ];
         if let Some((_, change)) = conditions.iter().find(|(is_met, _)| *is_met) {
             return Err(invalid(format_args!("stream configuration update can not {change}")));
-        }
-        // The storage engine would apply the new limit only to later messages.
-        let is_lowered = limit::<u64>(self.max_msgs_per_subject)
-            .is_some_and(|new| limit::<u64>(old.max_msgs_per_subject).is_none_or(|old| new < old));
-        if records > 0 && is_lowered {
-            return Err(ErrorCode::STREAM_INVALID_CONFIG
-                .unsupported("lowering max_msgs_per_subject of a stream that has messages"));
         }
         Ok(())
     }
@@ -402,6 +422,10 @@ impl StreamConfig {
             discard_new_per_subject: self.discard_new_per_subject,
             allow_rollup: self.allow_rollup_hdrs,
             allow_schedules: self.allow_msg_schedules,
+            transform: self.subject_transform.as_ref().and_then(|rule| rule.to_broker().ok()?),
+            republish: self.republish.as_ref().and_then(|rule| rule.to_broker().ok()),
+            counter: self.allow_msg_counter,
+            compress: self.compression == Compression::S2,
             allow_direct: self.allow_direct,
             sealed: self.sealed,
             deny_delete: self.deny_delete,
@@ -480,7 +504,10 @@ impl StreamConfig {
 
     /// Adds the metadata with which nats-server reports its version (NATS ADR-44).
     pub(crate) fn with_server_metadata(mut self) -> Self {
-        let required = u32::from(self.allow_msg_ttl);
+        let needs_two = self.allow_msg_counter || self.allow_atomic || self.allow_msg_schedules;
+        let levels = [(self.allow_batched, 4), (needs_two, 2), (self.allow_msg_ttl, 1)];
+        let required =
+            levels.into_iter().find(|(is_used, _)| *is_used).map_or(0, |(_, level)| level);
         let values = [
             ("level", crate::API_LEVEL.to_string()),
             ("req.level", required.to_string()),

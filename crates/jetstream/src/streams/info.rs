@@ -9,7 +9,7 @@ use crate::json::Timestamp;
 use crate::name::sequence;
 
 /// Returns the configuration and the state of a stream at the Unix time `now_ms`.
-pub(super) fn stream_info(details: &StreamDetails, now_ms: i64) -> Value {
+pub(crate) fn stream_info(details: &StreamDetails, now_ms: i64) -> Value {
     json!({
         "config": StreamConfig::of(details).with_server_metadata(),
         "created": Timestamp(details.created_ms),

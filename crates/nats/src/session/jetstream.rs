@@ -1,11 +1,13 @@
 //! Connects a session to the JetStream API, and sends the API's responses.
 
 use bytes::Bytes;
-use jetstream::{Connection, ErrorCode, JetStream, PublishAck, PublishHeaders, Response};
+use jetstream::{
+    Connection, ErrorCode, IncomingMessage, JetStream, PublishAck, PublishHeaders, Response,
+};
 use model::record::Address;
 use model::render;
 use nats_codec::encode;
-use protocol::{AckLevel, Now, Outbox, Publish, Reply, Request};
+use protocol::{AckLevel, Now, Outbox, Publish, Reply, Request, RequestId};
 
 use super::{NatsSession, PendingReply};
 use crate::deliver::unsubscribe;
@@ -26,6 +28,7 @@ impl NatsSession {
     /// Publishes a message whose headers and reply subject a capturing stream acts on.
     pub(super) fn publish_capturable(
         &mut self,
+        now: Now,
         mut publish: Publish,
         subject: Bytes,
         reply: Option<Bytes>,
@@ -39,6 +42,22 @@ impl NatsSession {
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
         publish.stream_write = write;
+        if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
+            let headers = headers.cloned().unwrap_or_default();
+            let message = IncomingMessage { publish, subject, reply, headers, invalid };
+            return self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+        }
+        self.submit_capturable(publish, (subject, reply), invalid, out);
+    }
+
+    #[inline]
+    fn submit_capturable(
+        &mut self,
+        mut publish: Publish,
+        (subject, reply): (Bytes, Option<Bytes>),
+        invalid: Option<&'static ErrorCode>,
+        out: &mut Outbox,
+    ) {
         let Some(reply) = reply else { return out.send_oneway(Request::Publish(publish)) };
         let pending = if self.peer.node.stream_api {
             publish.ack_level = AckLevel::Captured;
@@ -85,6 +104,36 @@ impl NatsSession {
         if subject.is_some_and(|subject| !self.subscriptions.matching(&subject).is_empty()) {
             let (to, reply, payload) = (op.subject.clone(), op.reply.clone(), op.payload.clone());
             self.respond(now, Response { to, reply, payload, ..Response::default() }, out);
+        }
+    }
+
+    /// Passes the broker's reply to its call, and does what the session must do afterwards.
+    pub(super) fn on_jetstream_reply(
+        &mut self,
+        now: Now,
+        (id, reply): (RequestId, Reply),
+        out: &mut Outbox,
+    ) {
+        self.with_jetstream(now, out, |api, cx| api.on_reply(cx, id, reply));
+        if let Some(message) = self.jetstream.as_mut().and_then(|api| api.take_declined()) {
+            let IncomingMessage { publish, subject, reply, invalid, .. } = *message;
+            self.submit_capturable(publish, (subject, reply), invalid, out);
+        }
+        self.start_snapshots(now, out);
+    }
+
+    /// Starts the snapshots whose deliver subject has a subscription. One with a wildcard does not
+    /// count, because a client's subscription for replies can match the subject too.
+    pub(super) fn start_snapshots(&mut self, now: Now, out: &mut Outbox) {
+        let Some(api) = &self.jetstream else { return };
+        let waiting: Vec<_> = api.waiting_snapshots().map(|(id, to)| (id, to.clone())).collect();
+        for (id, to) in waiting {
+            let Ok(subject) = render::nats::parse(&to) else { continue };
+            let mut numbers = self.subscriptions.matching(&subject).into_iter();
+            if numbers.any(|at| self.subscriptions.get_mut(at).is_some_and(|of| of.subject() == to))
+            {
+                self.with_jetstream(now, out, |api, cx| api.start_snapshot(cx, id));
+            }
         }
     }
 

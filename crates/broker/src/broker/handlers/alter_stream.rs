@@ -3,7 +3,7 @@
 
 use meta::Stream;
 use model::filter::Filter;
-use protocol::{Alter, PurgeSelector, RequestError, StreamOptions, StreamViolation};
+use protocol::{Alter, PurgeSelector, RequestError, Retention, StreamOptions, StreamViolation};
 use storage::{LogId, Op};
 
 use super::admission::{Lifetime, ROW_BYTES};
@@ -47,6 +47,16 @@ impl BrokerState {
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
             new.options = StreamOptions { first_offset, metadata, ..options.clone() }.into();
         }
+        let (before, after) = (old.retention.max_per_subject, new.retention.max_per_subject);
+        let is_lowered = after.is_some_and(|after| before.is_none_or(|before| after < before));
+        let has_records =
+            |log: &u64| cx.shared.engine.bounds(LogId(*log)).is_some_and(|of| of.records > 0);
+        let has_uncounted = after.is_some()
+            && (old.options.has_uncounted || (is_lowered && old.logs.iter().any(has_records)));
+        if new.options.has_uncounted != has_uncounted {
+            std::sync::Arc::make_mut(&mut new.options).has_uncounted = has_uncounted;
+        }
+        check_subject_limit(&new.retention, &new.options)?;
         if new.options.no_capture {
             if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
                 return Err(RequestError::InvalidNumber);
@@ -151,4 +161,19 @@ pub(super) fn check_processing(
     } else {
         Ok(())
     }
+}
+
+/// Checks that the storage engine counts all records of a stream that rejects them per subject.
+pub(super) fn check_subject_limit(
+    retention: &Retention,
+    options: &StreamOptions,
+) -> Result<(), RequestError> {
+    let is_high = retention.max_per_subject.is_some_and(|max| max > storage::PER_SUBJECT_MAX);
+    if options.discard_new_per_subject && (is_high || options.has_uncounted) {
+        return Err(RequestError::InvalidRecord(
+            "rejecting messages per subject needs a limit of at most 64 that was not set or \
+             lowered while the stream had messages",
+        ));
+    }
+    Ok(())
 }

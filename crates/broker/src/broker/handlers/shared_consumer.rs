@@ -282,6 +282,14 @@ impl BrokerState {
             (ConsumerOperation::Reset(offset), Some(id)) => {
                 self.consumers.reset(cx, &mut self.timers, reply_to, (id, offset))?;
             }
+            (ConsumerOperation::Export, Some(id)) => {
+                let state = self.consumers.export(id)?;
+                cx.reply(reply_to, Reply::ConsumerState(Box::new(state)));
+            }
+            (ConsumerOperation::Import(state), Some(id)) => {
+                self.admit(cx, Lifetime::Shared, crate::consumers::transfer::state_memory(&state))?;
+                self.consumers.import(cx, &mut self.timers, reply_to, (id, &*state))?;
+            }
             (ConsumerOperation::AnswerFlowControl(request), Some(id)) => {
                 self.consumers.answer_flow_control(cx, id, request);
                 cx.reply(reply_to, Reply::Done);
@@ -420,6 +428,8 @@ impl BrokerState {
             (
                 ConsumerOperation::Pause(_)
                 | ConsumerOperation::Reset(_)
+                | ConsumerOperation::Export
+                | ConsumerOperation::Import(_)
                 | ConsumerOperation::Acknowledge(_)
                 | ConsumerOperation::AnswerFlowControl(_)
                 | ConsumerOperation::Unpin { .. },

@@ -19,7 +19,7 @@ use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::admission::{Lifetime, ROW_BYTES};
-use super::alter_stream::check_processing;
+use super::alter_stream::{check_processing, check_subject_limit};
 use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
@@ -277,6 +277,7 @@ impl BrokerState {
         ops: &mut Vec<Op>,
     ) -> Result<Stream, RequestError> {
         let filters = self.catalog.check_stream(declaration)?;
+        check_subject_limit(&declaration.retention, &declaration.options)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         self.check_stream_count(cx)?;

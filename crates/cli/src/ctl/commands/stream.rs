@@ -86,7 +86,7 @@ pub(crate) struct RetentionArgs {
     /// Maximum number of records per partition.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     max_records: Option<Value>,
-    /// Maximum number of records per subject, at most 64.
+    /// Maximum number of records per subject, at most 1,000,000.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     max_per_subject: Option<Value>,
     /// At the limit, drop the oldest records (old) or reject new ones (new).

@@ -35,6 +35,8 @@ pub struct JetStreamConfig {
     pub max_file_stream_bytes: OptionalLimit<ByteSize>,
     /// Whether every stream needs `max_bytes`.
     pub max_bytes_required: bool,
+    /// Whether deleting a message needs `no_erase`.
+    pub reject_secure_delete: bool,
 }
 
 impl Default for JetStreamConfig {
@@ -51,6 +53,7 @@ impl Default for JetStreamConfig {
             max_memory_stream_bytes: OptionalLimit(None),
             max_file_stream_bytes: OptionalLimit(None),
             max_bytes_required: false,
+            reject_secure_delete: false,
         }
     }
 }
@@ -68,6 +71,7 @@ impl JetStreamConfig {
             memory_stream_bytes: size(&self.max_memory_stream_bytes),
             disk_stream_bytes: size(&self.max_file_stream_bytes),
             requires_max_bytes: self.max_bytes_required,
+            rejects_erase: self.reject_secure_delete,
             max_pending: self.max_ack_pending.0,
         }
     }
@@ -189,5 +193,14 @@ pub(in crate::config) const KEYS: &[Key<Config>] = &[
         "max_bytes_required",
         jetstream.max_bytes_required,
         "Rejects a JetStream stream configuration without `max_bytes`."
+    ),
+    key!(
+        Config,
+        bool,
+        "jetstream",
+        "reject_secure_delete",
+        jetstream.reject_secure_delete,
+        "Rejects a request to delete a message unless it has `no_erase: true`. The server never \
+             overwrites a deleted message, but some clients cannot send that field."
     ),
 ];

@@ -65,7 +65,7 @@ pub(in crate::config) const STREAM_KEYS: &[Key<StreamConfig>] = &[
         "stream",
         "max_per_subject",
         max_per_subject,
-        "Maximum number of records per subject, up to 64. The oldest are deleted first."
+        "Maximum number of records per subject, up to 1,000,000. The oldest are deleted first."
     ),
     key!(
         StreamConfig,

@@ -78,6 +78,7 @@ impl BrokerState {
             partition: of.partition,
             partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
             is_default: stream.internal,
+            options: None,
         };
         Ok(Destination { log, partition, stream: Arc::new(target_stream_of(stream)) })
     }
@@ -151,7 +152,10 @@ impl BrokerHandle {
     ) {
         let mut message = Message::new(to, Record { key, ..Record::default() }, None);
         let reply = match self.target_of(cx, &mut message) {
-            Ok(destination) => Reply::Partition(destination.partition),
+            Ok(Destination { partition, stream, .. }) => {
+                let options = Some(Box::new((*stream.options).clone()));
+                Reply::Partition(TargetPartition { options, ..partition })
+            }
             Err(_) => Reply::Error(RequestError::NotFound),
         };
         cx.reply(reply_to, reply);

@@ -1,0 +1,20 @@
+//! Fuzzes the reader of stream snapshots. The input is read as an archive, and as the content of a
+//! well-formed Snappy stream, whose checksums the fuzzer could not guess.
+#![no_main]
+
+use std::io::Write;
+
+use jetstream::{ArchiveEntry, ArchiveReader};
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|data: &[u8]| {
+    let mut encoder = snap::write::FrameEncoder::new(Vec::new());
+    encoder.write_all(data).expect("writing to memory succeeds");
+    let framed = encoder.into_inner().expect("writing to memory succeeds");
+    for rest in [data, &framed[..]] {
+        let mut reader = ArchiveReader::default();
+        reader.push(&ArchiveEntry::encode_all([ArchiveEntry::Header]));
+        reader.push(rest);
+        while let Ok(Some(_)) = reader.next_entry(1 << 20) {}
+    }
+});
