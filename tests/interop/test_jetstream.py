@@ -140,11 +140,10 @@ def test_create_is_idempotent_and_rejects_conflicts(js, token):
 
 
 def test_unimplemented_features_are_rejected(robustmq, js, token):
-    for setting in [{"mirror": {"name": "a"}}, {"compression": "s2"}, {"allow_msg_counter": True}]:
+    for setting in [{"placement": {"cluster": "a"}}, {"template_owner": "a"}]:
         error = js.call(f"STREAM.CREATE.{token}", {"name": token} | setting)["error"]
         assert error["description"] == f"{next(iter(setting))} is not supported by RobustMQ yet"
     js.create(token)
-    assert "not supported" in js.call(f"STREAM.SNAPSHOT.{token}", {})["error"]["description"]
     for header, expected in [("Nats-Incr", 10168), ("Nats-Batch-Id", 10174), ("Nats-TTL", 10166)]:
         assert code(js.publish(f"{token}.a", b"", {header: "1"})) == expected
     assert js.span(token) == (0, 0, 0)

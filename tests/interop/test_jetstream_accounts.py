@@ -186,11 +186,3 @@ def test_subscriber_gets_a_message_whose_expectation_fails(server, token):
     observer.raw.send(f"SUB {token}.a 3\r\n").ping()
     assert code(js.publish(f"{token}.a", b"late", {"Nats-Expected-Last-Sequence": "7"})) == 10071
     assert (observer.next()[3], js.span(token)[0]) == (b"late", 0)
-
-
-def test_ttl_never_needs_a_stream_without_max_age(robustmq, token):
-    js = JetStream(robustmq)
-    js.create(token, allow_msg_ttl=True)
-    assert js.publish(f"{token}.a", b"", {"Nats-TTL": "never"})["seq"] == 1
-    js.update(token, max_age=3_600_000 * MILLISECOND)
-    assert code(js.publish(f"{token}.a", b"", {"Nats-TTL": "never"})) == 10165

@@ -58,4 +58,5 @@ mod tenants;
 mod unknown_outcome;
 mod views;
 mod wills;
+mod write_records;
 mod write_scopes;
