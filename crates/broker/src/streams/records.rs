@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 
 use model::budget::MemoryAccount;
 use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{
-    FoundRecord, FoundRecords, LAST_PER_SUBJECT_MAX, RecordBound, RecordSelector, RequestError,
+    FoundRecord, FoundRecords, LAST_PER_SUBJECT_MAX, Message, RecordBound, RecordSelector,
+    RequestError,
 };
 use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
 
@@ -24,6 +26,9 @@ const REPLY_SHARE: u64 = 1;
 const ATTEMPTS: usize = 32;
 /// The number of offsets per step of a search.
 const PAGE: usize = 4_096;
+/// Maximum number and approximate size of the consecutive records that are decoded together.
+const READ_AHEAD: usize = 64;
+const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// Returns the size in bytes after which a reply with records or a page of a listing ends. It is
 /// never zero, so every reply can hold one item.
@@ -175,13 +180,15 @@ pub(crate) struct RecordReader<'a> {
     cache: &'a BatchCache,
     log: LogId,
     batch: Option<StoredBatch>,
+    /// The records of the last decoding step, with their offsets.
+    decoded: Vec<(u64, Arc<Message>)>,
     /// The size of the records so far in bytes.
     bytes: usize,
 }
 
 impl<'a> RecordReader<'a> {
     pub(crate) fn new(engine: &'a dyn Engine, cache: &'a BatchCache, log: LogId) -> Self {
-        Self { engine, cache, log, batch: None, bytes: 0 }
+        Self { engine, cache, log, batch: None, decoded: Vec::new(), bytes: 0 }
     }
 
     /// Returns the record at an offset, or `None` if there is none.
@@ -193,11 +200,19 @@ impl<'a> RecordReader<'a> {
                 batches => batches?.into_iter().next(),
             };
         }
-        let step =
-            self.cache.decode(self.batch.as_slice(), offset, StepLimits { records: 1, bytes: 1 });
-        let Some((_, message)) = step.messages.first().filter(|(at, _)| *at == offset) else {
+        if self.decoded.last().is_none_or(|(last, _)| *last < offset) {
+            // Each step indexes a small batch again, so a consecutive read takes longer steps.
+            let is_next = self.decoded.last().is_some_and(|(last, _)| last + 1 == offset);
+            let limits = StepLimits {
+                records: if is_next { READ_AHEAD } else { 1 },
+                bytes: READ_AHEAD_BYTES,
+            };
+            self.decoded = self.cache.decode(self.batch.as_slice(), offset, limits).messages;
+        }
+        let Ok(at) = self.decoded.binary_search_by_key(&offset, |(at, _)| *at) else {
             return Ok(None);
         };
+        let message = &self.decoded[at].1;
         // A copy does not keep the whole batch in memory.
         let subject = message.subject().map(Subject::detached).unwrap_or_default();
         let mut record = message.record.clone();
