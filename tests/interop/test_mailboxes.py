@@ -159,6 +159,23 @@ def test_concurrent_workers_lease_each_message_once(client):
     assert sorted(message["msg_id"] for worker in workers for message in worker()) == list(range(40))
 
 
+def test_deleting_a_group_during_its_fetches_affects_no_other_request(client):
+    box, other = client.create(), client.create()
+    bystander = client.begin_fetch(other, wait_ms=WAIT_MS)
+    client.send(box, b"x")
+    for _ in range(5):
+        client.fetch(box, "w", lease_ms=60_000)
+        fetches = [client.begin_fetch(box, "w", lease_ms=60_000) for _ in range(100)]
+        client.call(f"GROUP.DELETE.{box}", {"group_name": "w"})
+        for fetch in fetches:
+            try:
+                fetch()
+            except Mq9Error as error:
+                assert "has no group" in str(error)
+    client.send(other, b"still waiting")
+    assert payloads(bystander()) == [b"still waiting"]
+
+
 def test_version_1_package(robustmq, client, token):
     async def scenario():
         async with Version1Client("nats://{}:{}".format(*robustmq.address("nats"))) as agent:

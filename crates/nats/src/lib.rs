@@ -15,6 +15,7 @@
 //! This crate implements the core client protocol, without accounts and NATS user JWTs. The broker
 //! does the routing. Core NATS messages are transient unless a stream captures their subject. With
 //! the feature `jetstream`, a session also serves the JetStream API through the crate of that name.
+//! With the feature `mq9`, it forwards requests below `$mq9.AI.` to that service.
 
 mod activity;
 mod auth;

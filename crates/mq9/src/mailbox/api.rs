@@ -13,11 +13,11 @@ use service::{Caller, ServiceContext, now_ms};
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
-use super::contents::{Mailbox, PENDING};
+use super::contents::{Mailbox, PENDING, RESPONSE_BYTES};
 use super::index::{Index, MailboxRef, not_found};
 use super::lease::{LeaseGroup, Leases};
 use super::maintenance;
-use super::records::{self, Definition, GroupState, OBJECT, Options, StateRecord};
+use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
 use super::store::{Store, no_group, random};
 use super::types::{
     Created, Cursors, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox,
@@ -32,10 +32,14 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 1_000;
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The time beyond its wait for which a fetch skips messages that are gone or dead-lettered.
+const SKIP_TIME: Duration = Duration::from_secs(1);
 const LEASE_MIN: Duration = Duration::from_millis(100);
 const LEASE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// The number of mailboxes that a listing visits before it lets other tasks run.
 const SCAN_STEP: usize = 1_000;
+/// The smallest number of candidates that a query reads at a time.
+const QUERY_STEP: usize = 64;
 /// Maximum number of messages in a summary.
 const SUMMARY_MAX: usize = 10_000;
 
@@ -207,7 +211,9 @@ impl Mailboxes {
             });
             match (&written, applied) {
                 (Ok(offset), Err(_)) => index.garbage.state.push(*offset),
-                (Err(_), Ok(())) => drop(index.remove(&target.address)),
+                (Err(_), Ok(())) => {
+                    index.remove(&target.address);
+                }
                 (Ok(_), Ok(())) | (Err(_), Err(_)) => {}
             }
             written.map(|_| Created { address, is_new: true })
@@ -442,7 +448,11 @@ impl Mailboxes {
                 }
                 (None, _) => (self.read_from(&target, &start, limit).await?, None),
             };
-            let Some(messages) = found else { continue };
+            let messages = match found {
+                Some(messages) => messages,
+                None if Instant::now() < deadline + SKIP_TIME => continue,
+                None => Vec::new(),
+            };
             if !messages.is_empty() || !self.wait(caller, changed, deadline, wakeup_ms).await {
                 count(&self.store.metrics.fetched, messages.len());
                 return Ok(messages);
@@ -569,12 +579,14 @@ impl Mailboxes {
         mut query: Query,
     ) -> Result<Vec<Message>> {
         let target = self.access(caller, Action::Consume, address).await?;
-        query.tags.sort_unstable();
-        query.tags.dedup();
+        if query.tags.len() > FIELDS_MAX {
+            return Err(Error::invalid(format!("a query can have at most {FIELDS_MAX} tags")));
+        }
         let (limit, mut found, mut bytes) = (limit_of(query.limit), Vec::new(), 0);
         loop {
-            let entries =
-                self.store.update(&target, |of, _| of.search(&query, limit.max(64), now_ms()))?;
+            let entries = self
+                .store
+                .update(&target, |of, _| of.search(&query, limit.max(QUERY_STEP), now_ms()))?;
             let Some(last) = entries.last() else { return Ok(found) };
             query.from_id = Some(last.id + 1);
             for message in self.store.read(&target, &entries).await? {
@@ -582,7 +594,7 @@ impl Mailboxes {
                     continue;
                 }
                 bytes += records::message_bytes(&message) as usize;
-                if !found.is_empty() && bytes > super::contents::RESPONSE_BYTES {
+                if !found.is_empty() && bytes > RESPONSE_BYTES {
                     return Ok(found);
                 }
                 found.push(message);

@@ -405,9 +405,7 @@ impl Mailbox {
         let is_passed = |entry: &Entry| entry.id < floors[entry.priority as usize];
         let mut oldest =
             Priority::ALL.into_iter().filter_map(|priority| self.lane(priority, 0).next());
-        let has_passed = oldest.any(is_passed);
-        drop(oldest);
-        if has_passed {
+        if oldest.any(is_passed) {
             self.remove_where(garbage, is_passed);
         }
     }

@@ -49,8 +49,12 @@ impl Accounts {
             Some(usage) if usage.mailboxes + now.mailboxes > before.mailboxes => {
                 usage.adjust(before, now)
             }
-            Some(_) => drop(self.owners.remove(owner)),
-            None => drop(self.owners.insert(owner.to_owned(), now)),
+            Some(_) => {
+                self.owners.remove(owner);
+            }
+            None => {
+                self.owners.insert(owner.to_owned(), now);
+            }
         }
         self.adjust_total(before, now);
     }

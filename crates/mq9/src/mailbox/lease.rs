@@ -20,7 +20,7 @@ use protocol::{
 use service::{LocalClient, LocalEvent, PendingReply, now_ms};
 use tokio::sync::Semaphore;
 
-use super::contents::{Entry, RESPONSE_BYTES};
+use super::contents::{Entry, Group, RESPONSE_BYTES};
 use super::index::{MailboxRef, not_found};
 use super::records::{MessageRecord, message_bytes};
 use super::store::Store;
@@ -175,7 +175,7 @@ impl Leases {
             if wanted == 0 || !self.prepare(group, priority, time).await? {
                 continue;
             }
-            for pulled in self.pull((group.id, priority), wanted).await? {
+            for pulled in self.pull(group, priority, wanted).await? {
                 has_pulled = true;
                 if let Some(message) = self.accept(group, priority, pulled).await? {
                     bytes += message_bytes(&message) as usize;
@@ -230,7 +230,12 @@ impl Leases {
         Ok(true)
     }
 
-    async fn pull(&self, consumer: (u64, Priority), limit: usize) -> Result<Vec<Pulled>> {
+    async fn pull(
+        &self,
+        group: LeaseGroup<'_>,
+        priority: Priority,
+        limit: usize,
+    ) -> Result<Vec<Pulled>> {
         let _permit = self.pulls.acquire().await;
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let pooled = idle().pop();
@@ -240,25 +245,24 @@ impl Leases {
         };
         let request =
             PullRequest { no_wait: true, ..PullRequest::new(puller.inbox.clone(), limit as u64) };
-        let accepted = operate(&self.store, consumer, ConsumerOperation::Pull(request)).await;
-        self.checked(accepted)?;
+        match operate(&self.store, (group.id, priority), ConsumerOperation::Pull(request)).await {
+            Ok(_) => {}
+            // The group is gone, or an administrator has deleted its consumer, which the next fetch
+            // creates again.
+            Err(RequestError::Consumer(ConsumerError::NotFound)) => {
+                let forget = |of: &mut Group| of.lease_times[priority as usize] = None;
+                return self
+                    .store
+                    .update_group(group.target, group.name, forget)
+                    .map(|()| Vec::new());
+            }
+            Err(error) => return self.store.checked(Err(error.into())),
+        }
         let pulled = tokio::time::timeout(PULL_TIMEOUT, puller.receive(limit)).await;
         let pulled = pulled.map_err(|_| service::CallError::Timeout)??;
         // After an error the inbox can still get output, so only this path reuses it.
         idle().push(puller);
         Ok(pulled)
-    }
-
-    /// Converts the reply to a pull request. If an administrator has deleted the consumer, the store
-    /// closes, so that the next fetch creates it again.
-    fn checked(&self, reply: std::result::Result<Reply, RequestError>) -> Result<()> {
-        self.store.checked(match reply {
-            Ok(_) => Ok(()),
-            Err(RequestError::Consumer(ConsumerError::NotFound)) => {
-                Err(RequestError::NotFound.into())
-            }
-            Err(error) => Err(error.into()),
-        })
     }
 
     /// Returns a delivered message, or settles it if it is gone or beyond the delivery limit.

@@ -35,7 +35,7 @@ const RESERVED: [&str; 8] = [MAILBOX_ID, ID, PRIORITY, KEY, TAGS, SENDER, EXPIRE
 /// Maximum total size of the headers, the key and the tags of a message, in bytes.
 const METADATA_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of headers, and of tags, of a message.
-const FIELDS_MAX: usize = 64;
+pub(super) const FIELDS_MAX: usize = 64;
 
 /// The settings of a mailbox. They never change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
