@@ -50,6 +50,7 @@ export const VIEWS: Record<string, View> = {
   },
   consumers: { url: "/consumers" },
   buckets: { url: "/buckets" },
+  mailboxes: { url: "/mailboxes" },
   retained: { url: "/retained" },
   connections: { url: "/connections" },
   sessions: { url: "/sessions" },

@@ -7,6 +7,7 @@ import {
   Building2,
   Cable,
   Gauge,
+  Inbox,
   Layers,
   ListOrdered,
   type LucideIcon,
@@ -40,6 +41,8 @@ import { Groups } from "@/pages/groups/Groups";
 import { Bans } from "@/pages/limits/Bans";
 import { Quotas } from "@/pages/limits/Quotas";
 import { Tenants } from "@/pages/limits/Tenants";
+import { MailboxDetail } from "@/pages/mailboxes/MailboxDetail";
+import { Mailboxes } from "@/pages/mailboxes/Mailboxes";
 import { Explorer } from "@/pages/messages/Explorer";
 import { Retained } from "@/pages/messages/Retained";
 import { BucketDetail } from "@/pages/objects/BucketDetail";
@@ -115,6 +118,11 @@ export const SECTIONS: Section[] = [
     group: "resources",
     icon: Archive,
     routes: [{ path: "/buckets", text: t.buckets, page: Buckets, detail: BucketDetail }],
+  },
+  {
+    group: "resources",
+    icon: Inbox,
+    routes: [{ path: "/mailboxes", text: t.mailboxes, page: Mailboxes, detail: MailboxDetail }],
   },
   { group: "resources", icon: Pin, routes: [{ path: "/retained", text: t.retained, page: Retained }] },
   {

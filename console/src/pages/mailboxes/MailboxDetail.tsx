@@ -1,0 +1,97 @@
+import { api, type Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { confirmed } from "@/ui/FormDialog";
+import { Card, Facts, PageHeader } from "@/ui/layout";
+import { EmptyState, Loaded } from "@/ui/states";
+import { type Column, Table } from "@/ui/Table";
+import { columns, MessageTable } from "../messages/MessageTable";
+import { mailboxActions } from "./dialogs";
+import { MailboxLink } from "./Mailboxes";
+
+const text = t.mailboxes;
+const SHOWN_MESSAGES = 50;
+
+export function MailboxDetail({ name: address }: { name: string }) {
+  const query = useGet("/mailboxes/{address}", { path: { address } });
+  return (
+    <>
+      <PageHeader
+        title={address}
+        parent={{ path: "/mailboxes", title: text.title }}
+        actions={query.data && mailboxActions(query.data)}
+      />
+      <Loaded query={query}>
+        {(mailbox) => (
+          <>
+            <Facts
+              variant="tiles"
+              facts={[
+                [text.messages, format.number(mailbox.messages)],
+                [text.delayed, format.number(mailbox.delayed)],
+                [t.common.size, format.bytes(mailbox.bytes)],
+                [text.owner, format.user(mailbox.owner)],
+                [t.common.expires, format.expiry(mailbox.expires_ms)],
+                [text.deadLetter, mailbox.dead_letter ? <MailboxLink key="to" address={mailbox.dead_letter} /> : NONE],
+              ]}
+            />
+            {mailbox.groups.length > 0 && <Groups mailbox={mailbox} />}
+            <Messages address={address} />
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+const groupColumns: Column<Schema<"MailboxGroup">>[] = [
+  { header: t.common.name, cell: ({ name }) => name },
+  { header: text.leased, cell: ({ leased }) => format.flag(leased) },
+  { header: t.common.unacked, cell: ({ unacked }) => format.number(unacked), layout: "number" },
+];
+
+function Groups({ mailbox: { address, groups } }: { mailbox: Schema<"Mailbox"> }) {
+  const actions = ({ name }: Schema<"MailboxGroup">) => [
+    confirmed({
+      name,
+      consequence: text.deleteGroupConsequence,
+      run: () => api.delete("/mailboxes/{address}/groups/{group}", { path: { address, group: name } }),
+    }),
+  ];
+  return (
+    <Card title={text.groups}>
+      <Table columns={groupColumns} rows={groups} rowKey={({ name }) => name} actions={actions} />
+    </Card>
+  );
+}
+
+function Messages({ address }: { address: string }) {
+  const query = useGet("/mailboxes/{address}/messages", { path: { address }, query: { limit: SHOWN_MESSAGES } });
+  return (
+    <Card title={text.oldest(SHOWN_MESSAGES)}>
+      <Loaded query={query}>
+        {({ items }) =>
+          items.length === 0 ? (
+            <EmptyState {...text.noMessages} />
+          ) : (
+            <MessageTable
+              messages={items.map(({ id, key, ...rest }) => ({
+                ...rest,
+                id: `${id}`,
+                key: key ? { text: key } : null,
+              }))}
+              columns={[
+                { header: text.id, cell: ({ id }) => id, layout: "number" },
+                columns.time,
+                { header: text.priority, cell: ({ priority }) => text.priorities[priority] },
+                { header: text.sender, cell: ({ sender }) => format.user(sender), secondary: true },
+                columns.payload,
+              ]}
+            />
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
