@@ -194,10 +194,11 @@ def test_invalid_pipeline_is_reported_with_its_line(tmp_path, keys, message):
 def test_factory_load_within_the_edge_budget(configured):
     """1,000 sensors send 10,000 messages per second, for five seconds."""
     streams = stream("in", durability="async", max_bytes="32MiB") + stream("out", durability="async")
+    streams += table("stream", name="alert", durability="memory")
     averages = SUMS | {"aggregate": {"n": "count()", "mean": "mean(value.temp)"}, "idle_timeout": "1s"}
     pipelines = table("pipeline", **averages) + table("pipeline", **ALERTS | {"to": "alert"})
     server = configured('[memory]\nbudget = "64MiB"\n' + streams + pipelines)
-    latencies = []
+    sent = []
     with mqtt.Client(server.address("mqtt")) as client, mqtt.RawClient(server.address("mqtt")) as sensors:
         sensors.connect()
         client.subscribe("alert")
@@ -208,9 +209,9 @@ def test_factory_load_within_the_edge_budget(configured):
             for sensor in range(tick % 10 * 100, tick % 10 * 100 + 100):
                 payload = json.dumps({"t": tick * 10, "temp": 99 if sensor % 100 == 99 else 20})
                 packets.append(mqtt.publish_packet(f"in/s{sensor}/temp", payload.encode()))
-            sent = time.monotonic()
+            sent.append(time.monotonic())
             sensors.send(b"".join(packets))
-            latencies.append(client.next().timestamp - sent)
+        latencies = [alert.timestamp - at for alert, at in zip(client.take(500), sent, strict=True)]
         seconds = time.monotonic() - began
     wait_for_status(server, "pipelines/sums", received=50_000, sent=5_000, dead_lettered=0)
     assert {one["n"] for one in results(server)} == {10}

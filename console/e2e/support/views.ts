@@ -52,6 +52,8 @@ export const VIEWS: Record<string, View> = {
   buckets: { url: "/buckets" },
   mailboxes: { url: "/mailboxes" },
   retained: { url: "/retained" },
+  pipelines: { url: "/pipelines" },
+  connectors: { url: "/connectors" },
   connections: { url: "/connections" },
   sessions: { url: "/sessions" },
   subscriptions: { url: "/subscriptions" },
