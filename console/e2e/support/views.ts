@@ -68,6 +68,7 @@ export const VIEWS: Record<string, View> = {
   tenants: { url: "/tenants" },
   quotas: { url: "/quotas" },
   links: { url: "/links" },
+  sites: { url: "/sites" },
   bans: { url: "/bans" },
   config: { url: "/config" },
   "config-history": { url: "/config/history" },

@@ -15,6 +15,7 @@ export type Area =
   | "pipelines"
   | "quotas"
   | "roles"
+  | "sites"
   | "storage"
   | "tenants"
   | "trace"

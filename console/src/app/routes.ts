@@ -11,6 +11,7 @@ import {
   Layers,
   ListOrdered,
   type LucideIcon,
+  MapPin,
   MessagesSquare,
   Pin,
   Radar,
@@ -35,6 +36,7 @@ import { Links } from "@/pages/clients/Links";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
+import { Sites } from "@/pages/edge/Sites";
 import { Consumers } from "@/pages/groups/Consumers";
 import { GroupDetail } from "@/pages/groups/GroupDetail";
 import { Groups } from "@/pages/groups/Groups";
@@ -153,6 +155,7 @@ export const SECTIONS: Section[] = [
       { path: "/agent-runs", text: t.agentRuns, page: Runs, detail: RunDetail },
     ],
   },
+  { group: "resources", icon: MapPin, routes: [{ path: "/sites", text: t.sites, page: Sites, area: "sites" }] },
   {
     group: "administration",
     icon: ShieldCheck,

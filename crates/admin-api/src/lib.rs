@@ -28,6 +28,7 @@
 //! consumer    shared consumers
 //! object      buckets and objects
 //! agent       AI agents, tools, tasks and pipeline runs
+//! site        the sites of edge synchronization
 //! storage     storage engine statistics
 //! task        pipelines and connectors
 //! ```
@@ -53,6 +54,7 @@ mod page;
 mod profile;
 mod queue;
 mod quota;
+mod site;
 mod storage;
 mod stream;
 mod subject;
@@ -96,6 +98,7 @@ pub use queue::{
     Republish, Republished,
 };
 pub use quota::{Quota, QuotaLimits};
+pub use site::{DroppedRange, Site, SiteState};
 pub use storage::{Damage, Storage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,

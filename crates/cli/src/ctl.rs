@@ -170,6 +170,9 @@ enum RemoteCommand {
     /// Inspect, pause and resume connectors.
     #[command(subcommand, visible_alias = "connectors")]
     Connector(commands::pipeline::ConnectorCommand),
+    /// Show the sites of edge synchronization.
+    #[command(subcommand, visible_alias = "sites")]
+    Site(commands::site::SiteCommand),
     /// Manage users.
     #[command(subcommand, visible_alias = "users")]
     User(access::UserCommand),
@@ -289,6 +292,7 @@ impl RemoteCommand {
             Self::Object(command) => command.run(cx),
             Self::Pipeline(command) => command.run(cx),
             Self::Connector(command) => command.run(cx),
+            Self::Site(command) => command.run(cx),
             Self::User(command) => command.run(cx),
             Self::Role(command) => command.run(cx),
             Self::CanI(check) => check.run(cx),

@@ -18,6 +18,7 @@ use crate::call::{ApiRequest, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse, parse_filter};
 use crate::name::{StreamName, offset, sequence};
+use crate::streams::sources::find_mirror;
 use crate::streams::{describe, described, failure, optional_filter};
 
 /// The headers that a direct get adds. They replace a publisher's headers of the same names.
@@ -39,6 +40,8 @@ pub(crate) enum Step {
     Get { name: StreamName, no_headers: bool },
     /// Messages are being read for a direct get.
     Direct(DirectGet),
+    /// The stream of a direct get does not exist, and a mirror of it is being looked up.
+    FindMirror(DirectGet),
     /// The stream is being described, so that the name cannot stand for a view or several partitions.
     BeforeDelete(StreamName, u64),
     /// A message is being deleted.
@@ -53,6 +56,8 @@ pub(crate) struct DirectGet {
     /// The messages carry their pending counts, and an end-of-batch status follows them.
     is_batch: bool,
     is_multi_last: bool,
+    /// The read, until it is repeated on a mirror.
+    retry: Option<GetRecords>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -185,7 +190,8 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
     let name = StreamName::parse(token);
     let request = get.to_request(&name, true).map_err(|_| "Bad Request")?;
     let (is_batch, is_multi_last) = (get.is_batch(), !get.multi_last.is_empty());
-    let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last };
+    let retry = if let Request::GetRecords(read) = &request { Some(read.clone()) } else { None };
+    let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last, retry };
     Ok(Next::Request(request, Step::Direct(direct)))
 }
 
@@ -218,6 +224,10 @@ pub(crate) fn resume(
         }
         // A deny grant forbids the subject, and the session has told the client.
         (Step::Direct(_), Reply::Done) => Ok(Next::Done),
+        (Step::Direct(direct), Reply::Error(RequestError::NotFound)) if direct.retry.is_some() => {
+            Ok(Next::Request(find_mirror(&direct.name), Step::FindMirror(direct)))
+        }
+        (Step::FindMirror(direct), reply) => Ok(direct.retry_on_mirror(cx, &reply)),
         (Step::Direct(direct), reply) => {
             direct.fail(cx, &reply);
             Ok(Next::Done)
@@ -251,6 +261,19 @@ fn put(builder: &mut HeaderBuilder, name: impl AsRef<[u8]>, value: impl AsRef<[u
 }
 
 impl DirectGet {
+    /// Repeats the read on the mirror that the reply names, if there is one.
+    fn retry_on_mirror(mut self, cx: &mut Context<'_, '_>, reply: &Reply) -> Next<Step> {
+        let mirror = if let Reply::Service(found) = reply { found.payload() } else { Bytes::new() };
+        let Some(read) = self.retry.take().filter(|_| !mirror.is_empty()) else {
+            self.fail(cx, &Reply::Error(RequestError::NotFound));
+            return Next::Done;
+        };
+        self.name = StreamName { stream: mirror, suffix: None };
+        let read =
+            GetRecords { stream: self.name.stream_ref(), partition: 0, direct: false, ..read };
+        Next::Request(Request::GetRecords(read), Step::Direct(self))
+    }
+
     fn respond(&self, cx: &mut Context<'_, '_>, found: &FoundRecords) {
         if found.records.is_empty() {
             let description = if self.is_multi_last { "No Results" } else { "Message Not Found" };

@@ -177,6 +177,7 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             StreamViolation::DeleteDenied
             | StreamViolation::PurgeDenied
             | StreamViolation::WrongCheckpoint
+            | StreamViolation::SourceCycle
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption
             | StreamViolation::PermanentFilters => failed.with(violation),

@@ -7,15 +7,19 @@
 //! PURGE    InspectStreams -> PurgeStream
 //! INFO, NAMES, LIST   InspectStreams
 //! ```
+//!
+//! For streams that have or had a mirror or sources, a `CallService` follows. It applies their
+//! definitions and reports their progress.
 
 pub(crate) mod config;
 mod info;
 pub(crate) mod mapping;
+pub(crate) mod sources;
 
 use model::filter::{Filter, WildcardScope};
 use protocol::{
     Alter, Declare, Delete, InspectStreams, LISTED_MAX, PurgeSelector, PurgeStream, Reply, Request,
-    RequestError, StreamDetail, StreamDetails, StreamSelector, StreamViolation,
+    RequestError, StreamDetail, StreamDetails, StreamPage, StreamSelector, StreamViolation,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -41,8 +45,12 @@ pub(crate) enum Step {
     Compare(StreamName, Box<StreamConfig>),
     /// The stream is being described before it is updated.
     BeforeUpdate(StreamName, Box<StreamConfig>),
-    /// The stream is being updated.
-    Update(StreamName),
+    /// The stream is being updated. The flag is set if it had a mirror or sources.
+    Update(StreamName, bool),
+    /// The former origins of an updated stream are being stopped.
+    AfterUpdate(StreamName),
+    /// The progress of the origins is being added to a stream info or to a page of them.
+    Progress(Value),
     /// The stream is being described for the response. `subjects_offset` starts a page of subjects.
     Info { name: StreamName, did_create: bool, subjects_offset: Option<u64> },
     /// A page of streams is being described.
@@ -50,8 +58,8 @@ pub(crate) enum Step {
     /// The stream is being described before a removal, which must not apply to a view or silently to
     /// the first of several partitions.
     BeforeRemoval(StreamName, Box<Next<Self>>),
-    /// The stream is being deleted.
-    Delete(StreamName),
+    /// The stream is being deleted. The flag is set if it has a mirror or sources.
+    Delete(StreamName, bool),
     /// The stream is being purged of the records that match the filter.
     Purge(StreamName, Option<Filter>),
 }
@@ -117,6 +125,8 @@ pub(crate) fn failure(name: &StreamName, reply: &Reply, general: ErrorCode) -> A
         general.with("stream purge not permitted")
     } else if *error == RequestError::Stream(StreamViolation::DeleteDenied) {
         general.with("message delete not permitted")
+    } else if *error == RequestError::Stream(StreamViolation::SourceCycle) {
+        ErrorCode::STREAM_INVALID_CONFIG.with("detected cycle")
     } else if *error == RequestError::InvalidName {
         ErrorCode::STREAM_INVALID_CONFIG.with(format_args!("stream {name}: {error}"))
     } else if matches!(error, RequestError::Limit(what) if what.starts_with("streams")) {
@@ -141,6 +151,28 @@ pub(crate) const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: Non
 
 fn respond_with_info(name: StreamName, did_create: bool) -> Next<Step> {
     Next::Request(inspect(&name, CONTENTS), Step::Info { name, did_create, subjects_offset: None })
+}
+
+fn respond_with_page(page: &StreamPage, offset: u64, names_only: bool, now_ms: i64) -> Next<Step> {
+    let entry = |details| match names_only {
+        true => StreamName::of(details).to_string().into(),
+        false => stream_info(details, now_ms),
+    };
+    let streams: Vec<Value> = page.partitions.iter().map(entry).collect();
+    let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
+    let (total, offset) = (page.total, offset.min(page.total));
+    let body = json!({ "total": total, "offset": offset, "limit": limit, "streams": streams });
+    respond_with_progress(body, if names_only { &[] } else { &page.partitions })
+}
+
+/// Responds with the descriptions of streams, after adding the progress of their origins.
+fn respond_with_progress(body: Value, streams: &[StreamDetails]) -> Next<Step> {
+    let copies = streams.iter().filter(|details| sources::has_origins(details));
+    let names: Vec<_> = copies.map(|details| &details.declaration.name).collect();
+    match names.is_empty() {
+        true => Next::Json(body),
+        false => Next::Request(sources::refresh(names), Step::Progress(body)),
+    }
 }
 
 fn before_removal(name: StreamName, removal: Next<Step>) -> Next<Step> {
@@ -187,7 +219,7 @@ pub(crate) fn start(
         ["DELETE", token] => {
             let name = whole_stream(token)?;
             let delete = Request::Delete(Delete::Stream(name.stream_ref()));
-            Ok(before_removal(name.clone(), Next::Request(delete, Step::Delete(name))))
+            Ok(before_removal(name.clone(), Next::Request(delete, Step::Delete(name, false))))
         }
         ["PURGE", token] => {
             let PurgeRequest { seq, filter, keep } = parse(body)?;
@@ -234,13 +266,21 @@ pub(crate) fn resume(
                 options: Some(config.options(cx.connection.private)),
                 dry_run: false,
             };
-            Ok(Next::Request(Request::Alter(alter), Step::Update(name)))
+            Ok(Next::Request(
+                Request::Alter(alter),
+                Step::Update(name, sources::has_origins(&details)),
+            ))
         }
-        (Step::Update(name), Reply::Declared(_)) => {
+        (Step::Update(name, had_origins), Reply::Declared(_)) => {
             stream_action(cx.connection, &name, StreamAction::Update);
-            Ok(respond_with_info(name, false))
+            Ok(match had_origins {
+                true => Next::Request(sources::refresh([&name.stream]), Step::AfterUpdate(name)),
+                false => respond_with_info(name, false),
+            })
         }
-        (Step::Update(name), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE)),
+        (Step::AfterUpdate(name), _) => Ok(respond_with_info(name, false)),
+        (Step::Progress(body), reply) => Ok(Next::Json(sources::with_progress(body, &reply))),
+        (Step::Update(name, _), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE)),
         (Step::Info { name, did_create, subjects_offset }, reply) => {
             let (_, details) = described(&name, reply)?;
             let mut info = stream_info(&details, now_ms);
@@ -250,29 +290,29 @@ pub(crate) fn resume(
             info["total"] = details.contents.matching_subjects.into();
             info["offset"] = subjects_offset.unwrap_or(0).into();
             info["limit"] = subjects_offset.map_or(0, |_| LISTED_MAX).into();
-            Ok(Next::Json(info))
+            Ok(respond_with_progress(info, &[details]))
         }
         (Step::Page { offset, names_only }, Reply::StreamDetails(page)) => {
-            let entry = |details| match names_only {
-                true => StreamName::of(details).to_string().into(),
-                false => stream_info(details, now_ms),
-            };
-            let streams: Vec<Value> = page.partitions.iter().map(entry).collect();
-            let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
-            let (total, offset) = (page.total, offset.min(page.total));
-            Ok(Next::Json(
-                json!({ "total": total, "offset": offset, "limit": limit, "streams": streams }),
-            ))
+            Ok(respond_with_page(&page, offset, names_only, now_ms))
         }
         (Step::Page { .. }, reply) => {
             Err(failure(&StreamName::parse("list"), &reply, ErrorCode::STREAM_GENERAL))
         }
-        (Step::BeforeRemoval(name, next), reply) => described(&name, reply).map(|_| *next),
-        (Step::Delete(name), Reply::Deleted(_)) => {
+        (Step::BeforeRemoval(name, mut next), reply) => {
+            let (_, details) = described(&name, reply)?;
+            if let Next::Request(_, Step::Delete(_, has_origins)) = &mut *next {
+                *has_origins = sources::has_origins(&details);
+            }
+            Ok(*next)
+        }
+        (Step::Delete(name, had_origins), Reply::Deleted(_)) => {
+            if had_origins {
+                cx.connection.out.send_oneway(sources::refresh([&name.stream]));
+            }
             stream_action(cx.connection, &name, StreamAction::Delete);
             Ok(Next::Json(json!({ "success": true })))
         }
-        (Step::Delete(name), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_DELETE)),
+        (Step::Delete(name, _), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_DELETE)),
         (Step::Purge(..), Reply::StreamPurged(purged)) => {
             Ok(Next::Json(json!({ "success": true, "purged": purged.records })))
         }

@@ -4,11 +4,13 @@
 //! handshake  INFO, compression, CONNECT and authentication
 //! inbound    LS+, LS- and messages from the other server, including JetStream requests
 //! outbound   the broker's interest and deliveries
+//! sync       the requests of edge synchronization
 //! ```
 
 mod handshake;
 mod inbound;
 mod outbound;
+mod sync;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -122,6 +124,8 @@ pub(crate) struct LinkSession {
     acks: HashMap<RequestId, PendingAck>,
     ack_bytes: usize,
     next_publish: u64,
+    /// The number of the site's sync requests that the service has not answered.
+    sync_calls: u8,
     has_pong: bool,
     heard_at: Instant,
     /// The time of the next ping, or the end of the handshake.
@@ -156,6 +160,7 @@ impl LinkSession {
             acks: HashMap::new(),
             ack_bytes: 0,
             next_publish: FIRST_PUBLISH,
+            sync_calls: 0,
             has_pong: false,
             heard_at: now.instant,
             tick_at: now.instant + HANDSHAKE_TIMEOUT,
@@ -312,6 +317,7 @@ impl LinkSession {
             (AUTHENTICATE, reply) => self.on_authenticated(&reply, out)?,
             (OPEN, reply) => self.on_opened(now, reply, out)?,
             (FLUSH, _) => self.set_up(),
+            (RequestId(sync::FIRST_SYNC_CALL..), reply) => self.on_sync_reply(id, &reply),
             (RequestId(FIRST_PUBLISH..), reply) => self.on_published(id, &reply),
             (_, Reply::Error(error)) => self.reject(format_args!("a subscription: {error}")),
             (_, _) => {}

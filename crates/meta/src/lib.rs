@@ -16,6 +16,7 @@ mod queue;
 pub mod row;
 mod stream_index;
 mod stream_options;
+mod stream_sources;
 
 pub use catalog::{Catalog, RowChange, Stream, View};
 pub use queue::{Queue, read_destination, write_destination};

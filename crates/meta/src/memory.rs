@@ -31,7 +31,8 @@ pub fn options_memory(options: &StreamOptions) -> usize {
     let republished = options.republish.as_ref().map(|rule| &rule.transform);
     let transforms = options.transform.iter().chain(republished).map(|rule| rule.memory());
     let copied = options.copied_filters.iter().map(|filter| KEY + filter.memory());
-    options.metadata.len() + transforms.chain(copied).sum::<usize>()
+    let sources = options.sources.as_ref().map_or(0, |sources| sources.memory());
+    options.metadata.len() + sources + transforms.chain(copied).sum::<usize>()
 }
 
 /// Estimates the memory of a view in bytes.

@@ -7,6 +7,7 @@ use model::transform::SubjectTransform;
 use protocol::{Consumption, DeleteMarkers, MessageTtl, Republish, StreamOptions};
 
 use crate::row::{DecodeError, Reader, Writer};
+use crate::stream_sources::{read_sources, write_sources};
 
 /// The fields of a stream that were added after its first row format.
 #[derive(Debug, Default)]
@@ -156,7 +157,8 @@ fn write_processing(options: &StreamOptions) -> Bytes {
         row = row.bytes(source.as_bytes()).bytes(destination.as_bytes());
     }
     row = row.number(options.copied_filters.len() as u64);
-    options.copied_filters.iter().fold(row, |row, filter| row.bytes(&filter.to_bytes())).finish()
+    row = options.copied_filters.iter().fold(row, |row, filter| row.bytes(&filter.to_bytes()));
+    options.sources.iter().fold(row, |row, sources| row.bytes(&write_sources(sources))).finish()
 }
 
 fn read_processing(bytes: Bytes, options: &mut StreamOptions) -> Result<(), DecodeError> {
@@ -172,6 +174,9 @@ fn read_processing(bytes: Bytes, options: &mut StreamOptions) -> Result<(), Deco
     options.copied_filters = (0..row.number()?)
         .map(|_| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))
         .collect::<Result<_, _>>()?;
+    if !row.is_done() {
+        options.sources = Some(Box::new(read_sources(row.bytes()?)?));
+    }
     Ok(())
 }
 

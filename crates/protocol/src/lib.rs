@@ -33,8 +33,10 @@ mod schedule;
 mod scope;
 mod service;
 mod session;
+mod source;
 mod stream;
 mod stream_api;
+mod sync;
 mod tail;
 mod write;
 
@@ -79,6 +81,9 @@ pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol, RequestId,
     Session, SessionStats, SlowReceiver,
 };
+pub use source::{
+    FIND_MIRROR, REFRESH_SOURCES, SOURCES_MAX, SOURCES_SERVICE, StreamSource, StreamSources,
+};
 pub use stream::{
     Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,
     LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordOrigin,
@@ -87,6 +92,7 @@ pub use stream::{
     StreamWrite,
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
+pub use sync::{SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use write::{
     CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, FindPartition, NewRecord,

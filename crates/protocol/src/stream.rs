@@ -59,6 +59,8 @@ pub struct StreamOptions {
     /// The subjects of the records that are copied into the stream. Denies for them also protect
     /// the stream. Without them, a stream that captures nothing is protected by every subject deny.
     pub copied_filters: Vec<Filter>,
+    /// The mirror or the sources. The broker adds their subjects to `copied_filters`.
+    pub sources: Option<Box<crate::StreamSources>>,
     /// The rule that changes the subject under which a published record is stored. Subscribers and
     /// queues get the original subject.
     pub transform: Option<SubjectTransform>,
@@ -246,6 +248,8 @@ pub enum StreamViolation {
     CounterMismatch,
     /// The checkpoint does not have the expected version, or another write of it is in flight.
     WrongCheckpoint,
+    /// The sources would copy records into the stream that it already gets.
+    SourceCycle,
     /// The change undoes `deny_delete` or `deny_purge`, or changes `consumption`.
     PermanentOption,
     /// The filters cannot be changed, because the stream has several partitions or records in
@@ -273,6 +277,7 @@ impl fmt::Display for StreamViolation {
             Self::Duplicate => "the stream already has a record with this message id",
             Self::CounterMismatch => "a counter stream, and no other, accepts only increments",
             Self::WrongCheckpoint => "another writer has changed the checkpoint; read it again",
+            Self::SourceCycle => "detected cycle: the stream would copy records twice",
             Self::PermanentOption => "the retention policy and the deny options are permanent",
             Self::PermanentFilters => {
                 "the subjects cannot be changed, because the stream has several partitions or \

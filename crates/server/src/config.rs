@@ -63,6 +63,8 @@ pub use sections::pipeline::PipelineConfig;
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
 pub use sections::subscriptions::{RetainedConfig, SharedQueueConfig};
+#[cfg(feature = "replication")]
+pub use sections::sync::SyncConfig;
 pub use sections::tls::{ClientCertificates, TlsConfig, TlsVersion};
 pub use sections::tracing::TracingConfig;
 pub use show::{description, differences, is_key, reference, show, values};
@@ -141,6 +143,9 @@ pub struct Config {
     pub agents: AgentsConfig,
     /// `[leafnode]`.
     pub leafnode: LeafnodeConfig,
+    /// `[sync]`.
+    #[cfg(feature = "replication")]
+    pub sync: SyncConfig,
     /// `[tracing]`.
     pub tracing: TracingConfig,
     /// Client features that only some protocols support.
@@ -440,6 +445,8 @@ impl Config {
             #[cfg(feature = "mq9")]
             agents: AgentsConfig::default(),
             leafnode: LeafnodeConfig::default(),
+            #[cfg(feature = "replication")]
+            sync: SyncConfig::default(),
             tracing: TracingConfig::default(),
             clients: ClientConfig::default(),
             shared_subscriptions: SharedQueueConfig::default(),

@@ -6,4 +6,6 @@ pub mod engines;
 #[cfg(feature = "leafnode")]
 pub mod links;
 pub mod protocols;
+#[cfg(feature = "replication")]
+pub mod replication;
 pub mod services;

@@ -172,8 +172,11 @@ class Proxy:
                 if not self.is_open:
                     self.abandoned.append(near)
                     continue
-                with contextlib.suppress(ConnectionRefusedError):
+                try:
                     pair = (near, socket.create_connection((HOST, self.target)))
+                except ConnectionError:
+                    near.close()
+                else:
                     self.connections.append(pair)
                     for source, sink in (pair, pair[::-1]):
                         source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

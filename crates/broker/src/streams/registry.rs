@@ -7,6 +7,7 @@ use security::{Action, Permissions, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::retention::log_policy;
+use super::sources::is_denied_as_copy;
 use crate::auth::permissions::PermissionChecks;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 
@@ -81,18 +82,21 @@ pub(crate) fn can_access_stream(
     name: &[u8],
 ) -> bool {
     permissions.allows_all_streams(action)
-        || (!is_denied_as_default_stream(catalog, permissions, action, name)
+        || (!is_denied_under_other_name(catalog, permissions, action, name)
             && permissions.can_access_stream(action, name, catalog.stream(name)))
 }
 
 /// Returns `true` if an action on the default stream is denied, and the named view or promoted
-/// stream has records there.
-pub(crate) fn is_denied_as_default_stream(
+/// stream has records there, or if consuming the originals of the named stream's copies is denied.
+pub(crate) fn is_denied_under_other_name(
     catalog: &Catalog,
     permissions: &Permissions,
     action: Action,
     name: &[u8],
 ) -> bool {
+    if action == Action::Consume && is_denied_as_copy(catalog, permissions, name) {
+        return true;
+    }
     if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
         return false;
     }

@@ -23,6 +23,7 @@ pub(super) mod queue;
 pub(super) mod quota;
 pub(super) mod record;
 pub(super) mod server;
+pub(super) mod site;
 pub(super) mod storage;
 pub(super) mod stream;
 pub(super) mod subject;

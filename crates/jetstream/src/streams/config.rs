@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::mapping::{RepublishConfig, TransformConfig};
+use super::sources::{Origins, SourceConfig, derived_configs};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{compact, duration_text, is_default, nanos_to_ms};
 use crate::name::StreamName;
@@ -126,6 +127,10 @@ pub(crate) struct StreamConfig {
     allow_direct: bool,
     mirror_direct: bool,
     #[serde(skip_serializing_if = "is_default")]
+    mirror: Option<SourceConfig>,
+    #[serde(skip_serializing_if = "is_default")]
+    sources: Vec<SourceConfig>,
+    #[serde(skip_serializing_if = "is_default")]
     discard_new_per_subject: bool,
     sealed: bool,
     deny_delete: bool,
@@ -157,10 +162,6 @@ pub(crate) struct StreamConfig {
     // The following settings are parsed only to reject them by name.
     #[serde(skip_serializing)]
     placement: Value,
-    #[serde(skip_serializing)]
-    mirror: Value,
-    #[serde(skip_serializing)]
-    sources: Vec<Value>,
     #[serde(skip_serializing)]
     template_owner: String,
 }
@@ -196,6 +197,7 @@ impl StreamConfig {
         self.check_supported()?;
         self.metadata.retain(|key, _| !key.starts_with(SERVER_KEYS));
         self.check_values()?;
+        self.origins().check(!self.subjects.is_empty(), self.first_seq)?;
         let is_pedantic = std::mem::take(&mut self.pedantic);
         if is_pedantic
             && self.duplicate_window == 0
@@ -217,7 +219,7 @@ impl StreamConfig {
             }
             (self.allow_rollup_hdrs, self.deny_purge) = (true, false);
         }
-        if self.duplicate_window == 0 {
+        if self.duplicate_window == 0 && self.origins().is_empty() {
             self.duplicate_window =
                 limit(self.max_age).unwrap_or(i64::MAX).min(DEFAULT_DUPLICATE_WINDOW);
         }
@@ -230,7 +232,7 @@ impl StreamConfig {
         limits.into_iter().filter(|limit| **limit <= 0).for_each(|limit| *limit = -1);
         self.max_msg_size = if self.max_msg_size > 0 { self.max_msg_size } else { -1 };
         (self.num_replicas, self.placement) = (1, Value::Null);
-        if self.subjects.is_empty() {
+        if self.subjects.is_empty() && self.origins().is_empty() {
             self.subjects.push(self.name.replace('~', "."));
         }
         self.check_processing()?;
@@ -268,6 +270,11 @@ impl StreamConfig {
         ])
     }
 
+    fn origins(&self) -> Origins<'_> {
+        let Self { mirror, sources, mirror_direct, .. } = self;
+        Origins { mirror: mirror.as_ref(), sources, mirror_direct: *mirror_direct }
+    }
+
     /// Rejects the settings that are not implemented.
     fn check_supported(&self) -> Result<(), ApiError> {
         if self.num_replicas > 1 {
@@ -283,9 +290,7 @@ impl StreamConfig {
                 "max_msgs_per_subject above 1000000",
             ),
             (is_placed, "placement"),
-            (!self.mirror.is_null(), "mirror"),
-            (self.mirror_direct, "mirror_direct"),
-            (!self.sources.is_empty(), "sources"),
+            (self.allow_msg_schedules && !self.origins().is_empty(), "a copy with schedules"),
             (!self.template_owner.is_empty(), "template_owner"),
         ];
         match settings.iter().find(|(is_used, _)| *is_used) {
@@ -325,6 +330,10 @@ impl StreamConfig {
                 "discard new per subject requires max msgs per subject > 0",
             ),
             (
+                self.mirror.is_some() && self.subject_delete_marker_ttl != 0,
+                "subject delete markers forbidden on mirrors",
+            ),
+            (
                 self.persist_mode == PersistMode::Async && self.storage != Storage::File,
                 "async persist mode is only supported on file storage",
             ),
@@ -338,6 +347,7 @@ impl StreamConfig {
 
     /// Checks that a stream can change from `old` to this configuration.
     pub(crate) fn check_update(&self, old: &Self) -> Result<(), ApiError> {
+        self.origins().check_update(&old.origins())?;
         let conditions = [
             (self.storage != old.storage, "change storage type"),
             (self.persist_mode != old.persist_mode, "change persist mode"),
@@ -435,6 +445,9 @@ impl StreamConfig {
             markers: nanos_to_ms(self.subject_delete_marker_ttl).map(delete_markers),
             first_offset: self.first_seq.saturating_sub(1),
             private_exchange: Some(private.clone()),
+            no_capture: self.subjects.is_empty() && !self.origins().is_empty(),
+            // `normalized` has validated them.
+            sources: self.origins().to_sources().unwrap_or_default(),
             metadata: compact(&stored, &DERIVED),
             ..StreamOptions::default()
         }
@@ -465,7 +478,12 @@ impl StreamConfig {
     pub(crate) fn of(details: &StreamDetails) -> Self {
         let StreamDeclaration { filters, retention, durability, options, .. } =
             &details.declaration;
-        let stored: Self = serde_json::from_slice(&options.metadata).unwrap_or_default();
+        let mut stored: Self = serde_json::from_slice(&options.metadata).unwrap_or_default();
+        if let Some(sources) = options.sources.as_ref().filter(|_| stored.mirror.is_none())
+            && stored.sources.len() != sources.sources.len()
+        {
+            stored.sources = derived_configs(sources);
+        }
         // The limits of a stream that is only compacted have no effect.
         let active = |limit: Option<u64>| limit.filter(|_| retention.cleanup.expires());
         let is_bounded = retention.max_bytes.or(retention.max_records).is_some();
@@ -580,8 +598,8 @@ mod tests {
     #[test]
     fn config_rejects_unknown_and_unsupported_settings() {
         assert_eq!(normalized(r#"{"max_msg":1}"#).unwrap_err().err_code, 10025);
-        let error = normalized(r#"{"mirror":{"name":"A"}}"#).unwrap_err();
-        assert_eq!(error.description, "mirror is not supported by RobustMQ yet");
+        let error = normalized(r#"{"template_owner":"A"}"#).unwrap_err();
+        assert_eq!(error.description, "template_owner is not supported by RobustMQ yet");
     }
 
     #[test]

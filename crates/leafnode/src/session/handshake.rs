@@ -302,6 +302,7 @@ impl LinkSession {
         leaf::subscription(&mut self.sender.control, &self.loop_subject, None, 1);
         self.announce(&opened.interest);
         self.announce_domain();
+        self.open_sync(out);
         if self.dialed.is_none() {
             self.sender.ping(now.instant, out);
         }

@@ -93,6 +93,9 @@ impl LinkSession {
     ) {
         self.count(|of| &of.messages_in, 1);
         self.last_activity_ms = now.unix_ms;
+        if self.on_sync_message(&message, out) {
+            return;
+        }
         let node = self.peer.node.clone();
         let convert = |of: &Publish| nats::link::to_publish(of, &self.private, &node.limits, now);
         let Some(mut publish) = convert(&message) else {

@@ -57,6 +57,9 @@ impl LinkSession {
         self.last_activity_ms = now.unix_ms;
         for same in deliveries.chunk_by(|one, next| Arc::ptr_eq(&one.message, &next.message)) {
             let message = &same[0].message;
+            if self.send_sync_request(message) {
+                continue;
+            }
             let Some(encoded) = self.convert(now, message) else { continue };
             let numbers = same.iter().flat_map(|delivery| delivery.matched.as_slice());
             let queues: Vec<Bytes> =
@@ -118,7 +121,7 @@ impl LinkSession {
     }
 
     /// Queues a message. Returns `false` if it is dropped.
-    fn send(&mut self, message: &Publish, queues: &[Bytes], can_drop: bool) -> bool {
+    pub(super) fn send(&mut self, message: &Publish, queues: &[Bytes], can_drop: bool) -> bool {
         let names = message.reply.iter().chain(queues).map(|name| name.len() + 1);
         let size = message.headers.as_ref().map_or(0, Bytes::len) + message.payload.len();
         let cause = if size > self.details.payload_max {

@@ -474,6 +474,8 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     super::sections::agents::KEYS,
     #[cfg(feature = "leafnode")]
     super::sections::leafnode::KEYS,
+    #[cfg(feature = "replication")]
+    super::sections::sync::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

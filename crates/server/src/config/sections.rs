@@ -16,5 +16,7 @@ pub(super) mod quota;
 pub(super) mod security;
 pub(super) mod stream;
 pub(super) mod subscriptions;
+#[cfg(feature = "replication")]
+pub(super) mod sync;
 pub(super) mod tls;
 pub(super) mod tracing;

@@ -78,6 +78,8 @@ impl LoadedConfig {
         super::connector_definitions(config)?;
         self.check_node()?;
         self.check_jetstream()?;
+        #[cfg(feature = "replication")]
+        self.check_sync()?;
         self.check_leafnode()?;
         let workers = match config.node.workers {
             0 => u32::try_from(cores / 2).unwrap_or(u32::MAX).clamp(1, 64),

@@ -16,6 +16,8 @@ mod links;
 mod mailboxes;
 #[cfg(feature = "objects")]
 mod objects;
+#[cfg(feature = "replication")]
+mod replication;
 #[cfg(feature = "pipelines")]
 mod tasks;
 
@@ -134,6 +136,8 @@ impl Collector for ServerCollector {
         mailboxes::encode(out, services.running.mq9.metrics())?;
         #[cfg(feature = "mq9")]
         agents::encode(out, &services.running.mq9)?;
+        #[cfg(feature = "replication")]
+        replication::encode(out, &services.running.replication)?;
         memory(out, services)?;
         storage(out, services)?;
         monitor(out, services)

@@ -45,6 +45,9 @@ pub struct RunningServices {
     /// The configured connectors.
     #[cfg(feature = "connectors")]
     pub connectors: Vec<Arc<connectors::Connector>>,
+    /// Mirrors, sources and edge synchronization.
+    #[cfg(feature = "replication")]
+    pub replication: super::replication::Replication,
     /// The mailboxes, registry and tasks of agents.
     #[cfg(feature = "mq9")]
     pub mq9: Arc<mq9::Mq9>,
@@ -60,6 +63,10 @@ impl RunningServices {
         // A build can have no service with settings.
         let _ = config;
         Ok(Self {
+            // Pipelines can read from and write to the buffer of a site, so that is created first.
+            #[cfg(feature = "replication")]
+            replication: super::replication::Replication::start(&context, config)
+                .map_err(ServiceStartError)?,
             #[cfg(feature = "pipelines")]
             pipelines: start_pipelines(&context, config)?,
             #[cfg(feature = "connectors")]
@@ -86,6 +93,10 @@ impl RunningServices {
     /// Returns the services that protocol sessions can call.
     pub fn callable(&self) -> Vec<Arc<dyn Service>> {
         vec![
+            #[cfg(feature = "replication")]
+            self.replication.sources.clone(),
+            #[cfg(feature = "replication")]
+            self.replication.hub.clone(),
             #[cfg(feature = "mq9")]
             self.mq9.clone(),
         ]

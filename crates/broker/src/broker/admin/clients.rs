@@ -25,7 +25,7 @@ use crate::routing::groups::{group_label, shared_queue_filter};
 use crate::routing::router::RouteTarget;
 use crate::routing::target::subject_of_stream;
 use crate::sessions::listing::{SessionStatus, SubscriptionStatus};
-use crate::streams::registry::{can_access_stream, is_denied_as_default_stream};
+use crate::streams::registry::{can_access_stream, is_denied_under_other_name};
 
 /// The identity of a connected client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,7 +180,7 @@ fn indirect_deny(
     if kind != ResourceKind::Stream {
         return None;
     }
-    if is_denied_as_default_stream(catalog, permissions, action, &name) {
+    if is_denied_under_other_name(catalog, permissions, action, &name) {
         return Some(permissions.explain(action, kind, DEFAULT_STREAM).reason);
     }
     contents_deny(permissions, action, &name, catalog.stream(&name))

@@ -13,6 +13,7 @@ use crate::routing::router::index_memory;
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::registry::StreamOrView;
+use crate::streams::sources;
 
 /// Maximum number of filters that a stream with records has stopped capturing.
 const FORMER_FILTERS_MAX: usize = 4_096;
@@ -45,7 +46,10 @@ impl BrokerState {
                 return Err(RequestError::Stream(StreamViolation::PermanentOption));
             }
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
-            new.options = StreamOptions { first_offset, metadata, ..options.clone() }.into();
+            let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
+            let change = (Some(&*old.options), &mut options);
+            sources::resolve(&self.catalog, &old.name, change, || encoded_requester(cx))?;
+            new.options = options.into();
         }
         let (before, after) = (old.retention.max_per_subject, new.retention.max_per_subject);
         let is_lowered = after.is_some_and(|after| before.is_none_or(|before| after < before));
@@ -143,6 +147,12 @@ impl BrokerState {
         };
         violation.map_or(Ok(()), |violation| Err(RequestError::Stream(violation)))
     }
+}
+
+/// Returns the identity of the requester in the form that is stored.
+pub(super) fn encoded_requester(cx: &RequestContext<'_>) -> bytes::Bytes {
+    let principal = cx.requester.and_then(|conn| cx.shared.authorizer.principal(conn));
+    principal.map(|principal| principal.encode_with_client()).unwrap_or_default()
 }
 
 fn added_filters(old: &Stream, new: &Stream) -> Vec<Filter> {

@@ -24,7 +24,8 @@ use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
 use crate::routing::groups::{group_key, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::target::subject_of_stream;
-use crate::streams::registry::{can_access_stream, is_denied_as_default_stream, stream_name};
+use crate::streams::registry::{can_access_stream, is_denied_under_other_name, stream_name};
+use crate::streams::sources::unchanged;
 
 impl BrokerHandle {
     /// Checks the permissions that a request needs, and records a denial in the audit log.
@@ -57,7 +58,10 @@ impl BrokerHandle {
             Request::Alter(alter) => self
                 .check_stream(&permissions, Action::Alter, &alter.stream)
                 .and_then(|()| self.check_added_captures(&permissions, alter))
-                .and_then(|()| self.check_changed_republish(&permissions, alter)),
+                .and_then(|()| self.check_changed_republish(&permissions, alter))
+                .and_then(|()| {
+                    self.check_sources(&permissions, &alter.stream, alter.options.as_ref())
+                }),
             Request::CheckPublishDenies(to) => {
                 denies::check_address(&permissions, Action::Publish, to)
             }
@@ -70,6 +74,10 @@ impl BrokerHandle {
                 check(Action::Create, ResourceKind::Stream, &stream.name)
                     .and_then(|()| check_capture(&permissions, &stream.filters))
                     .and_then(|()| check_republish(&permissions, &stream.options))
+                    .and_then(|()| {
+                        let name = StreamRef::Name(stream.name.clone());
+                        self.check_sources(&permissions, &name, Some(&stream.options))
+                    })
             }
             Request::Declare(Declare::Exchange(exchange)) => {
                 check(Action::Create, ResourceKind::Exchange, &exchange.name)
@@ -216,6 +224,38 @@ impl BrokerHandle {
         check_capture(permissions, &added)
     }
 
+    /// Checks that a client can read the origins on this server that it adds to a stream. The copies
+    /// are read with its identity, so a later change of its permissions also applies.
+    fn check_sources(
+        &self,
+        permissions: &Permissions,
+        stream: &StreamRef,
+        options: Option<&StreamOptions>,
+    ) -> Result<(), String> {
+        let Some(sources) = options.and_then(|options| options.sources.as_ref()) else {
+            return Ok(());
+        };
+        let old = {
+            let catalog = &self.broker.lock().catalog;
+            let old = stream_name(catalog, stream).and_then(|name| catalog.stream(name));
+            old.map(|old| old.options.clone())
+        };
+        // A request with more sources is rejected anyway.
+        let sources = sources.sources.iter().take(protocol::SOURCES_MAX);
+        for source in sources.filter(|of| of.is_local() && unchanged(old.as_deref(), of).is_none())
+        {
+            let origin = StreamRef::Name(source.stream.clone());
+            if source.filters.is_empty() {
+                self.check_stream(permissions, Action::Consume, &origin)?;
+            }
+            for filter in &source.filters {
+                denies::check_filter(permissions, Action::Consume, filter)?;
+                self.check_tail(permissions, &origin, filter)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks a new republish rule, which passes the stream's records on to other clients.
     fn check_changed_republish(
         &self,
@@ -274,7 +314,7 @@ impl BrokerHandle {
         {
             denies::check_subscription(permissions, &Filter::literal(&subject), None)?;
         }
-        if is_denied_as_default_stream(&state.catalog, permissions, Action::Consume, name) {
+        if is_denied_under_other_name(&state.catalog, permissions, Action::Consume, name) {
             return Err(describe_permission(required));
         }
         let allowed = match permissions.decide(required.0, required.1, required.2) {

@@ -19,7 +19,7 @@ use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::admission::{Lifetime, ROW_BYTES};
-use super::alter_stream::{check_processing, check_subject_limit};
+use super::alter_stream::{check_processing, check_subject_limit, encoded_requester};
 use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
@@ -43,7 +43,7 @@ use crate::streams::registry::{
     StreamOrView, all_streams, durability_of, find_stream, store_stream, stream_name,
 };
 use crate::streams::source::PartitionSource;
-use crate::streams::{StreamEvent, views};
+use crate::streams::{StreamEvent, sources, views};
 
 /// Duration of a capture lease: how long non-persistent messages are stored after a view was last
 /// read.
@@ -287,8 +287,11 @@ impl BrokerState {
         let routes: usize = filters.iter().map(|f| index_memory(f) + f.memory()).sum();
         let cursors = sessions.len() * partitions * (CURSOR_BYTES + ROW_BYTES);
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
+        let mut options = StreamOptions { metadata, ..declaration.options.clone() };
+        let creator = || encoded_requester(cx);
+        sources::resolve(&self.catalog, &declaration.name, (None, &mut options), creator)?;
         // The metadata is in the catalog and in its row.
-        let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&declaration.options);
+        let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
         self.admit(cx, Lifetime::Shared, bytes + routes + cursors)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
@@ -312,7 +315,7 @@ impl BrokerState {
             retention: declaration.retention.clone(),
             durability: declaration.durability,
             predecessor,
-            options: StreamOptions { metadata, ..declaration.options.clone() }.into(),
+            options: options.into(),
             created_ms: cx.now.unix_ms,
             former_filters: Vec::new(),
         };

@@ -170,6 +170,8 @@ impl Config {
     /// Returns the hubs to which this server connects, each with the name of its section.
     pub fn remotes(&self) -> Vec<(&'static str, RemoteConfig)> {
         let mut remotes = vec![("leafnode", self.leafnode.remote.clone())];
+        #[cfg(feature = "replication")]
+        remotes.push((protocol::SYNC_SERVICE, self.sync.remote()));
         remotes.retain(|(_, remote)| !remote.urls.is_empty());
         remotes
     }

@@ -53,6 +53,7 @@ const AREAS: &[&str] = &[
     "profile",
     "quotas",
     "roles",
+    "sites",
     "storage",
     "tenants",
     "trace",

@@ -35,6 +35,8 @@ mod records;
 mod roles;
 mod sessions;
 mod setup;
+#[cfg(feature = "replication")]
+mod sites;
 mod storage;
 pub(super) mod streams;
 mod subject;
@@ -73,6 +75,8 @@ pub(super) fn resources() -> Routes {
     let routes = routes.merge(connectors::routes());
     #[cfg(feature = "objects")]
     let routes = routes.merge(buckets::routes());
+    #[cfg(feature = "replication")]
+    let routes = routes.merge(sites::routes());
     routes
         .merge(node::routes())
         .merge(login::routes())

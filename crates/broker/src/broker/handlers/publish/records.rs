@@ -50,6 +50,8 @@ use crate::streams::write_rules::WriteRules;
 
 /// Maximum number of queue references that one write can create.
 const TARGETS_MAX: usize = 200_000;
+/// The number of headers that the server can add to a record that it copies, beyond a client's limit.
+const ADDED_HEADERS_MAX: usize = 4;
 const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
 const NOT_STORABLE: RequestError =
     RequestError::InvalidRecord("the address of a record is not a subject that a stream can store");
@@ -519,7 +521,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         if record.value.as_ref().map_or(0, Bytes::len) > limits.max_message_bytes {
             return Err(too_large(cx, limits.message_limit()));
         }
-        if record.headers.len() > limits.max_headers {
+        if record.headers.len() > limits.max_headers + ADDED_HEADERS_MAX {
             return Err(RequestError::Limit("headers per message"));
         }
         if let Some(StreamWrite { message_id: Some(id), reject_duplicate, .. }) = write.as_deref()

@@ -1,0 +1,25 @@
+import { expect } from "@playwright/test";
+import { row, test } from "./support/fixtures";
+
+test("a hub without sites explains how to add one", async ({ page }) => {
+  await page.goto("/sites");
+  await expect(page.getByText("No sites")).toBeVisible();
+});
+
+test("a site shows its state, backlog and drops", async ({ page }) => {
+  const site = {
+    name: "store-42",
+    local: false,
+    state: "offline",
+    backlog_records: 321,
+    oldest_unsent_ms: Date.now() - 60_000,
+    uploaded_records: 9,
+    dropped_records: 17,
+    dropped: [{ first: 9, last: 25 }],
+    installations: 1,
+  };
+  await page.route("**/api/v1/sites?*", (route) => route.fulfill({ json: { items: [site], next: null } }));
+  await page.goto("/sites");
+  await expect(row(page, "store-42")).toContainText(/Offline\s*321/);
+  await expect(page.getByTitle("9–25")).toHaveText("17");
+});

@@ -1,0 +1,103 @@
+//! The origins from which a stream copies records: its mirror or its sources (ADR 56).
+//!
+//! The broker validates, authorizes and stores this definition. The service [`SOURCES_SERVICE`]
+//! copies the records.
+
+use bytes::Bytes;
+use model::filter::Filter;
+use model::subject::Subject;
+use model::transform::SubjectTransform;
+
+use crate::ConsumerStart;
+
+/// Maximum number of sources of a stream.
+pub const SOURCES_MAX: usize = 1_024;
+/// The name of the service that copies the records of mirrors and sources.
+pub const SOURCES_SERVICE: &str = "sources";
+/// The operation that applies the current definitions of streams, and reports their progress. The
+/// request is a JSON array of stream names. The response has an array for each of them, with an
+/// object of `lag`, `idle_ms` and `error` for each source.
+pub const REFRESH_SOURCES: &str = "refresh";
+/// The operation that finds a mirror with [`StreamSources::serves_origin`]. The request is the name
+/// of the origin, and the response is the name of the mirror, or empty.
+pub const FIND_MIRROR: &str = "find-mirror";
+
+/// The origins of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct StreamSources {
+    /// The origins, at most [`SOURCES_MAX`].
+    pub sources: Vec<StreamSource>,
+    /// `true` if the stream has one origin, and keeps the offsets of its records.
+    pub is_mirror: bool,
+    /// `true` if a mirror answers direct reads of its origin while this server has no such stream.
+    pub serves_origin: bool,
+    /// The original subjects of the records that were copied under other subjects. A deny for one of
+    /// them covers the whole stream. The broker sets this field, and never removes a filter.
+    pub renamed_filters: Vec<Filter>,
+}
+
+/// One origin of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct StreamSource {
+    /// The name of the origin in dotted form. It does not have to exist.
+    pub stream: Bytes,
+    /// The partition, if the origin has several.
+    pub partition: Option<u32>,
+    /// The first record to copy: `First`, `Offset` or `Time`.
+    pub start: ConsumerStart,
+    /// The subjects to copy. If empty, all are copied.
+    pub filters: Vec<Filter>,
+    /// The first of these transforms that matches a subject renames it.
+    pub transforms: Vec<SubjectTransform>,
+    /// The subject below which another server answers the JetStream API, or `None` for an origin on
+    /// this server.
+    pub api_prefix: Option<Subject>,
+    /// The subject below which the other server sends the records, instead of an inbox.
+    pub deliver_prefix: Option<Subject>,
+    /// The name and the subject of an existing push consumer that delivers the records.
+    pub consumer: Option<(Bytes, Subject)>,
+    /// The encoded identity with which the origin is read. The broker sets this field to the client
+    /// that adds the source.
+    pub creator: Bytes,
+}
+
+impl StreamSource {
+    /// Returns `true` if the origin is on this server.
+    pub fn is_local(&self) -> bool {
+        self.api_prefix.is_none()
+    }
+
+    /// Returns the bytes that identify the source within its stream, and therefore its position.
+    /// They do not depend on the start position.
+    pub fn key(&self) -> Vec<u8> {
+        let prefix = self.api_prefix.as_ref().map_or(&b""[..], Subject::as_bytes);
+        let partition = self.partition.unwrap_or(0).to_string();
+        let filters: Vec<Bytes> = self.filters.iter().map(Filter::to_bytes).collect();
+        let mut parts = vec![prefix, &self.stream[..], partition.as_bytes()];
+        parts.extend(filters.iter().map(|filter| &filter[..]));
+        parts.extend(self.transforms.iter().map(|of| of.destination_text().as_bytes()));
+        parts.join(&0)
+    }
+}
+
+impl StreamSources {
+    /// Estimates the memory of the definition in bytes.
+    pub fn memory(&self) -> usize {
+        let of_filter = |filter: &Filter| size_of::<Filter>() + filter.memory();
+        let of_source = |source: &StreamSource| {
+            let subjects =
+                source.deliver_prefix.iter().chain(source.consumer.iter().map(|of| &of.1));
+            size_of::<StreamSource>()
+                + source.creator.len()
+                + 3 * source.key().len()
+                + subjects.map(|subject| subject.as_bytes().len()).sum::<usize>()
+                + source.filters.iter().map(of_filter).sum::<usize>()
+                + size_of_val(&source.transforms[..])
+        };
+        size_of::<Self>()
+            + self.sources.iter().map(of_source).sum::<usize>()
+            + self.renamed_filters.iter().map(of_filter).sum::<usize>()
+    }
+}

@@ -1,0 +1,28 @@
+//! Edge synchronization: a site uploads its buffer to a hub, and downloads subjects from it.
+//!
+//! The site sends requests over its leaf node link. The hub keeps no task and no timer for a site.
+//!
+//! ```text
+//! site      the settings and the streams of a site, and its tasks
+//! upload    sends the buffer in batches
+//! download  receives the subjects that come down
+//! uplink    the requests of a site, and their responses
+//! hub       stores the uploads, serves the downloads and lists the sites
+//! schedule  the times at which a site uploads
+//! position  the part of a buffer that the hub has not received
+//! frame     the encoding of requests and responses
+//! ```
+
+mod download;
+mod frame;
+mod hub;
+mod position;
+mod schedule;
+mod site;
+mod uplink;
+mod upload;
+
+pub use frame::{fuzz_frame, is_site_name};
+pub use hub::{Hub, RemoveError};
+pub use schedule::Schedule;
+pub use site::{Site, SiteSettings};

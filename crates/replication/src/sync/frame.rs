@@ -1,0 +1,366 @@
+//! The encoding of the requests of a site and of the responses of the hub.
+//!
+//! ```text
+//! frame    = [version: u8 = 1][head: bytes, JSON] record*
+//! record   = [flags: number][subject: bytes][timestamp: number, difference to the previous one]
+//!            [key][value][content type][correlation][message id]: optional
+//!            [expiry: number][priority: number]?  [headers: number] ([name: bytes][value: optional])*
+//! number   = LEB128     bytes = [length: number][..]     optional = [length + 1, or 0: number][..]
+//! ```
+//!
+//! The fields are those of the field map. A reply address has no meaning on the other server, and
+//! the original encoding of the properties is not sent, because subscribers would get it unchecked.
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+use model::record::{DeliveryGuarantee, Header, Properties, Record};
+use model::subject::Subject;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::position::{Drops, Position};
+
+const VERSION: u8 = 1;
+/// Maximum size of a head in bytes.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of records per frame.
+pub(super) const RECORDS_MAX: usize = 4_096;
+/// Maximum number of headers per frame.
+pub(super) const HEADERS_MAX: usize = 65_536;
+/// Maximum length of the name of a site in bytes.
+const SITE_NAME_BYTES_MAX: usize = 64;
+
+/// The flags of a record, above the two bits of its delivery guarantee.
+const IS_TEXT: u64 = 1 << 2;
+const HAS_EXPIRY: u64 = 1 << 3;
+const HAS_PRIORITY: u64 = 1 << 4;
+
+/// Returns `true` if a text can name a site: it has 1 to 64 letters, digits, `-` and `_`.
+pub fn is_site_name(name: &str) -> bool {
+    (1..=SITE_NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
+/// The head of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct RequestHead {
+    pub(super) site: String,
+    #[serde(flatten)]
+    pub(super) operation: Operation,
+}
+
+/// The operation that a site requests.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Operation {
+    /// Marks the site as online until its link closes. It has no response.
+    Attach {},
+    /// Reports the state of the site. Response: `Progress`.
+    Status {
+        /// The id of the site's buffer, which changes when the site is installed again.
+        installation: String,
+        report: Report,
+    },
+    /// Stores the records of the frame. Response: `Progress`, also if nothing was stored.
+    Upload(Upload),
+    /// Waits for records of a filter. Response: `Records`.
+    Download {
+        /// The filter in the form of [`model::filter::Filter::to_bytes`].
+        filter: Vec<u8>,
+        from: DownloadPosition,
+        /// The size of the largest frame that the site accepts.
+        frame_bytes: usize,
+    },
+}
+
+/// The description of an uploaded batch.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Upload {
+    pub(super) installation: String,
+    /// The [`Progress::uploads`] that this batch follows. If the hub has another value, it stores
+    /// nothing.
+    pub(super) after: u64,
+    /// The position after this batch.
+    pub(super) position: Position,
+    /// The number of records at the end of the frame that come from the backlog.
+    pub(super) from_backlog: usize,
+    #[serde(default, skip_serializing_if = "Drops::is_empty")]
+    pub(super) dropped: Drops,
+    pub(super) report: Report,
+}
+
+/// The state of a site's buffer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Report {
+    /// The number of records that are not uploaded.
+    pub(super) pending: u64,
+    /// The timestamp of the first of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) oldest_ms: Option<i64>,
+    /// `true` if the schedule allows no uploads now.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_paused: bool,
+}
+
+/// The stored progress of an installation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Progress {
+    /// The number of stored batches. If it is 0, the hub knows no position.
+    pub(super) uploads: u64,
+    pub(super) position: Position,
+}
+
+/// The position of a site in a stream of the hub.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct DownloadPosition {
+    /// The id of the stream.
+    pub(super) stream: String,
+    /// The partitions, each with its next offset.
+    pub(super) offsets: Vec<(u32, u64)>,
+}
+
+/// The head of a response.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ResponseHead {
+    /// The state after a report or an upload, and the size of the largest frame that the hub accepts.
+    Progress(Progress, usize),
+    /// The position after the records of the frame, and the number of records that were too large.
+    Records(DownloadPosition, u64),
+    /// The reason why the request has failed.
+    Error(String),
+}
+
+/// A frame is malformed, exceeds a limit or has an unknown version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the sync message is malformed; the site and the hub may have incompatible versions")]
+pub(super) struct Malformed;
+
+/// A record with its subject.
+pub(super) type Entry = (Subject, Record);
+
+/// Returns the bytes that remain for the records of a frame with at most `frame_bytes` bytes.
+pub(super) fn room(frame_bytes: usize) -> usize {
+    /// More than the size of the head of an upload, or of a download from 100 partitions.
+    const HEAD_BYTES: usize = 4 << 10;
+    frame_bytes.saturating_sub(HEAD_BYTES)
+}
+
+/// Returns an upper bound of the encoded size of a record in bytes.
+pub(super) fn size_bound(subject: &Subject, record: &Record) -> usize {
+    /// The flags, the numbers and the lengths.
+    const FIXED_BYTES: usize = 64;
+    FIXED_BYTES + subject.as_bytes().len() + record.memory()
+}
+
+/// Encodes a frame.
+pub(super) fn encode<'a>(
+    head: &impl Serialize,
+    records: impl IntoIterator<Item = (&'a Subject, &'a Record)>,
+) -> Bytes {
+    let mut out = vec![VERSION];
+    put_bytes(&mut out, &serde_json::to_vec(head).unwrap_or_default());
+    let (plain, mut previous_ms) = (Properties::default(), 0_i64);
+    for (subject, record) in records {
+        let of = record.properties.as_deref().unwrap_or(&plain);
+        let guarantee = match record.guarantee {
+            DeliveryGuarantee::AtMostOnce => 0,
+            DeliveryGuarantee::AtLeastOnce => 1,
+            DeliveryGuarantee::ExactlyOnce => 2,
+        };
+        let flags = (u64::from(of.text) * IS_TEXT)
+            | (u64::from(of.expires_at_ms.is_some()) * HAS_EXPIRY)
+            | (u64::from(of.priority.is_some()) * HAS_PRIORITY);
+        put_number(&mut out, guarantee | flags);
+        put_bytes(&mut out, subject.as_bytes());
+        put_number(&mut out, record.timestamp_ms.wrapping_sub(previous_ms).cast_unsigned());
+        previous_ms = record.timestamp_ms;
+        for field in [&record.key, &record.value, &of.content_type, &of.correlation, &of.message_id]
+        {
+            put_optional(&mut out, field.as_deref());
+        }
+        let numbers = [of.expires_at_ms.map(i64::cast_unsigned), of.priority.map(u64::from)];
+        numbers.into_iter().flatten().for_each(|number| put_number(&mut out, number));
+        put_number(&mut out, record.headers.len() as u64);
+        for header in &record.headers {
+            put_bytes(&mut out, &header.name);
+            put_optional(&mut out, header.value.as_deref());
+        }
+    }
+    out.into()
+}
+
+fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.put_u8(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.put_u8(number.to_le_bytes()[0]);
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(out, bytes.len() as u64);
+    out.put_slice(bytes);
+}
+
+fn put_optional(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
+    put_number(out, bytes.map_or(0, |bytes| bytes.len() as u64 + 1));
+    out.put_slice(bytes.unwrap_or_default());
+}
+
+/// Decodes the head of a frame. The records can then be decoded after the request is authorized.
+pub(super) fn decode<H: DeserializeOwned>(frame: Bytes) -> Result<(H, Records), Malformed> {
+    let mut rest = Records(frame);
+    if rest.0.try_get_u8().ok() != Some(VERSION) {
+        return Err(Malformed);
+    }
+    let head = Some(rest.bytes()?).filter(|head| head.len() <= HEAD_BYTES_MAX).ok_or(Malformed)?;
+    Ok((serde_json::from_slice(&head).map_err(|_| Malformed)?, rest))
+}
+
+/// The encoded records of a frame.
+#[derive(Debug)]
+pub(super) struct Records(Bytes);
+
+impl Records {
+    /// Decodes the records. Their fields share the memory of the frame.
+    pub(super) fn decode(mut self) -> Result<Vec<Entry>, Malformed> {
+        let (mut entries, mut headers_left) = (Vec::<Entry>::new(), HEADERS_MAX);
+        while !self.0.is_empty() {
+            if entries.len() == RECORDS_MAX {
+                return Err(Malformed);
+            }
+            let previous_ms = entries.last().map_or(0, |(_, record)| record.timestamp_ms);
+            entries.push(self.entry(previous_ms, &mut headers_left)?);
+        }
+        Ok(entries)
+    }
+
+    fn entry(&mut self, previous_ms: i64, headers_left: &mut usize) -> Result<Entry, Malformed> {
+        let flags = self.number()?;
+        let guarantee = match flags & 3 {
+            0 => DeliveryGuarantee::AtMostOnce,
+            1 => DeliveryGuarantee::AtLeastOnce,
+            _ => DeliveryGuarantee::ExactlyOnce,
+        };
+        let subject = Subject::from_canonical(self.bytes()?).map_err(|_| Malformed)?;
+        let timestamp_ms = previous_ms.wrapping_add(self.number()?.cast_signed());
+        let (key, value) = (self.optional()?, self.optional()?);
+        let mut properties = Properties {
+            content_type: self.optional()?,
+            correlation: self.optional()?,
+            message_id: self.optional()?,
+            text: flags & IS_TEXT != 0,
+            ..Properties::default()
+        };
+        if flags & HAS_EXPIRY != 0 {
+            properties.expires_at_ms = Some(self.number()?.cast_signed());
+        }
+        if flags & HAS_PRIORITY != 0 {
+            properties.priority = Some(u8::try_from(self.number()?).map_err(|_| Malformed)?);
+        }
+        let mut headers = Vec::new();
+        for _ in 0..self.number()? {
+            *headers_left = headers_left.checked_sub(1).ok_or(Malformed)?;
+            headers.push(Header { name: self.bytes()?, value: self.optional()? });
+        }
+        let properties = (properties != Properties::default()).then(|| Box::new(properties));
+        let record =
+            Record { key, value, headers, timestamp_ms, guarantee, retain: false, properties };
+        Ok((subject, record))
+    }
+
+    fn number(&mut self) -> Result<u64, Malformed> {
+        const SHIFTS: Range<u32> = 0..64;
+        let mut number = 0;
+        for shift in SHIFTS.step_by(7) {
+            let byte = self.0.try_get_u8().map_err(|_| Malformed)?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(number);
+            }
+        }
+        Err(Malformed)
+    }
+
+    fn take(&mut self, length: u64) -> Result<Bytes, Malformed> {
+        let length = usize::try_from(length).ok().filter(|length| *length <= self.0.len());
+        Ok(self.0.split_to(length.ok_or(Malformed)?))
+    }
+
+    fn bytes(&mut self) -> Result<Bytes, Malformed> {
+        let length = self.number()?;
+        self.take(length)
+    }
+
+    fn optional(&mut self) -> Result<Option<Bytes>, Malformed> {
+        self.number()?.checked_sub(1).map(|length| self.take(length)).transpose()
+    }
+}
+
+/// Decodes arbitrary bytes as a request, for the fuzz target.
+///
+/// # Panics
+///
+/// Panics if a decoded request changes when it is encoded and decoded again.
+pub fn fuzz_frame(frame: &[u8]) {
+    let whole = |frame| {
+        let (head, records) = decode::<RequestHead>(frame)?;
+        records.decode().map(|entries| (head, entries))
+    };
+    if let Ok((head, entries)) = whole(Bytes::copy_from_slice(frame)) {
+        let again = encode(&head, entries.iter().map(|(subject, record)| (subject, record)));
+        assert_eq!(whole(again), Ok((head, entries)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample() -> (RequestHead, Vec<Entry>, Bytes) {
+        let mut full = Record {
+            key: Some("k".into()),
+            value: Some(vec![7; 300].into()),
+            headers: vec![Header { name: "h".into(), value: None }],
+            timestamp_ms: 1_700_000_000_000,
+            guarantee: DeliveryGuarantee::ExactlyOnce,
+            ..Record::default()
+        };
+        let properties = full.properties_mut();
+        (properties.expires_at_ms, properties.priority, properties.text) =
+            (Some(-1), Some(9), true);
+        properties.correlation = Some(Bytes::new());
+        let subject = Subject::from_canonical("a/b".into()).unwrap();
+        let entries = vec![(subject.clone(), full), (subject, Record::default())];
+        let head = RequestHead { site: "s".to_owned(), operation: Operation::Attach {} };
+        let frame = encode(&head, entries.iter().map(|(subject, record)| (subject, record)));
+        (head, entries, frame)
+    }
+
+    #[test]
+    fn frame_round_trips() {
+        let (head, entries, frame) = sample();
+        let (decoded, records) = decode::<RequestHead>(frame).unwrap();
+        assert_eq!((decoded, records.decode()), (head, Ok(entries)));
+    }
+
+    #[test]
+    fn damaged_frame_does_not_panic() {
+        let (.., frame) = sample();
+        for at in 0..frame.len() {
+            fuzz_frame(&frame[..at]);
+            fuzz_frame(&[&frame[..at], &[0xff], &frame[at + 1..]].concat());
+        }
+    }
+
+    #[test]
+    fn frame_with_too_many_records_is_rejected() {
+        let (head, entries, _) = sample();
+        let (subject, record) = &entries[1];
+        let frame = encode(&head, std::iter::repeat_n((subject, record), RECORDS_MAX + 1));
+        assert_eq!(decode::<RequestHead>(frame).unwrap().1.decode(), Err(Malformed));
+    }
+}
