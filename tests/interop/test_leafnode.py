@@ -333,7 +333,7 @@ def test_denied_imports_and_exports_do_not_cross(network, kind):
 def test_permissions_of_the_hub_confine_a_leaf_node(network):
     hub = network.robustmq("hub")
     grants = ["allow publish subject sites/${user}/**", "allow consume subject prices/**", "allow all subject sync/**"]
-    assert Api(hub).request("POST", "setup", {"name": "root", "password": "root-password"})[0] < 300
+    assert Api(hub).request("POST", "setup", {"user": "root", "password": "root-password"})[0] < 300
     api = Api(hub, "root", "root-password")
     assert api.request("PUT", "roles/site", {"grants": grants})[0] < 300
     assert api.request("PUT", "users/shop", {"roles": ["site"], "password": "shop-password"})[0] < 300
@@ -422,7 +422,8 @@ def test_link_runs_over_tls_and_websocket(network, tmp_path, kinds, scheme):
     url = f"{scheme.removesuffix('_first')}://localhost:{port}"
     files = {"ca_file": authority.ca, "cert_file": own_certificate, "key_file": own_key} if is_encrypted else {}
     if kinds[1] == "robustmq":
-        leaf = network.robustmq("leaf", urls=[url], tls_first=is_first, **{k: str(v) for k, v in files.items()})
+        paths = {name: str(path) for name, path in files.items()}
+        leaf = network.robustmq("leaf", urls=[url], tls_first=is_first, compression=True, **paths)
     else:
         tls = "".join(f'{name}: "{path}", ' for name, path in files.items())
         leaf = network.nats("leaf", remote=f'url: "{url}"\n' + (f"tls {{ {tls}{first} }}" if tls else ""))

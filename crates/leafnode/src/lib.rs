@@ -73,6 +73,12 @@ impl Protocol for Leafnode {
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {
         Box::new(LinkSession::new(now, peer, self.0.clone(), None))
     }
+
+    fn open_websocket(&self, now: Now, peer: Peer) -> Box<dyn Session> {
+        let mut session = LinkSession::new(now, peer, self.0.clone(), None);
+        session.is_websocket = true;
+        Box::new(session)
+    }
 }
 
 /// Returns whether a hub's first line demands TLS, or `None` if the line is not INFO.

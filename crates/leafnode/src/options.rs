@@ -110,6 +110,8 @@ pub struct Dialed {
     pub login: Login,
     /// The hub's first line, if it was read before the session has started. Otherwise empty.
     pub greeting: Bytes,
+    /// `true` if the transport is WebSocket.
+    pub is_websocket: bool,
     /// Called on an I/O worker when the session ends.
     pub on_end: Arc<dyn Fn(LinkEnd) + Send + Sync>,
 }

@@ -55,6 +55,9 @@ pub(crate) struct Sender {
     chunk_bytes: usize,
     tail: BytesMut,
     is_compressed: bool,
+    /// The stream identifier precedes the first block. nats-server would reject it earlier, together
+    /// with the line that starts the compression.
+    needs_identifier: bool,
     pacer: Option<Pacer>,
     probes: VecDeque<Probe>,
     /// The bytes that were written, covered by a PING and acknowledged, after compression.
@@ -80,6 +83,7 @@ impl Sender {
             chunk_bytes: 0,
             tail: BytesMut::new(),
             is_compressed: false,
+            needs_identifier: false,
             pacer: bytes_per_second.map(pacer),
             probes: VecDeque::new(),
             sent: 0,
@@ -95,9 +99,8 @@ impl Sender {
 
     /// Compresses everything after the current control lines.
     pub(crate) fn start_compression(&mut self, out: &mut Outbox) {
-        self.control.extend_from_slice(compression::STREAM_IDENTIFIER);
         self.flush_control(out);
-        self.is_compressed = true;
+        (self.is_compressed, self.needs_identifier) = (true, true);
     }
 
     /// Queues a message.
@@ -233,6 +236,9 @@ impl Sender {
     fn write(&mut self, bytes: &Bytes, out: &mut Outbox) {
         if self.is_compressed {
             let before = out.buffer().len();
+            if !bytes.is_empty() && std::mem::take(&mut self.needs_identifier) {
+                out.buffer().extend_from_slice(compression::STREAM_IDENTIFIER);
+            }
             compression::write(bytes, out.buffer());
             self.sent += (out.buffer().len() - before) as u64;
         } else {

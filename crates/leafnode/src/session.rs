@@ -98,6 +98,7 @@ pub(crate) struct LinkSession {
     links: Arc<Links>,
     /// Set if this server has made the connection.
     dialed: Option<Box<Dialed>>,
+    pub(crate) is_websocket: bool,
     /// The exchange for subjects that start with `$`.
     private: Exchange,
     stage: Stage,
@@ -141,6 +142,7 @@ impl LinkSession {
         Self {
             sender: Sender::new(now.instant, rate, peer.node.limits.max_pending_bytes / 2),
             stage: if dialed.is_some() { Stage::Info } else { Stage::Connect },
+            is_websocket: dialed.as_ref().is_some_and(|dialed| dialed.is_websocket),
             dialed: dialed.map(Box::new),
             peer,
             links,

@@ -99,6 +99,8 @@ pub struct LeafInfo {
     pub domain: String,
     /// The compression mode, such as `off`, `accept` or `s2_fast`.
     pub compression: String,
+    /// Whether the content of WebSocket frames can be compressed. nats-server does not send it.
+    pub s2_in_websocket: bool,
     /// Whether an INFO with `connect_info` follows a successful CONNECT.
     pub info_on_connect: bool,
     /// Whether this INFO accepts the CONNECT.

@@ -314,6 +314,11 @@ pub trait Protocol: Send + Sync {
     /// Creates the session for a new connection.
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session>;
 
+    /// Creates the session for a new WebSocket connection.
+    fn open_websocket(&self, now: Now, peer: Peer) -> Box<dyn Session> {
+        self.open(now, peer)
+    }
+
     /// Creates the session for an additional stream of a multiplexed (QUIC) connection. `first`
     /// holds the opening bytes of the connection's first stream, which the server has already
     /// answered.

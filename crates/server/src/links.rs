@@ -157,13 +157,13 @@ impl Remote {
         let status = RemoteStatus { url: reached.url.text.clone(), error: self.last_error.clone() };
         links().set_remote(self.options.label, status);
         let (remote, local) = reached.addresses;
-        let greeting = reached.greeting.clone();
+        let (greeting, is_websocket) = (reached.greeting.clone(), reached.url.is_websocket);
         let established = timeout(HANDSHAKE_TIMEOUT, reached.establish(&self.config)).await;
         let Established { socket, is_encrypted, relay } =
             established.map_err(|_| "the TLS or WebSocket handshake timed out")??;
         let (ended, mut end) = mpsc::channel(1);
         let on_end = Arc::new(move |end: LinkEnd| drop(ended.try_send(end)));
-        let dialed = Dialed { options: self.options.clone(), login, greeting, on_end };
+        let dialed = Dialed { options: self.options.clone(), login, greeting, is_websocket, on_end };
         let open = Arc::new(move |now: Now, peer: Peer| {
             Leafnode(links().clone()).open_outgoing(now, peer, dialed.clone())
         });

@@ -65,7 +65,7 @@ class Network:
         (self.directory / name).mkdir()
         return self.directory / name
 
-    def robustmq(self, name, hub=None, more="", **keys):
+    def robustmq(self, name, /, hub=None, more="", **keys):
         """Starts RobustMQ with a leaf node listener and further `[leafnode]` keys. `hub` is the port of its hub."""
         port = reserve_port()
         keys = {keys.pop("listener", "listen"): [f"{HOST}:{keys.pop('port', port)}"]} | keys

@@ -264,6 +264,7 @@ impl<R: BrokerApi> Worker<R> {
         let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
         Some(match first {
             Some(first) => handler.open_stream(self.now, peer, first),
+            None if info.websocket => handler.open_websocket(self.now, peer),
             None => handler.open(self.now, peer),
         })
     }

@@ -79,7 +79,10 @@ impl LinkSession {
             client_id: self.client_id(),
             nonce: nats::link::nonce(&self.peer),
             domain: node.domain.clone().unwrap_or_default(),
-            compression: compression.to_owned(),
+            // nats-server would compress the WebSocket frames instead of their content.
+            compression: if self.is_websocket && compression == ACCEPT { "off" } else { compression }
+                .to_owned(),
+            s2_in_websocket: true,
             info_on_connect: true,
             // A leaf node would leave its configured address for these, which it may not reach.
             leafnode_urls: Some(Vec::new()),
@@ -114,7 +117,11 @@ impl LinkSession {
             }
             Stage::Info => {
                 let wanted = self.dialed.as_ref().is_some_and(|of| of.options.compression);
-                if is_plain && wanted && (peer_compresses || info.compression == ACCEPT) {
+                let is_offered = match self.is_websocket {
+                    true => info.s2_in_websocket,
+                    false => peer_compresses || info.compression == ACCEPT,
+                };
+                if is_plain && wanted && is_offered {
                     let info = self.info(COMPRESSION);
                     leaf::info(&mut self.sender.control, &info);
                     self.start_compression(out);
