@@ -336,7 +336,8 @@ def test_permissions_of_the_hub_confine_a_leaf_node(network):
     assert Api(hub).request("POST", "setup", {"user": "root", "password": "root-password"})[0] < 300
     api = Api(hub, "root", "root-password")
     assert api.request("PUT", "roles/site", {"grants": grants})[0] < 300
-    assert api.request("PUT", "users/shop", {"roles": ["site"], "password": "shop-password"})[0] < 300
+    assert api.request("PUT", "users/shop", {"roles": ["site"]})[0] < 300
+    assert api.request("PUT", "users/shop/password", {"password": "shop-password"})[0] < 300
     center = Client(hub, user="root", **{"pass": "root-password"}).send("SUB sites.> 1\r\nSUB secret 2\r\n").ping()
 
     raw = RawLink(hub.leaf_port)
