@@ -275,7 +275,7 @@ fn call(operation: &'static str, value: Bytes) -> Request {
 }
 
 /// Returns the request that applies the definitions of streams and reports their progress.
-pub(super) fn refresh<'a>(streams: impl IntoIterator<Item = &'a Bytes>) -> Request {
+pub(crate) fn refresh<'a>(streams: impl IntoIterator<Item = &'a Bytes>) -> Request {
     let names: Value = streams.into_iter().map(|name| String::from_utf8_lossy(name)).collect();
     call(REFRESH_SOURCES, names.to_string().into())
 }

@@ -160,6 +160,10 @@ impl Restore {
             (Stage::Activate, Reply::Declared(_)) => {
                 self.id = None;
                 stream_action(cx.connection, &self.stream, StreamAction::Create);
+                if self.declaration.options.sources.is_some() {
+                    let start = streams::sources::refresh([&self.stream.stream]);
+                    cx.connection.out.send_oneway(start);
+                }
                 self.request(streams::inspect(&self.stream, streams::CONTENTS), Stage::Describe)
             }
             (Stage::Describe, reply) => {
@@ -178,6 +182,7 @@ impl Restore {
         let options = StreamOptions {
             no_capture: true,
             republish: None,
+            sources: None,
             allow_schedules: false,
             sealed: false,
             ..full.options.clone()

@@ -237,9 +237,15 @@ impl Copier {
         let client = context.connect_privileged(&plan.tenant, SOURCES_SERVICE);
         let client = client.ok_or(CopyError::TargetDeleted)?;
         let mut memory = context.memory(&plan.tenant).ok_or(CopyError::TargetDeleted)?;
-        // A restored stream has another id, so the key does not contain the id.
+
         let key = format!("sources/{:032x}", stable_hash(&plan.source.key()));
-        let stored = Stored::read(&client, plan.target.clone(), key.into()).await?;
+        let mut stored = Stored::<Position>::read(&client, plan.target.clone(), key.into()).await?;
+        if plan.is_mirror && !stored.exists() {
+            // A mirror that was restored from a snapshot has records but no position.
+            let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
+            let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
+            stored.value.next = if contents.records > 0 { contents.end } else { 0 };
+        }
         memory.try_add(IDLE_BYTES).map_err(CopyError::other)?;
         let writer = Writer { copier: self, client, stored, memory };
         match plan.source.is_local() {
@@ -324,6 +330,9 @@ impl<'a, R: Reader> Consumer<'a, R> {
     /// Opens a consumer at a position, which starts again if the origin is another stream.
     async fn open(reader: &'a R, plan: &Plan, position: &mut Position) -> Result<Self, CopyError> {
         let (connection, origin) = (reader.connection(), reader.describe().await?);
+        if position.origin.is_empty() {
+            position.origin.clone_from(&origin.identity);
+        }
         if position.origin != origin.identity || position.next > origin.end {
             if position.next > 0 {
                 tracing::warn!("{plan} starts again, because its origin was replaced");

@@ -98,10 +98,9 @@ impl RemoteReader<'_> {
 
 /// Waits until a request has been routed, and fails if nothing has received it.
 async fn delivered(publish: PendingReply) -> Result<(), CopyError> {
-    match publish.await.map_err(CopyError::of("publish a request for the other server"))? {
-        Reply::Published(published) if published.matched == 0 => Err(CopyError::Unreachable),
-        _ => Ok(()),
-    }
+    let reply = publish.await.map_err(CopyError::of("publish a request for the other server"))?;
+    let is_unmatched = matches!(reply, Reply::Published(published) if published.matched == 0);
+    if is_unmatched { Err(CopyError::Unreachable) } else { Ok(()) }
 }
 
 /// Returns the status line of a message after the protocol version, such as `408 Request Timeout`.

@@ -406,7 +406,9 @@ impl Hub {
 
 impl Tenant {
     fn update(&self, site: &str, change: impl FnOnce(&mut ListedSite)) {
-        lock(&self.directory.sites).get_mut(site).map(change).unwrap_or_default();
+        if let Some(listed) = lock(&self.directory.sites).get_mut(site) {
+            change(listed);
+        }
     }
 
     /// Records the report of a site, and returns the progress of its installation.

@@ -8,7 +8,8 @@ use model::filter::{Filter, FilterToken};
 use model::record::Exchange;
 use protocol::{
     Alter, BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish,
-    QueueDeclaration, Request, RequestError, StreamOptions, StreamRef, Subscribe,
+    QueueDeclaration, Request, RequestError, StreamDeclaration, StreamOptions, StreamRef,
+    Subscribe,
 };
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
 
@@ -55,13 +56,7 @@ impl BrokerHandle {
             Request::PurgeStream(purge) => {
                 self.check_stream(&permissions, Action::Purge, &purge.stream)
             }
-            Request::Alter(alter) => self
-                .check_stream(&permissions, Action::Alter, &alter.stream)
-                .and_then(|()| self.check_added_captures(&permissions, alter))
-                .and_then(|()| self.check_changed_republish(&permissions, alter))
-                .and_then(|()| {
-                    self.check_sources(&permissions, &alter.stream, alter.options.as_ref())
-                }),
+            Request::Alter(alter) => self.check_alter(&permissions, alter),
             Request::CheckPublishDenies(to) => {
                 denies::check_address(&permissions, Action::Publish, to)
             }
@@ -70,15 +65,7 @@ impl BrokerHandle {
             Request::Subscribe(subscribe) => check_subscribe_request(cx, &permissions, subscribe),
             Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
             Request::AttachSession(attach) => check_attach(cx, conn, &permissions, &attach.name),
-            Request::Declare(Declare::Stream(stream)) => {
-                check(Action::Create, ResourceKind::Stream, &stream.name)
-                    .and_then(|()| check_capture(&permissions, &stream.filters))
-                    .and_then(|()| check_republish(&permissions, &stream.options))
-                    .and_then(|()| {
-                        let name = StreamRef::Name(stream.name.clone());
-                        self.check_sources(&permissions, &name, Some(&stream.options))
-                    })
-            }
+            Request::Declare(Declare::Stream(stream)) => self.check_create(&permissions, stream),
             Request::Declare(Declare::Exchange(exchange)) => {
                 check(Action::Create, ResourceKind::Exchange, &exchange.name)
             }
@@ -147,6 +134,28 @@ impl BrokerHandle {
                 Err(RequestError::PermissionDenied)
             }
         }
+    }
+
+    fn check_create(
+        &self,
+        permissions: &Permissions,
+        stream: &StreamDeclaration,
+    ) -> Result<(), String> {
+        check_permission(permissions, (Action::Create, ResourceKind::Stream, &stream.name))?;
+        check_capture(permissions, &stream.filters)?;
+        check_republish(permissions, &stream.options)?;
+        self.check_sources(
+            permissions,
+            &StreamRef::Name(stream.name.clone()),
+            Some(&stream.options),
+        )
+    }
+
+    fn check_alter(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+        self.check_stream(permissions, Action::Alter, &alter.stream)?;
+        self.check_added_captures(permissions, alter)?;
+        self.check_changed_republish(permissions, alter)?;
+        self.check_sources(permissions, &alter.stream, alter.options.as_ref())
     }
 
     fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), String> {
