@@ -9,7 +9,8 @@ sites   The memory and the idle CPU time of a hub whose sites are connected and 
         are simulated. For nats-server they are plain leaf nodes that publish to a stream, which costs less than the
         source and the consumer per site that it would need.
 
-It needs the Python environment of the tests, and prints one JSON object per measurement.
+It needs the Python environment of the tests, and prints one JSON object per measurement. Infinity means that the
+records did not arrive within the timeout.
 """
 
 import argparse
@@ -17,6 +18,7 @@ import asyncio
 import contextlib
 import importlib
 import json
+import math
 import os
 import resource
 import secrets
@@ -29,9 +31,10 @@ from pathlib import Path
 sys.path[0] = str(Path(__file__).resolve().parent.parent / "tests/interop")
 Network = importlib.import_module("harness.sync").Network
 Streams = importlib.import_module("test_jetstream_sources").Streams
-wait_until = importlib.import_module("harness.waiting").wait_until
 
 RATE = 256_000 // 8
+# The time in which either system restores its link over the slow connection.
+CONNECT_SECONDS = 5
 
 
 class Arrivals:
@@ -49,8 +52,11 @@ class Arrivals:
             while True:
                 self.times.setdefault(self.client.raw.message()[-1].partition(b" ")[0].decode(), time.monotonic())
 
-    def wait(self, name, seconds=300):
-        return wait_until(lambda: self.times.get(name), f"{name} arrives", seconds)
+    def wait(self, name, deadline):
+        """Returns the time of an arrival, or infinity if it has not happened by the deadline."""
+        while name not in self.times and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return self.times.get(name, math.inf)
 
 
 def connect(network, system):
@@ -64,7 +70,7 @@ def connect(network, system):
         Streams(hub).add("sites", sources=[{"name": "store", "external": {"api": "$JS.leaf.API"}}])
     arrivals = Arrivals(hub)
     site.publish("store.a", "first")
-    arrivals.wait("first")
+    assert arrivals.wait("first", time.monotonic() + 60) < math.inf, "the site did not connect"
     return site, arrivals
 
 
@@ -77,30 +83,33 @@ def resume(directory, system, options):
             time.sleep(1)
         network.uplink.restore()
         restored = time.monotonic()
-        return {"outage_s": options.outage, "resumed_after_s": round(arrivals.wait("0") - restored, 2)}
+        resumed = arrivals.wait("0", restored + options.timeout)
+        return {"outage_s": options.outage, "resumed_after_s": round(resumed - restored, 2)}
 
 
 def live(directory, system, options):
     with Network(directory, delay=0.25, rate=RATE) as network:
         site, arrivals = connect(network, system)
         network.uplink.interrupt()
-        # The backlog does not compress, and needs the whole link for twice the duration of the measurement.
-        for number in range(2 * options.seconds * RATE // 1000):
+        # The backlog does not compress, and needs the whole link for longer than the measurement.
+        for number in range((2 * CONNECT_SECONDS + options.seconds) * RATE // 1000):
             site.send("store.a", f"b{number} ".encode() + secrets.token_bytes(1000))
         site.publish("store.a", "end")
         network.uplink.restore()
-        arrivals.wait("b0")
+        time.sleep(CONNECT_SECONDS)
         sent, before = {}, len(arrivals.times)
         for number in range(10 * options.seconds):
             sent[f"l{number}"] = time.monotonic()
             site.publish("store.a", f"l{number} {secrets.token_hex(50)}")
             time.sleep(0.1)
         drained = sum(name.startswith("b") for name in list(arrivals.times)[before:])
-        latencies = sorted(arrivals.wait(name, 300 + 4 * options.seconds) - at for name, at in sent.items())
+        elapsed = time.monotonic() - sent["l0"]
+        deadline = time.monotonic() + options.timeout
+        latencies = sorted(arrivals.wait(name, deadline) - at for name, at in sent.items())
         return {
             "p50_s": round(latencies[len(latencies) // 2], 2),
             "p99_s": round(latencies[len(latencies) * 99 // 100], 2),
-            "backlog_kbit_s": round(drained * 8 / options.seconds),
+            "backlog_kbit_s": round(drained * 8 / elapsed),
         }
 
 
@@ -143,9 +152,12 @@ async def simulate(port, system, name, slots, stored):
 
 
 def usage(process):
-    """Returns the resident memory in bytes and the CPU seconds of a process."""
+    """Returns the resident memory without file pages in bytes, and the CPU seconds of a process."""
     fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-    return int(fields[21]) * resource.getpagesize(), (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    return int(status.partition("RssAnon:")[2].split()[0]) * 1024, (int(fields[11]) + int(fields[12])) / os.sysconf(
+        "SC_CLK_TCK"
+    )
 
 
 def sites(directory, system, options):
@@ -184,6 +196,7 @@ def main():
     parser.add_argument("--outage", type=int, default=60, help="seconds without a link")
     parser.add_argument("--seconds", type=int, default=60, help="seconds of live records")
     parser.add_argument("--sites", type=int, default=5000)
+    parser.add_argument("--timeout", type=int, default=180, help="seconds to wait for missing records")
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = os.path.abspath(options.server)
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)

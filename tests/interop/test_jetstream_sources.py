@@ -6,6 +6,7 @@ import secrets
 
 import pytest
 from test_jetstream_consumers import Wire, error_code
+from test_jetstream_data import cli
 
 from harness import kafka
 from harness.api import Api
@@ -153,6 +154,17 @@ def test_origin_keeps_messages_until_they_are_copied(own_server, retention):
     wait_until(lambda: js.count("Q") == 0, "the origin is empty")
     js.ok("STREAM.DELETE.S")
     wait_until(lambda: js.info("Q")["state"]["consumer_count"] == 0, "the consumer is deleted")
+
+
+def test_restored_mirror_continues_after_its_messages(server, js, token, tmp_path):
+    js.stream(token, messages=2)
+    cli(server, "stream", "add", f"{token}M", "--mirror", token, "--defaults")
+    js.await_payloads(f"{token}M", ["0", "1"])
+    cli(server, "stream", "backup", f"{token}M", tmp_path / "backup", "--no-progress")
+    js.ok(f"STREAM.DELETE.{token}M")
+    js.publish(f"{token}.a", "2")
+    cli(server, "stream", "restore", tmp_path / "backup", "--no-progress")
+    js.await_payloads(f"{token}M", ["0", "1", "2"])
 
 
 def test_source_skips_and_counts_a_message_that_is_too_large(server, js, token):
