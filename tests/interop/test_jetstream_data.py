@@ -1,7 +1,4 @@
-"""JetStream features that change or move data: transforms, republish, batches, counters, limits and snapshots.
-
-Tests that use only the `server` fixture also pass against nats-server.
-"""
+"""JetStream features that change or move data: transforms, republish, batches, counters, limits and snapshots."""
 
 import json
 import os
@@ -185,6 +182,15 @@ def test_limit_per_subject_applies_above_64_and_to_old_messages(own_server):
     js.publish("s.a")
     keeps(3)
     assert js.span("s") == (6, 149, 171)
+
+
+def test_high_limit_per_subject_rejects_new_messages_exactly(js, token):
+    js.create(token, max_msgs_per_subject=100, discard="new", discard_new_per_subject=True, allow_atomic=True)
+    one = (f"{token}.a", b"", {})
+    assert batch(js, "b", [one] * 99)["seq"] == 99
+    assert code(batch(js, "b", [one] * 2)) == 10077
+    assert js.publish(one[0])["seq"] == 100
+    assert code(js.publish(one[0])) == 10077
 
 
 def test_message_with_ttl_never_outlives_max_age(js, token):

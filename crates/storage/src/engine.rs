@@ -218,7 +218,7 @@ impl RetentionPolicy {
 }
 
 /// The highest allowed value of [`RetentionPolicy::max_per_subject`].
-pub const PER_SUBJECT_MAX: u32 = 64;
+pub const PER_SUBJECT_MAX: u32 = 1_024;
 
 /// The behavior of a log at its record or byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

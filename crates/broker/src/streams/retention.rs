@@ -9,7 +9,7 @@ use meta::{Catalog, Stream};
 use protocol::{MessageTtl, Retention};
 use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
 
-use super::subject_limit::deferred_limit;
+use super::subject_limit::{deferred_limit, engine_limit};
 use crate::context::Context;
 use crate::context::tables::SPOOL;
 
@@ -72,7 +72,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     RetentionPolicy {
         max_records: retention.max_records.filter(|_| expires),
         max_bytes: retention.max_bytes.filter(|_| expires),
-        max_per_subject: retention.max_per_subject.filter(|max| *max <= storage::PER_SUBJECT_MAX),
+        max_per_subject: engine_limit(retention, &stream.options),
         discard: match retention.discard_new {
             true => DiscardPolicy::New,
             false => DiscardPolicy::Old,

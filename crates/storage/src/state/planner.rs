@@ -791,7 +791,7 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
         Op::SetRetention { policy, .. } => {
             let limit = policy.max_per_subject.unwrap_or(1);
             let limit = (1..=PER_SUBJECT_MAX).contains(&limit);
-            bound(limit, "the per-subject record limit must be 1 to 64")?;
+            bound(limit, "the per-subject record limit must be 1 to 1,024")?;
             Ok(128)
         }
         Op::Append(append) => {

@@ -14,6 +14,7 @@ use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::registry::StreamOrView;
 use crate::streams::sources;
+use crate::streams::subject_limit::engine_limit;
 
 /// Maximum number of filters that a stream with records has stopped capturing.
 const FORMER_FILTERS_MAX: usize = 4_096;
@@ -51,12 +52,14 @@ impl BrokerState {
             sources::resolve(&self.catalog, &old.name, change, || encoded_requester(cx))?;
             new.options = options.into();
         }
-        let (before, after) = (old.retention.max_per_subject, new.retention.max_per_subject);
+        let before = engine_limit(&old.retention, &old.options);
+        let after = engine_limit(&new.retention, &new.options);
         let is_lowered = after.is_some_and(|after| before.is_none_or(|before| after < before));
         let has_records =
             |log: &u64| cx.shared.engine.bounds(LogId(*log)).is_some_and(|of| of.records > 0);
         let has_uncounted = after.is_some()
-            && (old.options.has_uncounted || (is_lowered && old.logs.iter().any(has_records)));
+            && (old.options.has_uncounted || is_lowered)
+            && old.logs.iter().any(has_records);
         if new.options.has_uncounted != has_uncounted {
             std::sync::Arc::make_mut(&mut new.options).has_uncounted = has_uncounted;
         }
@@ -181,7 +184,7 @@ pub(super) fn check_subject_limit(
     let is_high = retention.max_per_subject.is_some_and(|max| max > storage::PER_SUBJECT_MAX);
     if options.discard_new_per_subject && (is_high || options.has_uncounted) {
         return Err(RequestError::InvalidRecord(
-            "rejecting messages per subject needs a limit of at most 64 that was not set or \
+            "rejecting messages per subject needs a limit of at most 1,024 that was not set or \
              lowered while the stream had messages",
         ));
     }
