@@ -86,10 +86,6 @@ impl Restore {
         let (stream, config) = streams::parse_config(token, request.config.to_string().as_bytes())?;
         account::check_stream(cx, config.size_limit())?;
         let declaration = config.declaration(&stream, cx.connection.private)?;
-        // An archive has no checkpoints, so the stream would copy its origins a second time.
-        if declaration.options.sources.is_some() {
-            return Err(failed("remove mirror and sources from the configuration"));
-        }
         let check = StreamDeclaration { dry_run: true, ..declaration.clone() };
         let restore = Self {
             stream,
