@@ -16,8 +16,8 @@ use crate::context::tables::SPOOL;
 /// Maximum number of logs checked for age per tick.
 const LOGS_PER_TICK: usize = 2_000;
 
-/// The highest age limit that is also applied by a timer, in milliseconds. For higher limits, the
-/// delay of a sweep matters little.
+/// The highest age limit that a timer applies, in milliseconds. For higher limits, the delay of a
+/// sweep matters little.
 const TIMED_AGE_MAX_MS: u64 = 60_000;
 
 /// Applies the age limits of streams, a bounded number of logs per sweep.
@@ -39,9 +39,11 @@ impl AgeRetention {
             if looked_at >= LOGS_PER_TICK {
                 break;
             }
-            timed.extend(has_deadlines(stream).then(|| stream.name.clone()));
+            let is_timed = has_deadlines(stream);
+            timed.extend(is_timed.then(|| stream.name.clone()));
             // A trim would leave no markers, and would remove the records that never expire.
-            let age = max_age(&stream.retention).filter(|_| !has_ttl(stream));
+            let has_timer = has_ttl(stream) || (is_timed && timed_age(stream).is_some());
+            let age = max_age(&stream.retention).filter(|_| !has_timer);
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
             let Some(age) = age else { continue };

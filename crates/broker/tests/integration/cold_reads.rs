@@ -151,7 +151,8 @@ fn consumers_take_turns_when_every_message_needs_a_load() {
 
 #[test]
 fn age_limit_applies_in_the_sweep_after_its_lookup() {
-    let retention = Retention { max_age_ms: Some(1_000), ..Retention::default() };
+    // A timer would apply a limit of up to a minute.
+    let retention = Retention { max_age_ms: Some(61_000), ..Retention::default() };
     let (engine, mut broker) = with_stalled_disk(retention);
     let earliest = |broker: &mut TestBroker| match broker
         .request(conn(3), Request::ListOffset(name("t"), 0, Position::Earliest))
@@ -159,7 +160,7 @@ fn age_limit_applies_in_the_sweep_after_its_lookup() {
         Some(Reply::Located(Some(found))) => found.offset,
         other => panic!("{other:?}"),
     };
-    (0..3).for_each(|_| broker.advance(Duration::from_secs(1)));
+    (0..63).for_each(|_| broker.advance(Duration::from_secs(1)));
     assert_eq!((earliest(&mut broker), engine.resume()), (0, 1));
     engine.stall();
     broker.advance(Duration::from_secs(1));

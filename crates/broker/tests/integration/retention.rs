@@ -99,6 +99,23 @@ fn retention_by_age_counts_from_append_and_never_expires_early() {
 }
 
 #[test]
+fn short_age_limit_applies_before_the_next_sweep() {
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", Retention { max_age_ms: Some(200), ..Retention::default() });
+    let advance = |broker: &mut TestBroker, steps| {
+        for _ in 0..steps {
+            CLOCK.set(CLOCK.get() + 50);
+            broker.advance(Duration::from_millis(50));
+        }
+    };
+    publish_all(&mut broker, "t/a", &["old"]);
+    advance(&mut broker, 3);
+    assert_eq!(visible(&mut broker, "t"), ["old"]);
+    advance(&mut broker, 6);
+    assert!(visible(&mut broker, "t").is_empty());
+}
+
+#[test]
 fn retention_by_count_and_per_subject_applies_on_append() {
     let mut broker = setup();
     declare(&mut broker, "t", "t/#", Retention { max_records: Some(3), ..Retention::default() });
