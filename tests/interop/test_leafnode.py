@@ -153,6 +153,22 @@ def test_client_uses_the_streams_of_the_other_domain(ends, token):
     run(scenario, ends[0])
 
 
+def test_counters_and_atomic_batches_are_stored_across_a_link(ends, token):
+    async def scenario(client):
+        async def call(subject, body=b"", **headers):
+            headers = {f"Nats-{name.replace('_', '-')}": value for name, value in headers.items()}
+            return json.loads((await client.request(subject, body, TIMEOUT, headers=headers or None)).data or "{}")
+
+        for name, feature in ((f"{token}c", "allow_msg_counter"), (f"{token}b", "allow_atomic")):
+            config = json.dumps({"name": name, "subjects": [name], feature: True}).encode()
+            assert "error" not in await call(f"$JS.{ends[1].log_path.parent.name}.API.STREAM.CREATE.{name}", config)
+        assert [(await call(f"{token}c", Incr="+2"))["val"] for _ in range(2)] == ["2", "4"]
+        assert await call(f"{token}b", Batch_Id="b", Batch_Sequence="1") == {}
+        assert (await call(f"{token}b", Batch_Id="b", Batch_Sequence="2", Batch_Commit="1"))["count"] == 2
+
+    run(scenario, ends[0])
+
+
 @pytest.mark.parametrize("kind", ["mirror", "sources"])
 def test_nats_server_copies_a_stream_of_robustmq(network, kind):
     hub = network.nats("hub")

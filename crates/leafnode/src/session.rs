@@ -198,6 +198,9 @@ impl LinkSession {
             Input::Notice(notice) => self.on_notice(notice),
             Input::Timeout => self.on_timeout(now, out),
             Input::End => {
+                if self.jetstream.is_some() {
+                    self.with_jetstream(now, out, JetStream::on_close);
+                }
                 self.finish();
                 Ok(())
             }

@@ -163,7 +163,8 @@ impl Remote {
             established.map_err(|_| "the TLS or WebSocket handshake timed out")??;
         let (ended, mut end) = mpsc::channel(1);
         let on_end = Arc::new(move |end: LinkEnd| drop(ended.try_send(end)));
-        let dialed = Dialed { options: self.options.clone(), login, greeting, is_websocket, on_end };
+        let dialed =
+            Dialed { options: self.options.clone(), login, greeting, is_websocket, on_end };
         let open = Arc::new(move |now: Now, peer: Peer| {
             Leafnode(links().clone()).open_outgoing(now, peer, dialed.clone())
         });

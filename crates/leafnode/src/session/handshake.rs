@@ -80,8 +80,12 @@ impl LinkSession {
             nonce: nats::link::nonce(&self.peer),
             domain: node.domain.clone().unwrap_or_default(),
             // nats-server would compress the WebSocket frames instead of their content.
-            compression: if self.is_websocket && compression == ACCEPT { "off" } else { compression }
-                .to_owned(),
+            compression: if self.is_websocket && compression == ACCEPT {
+                "off"
+            } else {
+                compression
+            }
+            .to_owned(),
             s2_in_websocket: true,
             info_on_connect: true,
             // A leaf node would leave its configured address for these, which it may not reach.

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use jetstream::{Connection, ErrorCode, JetStream, PublishAck, PublishHeaders, Response};
+use jetstream::{
+    Connection, ErrorCode, IncomingMessage, JetStream, PublishAck, PublishHeaders, Response,
+};
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Forwarded};
@@ -125,11 +127,17 @@ impl LinkSession {
         let (origin, is_isolated) = (self.origin, self.details.is_isolated);
         let forwarded = Forwarded { origin, is_isolated, groups };
         publish.record.properties_mut().forwarded = Some(Box::new(forwarded));
-        self.publish(publish, &message, out);
+        self.publish(now, publish, message, out);
     }
 
     /// Publishes a message whose headers and reply subject a capturing stream acts on.
-    fn publish(&mut self, mut publish: protocol::Publish, message: &Publish, out: &mut Outbox) {
+    fn publish(
+        &mut self,
+        now: Now,
+        mut publish: protocol::Publish,
+        message: Publish,
+        out: &mut Outbox,
+    ) {
         let expires_at_ms = publish.record.properties.as_ref().and_then(|of| of.expires_at_ms);
         let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(publish.record.timestamp_ms));
         let PublishHeaders { write, invalid, .. } = match (&message.headers, &publish.to) {
@@ -138,15 +146,29 @@ impl LinkSession {
         };
         publish.stream_write = write;
         // The reply subject of a consumer's record expects the acknowledgement of a client.
-        let Some(to) = message.reply.as_ref().filter(|to| !to.starts_with(b"$JS.ACK.")) else {
-            return out.send_oneway(Request::Publish(publish));
-        };
+        let reply = message.reply.filter(|to| !to.starts_with(b"$JS.ACK."));
+        if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
+            let (subject, headers) = (message.subject, message.headers.unwrap_or_default());
+            let message = IncomingMessage { publish, subject, reply, headers, invalid };
+            return self.with_jetstream(now, out, |api, cx| api.on_publish(cx, message));
+        }
+        self.submit(publish, (reply, invalid), out);
+    }
+
+    /// Submits a publish, and remembers where its acknowledgement goes.
+    fn submit(
+        &mut self,
+        mut publish: protocol::Publish,
+        (reply, invalid): (Option<Bytes>, Option<&'static ErrorCode>),
+        out: &mut Outbox,
+    ) {
+        let Some(to) = reply else { return out.send_oneway(Request::Publish(publish)) };
         if self.peer.node.stream_api {
             publish.ack_level = AckLevel::Captured;
         }
         let id = RequestId(self.next_publish);
         self.next_publish += 1;
-        let pending = PendingAck { to: Bytes::copy_from_slice(to), invalid };
+        let pending = PendingAck { to: Bytes::copy_from_slice(&to), invalid };
         self.ack_bytes += pending.memory();
         self.acks.insert(id, pending);
         out.send_request(id, Request::Publish(publish));
@@ -193,5 +215,8 @@ impl LinkSession {
             self.reject(format_args!("a JetStream request: permission denied"));
         }
         responses.into_iter().for_each(|response| self.respond(response));
+        if let Some(message) = self.jetstream.as_mut().and_then(|api| api.take_declined()) {
+            self.submit(message.publish, (message.reply, message.invalid), out);
+        }
     }
 }
