@@ -73,10 +73,10 @@ lint: toolchain clients ## formatting, layers, clippy, and the Python, TypeScrip
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
 	scripts/console.sh run lint
-	shellcheck -x .ci/run examples/agents/run scripts/*.sh tests/interop/*.sh packaging/deb/post*
+	shellcheck -x .ci/run examples/*/run examples/support/run.sh scripts/*.sh tests/interop/*.sh packaging/deb/post*
 
 lint-full: toolchain ## clippy for the edge feature set, and rustdoc
-	cargo clippy -q -p server --no-default-features --features mqtt,nats,pipelines,ring --locked -- -D warnings
+	cargo clippy -q -p server --no-default-features --features edge --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
 unit: toolchain ## the tests of all crates

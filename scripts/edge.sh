@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the edge server: static, with MQTT, NATS and TLS only.
+# Builds the edge server: static, with only the Cargo feature `edge`.
 #
 #   scripts/edge.sh [x86_64 | aarch64]     prints the path of the binary
 set -euo pipefail
@@ -20,6 +20,5 @@ if [ "$target" = x86_64-unknown-linux-musl ]; then
     RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
     RUSTFLAGS+=" -C link-arg=--icf=all -C link-arg=--strip-all"
 fi
-cargo zigbuild -q --profile edge --locked --target "$target" -p server \
-    --no-default-features --features mqtt,nats,pipelines,ring
+cargo zigbuild -q --profile edge --locked --target "$target" -p server --no-default-features --features edge
 echo "$CARGO_TARGET_DIR/$target/edge/robust-server"

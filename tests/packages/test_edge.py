@@ -3,6 +3,8 @@
 A binary for another architecture runs under qemu-user.
 """
 
+import asyncio
+import json
 import os
 import platform
 import re
@@ -11,14 +13,18 @@ import ssl
 import subprocess
 import time
 import tomllib
+import urllib.request
 from pathlib import Path
 
+import nats
 import pytest
 
 from harness.certificates import CertificateAuthority
+from harness.examples import run_example
 from harness.mqtt import Client
 from harness.nats import RawClient
 from harness.server import HOST, plain_environment
+from harness.waiting import TIMEOUT, wait_until
 from started import started
 
 BINARY = Path(os.environ.get("ROBUST_EDGE_BIN", "")).absolute()
@@ -26,6 +32,21 @@ MB = 1_000_000
 MESSAGES = 1_000
 SETTLED_S = 3
 IDLE_S = 20
+SITE = """
+[sync]
+site = "plant"
+up = ["alerts/#"]
+
+[[stream]]
+name = "readings"
+filters = ["factory/#"]
+
+[[pipeline]]
+name = "alerts"
+from = "factory/+"
+filter = "value.temp > 90"
+to = "alerts/{subject}"
+"""
 
 
 def command():
@@ -40,13 +61,26 @@ ANY_PORT = [
 
 
 @pytest.fixture(scope="module")
-def edge(tmp_path_factory):
-    """Yields the running server and its ports."""
+def hub(tmp_path_factory):
+    """Yields the ports of a hub."""
+    directory = tmp_path_factory.mktemp("hub")
+    options = [f"--set={name}.listen={HOST}:0" for name in ("mqtt", "nats", "http", "leafnode")]
+    options += ["--data-dir", directory / "data"]
+    with started([*command(), "start", *options], plain_environment(), directory / "log") as (_, ports):
+        yield ports
+
+
+@pytest.fixture(scope="module")
+def edge(tmp_path_factory, hub):
+    """Yields the process and the ports of a site that has a pipeline and is connected to the hub."""
     directory = tmp_path_factory.mktemp("edge")
+    (directory / "site.toml").write_text(SITE)
     certificate, key = CertificateAuthority(directory).sign("server", "localhost", "DNS:localhost")
     options = [
         "--data-dir",
         directory / "data",
+        f"--config={directory / 'site.toml'}",
+        f"--set=sync.hub=nats-leaf://{HOST}:{hub['leafnode']}",
         *ANY_PORT,
         f"--set=tls.certificates={certificate}",
         f"--set=tls.keys={key}",
@@ -54,7 +88,13 @@ def edge(tmp_path_factory):
     with started(
         [*command(), "start", "--profile", "edge", *options], plain_environment(), directory / "log"
     ) as server:
+        wait_until(lambda: site_states(hub) == ["online"], "the site is connected")
         yield server
+
+
+def site_states(hub):
+    with urllib.request.urlopen(f"http://{HOST}:{hub['http']}/api/v1/sites", timeout=TIMEOUT) as response:
+        return [site["state"] for site in json.load(response)["items"]]
 
 
 def resident(process):
@@ -62,14 +102,19 @@ def resident(process):
     return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
 
 
-def test_binary_and_idle_memory_are_small(edge):
+def test_idle_memory_is_small(edge):
     process, _ = edge
     # The server releases its startup memory after a second.
     time.sleep(SETTLED_S)
-    size, memory = BINARY.stat().st_size, resident(process)
-    print(f"binary {size / MB:.2f} MB, idle memory {memory / MB:.2f} MB")
+    memory = resident(process)
+    print(f"idle memory {memory / MB:.2f} MB")
+    assert memory <= 12 * MB or len(command()) > 1, "idle memory exceeds 12 MB without an emulator"
+
+
+def test_binary_is_small():
+    size = BINARY.stat().st_size
+    print(f"binary {size / MB:.2f} MB")
     assert size <= 8 * MB
-    assert memory <= 10 * MB or len(command()) > 1, "idle memory exceeds 10 MB without an emulator"
 
 
 def test_only_mqtt_nats_and_http_listen(edge):
@@ -93,6 +138,40 @@ def test_mqtt_works_over_tls(edge):
     with socket.create_connection((HOST, ports["mqtt tls"]), 10) as plain, context.wrap_socket(plain) as wire:
         wire.sendall(b"\x10\x0c\x00\x04MQTT\x04\x02\0\0\0\0")
         assert wire.recv(4) == b"\x20\x02\0\0"
+
+
+def test_jetstream_stores_and_delivers(edge):
+    _, ports = edge
+
+    async def publish_and_fetch():
+        async with await nats.connect(f"nats://{HOST}:{ports['nats']}") as client:
+            jetstream = client.jetstream(timeout=TIMEOUT)
+            await jetstream.add_stream(name="jobs", subjects=["jobs.>"])
+            await jetstream.publish("jobs.print", b"label")
+            (message,) = await (await jetstream.pull_subscribe("jobs.>", "printer")).fetch(timeout=TIMEOUT)
+            await message.ack_sync(TIMEOUT)
+            return message.data
+
+    assert asyncio.run(publish_and_fetch()) == b"label"
+
+
+def test_pipeline_result_reaches_the_hub(edge, hub):
+    _, ports = edge
+    with Client((HOST, hub["mqtt"])) as reader, Client((HOST, ports["mqtt"])) as sensor:
+        reader.subscribe("sites/#", 1)
+        sensor.publish("factory/oven", b'{"temp": 70}', qos=1)
+        sensor.publish("factory/oven", b'{"temp": 95}', qos=1)
+        message = reader.next()
+    assert (message.topic, message.payload) == ("sites/plant/alerts/factory/oven", b'{"temp": 95}')
+
+
+def test_factory_example_runs_within_the_budget():
+    if len(command()) > 1:
+        pytest.skip("an emulator is too slow for 10,000 messages per second")
+    # The site of the example uses the edge profile, whose budget is 64 MiB.
+    output = run_example("factory", BINARY)
+    print(output)
+    assert float(re.search(r"Peak memory of the site: ([\d.]+) MiB", output)[1]) <= 64
 
 
 def count(process, name):
@@ -134,6 +213,7 @@ def test_configuration_overrides_profile(tmp_path):
         return done.stdout
 
     assert re.search(r"segment_bytes = 8388608 +# profile edge:\d+", show_config())
+    assert tomllib.loads(show_config())["memory"]["budget"] == "64MiB"
     assert tomllib.loads(show_config("--set=storage.segment_bytes=16MiB"))["storage"]["segment_bytes"] == 16 << 20
 
 
