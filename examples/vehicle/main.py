@@ -1,4 +1,4 @@
-"""A vehicle drives through three tunnels. Its control loop never needs the uplink, and no driving data is lost.
+"""A vehicle drives through two tunnels. Its control loop never needs the uplink, and no driving data is lost.
 
 perception  vehicle.objects     ->  planning
 planning    vehicle.trajectory  ->  control
@@ -15,9 +15,10 @@ from edge import TIMEOUT_S, check, percentiles, run, say, until
 from nats.js.api import ExternalStream, StreamSource
 
 CYCLES_PER_SECOND = 100
-TUNNEL_S = 1.0
+TUNNEL_S = 1.5
+FADE_S = 0.2
 # The key that the hub changes while the vehicle is in each tunnel, and its new value.
-UPDATES = [("map", "2026.2"), ("speed_limit", "80"), ("map", "2026.3")]
+UPDATES = [("map", "2026.2"), ("speed_limit", "80")]
 FIRST_SETTINGS = [("map", "2026.1"), ("speed_limit", "100")]
 
 
@@ -79,7 +80,7 @@ async def main(network):
     offline_reads, expected_reads = [], []
     for tunnel, (key, value) in enumerate(UPDATES, 1):
         network.uplink.cut()
-        say(f"Tunnel {tunnel}: the uplink is cut. The hub has {len(uploads)} of {len(vehicle.frames)} frames.")
+        say(f"Tunnel {tunnel}: the uplink is cut. The hub has {len(uploads)} of {vehicle.cycles} frames.")
         await fleet.put(key, value.encode())
         await asyncio.sleep(TUNNEL_S)
         expected_reads.append(dict(FIRST_SETTINGS + UPDATES[: tunnel - 1])[key])
@@ -87,17 +88,19 @@ async def main(network):
 
         before = len(uploads)
         network.uplink.restore()
+        await until("the upload continues", lambda before=before: len(uploads) > before)
+        network.uplink.cut()
+        say(f"The uplink returns, but fails during the upload. The hub has {len(uploads)} of {vehicle.cycles} frames.")
+        await asyncio.sleep(FADE_S)
+        network.uplink.restore()
         await until(f"the vehicle has {key} {value}", lambda update=(key, value): update in vehicle.updates)
         say(f"The uplink is back, and {key} changes from {offline_reads[-1]} to {value}.")
-        # The next tunnel interrupts the upload of the backlog.
-        await until("the upload continues", lambda before=before: len(uploads) >= before + CYCLES_PER_SECOND)
 
     vehicle.is_driving = False
     await driving
-    say(f"The vehicle parks. The hub has {len(uploads)} of {vehicle.cycles} frames.")
     await until("the hub has all frames", lambda: len(uploads) >= vehicle.cycles)
     await network.until_status(backlog_records=0, uploaded_records=len(uploads))
-    say(f"The hub has {len(uploads)} frames.")
+    say(f"The vehicle parks. The hub has {len(uploads)} of {vehicle.cycles} frames.")
 
     say(f"Time from perception through planning to control: {percentiles(vehicle.latencies)}.")
     cycles = [frame["cycle"] for frame in vehicle.frames]

@@ -59,6 +59,8 @@ pub(super) fn read(
                     entry(loaded, sections, &source, word, (key.get_ref().as_ref(), key, value))?;
                 }
             }
+            // A profile also has defaults for features that this build can omit.
+            DeValue::Table(_) if !source.location(at).is_chosen() => {}
             DeValue::Table(_) if word == "stream" => {
                 let message = "write [[stream]] with double brackets, once for each stream";
                 return Err(source.invalid(at, message.to_owned()));

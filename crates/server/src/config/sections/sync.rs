@@ -181,7 +181,8 @@ impl LoadedConfig {
         let settings =
             self.config.sync.settings().map_err(|(key, text)| self.invalid(key, &text))?;
         let is_unused = settings.is_none() && !self.origins.contains_key("sync.hub");
-        match self.origins.keys().find(|key| is_unused && key.starts_with("sync.")) {
+        let is_set = |key: &&String| key.starts_with("sync.") && self.source(key).is_chosen();
+        match self.origins.keys().find(|key| is_unused && is_set(key)) {
             Some(key) => Err(self.invalid(key, "applies only to a site; set sync.hub")),
             None => Ok(()),
         }
