@@ -68,7 +68,7 @@ async def main(network, options):
 
     await until("the control room has all alerts", lambda: len(alerts) >= len(sent.anomalies))
     await until("the hub has all results", lambda: len(uploads) >= len(sent.anomalies) + len(sent.windows))
-    await network.until_status(backlog_records=0, uploaded_records=len(uploads))
+    await network.until_uploaded(uploads)
     anomalies = [json.loads(upload.data) for upload in uploads if ".alerts." in upload.subject]
     averages = [json.loads(upload.data) for upload in uploads if ".averages." in upload.subject]
     say(f"The hub has {len(anomalies)} anomalies and {len(averages)} averages, such as:\n{'':9}{averages[-1]}")

@@ -164,6 +164,12 @@ class Network:
         await jetstream.subscribe("sites.>", stream="sites", cb=append, ordered_consumer=True)
         return messages
 
+    async def until_uploaded(self, messages):
+        """Waits until the site has nothing more to upload, and a list from `read_uploads` is complete."""
+        await self.until_status(backlog_records=0)
+        stream = await (await self.hub.nats()).jetstream(timeout=TIMEOUT_S).stream_info("sites")
+        await until("all uploads are read", lambda: len(messages) >= stream.state.messages)
+
 
 async def _run(example, configs, directory):
     binary = os.environ.get("ROBUST_SERVER_BIN") or Path(__file__).resolve().parents[2] / "bin/robust-server"

@@ -99,7 +99,7 @@ async def main(network):
     vehicle.is_driving = False
     await driving
     await until("the hub has all frames", lambda: len(uploads) >= vehicle.cycles)
-    await network.until_status(backlog_records=0, uploaded_records=len(uploads))
+    await network.until_uploaded(uploads)
     say(f"The vehicle parks. The hub has {len(uploads)} of {vehicle.cycles} frames.")
 
     say(f"Time from perception through planning to control: {percentiles(vehicle.latencies)}.")

@@ -213,7 +213,8 @@ def test_configuration_overrides_profile(tmp_path):
         return done.stdout
 
     assert re.search(r"segment_bytes = 8388608 +# profile edge:\d+", show_config())
-    assert tomllib.loads(show_config())["memory"]["budget"] == "64MiB"
+    values = tomllib.loads(show_config())
+    assert (values["memory"]["budget"], values["sync"]["buffer_bytes"]) == ("64MiB", 256 << 20)
     assert tomllib.loads(show_config("--set=storage.segment_bytes=16MiB"))["storage"]["segment_bytes"] == 16 << 20
 
 
