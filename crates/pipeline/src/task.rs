@@ -151,6 +151,15 @@ impl Attempt {
     }
 
     async fn run(&mut self) -> Result<(), TaskError> {
+        let result = self.process().await;
+        // The next attempt repeats the work since the last commit, so that work is backlog again.
+        if let Some(committed) = self.committed.take() {
+            self.reader.report(committed);
+        }
+        result
+    }
+
+    async fn process(&mut self) -> Result<(), TaskError> {
         // This fixes the meaning of `start = "new"`.
         self.commit().await?;
         self.monitor.set_state(StreamTaskState::Running);

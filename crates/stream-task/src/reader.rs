@@ -177,11 +177,16 @@ impl StreamReader {
 
     /// Makes the current position the start of the backlog that the monitor reports.
     pub fn report_position(&self) {
+        self.report(self.position());
+    }
+
+    /// Makes an earlier position of this reader the start of the backlog that the monitor reports.
+    pub fn report(&self, position: ReadPosition) {
         self.monitor.set_cursor(Cursor {
             client: self.client.clone(),
             stream: StreamRef::Id(self.id),
             filter: self.input.filter.clone(),
-            offsets: self.position().offsets,
+            offsets: position.offsets,
         });
     }
 
