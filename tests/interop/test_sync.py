@@ -72,6 +72,16 @@ def test_backlog_arrives_once_after_an_outage_and_restarts(tmp_path):
         await_site(Api(site), state="online", backlog_records=0, dropped_records=0, oldest_unsent_ms=None)
 
 
+def test_site_counts_an_upload_whose_response_is_lost(tmp_path):
+    with Network(tmp_path, delay=0.3) as network:
+        hub, site = network.hub(), network.site()
+        Streams(site).publish("store.a", "0")
+        await_site(Api(hub), uploaded_records=1)
+        network.uplink.interrupt()
+        network.uplink.restore()
+        await_site(Api(site), backlog_records=0, uploaded_records=1)
+
+
 def test_reinstalled_site_is_recognized_and_can_be_deleted(tmp_path):
     with Network(tmp_path) as network:
         password = init_admin(network.home("hub"))

@@ -109,6 +109,8 @@ pub(super) struct Report {
 pub(super) struct Progress {
     /// The number of stored batches. If it is 0, the hub knows no position.
     pub(super) uploads: u64,
+    /// The number of stored records. A site cannot count them, because a response can be lost.
+    pub(super) records: u64,
     pub(super) position: Position,
 }
 

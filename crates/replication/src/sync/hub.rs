@@ -73,7 +73,11 @@ impl SiteCheckpoint {
         next.installations += u64::from(upload.after == 0);
         next.recent.retain(|(id, _)| *id != upload.installation);
         next.recent.drain(..(next.recent.len() + 1).saturating_sub(INSTALLATIONS_MAX));
-        let progress = Progress { uploads: upload.after + 1, position: upload.position.clone() };
+        let progress = Progress {
+            uploads: upload.after + 1,
+            records: self.progress_of(&upload.installation).records + records - skipped,
+            position: upload.position.clone(),
+        };
         next.recent.push((upload.installation.clone(), progress));
         next.uploaded += records - skipped;
         next.dropped.merge(&upload.dropped);

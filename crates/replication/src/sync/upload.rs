@@ -297,7 +297,7 @@ impl Uploader {
             reported,
         };
         if progress.uploads > 0 {
-            self.totals.position = progress.position;
+            (self.totals.position, self.totals.uploaded) = (progress.position, progress.records);
         }
         self.rewind_if_restored().await?;
         let current = self.report(&self.totals.position).await?;
@@ -354,7 +354,7 @@ impl Uploader {
             return Ok(false);
         }
         let Batch { records, from_backlog, position, dropped, bytes, .. } = batch;
-        let (count, report) = (records.len() as u64, self.report(&position).await?);
+        let report = self.report(&position).await?;
         let upload = Upload {
             installation: session.installation.clone(),
             after: session.uploads,
@@ -381,7 +381,7 @@ impl Uploader {
             tracing::warn!("the sync buffer lost {records} unsent records, at offsets {ranges:?}");
         }
         self.totals.position = position;
-        self.totals.uploaded += count;
+        self.totals.uploaded = progress.records;
         self.totals.dropped.merge(&dropped);
         lock(&self.status).error = None;
         Ok(true)
