@@ -439,9 +439,6 @@ impl Drop for LinkSession {
 
 impl Session for LinkSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
-        if matches!(input, Input::End) && self.jetstream.is_some() {
-            self.with_jetstream(now, out, JetStream::on_close);
-        }
         let mut result = self.step(now, input, out);
         self.sender.flush_control(out);
         let limits = &self.peer.node.limits;

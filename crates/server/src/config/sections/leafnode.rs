@@ -107,7 +107,7 @@ impl RemoteUrl {
         };
         let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
         let (is_encrypted, is_websocket, default_port) = match scheme {
-            "nats-leaf" | "nats" => (false, false, 7422),
+            _ if super::protocols::PLAIN_HUB_SCHEMES.contains(&scheme) => (false, false, 7422),
             "tls" => (true, false, 7422),
             "ws" => (false, true, 80),
             "wss" => (true, true, 443),

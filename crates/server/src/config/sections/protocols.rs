@@ -9,6 +9,9 @@ use crate::config::{ByteSize, Config, ConfigDuration, OptionalLimit};
 /// The protocols that a build can omit. Their sections get a specific error in such a build.
 pub(in crate::config) const OPTIONAL: &[&str] = &["mqtt", "kafka", "nats", "amqp", "leafnode"];
 
+/// The URL schemes of an unencrypted link to a hub.
+pub(in crate::config) const PLAIN_HUB_SCHEMES: &[&str] = &["nats-leaf", "nats"];
+
 /// The key of the URL path for WebSocket upgrades.
 pub(in crate::config) const WEBSOCKET_PATH: &str = "mqtt.websocket_path";
 
