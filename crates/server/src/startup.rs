@@ -159,24 +159,15 @@ pub fn run(
         topics: validated.topics.clone(),
     };
     let registry = Arc::<ServiceRegistry>::default();
-    let factory = options(
-        (seed, auth.clone(), registry.clone()),
-        settings.clone(),
-        loaded,
-        validated.streams,
-    );
+    let callbacks = (seed, auth.clone(), registry.clone());
+    let factory = options(callbacks, settings.clone(), loaded, validated.streams);
     let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
     let host = BrokerHost::new(mailboxes.clone(), workers);
     let tenants = host.open(engine.clone(), ports, factory)?;
     let has_users = auth.has_users(&tenants.first().policy());
     check_authentication(&loaded.config.security, &validated.remote, has_users)?;
     let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
-    let (datagrams, bound): (Vec<_>, Vec<_>) = bound
-        .into_iter()
-        .partition(|(_, socket): &(ListenerInfo, BoundSocket)| socket.transport().is_quic());
-    let listener =
-        |(info, socket): (_, BoundSocket)| Ok(Listener { socket: socket.listen()?, info });
-    let listeners = bound.into_iter().map(listener).collect::<Result<_, BindError>>()?;
+    let (listeners, datagrams) = listen(bound)?;
     let local_clients = LocalClients::new(&host, mailboxes.clone());
     let context = ServiceContext::new(local_clients.clone(), tenants.clone(), http_runtime.clone());
     let running = RunningServices::start(context.clone(), config)?;
@@ -222,12 +213,29 @@ pub fn run(
     }
     announce_ready(&status, began, purge_delay_ms)?;
     wait_for_shutdown(&mut signals, &manager, &status, &config.node, &driver);
+    shut_down(driver, &tenants, &*engine);
+    Ok(())
+}
+
+/// Disconnects the clients, stores the remaining state and closes the engine.
+fn shut_down<C: Send>(driver: Driver<C>, tenants: &Tenants, engine: &dyn storage::Engine) {
     systemd::stopping();
     driver.drain();
     tenants.flush(read_clocks());
     engine.close();
     tracing::info!("shutdown complete");
-    Ok(())
+}
+
+/// The bound sockets of the protocols.
+type BoundSockets = Vec<(ListenerInfo, BoundSocket)>;
+
+/// Starts listening on the stream sockets. Returns their listeners, and the sockets for QUIC.
+fn listen(bound: BoundSockets) -> Result<(Vec<Listener>, BoundSockets), BindError> {
+    let (datagrams, streams): (BoundSockets, BoundSockets) =
+        bound.into_iter().partition(|(_, socket)| socket.transport().is_quic());
+    let listener =
+        |(info, socket): (_, BoundSocket)| Ok(Listener { socket: socket.listen()?, info });
+    Ok((streams.into_iter().map(listener).collect::<Result<_, BindError>>()?, datagrams))
 }
 
 /// Logs the version, the data directory and the warnings about the configuration.

@@ -539,7 +539,7 @@ pub fn api_call(step: &mut Step<'_>) -> Sent {
 
 pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
     let request = if step.number == 0 {
-        let (name, markers) = (step.name(SHORT_STRING), filter("$marker/+".to_owned()));
+        let (name, markers) = (step.name(SHORT_STRING), filter("$marker/+"));
         let (cluster, private) = (name.clone(), Exchange::named("private"));
         let open = protocol::OpenLink { name, cluster, is_isolated: false, private, markers };
         protocol::LinkRequest::Open(open)

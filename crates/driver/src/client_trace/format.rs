@@ -55,6 +55,16 @@ fn authenticate(auth: &Authenticate) -> String {
     format!("authenticate {how}{named}")
 }
 
+fn read(read: &protocol::Read) -> String {
+    let item = |item: &protocol::ReadItem| {
+        format!("{} partition {} from {}", stream(&item.stream), item.partition, item.offset)
+    };
+    let first: Vec<_> = read.items.iter().take(3).map(item).collect();
+    let more = read.items.len() - first.len();
+    let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
+    format!("read {}{rest}", first.join(", "))
+}
+
 pub(crate) fn request(request: &Request) -> String {
     match request {
         Request::Authenticate(auth) => authenticate(auth),
@@ -73,20 +83,7 @@ pub(crate) fn request(request: &Request) -> String {
             let (to, bytes) = (stream(&append.stream), append.batch.len());
             format!("append to {to} partition {}, {bytes} bytes", append.partition)
         }
-        Request::Read(read) => {
-            let item = |item: &protocol::ReadItem| {
-                format!(
-                    "{} partition {} from {}",
-                    stream(&item.stream),
-                    item.partition,
-                    item.offset
-                )
-            };
-            let first: Vec<_> = read.items.iter().take(3).map(item).collect();
-            let more = read.items.len() - first.len();
-            let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
-            format!("read {}{rest}", first.join(", "))
-        }
+        Request::Read(request) => read(request),
         Request::ListOffset(of, partition, _) => {
             format!("list an offset of {} partition {partition}", stream(of))
         }

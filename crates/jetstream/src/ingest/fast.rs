@@ -209,13 +209,13 @@ impl Batches {
         self.in_flight -= 1;
         let Some(batch) = self.open.get_mut(&step.batch) else { return };
         batch.in_flight.remove(&step.sequence);
+        #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is a failure")]
         let error = match reply {
             Reply::Stored(stored) if stored.stream == batch.stream.stream => {
                 batch.offset = batch.offset.max(Some(stored.offset));
                 None
             }
             Reply::Stored(_) => Some(ErrorCode::WRONG_STREAM.into()),
-            #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is a failure")]
             _ => Some(failure(reply, step.invalid)),
         };
         if let Some(error) = error {

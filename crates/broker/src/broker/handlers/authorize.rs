@@ -70,15 +70,7 @@ impl BrokerHandle {
                 check(Action::Create, ResourceKind::Exchange, &exchange.name)
             }
             Request::Declare(Declare::Queue(queue)) => check_declare_queue(&permissions, queue),
-            Request::Delete(Delete::Stream(stream)) => {
-                self.check_stream(&permissions, Action::Delete, stream)
-            }
-            Request::Delete(Delete::Exchange { name, .. }) => {
-                self.check_delete_exchange(&permissions, name)
-            }
-            Request::Delete(Delete::Queue { name, .. }) => {
-                check_queue(&permissions, Action::Delete, name)
-            }
+            Request::Delete(delete) => self.check_delete(&permissions, delete),
             Request::Bind(binding) => check_bind(&permissions, binding)
                 .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
             Request::Unbind(binding) => self.check_unbind(&permissions, binding),
@@ -89,16 +81,7 @@ impl BrokerHandle {
             Request::PurgeQueue(name) => check_queue(&permissions, Action::Purge, name),
             Request::Consume(consume) => self.check_consume(&permissions, &consume.queue),
             Request::Pull(pull) => self.check_consume(&permissions, &pull.queue),
-            Request::Coordinator(command) => {
-                let allowed = |action| check(action, ResourceKind::Group, &command.key);
-                match command.operation {
-                    Operation::Use => allowed(Action::Consume),
-                    Operation::Describe => {
-                        check_describe(&permissions, ResourceKind::Group, &command.key)
-                    }
-                    Operation::Delete => allowed(Action::Delete),
-                }
-            }
+            Request::Coordinator(command) => check_group_command(&permissions, command),
             Request::DescribePolicy => check(Action::Describe, ResourceKind::Admin, b"users"),
             Request::ChangePolicy(_) => check(Action::Alter, ResourceKind::Admin, b"users"),
             // Fetches and listings are authorized per item, and requests for a shared consumer where
@@ -117,7 +100,6 @@ impl BrokerHandle {
             | Request::DetachSession(_)
             | Request::PutSessionState(_)
             | Request::Settle(_)
-            | Request::Delete(Delete::ExclusiveQueues)
             | Request::Cancel(_)
             | Request::SetPrefetch { .. }
             | Request::Consumer(_)
@@ -156,6 +138,15 @@ impl BrokerHandle {
         self.check_added_captures(permissions, alter)?;
         self.check_changed_republish(permissions, alter)?;
         self.check_sources(permissions, &alter.stream, alter.options.as_ref())
+    }
+
+    fn check_delete(&self, permissions: &Permissions, delete: &Delete) -> Result<(), String> {
+        match delete {
+            Delete::Stream(stream) => self.check_stream(permissions, Action::Delete, stream),
+            Delete::Exchange { name, .. } => self.check_delete_exchange(permissions, name),
+            Delete::Queue { name, .. } => check_queue(permissions, Action::Delete, name),
+            Delete::ExclusiveQueues => Ok(()),
+        }
     }
 
     fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), String> {
@@ -418,6 +409,19 @@ fn check_not_inbox(
     match is_inbox_filter(exchange, filter) && cx.shared.authorizer.has_users() {
         true => Err(format!("route the inboxes {filter} to a queue")),
         false => Ok(()),
+    }
+}
+
+fn check_group_command(
+    permissions: &Permissions,
+    command: &protocol::CoordinatorCommand,
+) -> Result<(), String> {
+    let allowed =
+        |action| check_permission(permissions, (action, ResourceKind::Group, &command.key));
+    match command.operation {
+        Operation::Use => allowed(Action::Consume),
+        Operation::Describe => check_describe(permissions, ResourceKind::Group, &command.key),
+        Operation::Delete => allowed(Action::Delete),
     }
 }
 

@@ -99,8 +99,7 @@ impl BrokerHandle {
     ) {
         self.submit_batch(cx.sink);
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
-            let rejection = RequestError::Limit("retained messages");
-            return reject_publish(cx, routed.reply_to, rejection);
+            return reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
         };
         let retry_options = retry_options(&options);
         let PublishOptions { ack_level, will_of, will_client, mut principal, .. } = options;
@@ -121,15 +120,14 @@ impl BrokerHandle {
         let reports_position = captured && ack_level == AckLevel::Captured;
         let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let (durable, transient) = split_targets(targets.accepted, is_stored);
-        let is_queued = !(durable.is_empty() && transient.is_empty());
+        let (has_durable, is_queued) = (!durable.is_empty(), durable.len() + transient.len() > 0);
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
         }
         let transformed = stream.and_then(|stream| stream.transformed(&message.address));
         let needs_copy = (persistent && is_volatile(cx, shared)) || transformed.is_some();
-        let spool =
-            log.filter(|_| needs_copy && !durable.is_empty()).map(|_| spool_log(cx, &message));
-        let log = log.or_else(|| (!durable.is_empty()).then(|| spool_log(cx, &message)));
+        let spool = log.filter(|_| needs_copy && has_durable).map(|_| spool_log(cx, &message));
+        let log = log.or_else(|| has_durable.then(|| spool_log(cx, &message)));
         // A dead letter or a delayed message replaces one that is already stored.
         if (conn.is_some() || will_client.is_some())
             && let Err(rejection) = self.admit_stored(cx, &message, log, has_state)
@@ -141,10 +139,9 @@ impl BrokerHandle {
             mode = WriteMode::Durable;
         }
         let is_answered = reports_position && route.answers_requests();
-        let record = stored_record(&message.record, is_answered);
-        let addresses = (&message.address, transformed.as_ref());
-        let mut ops = append_ops((log, spool), addresses, &record, &durable);
-        drop(record);
+        let to = (&message.address, transformed.as_ref());
+        let mut ops =
+            append_ops((log, spool), to, &stored_record(&message.record, is_answered), &durable);
         rules.apply(&mut ops, &message.address);
         ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), write));
         if let Some((exchange, subject)) = &retained {
@@ -168,8 +165,7 @@ impl BrokerHandle {
             prevent_overtaking(&mut ops);
         }
         let needs_ordering = targets.must_wait || (is_queued && !delivered && !ops.is_empty());
-        let slot =
-            conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));
+        let slot = conn.filter(|_| needs_ordering).map(|of| self.broker.lock().reorder.reserve(of));
         if !persistent && !captured && (slot.is_some() || !delivered) {
             // Other messages wait for this write, so it must not be a lazy one.
             mode = WriteMode::Durable;
