@@ -77,12 +77,12 @@ impl BatchCache {
             }
             if let Some(records) = self.open(&stored.bytes, &mut opened) {
                 let trusted = batch::is_broker_built(&stored.bytes);
-                for (index, view) in records.starting_at(from) {
+                for (_, view) in records.starting_at(from) {
                     if built > 0 && is_full(step.messages.len(), built) {
                         step.next = Some(view.offset);
                         break 'batches;
                     }
-                    let Some(message) = message_of(stored, index, &view, trusted) else { continue };
+                    let Some(message) = message_of(stored, &view, trusted) else { continue };
                     built += MESSAGE_BYTES + message.record.size();
                     step.messages.push((view.offset, message));
                 }

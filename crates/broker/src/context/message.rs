@@ -46,14 +46,14 @@ pub(crate) fn record_of(subject: &Subject, timestamp_ms: i64, tail: Bytes) -> Op
     Some(storage::record::decode(subject, &view, true).1)
 }
 
-/// Builds the message of the record at `index` in a batch. `trusted` says whether the broker built
-/// the batch.
+/// Builds the message of a record in a batch. `trusted` says whether the broker built the batch.
 pub(super) fn message_of(
     stored: &StoredBatch,
-    index: usize,
     view: &batch::RecordView,
     trusted: bool,
 ) -> Option<Arc<Message>> {
+    // A batch has a subject for each offset, also for the offsets of its deleted records.
+    let index = usize::try_from(view.offset.checked_sub(stored.base)?).ok()?;
     let (address, record) = storage::record::decode(stored.subjects.of(index)?, view, trusted);
     Some(Arc::new(Message::new(address, record, None)))
 }
