@@ -60,6 +60,7 @@ impl BrokerHandle {
         mut pass: Box<ExpiryPass>,
     ) {
         add(&cx.shared.counters.scheduled_messages, pass.scheduled.len());
+        let has_runs = !pass.scheduled.is_empty();
         let markers = std::mem::take(&mut pass.markers);
         for message in std::mem::take(&mut pass.scheduled).into_iter().chain(markers) {
             self.publish(cx, None, message);
@@ -68,6 +69,11 @@ impl BrokerHandle {
         let mut ops = Vec::from_iter(pass.trim.map(|first| Op::Trim { log, first }));
         if !pass.due.is_empty() {
             ops.push(Op::Delete { log, ranges: ranges::of(pass.due.clone()) });
+        }
+        if has_runs && ops.is_empty() {
+            // This operation changes nothing. The next pass waits for it, and so for the messages
+            // of this one, which keeps many due schedules from filling the write queue.
+            ops.push(Op::Advance { log, end: 0, is_exact: false });
         }
         if ops.is_empty() {
             return self.broker.lock().finish_expiry(cx, *pass, true);
