@@ -4,7 +4,10 @@
 //! sealed. A restore that fails deletes it.
 
 use bytes::Bytes;
+use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Exchange};
+use model::render;
+use model::subject::Subject;
 use protocol::{
     Alter, ConsumerError, ConsumerOperation, Declare, Declared, Delete, FoundRecord, NewRecord,
     PartitionRef, Reply, Request, RequestError, StreamDeclaration, StreamOptions, StreamRef,
@@ -26,6 +29,10 @@ use crate::{account, consumers, streams};
 /// The size by which an entry can exceed the largest message, in bytes. It allows for the state of
 /// a consumer with a million unsettled records.
 const ENTRY_EXTRA_BYTES: usize = 24 << 20;
+/// Maximum number of filters that a restore adds for the subjects outside the configuration.
+const ADDED_FILTERS_MAX: usize = 64;
+/// Maximum number of comparisons of a subject with a filter for one page of records.
+const COMPARISONS_MAX: usize = 1 << 18;
 
 const FAILED: ErrorCode = ErrorCode::new(500, 10062, "restore failed");
 const NAME_IN_USE: ErrorCode =
@@ -54,6 +61,52 @@ enum Stage {
     Abort(ApiError),
 }
 
+/// Finds the subjects of an archive that the configuration of its stream does not name, such as
+/// those that the stream has captured earlier. The grants for them must protect the restored stream.
+#[derive(Debug)]
+struct ArchivedSubjects {
+    configured: Vec<Filter>,
+    /// A filter for the first token of each other subject. Beyond the limit, one matches everything.
+    added: Vec<Filter>,
+}
+
+impl ArchivedSubjects {
+    fn new(StreamDeclaration { name, filters, options, .. }: &StreamDeclaration) -> Self {
+        let mut configured = filters.clone();
+        configured.extend(render::stream_name::parse(name).ok().map(|of| Filter::literal(&of)));
+        configured.extend(options.transform.iter().map(|rule| rule.destination().clone()));
+        for source in options.sources.iter().flat_map(|of| &of.sources) {
+            configured.extend(source.filters.iter().cloned());
+            configured.extend(source.transforms.iter().map(|rule| rule.destination().clone()));
+        }
+        Self { configured, added: Vec::new() }
+    }
+
+    fn filters(&self) -> impl Iterator<Item = &Filter> {
+        self.configured.iter().chain(&self.added)
+    }
+
+    /// Returns the number of records that one step can add.
+    fn page_records(&self) -> usize {
+        let filters = self.configured.len() + ADDED_FILTERS_MAX;
+        (COMPARISONS_MAX / filters).clamp(1, PAGE_RECORDS as usize)
+    }
+
+    fn add(&mut self, subject: &Subject) {
+        if self.added.len() > ADDED_FILTERS_MAX || self.filters().any(|of| of.matches(subject)) {
+            return;
+        }
+        let name = render::nats::to_bytes(subject);
+        let filter = match name.iter().position(|byte| *byte == b'.') {
+            Some(dot) => Filter::nats(&[&name[..dot], &b".>"[..]].concat()).ok(),
+            None => Some(Filter::literal(subject).detached()),
+        };
+        let filter =
+            filter.filter(|of| of.matches(subject) && self.added.len() < ADDED_FILTERS_MAX);
+        self.added.push(filter.unwrap_or_else(|| Filter::everything(WildcardScope::All)));
+    }
+}
+
 /// A restore in progress.
 #[derive(Debug)]
 pub(super) struct Restore {
@@ -65,6 +118,7 @@ pub(super) struct Restore {
     id: Option<[u8; 16]>,
     stage: Stage,
     reader: ArchiveReader,
+    subjects: ArchivedSubjects,
     /// An entry that follows the records that are being stored.
     deferred: Option<ArchiveEntry>,
     has_trailer: bool,
@@ -90,6 +144,7 @@ impl Restore {
         let restore = Self {
             stream,
             config,
+            subjects: ArchivedSubjects::new(&declaration),
             declaration,
             subject,
             id: None,
@@ -102,7 +157,9 @@ impl Restore {
     }
 
     pub(super) fn memory(&self) -> usize {
-        size_of::<Self>() + 2 * self.declaration.options.metadata.len() + self.reader.buffered()
+        let filters: usize = self.subjects.filters().map(|of| size_of_val(of) + of.memory()).sum();
+        let metadata = self.declaration.options.metadata.len();
+        size_of::<Self>() + 2 * metadata + filters + self.reader.buffered()
     }
 
     /// Returns the request that deletes the incomplete stream, if there is one.
@@ -131,7 +188,8 @@ impl Restore {
         let Some(id) = self.id.filter(|_| self.has_trailer && self.reader.buffered() == 0) else {
             return self.abort(failed("the archive is incomplete"));
         };
-        let StreamDeclaration { filters, retention, options, .. } = self.declaration.clone();
+        let StreamDeclaration { filters, retention, mut options, .. } = self.declaration.clone();
+        options.copied_filters.append(&mut self.subjects.added);
         let (filters, options) = (Some(filters), Some(options));
         let alter =
             Alter { stream: StreamRef::Id(id), retention, filters, options, dry_run: false };
@@ -205,7 +263,7 @@ impl Restore {
     fn next_request(&mut self, cx: &Context<'_, '_>) -> Result<Option<Request>, ApiError> {
         let limit = cx.connection.peer.node.limits.max_message_bytes + ENTRY_EXTRA_BYTES;
         let (mut records, mut bytes) = (Vec::new(), 0);
-        while bytes < PAGE_BYTES && records.len() < PAGE_RECORDS as usize {
+        while bytes < PAGE_BYTES && records.len() < self.subjects.page_records() {
             let entry = match self.deferred.take() {
                 Some(entry) => Some(entry),
                 None => self.reader.next_entry(limit).map_err(failed)?,
@@ -215,6 +273,7 @@ impl Restore {
                 Some(_) if self.has_trailer => return Err(failed("data follows the archive")),
                 Some(ArchiveEntry::Record(found)) => {
                     bytes += found.record.memory();
+                    self.subjects.add(&found.subject);
                     records.push(new_record(found, cx.connection.private));
                 }
                 Some(other) if !records.is_empty() => {

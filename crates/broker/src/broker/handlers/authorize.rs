@@ -24,7 +24,7 @@ use crate::request_context::RequestContext;
 use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
 use crate::routing::groups::{group_key, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
-use crate::routing::target::subject_of_stream;
+use crate::routing::target::{is_private, subject_of_stream};
 use crate::streams::registry::{can_access_stream, is_denied_under_other_name, stream_name};
 use crate::streams::sources::unchanged;
 
@@ -126,6 +126,7 @@ impl BrokerHandle {
         check_permission(permissions, (Action::Create, ResourceKind::Stream, &stream.name))?;
         check_capture(permissions, &stream.filters)?;
         check_republish(permissions, &stream.options)?;
+        check_transform(permissions, &stream.options)?;
         self.check_sources(
             permissions,
             &StreamRef::Name(stream.name.clone()),
@@ -136,7 +137,7 @@ impl BrokerHandle {
     fn check_alter(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
         self.check_stream(permissions, Action::Alter, &alter.stream)?;
         self.check_added_captures(permissions, alter)?;
-        self.check_changed_republish(permissions, alter)?;
+        self.check_changed_rules(permissions, alter)?;
         self.check_sources(permissions, &alter.stream, alter.options.as_ref())
     }
 
@@ -256,25 +257,24 @@ impl BrokerHandle {
         Ok(())
     }
 
-    /// Checks a new republish rule, which passes the stream's records on to other clients.
-    fn check_changed_republish(
-        &self,
-        permissions: &Permissions,
-        alter: &Alter,
-    ) -> Result<(), String> {
-        let Some(options) = alter.options.as_ref().filter(|of| of.republish.is_some()) else {
-            return Ok(());
-        };
-        let is_unchanged = {
+    /// Checks a new republish rule or subject transform. Both pass the stream's records on to the
+    /// clients that can read their destination.
+    fn check_changed_rules(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+        let Some(options) = &alter.options else { return Ok(()) };
+        let old = {
             let catalog = &self.broker.lock().catalog;
             let old = stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name));
-            old.is_some_and(|old| old.options.republish == options.republish)
+            old.map(|old| old.options.clone()).unwrap_or_default()
         };
-        if is_unchanged {
-            return Ok(());
+        if options.republish.is_some() && options.republish != old.republish {
+            self.check_stream(permissions, Action::Consume, &alter.stream)?;
+            check_republish(permissions, options)?;
         }
-        self.check_stream(permissions, Action::Consume, &alter.stream)?;
-        check_republish(permissions, options)
+        if options.transform.is_some() && options.transform != old.transform {
+            self.check_stream(permissions, Action::Consume, &alter.stream)?;
+            check_transform(permissions, options)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn check_stream(
@@ -347,6 +347,23 @@ fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), St
 fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result<(), String> {
     let Some(rule) = &options.republish else { return Ok(()) };
     let to = rule.transform.destination();
+    // A binding, also a later one, can route a republished message to any queue or exchange.
+    for kind in [ResourceKind::Queue, ResourceKind::Exchange] {
+        if !is_private(to) && permissions.has_deny(Action::Publish, kind) {
+            return Err(describe_permission((Action::Publish, kind, b"**")));
+        }
+    }
+    check_publish_filter(permissions, to)
+}
+
+/// Checks that a client can publish to every subject under which a stream would store a transformed
+/// message. Readers of the stream, such as durable sessions, take it for a message to that subject.
+fn check_transform(permissions: &Permissions, options: &StreamOptions) -> Result<(), String> {
+    let Some(rule) = &options.transform else { return Ok(()) };
+    check_publish_filter(permissions, rule.destination())
+}
+
+fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Result<(), String> {
     denies::check_filter(permissions, Action::Publish, to)?;
     match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
         FilterCoverage::Full => Ok(()),
