@@ -1,13 +1,14 @@
 //! Dispatches the requests of one connection by subject, and tracks its calls in flight.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use nats_codec::headers::{Headers, no_responders};
 use nats_codec::{Publish, encode};
-use protocol::{ApiCall, Node, Reply, Request, RequestError, RequestId};
+use protocol::{ApiCall, Node, Now, Reply, Request, RequestError, RequestId};
 use serde_json::{Value, json};
 
 use crate::call::{ApiRequest, Connection, Context, Next};
@@ -136,6 +137,16 @@ impl JetStream {
             + self.consumers.memory()
             + self.ingest.memory()
             + self.transfers.memory()
+    }
+
+    /// Returns the time at which the session must call [`JetStream::on_timeout`].
+    pub fn deadline(&self) -> Option<Instant> {
+        self.ingest.deadline()
+    }
+
+    /// Abandons the atomic batches that have waited too long for a message.
+    pub fn on_timeout(&mut self, now: Now) {
+        self.ingest.remove_idle(now.instant);
     }
 
     /// Tells the clients of waiting pull requests that the server is shutting down.

@@ -13,6 +13,8 @@ mod atomic;
 mod counter;
 mod fast;
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use model::record::Address;
 use protocol::{
@@ -141,13 +143,23 @@ impl Ingest {
         self.fast.is_busy()
     }
 
+    /// Returns the time at which the next atomic batch is abandoned.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.atomic.deadline()
+    }
+
+    /// Frees the atomic batches that have waited too long for a message.
+    pub(crate) fn remove_idle(&mut self, now: Instant) {
+        self.atomic.remove_idle(now);
+    }
+
     /// Handles a message for which [`IncomingMessage::is_special`] is `true`.
     pub(crate) fn start(
         &mut self,
         cx: &mut Connection<'_>,
         message: IncomingMessage,
     ) -> Next<Step> {
-        self.atomic.remove_idle(cx.now.unix_ms);
+        self.remove_idle(cx.now.instant);
         if self.fast.continues(&message) {
             return self.fast.add(cx, message, None);
         }
@@ -194,7 +206,9 @@ impl Ingest {
             return reject(cx, message.reply, fast::DISABLED.into());
         }
         match message.header(atomic::ID).is_some() {
-            true if features.allow_atomic => self.atomic.add(cx, message, Some(&target)),
+            true if features.allow_atomic => {
+                self.atomic.add(cx, message, Some((&target, &*options)))
+            }
             false if options.counter => counter::start(cx, message, (&target, &*options)),
             true | false => {
                 self.declined = Some(Box::new(message));

@@ -580,6 +580,10 @@ impl NatsSession {
     }
 
     fn timeout(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
+        #[cfg(feature = "jetstream")]
+        if let Some(api) = &mut self.jetstream {
+            api.on_timeout(now);
+        }
         if now.instant < self.deadline {
             return Ok(());
         }
@@ -694,6 +698,10 @@ impl Session for NatsSession {
     }
 
     fn deadline(&self) -> Option<Instant> {
+        #[cfg(feature = "jetstream")]
+        if let Some(at) = self.jetstream.as_ref().and_then(|api| api.deadline()) {
+            return Some(at.min(self.deadline));
+        }
         Some(self.deadline)
     }
 

@@ -1,12 +1,16 @@
 //! Atomic batches: the messages wait in the session, and the last one stores all of them.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use model::filter::Filter;
 use model::record::Address;
+use model::subject::Subject;
+use model::transform::SubjectTransform;
 use protocol::{
-    NewRecord, PartitionRef, Reply, Request, TargetPartition, WRITE_BYTES_MAX, WriteRecords,
-    WriteTarget, detach_record, detached_address,
+    NewRecord, PartitionRef, Reply, Request, StreamOptions, TargetPartition, WRITE_BYTES_MAX,
+    WriteRecords, WriteTarget, detach_record, detached_address,
 };
 
 use super::{
@@ -38,11 +42,15 @@ pub(super) struct Batches(BTreeMap<String, Batch>);
 #[derive(Debug)]
 struct Batch {
     partition: PartitionRef,
+    /// The transform of the stream at the start of the batch.
+    transform: Option<SubjectTransform>,
     records: Vec<NewRecord>,
+    /// The subjects under which the records will be stored.
+    stored: Vec<Subject>,
     /// The approximate memory of the records in bytes.
     bytes: usize,
-    /// The Unix time of the last message in milliseconds.
-    active_ms: i64,
+    /// The time at which the batch is abandoned, unless it gets another message.
+    deadline: Instant,
 }
 
 fn id_of(message: &IncomingMessage) -> Option<&str> {
@@ -54,8 +62,13 @@ impl Batches {
         self.0.values().map(|batch| batch.bytes).sum()
     }
 
-    pub(super) fn remove_idle(&mut self, unix_ms: i64) {
-        self.0.retain(|_, batch| unix_ms.saturating_sub(batch.active_ms) < IDLE_MS);
+    /// Returns the time at which the next batch is abandoned.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.0.values().map(|batch| batch.deadline).min()
+    }
+
+    pub(super) fn remove_idle(&mut self, now: Instant) {
+        self.0.retain(|_, batch| now < batch.deadline);
     }
 
     /// Returns `true` if a message belongs to an open batch.
@@ -69,7 +82,7 @@ impl Batches {
         &mut self,
         cx: &mut Connection<'_>,
         message: IncomingMessage,
-        target: Option<&TargetPartition>,
+        target: Option<(&TargetPartition, &StreamOptions)>,
     ) -> Next<Step> {
         let to = message.reply.as_deref().map(Bytes::copy_from_slice);
         self.try_add(cx, message, target).unwrap_or_else(|error| reject(cx, to, error))
@@ -79,16 +92,22 @@ impl Batches {
         &mut self,
         cx: &mut Connection<'_>,
         message: IncomingMessage,
-        target: Option<&TargetPartition>,
+        target: Option<(&TargetPartition, &StreamOptions)>,
     ) -> Result<Next<Step>, ApiError> {
         let id = id_of(&message).ok_or(INVALID_ID)?.to_owned();
         let to = message.reply.as_deref().map(Bytes::copy_from_slice);
+        let deadline = cx.now.instant + Duration::from_millis(IDLE_MS.unsigned_abs());
         let mut batch = match (self.0.remove(&id), target) {
             (Some(batch), _) => batch,
             (None, Some(_)) if self.0.len() >= BATCHES_MAX => return Err(TOO_MANY.into()),
-            (None, Some(target)) => {
-                Batch { partition: target.reference(), records: Vec::new(), bytes: 0, active_ms: 0 }
-            }
+            (None, Some((target, options))) => Batch {
+                partition: target.reference(),
+                transform: options.transform.clone(),
+                records: Vec::new(),
+                stored: Vec::new(),
+                bytes: 0,
+                deadline,
+            },
             (None, None) => return Err(INCOMPLETE.into()),
         };
         let number = message.header("Nats-Batch-Sequence").map(String::from_utf8_lossy);
@@ -118,7 +137,7 @@ impl Batches {
             let write = WriteRecords { target, records: batch.records, checkpoint: None };
             return Ok(Next::Request(Request::WriteRecords(Box::new(write)), Step::Commit(id, to)));
         }
-        self.0.insert(id, Batch { active_ms: cx.now.unix_ms, ..batch });
+        self.0.insert(id, Batch { deadline, ..batch });
         respond(cx, to, Bytes::new());
         Ok(Next::Done)
     }
@@ -138,19 +157,24 @@ impl Batch {
         let earlier = self.records.len() as u64;
         write.expected_end =
             write.expected_end.map(|end| end.checked_sub(earlier).unwrap_or(u64::MAX));
-        if let Some((filter, _)) = &write.expected_subject_end
-            && self
-                .records
-                .iter()
-                .any(|new| matches!(&new.to, Address::Subject(_, of) if filter.matches(of)))
-        {
-            let text =
-                "wrong last sequence: an earlier message of the batch has the expected subject";
-            return Err(ErrorCode::WRONG_LAST_SEQUENCE.with(text));
-        }
+        let Address::Subject(_, subject) = &message.publish.to else {
+            return Err(INCOMPLETE.into());
+        };
+        let transformed = self.transform.as_ref().and_then(|rule| rule.apply(subject));
+        let stored = transformed.unwrap_or_else(|| subject.detached());
         if let Some((filter, _)) = &mut write.expected_subject_end {
+            // A condition on the message's own subject applies to the subject that is stored.
+            let is_own = *filter == Filter::literal(subject);
+            if self.stored.iter().any(|of| if is_own { *of == stored } else { filter.matches(of) })
+            {
+                let text =
+                    "wrong last sequence: an earlier message of the batch has the expected subject";
+                return Err(ErrorCode::WRONG_LAST_SEQUENCE.with(text));
+            }
             *filter = filter.detached();
         }
+        self.bytes += size_of::<Subject>() + stored.as_bytes().len();
+        self.stored.push(stored);
         message.remove_reply_address();
         let (to, mut record) = (detached_address(&message.publish.to), message.publish.record);
         detach_record(&mut record);
