@@ -1,6 +1,7 @@
 //! The entry points of the gateway, and the limits that all its requests share.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
@@ -11,7 +12,6 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use serde_json::Value;
 use service::{MemoryCharge, OutOfMemory};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::session::{AdminView, Session};
 use crate::stats::{Counted, Stats};
@@ -27,25 +27,64 @@ const JSON_EXPANSION: usize = 16;
 /// The reason why the gateway has not started a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// [`REQUESTS_MAX`] requests are in progress.
-    #[error("{REQUESTS_MAX} MCP and A2A requests are in progress; retry later")]
+    /// The user has its share of the [`REQUESTS_MAX`] requests in progress.
+    #[error("too many MCP and A2A requests are in progress; retry later")]
     TooManyRequests,
     /// The tenant has no memory for the request.
     #[error(transparent)]
     OutOfMemory(#[from] OutOfMemory),
 }
 
+/// The names of a tenant and of one of its users.
+type UserKey = (Arc<str>, Arc<str>);
+
+/// The number of requests in progress of each user.
+#[derive(Debug, Default)]
+struct Slots(Mutex<HashMap<UserKey, usize>>);
+
+impl Slots {
+    fn counts(&self) -> MutexGuard<'_, HashMap<UserKey, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives a slot to a user who has fewer than are free, so that every user leaves some to others.
+    fn acquire(self: &Arc<Self>, user: UserKey) -> Option<Slot> {
+        let mut counts = self.counts();
+        let free = REQUESTS_MAX - counts.values().sum::<usize>();
+        if counts.get(&user).copied().unwrap_or(0) >= free {
+            return None;
+        }
+        *counts.entry(user.clone()).or_default() += 1;
+        Some(Slot { slots: self.clone(), user })
+    }
+}
+
+/// One request in progress.
+struct Slot {
+    slots: Arc<Slots>,
+    user: UserKey,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.slots.counts().retain(|user, count| {
+            *count -= usize::from(*user == self.user);
+            *count > 0
+        });
+    }
+}
+
 /// The MCP and A2A endpoints of a server.
 #[derive(Debug)]
 pub struct Gateway {
     version: &'static str,
-    slots: Arc<Semaphore>,
+    slots: Arc<Slots>,
     stats: Arc<Stats>,
 }
 
 /// The resources of a request, which it holds until its response has been sent.
 struct Admission {
-    _slot: OwnedSemaphorePermit,
+    _slot: Slot,
     memory: MemoryCharge,
     admin: Arc<dyn AdminView>,
 }
@@ -78,7 +117,7 @@ impl Admission {
 impl Gateway {
     /// Creates a gateway that reports this server version. It starts no task.
     pub fn new(version: &'static str) -> Self {
-        Self { version, slots: Arc::new(Semaphore::new(REQUESTS_MAX)), stats: Arc::default() }
+        Self { version, slots: Arc::default(), stats: Arc::default() }
     }
 
     /// Returns the counters.
@@ -88,13 +127,13 @@ impl Gateway {
 
     /// Returns the number of requests in progress.
     pub fn active_requests(&self) -> usize {
-        REQUESTS_MAX - self.slots.available_permits()
+        self.slots.counts().values().sum()
     }
 
     fn admit(&self, session: &Session, body: &Bytes) -> Result<Admission, Rejection> {
         let admit = || {
-            let slot = self.slots.clone().try_acquire_owned();
-            let _slot = slot.map_err(|_| Rejection::TooManyRequests)?;
+            let user = (session.caller.tenant.clone(), session.caller.user().clone());
+            let _slot = self.slots.acquire(user).ok_or(Rejection::TooManyRequests)?;
             let mut memory = MemoryCharge::new(session.caller.memory.clone());
             memory.try_add(REQUEST_OVERHEAD + JSON_EXPANSION * body.len())?;
             Ok(Admission { _slot, memory, admin: session.admin.clone() })

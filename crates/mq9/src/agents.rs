@@ -1,7 +1,8 @@
 //! The registry of agents and tools, discovery, invocation and pipeline runs (ADR 59, ADR 60).
 //!
 //! ```text
-//! options, store, environment   settings, durable state and permission checks
+//! options, usage, expiry        settings, the limits of each user, and the retention of results
+//! store, environment            durable state and permission checks
 //! registration, registry        agents and tools, their liveness and capacity
 //! discovery                     search by capability, text and meaning
 //! progress, tasks               invocations through mailboxes
@@ -12,6 +13,7 @@
 
 mod discovery;
 mod environment;
+mod expiry;
 mod options;
 mod pipelines;
 mod progress;
@@ -22,6 +24,7 @@ mod runs;
 mod store;
 pub(crate) mod subjects;
 mod tasks;
+mod usage;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +41,7 @@ use self::environment::{Environment, closed, random_id};
 pub use self::options::{AgentMetrics, AgentOptions, AgentStats, Counter, Outcomes};
 use self::pipelines::Pipelines;
 pub use self::progress::{TaskEvent, TaskHandle};
-use self::recovery::Recovered;
+use self::recovery::{FinishedTask, Recovered};
 use self::registration::Registration;
 use self::registry::Registry;
 pub use self::registry::Target;
@@ -46,6 +49,7 @@ use self::runs::Runs;
 use self::store::Store;
 pub use self::tasks::Invocation;
 use self::tasks::Tasks;
+use self::usage::Usage;
 use crate::error::Result;
 use crate::mailbox::Mailboxes;
 
@@ -72,7 +76,8 @@ impl Agents {
         let client = context.connect_privileged(&system.tenant, "mq9").ok_or_else(closed)?;
         let store = Store::new(client, mailboxes.clone());
         let recovered = Recovered::load(&store).await?;
-        let env = Arc::new(Environment { context, mailboxes, options, store });
+        let usage = Usage::new(system.memory.clone());
+        let env = Arc::new(Environment { context, mailboxes, options, store, usage });
         let registry = Arc::new(Registry::new(env.clone()));
         let tasks = Arc::new(Tasks::new(env.clone(), registry.clone()));
         let agents = Self {
@@ -96,11 +101,11 @@ impl Agents {
             self.discovery.index_in_background();
         }
         pipelines.into_values().for_each(|found| self.pipelines.restore(found));
-        for (key, (finished_ms, run)) in finished_tasks {
+        for (key, FinishedTask { finished_ms, run, invoker }) in finished_tasks {
             // The result of a step is kept for as long as its run.
             let run = run.and_then(|id| runs.get(&runs::key(&id)));
             if let Some(finished_ms) = run.map_or(Some(finished_ms), |run| run.finished_ms()) {
-                self.env.retain_result(&key, finished_ms);
+                self.env.retain_result(&key, &invoker, finished_ms);
             }
         }
         self.tasks.resume(unfinished_tasks.into_values().collect());

@@ -332,6 +332,7 @@ async fn query(
     let request: QueryRequest = parse("MSG.QUERY", record)?;
     let query = Query {
         key: given(request.key),
+        sender: None,
         tags: request.tags.unwrap_or_default(),
         since_ms: request.since.map(milliseconds),
         from_id: request.from_id,

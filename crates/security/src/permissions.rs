@@ -6,8 +6,16 @@ use std::sync::Arc;
 use crate::pattern::Glob;
 use crate::{Action, Actions, Effect, Grant, Pattern, ResourceKind, Symbol};
 
-/// The streams that store the messages and the definitions of all mailboxes.
-const MAILBOX_STREAMS: [&str; 2] = ["mq9.mail", "mq9.state"];
+/// The stream that stores the registrations, tasks and runs of all agents.
+const AGENT_STREAM: &str = "mq9.agents";
+/// The streams that store the messages of all mailboxes, including the tasks of agents.
+const MQ9_STREAMS: [&str; 3] = ["mq9.mail", "mq9.state", AGENT_STREAM];
+
+/// Returns `true` if a stream holds the private data of all users of the mq9 service. No grant for
+/// subjects gives access to it, and only the service writes to it.
+pub fn is_service_stream(name: &[u8]) -> bool {
+    MQ9_STREAMS.iter().any(|own| own.as_bytes() == name)
+}
 
 /// The result of checking a name against the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,13 +142,16 @@ impl<'a> PermissionsBuilder<'a> {
             let actions = actions_of(grant);
             rules.push(Rule { grant: grant.clone(), actions, glob, source: source.clone() });
             if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Mailbox) {
-                self.deny_mailbox_streams(grant, &source);
+                self.deny_streams(&MQ9_STREAMS, grant, &source);
+            } else if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Agent) {
+                // The inputs of tasks are also in the agents' mailboxes.
+                self.deny_streams(&["mq9.mail", AGENT_STREAM], grant, &source);
             }
         }
     }
 
-    /// Extends a deny for mailboxes to the streams that store all mailboxes (ADR 38).
-    fn deny_mailbox_streams(&mut self, grant: &Grant, source: &Arc<str>) {
+    /// Extends a deny for mailboxes or agents to the streams that store all of them (ADR 38).
+    fn deny_streams(&mut self, names: &[&str], grant: &Grant, source: &Arc<str>) {
         let mut actions = Actions::default();
         if grant.actions.has(Action::Consume) {
             actions = actions.with([Action::Consume]);
@@ -149,7 +160,7 @@ impl<'a> PermissionsBuilder<'a> {
             actions = actions.with([Action::Delete, Action::Purge, Action::Alter]);
         }
         let kind = ResourceKind::Stream;
-        let globs = MAILBOX_STREAMS
+        let globs = names
             .iter()
             .filter(|_| actions != Actions::default())
             .filter_map(|name| name.parse::<Pattern>().ok()?.bind(b"", b"", kind.separator()));

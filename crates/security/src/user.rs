@@ -58,8 +58,11 @@ fn default_enabled() -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum UserError {
-    /// The name is empty, too long or contains control characters.
-    #[error("invalid name: use 1 to {NAME_MAX} bytes without control characters")]
+    /// The name is empty, too long or reserved, or contains control characters.
+    #[error(
+        "invalid name: use 1 to {NAME_MAX} bytes without control characters; a user name must not \
+         start with $"
+    )]
     Name,
     /// A list is too long. Contains the name of the list and its limit.
     #[error("too many {0}: the limit is {1}")]
@@ -84,6 +87,11 @@ pub(crate) fn row(value: &impl Serialize) -> Vec<u8> {
 pub fn check_name(name: &str) -> Result<(), UserError> {
     let valid = (1..=NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
     if valid { Ok(()) } else { Err(UserError::Name) }
+}
+
+/// Returns `true` if a user name is reserved for the server's own services, such as `$mq9`.
+pub fn is_service_name(name: &str) -> bool {
+    name.starts_with('$')
 }
 
 fn bounded(what: &'static str, count: usize, max: usize) -> Result<(), UserError> {
@@ -150,6 +158,9 @@ impl User {
     /// duplicated.
     pub fn check(&self) -> Result<(), UserError> {
         check_name(&self.name)?;
+        if is_service_name(&self.name) {
+            return Err(UserError::Name);
+        }
         if !self.tenant.is_empty() {
             check_name(&self.tenant)?;
         }

@@ -324,10 +324,12 @@ impl AuthChain {
 
     /// Accepts an externally authenticated user. A built-in user with a password or nkey can
     /// authenticate only with those, so that an external backend cannot impersonate an
-    /// administrator.
+    /// administrator. It cannot impersonate a service either.
     fn accept_external(&self, attempt: &AuthAttempt, external: ExternalUser) -> AuthResult {
         let own = attempt.policy.user(&external.user);
-        if own.is_some_and(|user| user.has_local_credential()) {
+        if security::is_service_name(&external.user)
+            || own.is_some_and(|user| user.has_local_credential())
+        {
             return AuthResult::Failure(Some(external.user));
         }
         let tenant = own.map_or(&external.tenant, |user| &user.tenant);

@@ -5,7 +5,9 @@ use meta::Stream;
 use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 pub(crate) use protocol::can_receive;
-use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
+use security::{
+    Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol, is_service_stream,
+};
 
 use super::denies::{check_queue, overlapping_deny};
 use crate::routing::bindings::EXCHANGE_PREFIX;
@@ -64,6 +66,7 @@ impl PermissionChecks for Permissions {
         match (self.decide(action, ResourceKind::Stream, name), action) {
             (Decision::Allowed, _) => true,
             (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
+            (Decision::NoMatch, Consume | Publish) if is_service_stream(name) => false,
             (Decision::NoMatch, Consume) => self.can_receive_all(name, stream, true),
             (Decision::NoMatch, Publish) if stream.is_some_and(|of| of.options.no_capture) => false,
             (Decision::NoMatch, Publish) => {

@@ -60,6 +60,7 @@ pub(crate) fn check_consumer(
     let can_read =
         |filter: &Filter| match permissions.decide(Action::Consume, ResourceKind::Stream, stream) {
             Decision::Allowed => denies::check_filter(permissions, Action::Consume, filter).is_ok(),
+            Decision::NoMatch if security::is_service_stream(stream) => false,
             Decision::NoMatch => permissions.can_subscribe(&Exchange::SHARED, filter, true),
             Decision::Denied => false,
         };

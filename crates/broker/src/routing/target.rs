@@ -102,6 +102,11 @@ pub(crate) fn is_private(filter: &Filter) -> bool {
     matches!(filter.tokens().next(), Some(FilterToken::Literal([b'$', ..])))
 }
 
+/// Returns `true` if a filter names subjects that only the streams of the mq9 service can capture.
+pub(crate) fn is_service_filter(filter: &Filter) -> bool {
+    matches!(filter.tokens().next(), Some(FilterToken::Literal(b"$mq9")))
+}
+
 /// Returns the rules that the settings of a stream impose on every append, if there are any.
 pub(crate) fn append_rules(stream: &Stream) -> Option<Box<AppendRules>> {
     let (options, retention) = (&stream.options, &stream.retention);

@@ -1,16 +1,20 @@
 //! What the agent services of one tenant share: the store, the mailboxes and the permission checks.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use security::{Action, Decision, ResourceKind};
+use security::{Action, Decision, Identity, ResourceKind};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use service::{Caller, MemoryCharge, ServiceContext, now_ms};
 use tokio::task::JoinHandle;
 
+use super::expiry::Expiring;
 use super::options::AgentOptions;
 use super::store::Store;
+use super::usage::Usage;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::Mailboxes;
 
@@ -18,6 +22,8 @@ use crate::mailbox::Mailboxes;
 const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// A denied action is shortened to this many bytes, because the caller chooses the name in it.
 const DENIAL_BYTES_MAX: usize = 256;
+/// Maximum nesting of a stored value. The JSON parser reads 128 levels, and the stored form adds some.
+const DEPTH_MAX: usize = 100;
 
 /// What the agent services of one tenant share.
 #[derive(Debug)]
@@ -26,6 +32,16 @@ pub(super) struct Environment {
     pub(super) mailboxes: Mailboxes,
     pub(super) options: AgentOptions,
     pub(super) store: Store,
+    pub(super) usage: Arc<Usage>,
+}
+
+/// The identity with which a task or run continues after a restart.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct StoredCaller {
+    /// The broker's encoding of the identity, in base64. It has no scope.
+    identity: String,
+    /// The roles to which the caller's token is limited.
+    scope: Option<Vec<String>>,
 }
 
 impl Environment {
@@ -92,17 +108,24 @@ impl Environment {
     }
 
     /// Returns the caller that [`encode_caller`] has stored, with its current permissions.
-    pub(super) fn restore_caller(&self, stored: &str) -> Result<Caller> {
+    pub(super) fn restore_caller(&self, stored: &StoredCaller) -> Result<Caller> {
         let tenant = &self.mailboxes.system().tenant;
-        let bytes = STANDARD.decode(stored).ok();
-        bytes.and_then(|bytes| self.context.restore_caller(tenant, bytes.into())).ok_or_else(|| {
+        let restore = || {
+            let bytes = STANDARD.decode(&stored.identity).ok()?;
+            let mut info = (*self.context.restore_caller(tenant, bytes.into())?).clone();
+            let scope = stored.scope.clone().map(Arc::from);
+            info.identity = Arc::new(Identity { scope, ..(*info.identity).clone() });
+            self.context.refresh(&info.into())
+        };
+        restore().ok_or_else(|| {
             Error::new(ErrorKind::Denied, "the identity of the caller cannot be restored")
         })
     }
 
-    /// Schedules the removal of a result that was produced at `finished_ms`.
-    pub(super) fn retain_result(&self, key: &str, finished_ms: i64) {
-        self.store.expire(key, finished_ms.saturating_add(millis(self.options.result_retention)));
+    /// Schedules the removal of a user's result that was produced at `finished_ms`.
+    pub(super) fn retain_result(&self, key: &str, user: &str, finished_ms: i64) {
+        let at_ms = finished_ms.saturating_add(millis(self.options.result_retention));
+        self.store.expire(Expiring { at_ms, key: key.to_owned(), user: user.to_owned() });
     }
 }
 
@@ -125,8 +148,9 @@ pub(super) fn is_starter(caller: &Caller, starter: &str, resource: &str) -> bool
         && (caller.identity.scope.is_none() || permits(caller, Action::Publish, resource, ""))
 }
 
-pub(super) fn encode_caller(caller: &Caller) -> String {
-    STANDARD.encode(caller.encode())
+pub(super) fn encode_caller(caller: &Caller) -> StoredCaller {
+    let scope = caller.identity.scope.as_deref().map(<[String]>::to_vec);
+    StoredCaller { identity: STANDARD.encode(caller.encode()), scope }
 }
 
 pub(super) fn closed() -> Error {
@@ -146,6 +170,21 @@ pub(super) fn check_length(field: &str, text: &str, max: usize) -> Result<()> {
     match text.len() <= max {
         true => Ok(()),
         false => Err(invalid(format!("{field} has {} bytes, but the limit is {max}", text.len()))),
+    }
+}
+
+/// Fails if a field of a request is nested too deeply to be read again after it is stored.
+pub(super) fn check_depth(field: &str, value: &Value) -> Result<()> {
+    fn depth(value: &Value) -> usize {
+        match value {
+            Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+            Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
+        }
+    }
+    match depth(value) <= DEPTH_MAX {
+        true => Ok(()),
+        false => Err(invalid(format!("{field} is nested more than {DEPTH_MAX} levels deep"))),
     }
 }
 

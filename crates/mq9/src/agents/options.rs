@@ -14,8 +14,12 @@ pub struct AgentOptions {
     pub heartbeat_timeout: Duration,
     /// Maximum number of registered agents.
     pub max_agents: usize,
+    /// Maximum number of agents that one user owns.
+    pub max_agents_per_user: usize,
     /// Maximum number of unfinished tasks, and of unfinished pipeline runs.
     pub max_tasks: usize,
+    /// Maximum number of unfinished tasks, and of unfinished pipeline runs, that one user has started.
+    pub max_tasks_per_user: usize,
     /// The time for which finished tasks and runs are kept.
     pub result_retention: Duration,
     /// The model for semantic discovery.

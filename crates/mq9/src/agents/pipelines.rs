@@ -6,17 +6,20 @@ use std::time::Duration;
 
 use admin_api::{AgentPipeline, AgentPipelineStep};
 use security::Action;
-use service::{Caller, MemoryCharge};
+use service::Caller;
 
 use super::environment::{Environment, check_length, deadline, invalid, lock, not_found, permits};
 use super::registration::{DOCUMENT_BYTES_MAX, PIPELINE_PREFIX, check_name};
 use super::registry::Target;
+use super::usage::{ObjectKind, UserCharge};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The prefix of the keys of pipelines in the store.
 pub(super) const KEY_PREFIX: &str = "pipeline/";
 /// Maximum number of pipelines of a tenant.
 const PIPELINES_MAX: usize = 1_000;
+/// Maximum number of pipelines that one user owns.
+const USER_PIPELINES_MAX: usize = 250;
 /// Maximum number of steps of a pipeline.
 const STEPS_MAX: usize = 32;
 /// Maximum number of retries of a step.
@@ -26,7 +29,7 @@ const RETRIES_MAX: u32 = 100;
 #[derive(Debug)]
 pub(super) struct Pipelines {
     env: Arc<Environment>,
-    by_name: Mutex<BTreeMap<String, (AgentPipeline, MemoryCharge)>>,
+    by_name: Mutex<BTreeMap<String, (AgentPipeline, UserCharge)>>,
     /// Held during a durable change, so that its checks stay true until it is applied.
     changing: tokio::sync::Mutex<()>,
 }
@@ -37,7 +40,8 @@ impl Pipelines {
     }
 
     pub(super) fn restore(&self, pipeline: AgentPipeline) {
-        let charge = self.env.charge(memory(&pipeline));
+        let charge =
+            self.env.usage.charge(&pipeline.owner, ObjectKind::Pipeline, memory(&pipeline));
         lock(&self.by_name).insert(pipeline.name.clone(), (pipeline, charge));
     }
 
@@ -59,9 +63,10 @@ impl Pipelines {
                 let message = format!("the tenant has {PIPELINES_MAX} pipelines; delete one");
                 return Err(Error::new(ErrorKind::Limit, message));
             }
+            self.env.usage.check_count(caller.user(), ObjectKind::Pipeline, USER_PIPELINES_MAX)?;
             new.owner = caller.user().as_ref().to_owned();
         }
-        let charge = self.env.reserve(memory(&new))?;
+        let charge = self.env.usage.reserve(&new.owner, ObjectKind::Pipeline, memory(&new))?;
         self.env.store.put(&format!("{KEY_PREFIX}{}", new.name), &new).await?;
         lock(&self.by_name).insert(new.name.clone(), (new.clone(), charge));
         Ok(new)

@@ -18,8 +18,16 @@ pub(super) struct Recovered {
     pub(super) pipelines: BTreeMap<String, AgentPipeline>,
     pub(super) runs: BTreeMap<String, StoredRun>,
     pub(super) unfinished_tasks: BTreeMap<String, StoredTask>,
-    /// The Unix time in milliseconds at which each finished task ended, and its run.
-    pub(super) finished_tasks: BTreeMap<String, (i64, Option<String>)>,
+    pub(super) finished_tasks: BTreeMap<String, FinishedTask>,
+}
+
+/// The fields of a finished task that decide when it is deleted.
+#[derive(Debug)]
+pub(super) struct FinishedTask {
+    /// The Unix time in milliseconds at which it ended.
+    pub(super) finished_ms: i64,
+    pub(super) run: Option<String>,
+    pub(super) invoker: String,
 }
 
 impl Recovered {
@@ -45,7 +53,8 @@ impl Recovered {
             let task: StoredTask = serde_json::from_slice(json)?;
             if let Some(finished_ms) = task.finished_ms() {
                 self.unfinished_tasks.remove(&key);
-                self.finished_tasks.insert(key, (finished_ms, task.run));
+                let (run, invoker) = (task.run, task.progress.invoker);
+                self.finished_tasks.insert(key, FinishedTask { finished_ms, run, invoker });
             } else {
                 self.unfinished_tasks.insert(key, task);
             }

@@ -9,11 +9,12 @@ use admin_api::{Agent, AgentQuery, AgentStatus, Tool};
 use agent_search::Documents;
 use security::{Action, ResourceKind};
 use serde::{Deserialize, Serialize};
-use service::{Caller, MemoryCharge, now_ms};
+use service::{Caller, now_ms};
 use tokio::sync::oneshot;
 
 use super::environment::{Environment, check_length, invalid, lock, millis, not_found, permits};
 use super::registration::{Registration, TOOL_PREFIX};
+use super::usage::{ObjectKind, UserCharge};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::NewMailbox;
 
@@ -21,6 +22,8 @@ use crate::mailbox::NewMailbox;
 pub(super) const KEY_PREFIX: &str = "agent/";
 /// Maximum number of tools of a tenant.
 const TOOLS_MAX: usize = 1_000;
+/// Maximum number of tools that one user owns.
+const USER_TOOLS_MAX: usize = 250;
 /// Maximum length of the text of a heartbeat in bytes.
 const REPORT_BYTES_MAX: usize = 1024;
 
@@ -118,7 +121,7 @@ struct Entry {
     registration: Arc<Registration>,
     heartbeat_timeout_ms: i64,
     activity: Activity,
-    _charge: MemoryCharge,
+    _charge: UserCharge,
 }
 
 impl Entry {
@@ -343,11 +346,12 @@ impl Registry {
 
     /// Adds a stored registration. The agent is offline until it is heard from.
     pub(super) fn restore(&self, registration: Registration) {
-        let charge = self.env.charge(registration.memory());
+        let (owner, kind) = (&registration.owner, kind_of(&registration));
+        let charge = self.env.usage.charge(owner, kind, registration.memory());
         self.insert(registration, charge);
     }
 
-    fn insert(&self, registration: Registration, charge: MemoryCharge) {
+    fn insert(&self, registration: Registration, charge: UserCharge) {
         let (mut state, resource) = (lock(&self.state), registration.resource());
         if !registration.is_tool {
             let text = registration.search_text.as_str().into();
@@ -375,9 +379,12 @@ impl Registry {
         } else {
             self.env.authorize(caller, Action::Create, &resource, "")?;
             self.check_limit(new.is_tool)?;
+            let max =
+                if new.is_tool { USER_TOOLS_MAX } else { self.env.options.max_agents_per_user };
+            self.env.usage.check_count(caller.user(), kind_of(&new), max)?;
             new.owner = caller.user().as_ref().to_owned();
         }
-        let charge = self.env.reserve(new.memory())?;
+        let charge = self.env.usage.reserve(&new.owner, kind_of(&new), new.memory())?;
         self.prepare_mailbox(caller, &new).await?;
         if old.as_deref() != Some(&new) {
             self.env.store.put(&format!("{KEY_PREFIX}{resource}"), &new).await?;
@@ -592,6 +599,10 @@ impl Registry {
         state.occupy(number, &assignee.resource);
         Ticket { registry: self.clone(), number, assignee: Some(assignee), waiting: None }
     }
+}
+
+fn kind_of(registration: &Registration) -> ObjectKind {
+    if registration.is_tool { ObjectKind::Tool } else { ObjectKind::Agent }
 }
 
 pub(super) fn tool_view(tool: &Registration) -> Tool {

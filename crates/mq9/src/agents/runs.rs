@@ -18,13 +18,14 @@ use service::{Backoff, Caller, MemoryCharge, now_ms};
 use tokio::sync::{Notify, watch};
 
 use super::environment::{
-    Environment, check_length, closed, deadline, encode_caller, is_starter, lock, millis,
-    not_found, permits, random_id, until,
+    Environment, StoredCaller, check_depth, check_length, closed, deadline, encode_caller,
+    is_starter, lock, millis, not_found, permits, random_id, until,
 };
 use super::pipelines::{self, source_of, target_of};
 use super::progress::TaskHandle;
 use super::registry::Registry;
 use super::tasks::{self, Invocation, Tasks, VALUE_BYTES_MAX};
+use super::usage::{ObjectKind, UserCharge};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The prefix of the keys of runs in the store.
@@ -43,8 +44,8 @@ pub(super) struct StoredRun {
     definition: AgentPipeline,
     /// The input as JSON text.
     input: String,
-    /// The encoded identity of the user who started the run.
-    caller: String,
+    /// The user who started the run.
+    caller: StoredCaller,
     deadline_ms: i64,
     /// The number of unsuccessful attempts of the current step.
     failures: u32,
@@ -71,6 +72,7 @@ struct RunEntry {
     /// The durable state, without the output.
     view: watch::Sender<PipelineRun>,
     cancel: Arc<Notify>,
+    /// The memory of a finished run. The execution holds that of an unfinished one.
     charge: MemoryCharge,
 }
 
@@ -120,6 +122,7 @@ impl Runs {
             });
         }
         let (input, now) = (new.input.to_string(), now_ms());
+        check_depth("input", &new.input)?;
         check_length("input", &input, VALUE_BYTES_MAX)?;
         let view = PipelineRun {
             // The time counts down, so that newer runs come first in a sorted list.
@@ -148,7 +151,9 @@ impl Runs {
                 format!("the tenant has {max} unfinished runs; wait or raise agents.max_tasks");
             return Err(Error::new(ErrorKind::Limit, message));
         }
-        let charge = self.env.reserve(stored.memory())?;
+        let Environment { usage, options, .. } = &*self.env;
+        usage.check_count(caller.user(), ObjectKind::Run, options.max_tasks_per_user)?;
+        let charge = usage.reserve(caller.user(), ObjectKind::Run, stored.memory())?;
         let execution = self.activate(stored, Ok(caller.clone()), charge);
         if let Err(error) = self.env.store.put(&key(&view.run_id), &execution.stored).await {
             let mut state = lock(&self.state);
@@ -173,21 +178,23 @@ impl Runs {
         self: &Arc<Self>,
         stored: StoredRun,
         caller: Result<Caller>,
-        charge: MemoryCharge,
+        charge: UserCharge,
     ) -> Execution {
-        let cancel = self.insert(stored.view.clone(), charge);
-        Execution { runs: self.clone(), stored, caller, cancel, is_canceled: false }
+        let cancel = self.insert(stored.view.clone(), self.env.charge(0));
+        let runs = self.clone();
+        Execution { runs, stored, caller, cancel, is_canceled: false, _charge: charge }
     }
 
     /// Adds a stored run, and continues it if it is unfinished.
     pub(super) fn restore(self: &Arc<Self>, stored: StoredRun) {
         if let Some(finished_ms) = stored.view.finished_ms {
-            self.env.retain_result(&key(stored.id()), finished_ms);
+            self.env.retain_result(&key(stored.id()), &stored.view.owner, finished_ms);
             let charge = self.env.charge(view_memory(&stored.view));
             self.insert(stored.view, charge);
         } else {
             let caller = self.env.restore_caller(&stored.caller);
-            let charge = self.env.charge(stored.memory());
+            let charge =
+                self.env.usage.charge(&stored.view.owner, ObjectKind::Run, stored.memory());
             self.env.spawn(self.activate(stored, caller, charge).run());
         }
     }
@@ -289,6 +296,7 @@ struct Execution {
     caller: Result<Caller>,
     cancel: Arc<Notify>,
     is_canceled: bool,
+    _charge: UserCharge,
 }
 
 /// The final state of an attempt or a run, and the reason unless it has completed.
@@ -303,12 +311,12 @@ impl Execution {
         self.stored.definition.steps.clear();
         self.save().await;
 
-        let env = &self.runs.env;
+        let (env, owner) = (&self.runs.env, &self.stored.view.owner);
         env.options.metrics.runs.count(state);
-        env.retain_result(&key(self.stored.id()), now);
+        env.retain_result(&key(self.stored.id()), owner, now);
         for (index, step) in self.stored.view.steps.iter().enumerate() {
             for attempt in 1..=step.attempts {
-                env.retain_result(&tasks::key(&self.task_id(index, attempt)), now);
+                env.retain_result(&tasks::key(&self.task_id(index, attempt)), owner, now);
             }
         }
         let mut state = lock(&self.runs.state);

@@ -2,7 +2,7 @@
 //!
 //! A write appends a record and then deletes the key's previous one. Only the offsets are in memory.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,13 +13,11 @@ use serde::de::DeserializeOwned;
 use service::{LocalClient, MemoryCharge, now_ms};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
+use super::expiry::{Expiring, ExpiryQueue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::Mailboxes;
 use crate::stream::InternalStream;
 
-/// Beyond this number or total size in bytes of the values that will expire, the oldest expire early.
-const EXPIRING_MAX: usize = 100_000;
-const EXPIRING_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of records that one request deletes.
 const REMOVAL_BATCH: usize = 1_000;
 /// The time for which removals are collected into a batch.
@@ -40,9 +38,7 @@ struct Index {
     current: HashMap<String, Location>,
     /// The offsets of replaced records that are not deleted yet.
     replaced: BTreeSet<u64>,
-    /// The sizes of the values that will expire, by their Unix time in milliseconds and key.
-    expiring: BTreeMap<(i64, String), usize>,
-    expiring_bytes: usize,
+    expiring: ExpiryQueue,
     charge: MemoryCharge,
 }
 
@@ -55,27 +51,17 @@ impl Index {
         if current.offset < new.offset {
             *current = new;
         }
-        self.charge.set(self.current.len() * ENTRY_BYTES);
+        self.update_charge();
     }
 
-    /// Returns the time at which the next value expires.
-    fn next_expiry(&self) -> Option<i64> {
-        let is_full =
-            self.expiring.len() > EXPIRING_MAX || self.expiring_bytes > EXPIRING_BYTES_MAX;
-        self.expiring.first_key_value().map(|((at, _), _)| if is_full { 0 } else { *at })
+    /// Charges the entries. An expiring value also has two in the queue.
+    fn update_charge(&mut self) {
+        self.charge.set((self.current.len() + self.expiring.len()) * ENTRY_BYTES);
     }
 
-    /// Takes a batch of expired keys with their times.
-    fn take_expired(&mut self, now: i64) -> Vec<(i64, String)> {
-        let mut expired = Vec::new();
-        while expired.len() < REMOVAL_BATCH
-            && self.next_expiry().is_some_and(|at| at <= now)
-            && let Some((entry, bytes)) = self.expiring.pop_first()
-        {
-            self.expiring_bytes -= bytes;
-            expired.push(entry);
-        }
-        expired
+    /// Takes a batch of expired values.
+    fn take_expired(&mut self, now: i64) -> Vec<Expiring> {
+        std::iter::from_fn(|| self.expiring.pop(now)).take(REMOVAL_BATCH).collect()
     }
 }
 
@@ -97,8 +83,7 @@ impl Store {
         let index = Index {
             current: HashMap::new(),
             replaced: BTreeSet::new(),
-            expiring: BTreeMap::new(),
-            expiring_bytes: 0,
+            expiring: ExpiryQueue::default(),
             charge,
         };
         Self {
@@ -195,18 +180,16 @@ impl Store {
         for key in keys {
             index.current.remove(key);
         }
-        let bytes = index.current.len() * ENTRY_BYTES;
-        index.charge.set(bytes);
+        index.update_charge();
         Ok(())
     }
 
     /// Schedules the deletion of a value that will not change any more.
-    pub(super) fn expire(&self, key: &str, at_ms: i64) {
+    pub(super) fn expire(&self, value: Expiring) {
         let mut index = self.index();
-        let Some(Location { bytes, .. }) = index.current.get(key).copied() else { return };
-        if index.expiring.insert((at_ms, key.to_owned()), bytes).is_none() {
-            index.expiring_bytes += bytes;
-        }
+        let Some(Location { bytes, .. }) = index.current.get(&value.key).copied() else { return };
+        index.expiring.insert(value, bytes);
+        index.update_charge();
         self.has_garbage.notify_one();
     }
 
@@ -216,7 +199,7 @@ impl Store {
         loop {
             let (is_clean, next) = {
                 let index = self.index();
-                (index.replaced.is_empty(), index.next_expiry())
+                (index.replaced.is_empty(), index.expiring.next_ms())
             };
             let wait_ms = next.map(|at| at.saturating_sub(now_ms()));
             match wait_ms {
@@ -231,9 +214,9 @@ impl Store {
         }
         tokio::time::sleep(REMOVAL_DELAY).await;
         let expired = self.index().take_expired(now_ms());
-        let keys: Vec<String> = expired.iter().map(|(_, key)| key.clone()).collect();
+        let keys: Vec<String> = expired.iter().map(|value| value.key.clone()).collect();
         if let Err(error) = self.delete(&keys).await {
-            expired.iter().for_each(|(at_ms, key)| self.expire(key, *at_ms));
+            expired.into_iter().for_each(|value| self.expire(value));
             return Err(error);
         }
         Ok(keys)

@@ -12,17 +12,18 @@ use admin_api::{AgentTask, NewAgentTask, TaskState, TokenUsage};
 use security::Action;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use service::{Backoff, Caller, MemoryCharge, now_ms};
+use service::{Backoff, Caller, now_ms};
 use subtle::ConstantTimeEq;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::environment::{
-    Environment, check_length, deadline, encode_caller, invalid, is_starter, lock, not_found,
-    random_id, until,
+    Environment, StoredCaller, check_depth, check_length, deadline, encode_caller, invalid,
+    is_starter, lock, not_found, random_id, until,
 };
 use super::progress::{PARTIAL_BYTES_MAX, PARTIAL_OVERHEAD, Partials, Progress, TaskHandle};
 use super::registration::complete_arguments;
 use super::registry::{Assignee, Registry, Target, Ticket};
+use super::usage::{ObjectKind, UserCharge};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::{NewMessage, Query};
 
@@ -82,8 +83,7 @@ pub(super) struct StoredTask {
     pub(super) progress: Progress,
     /// The pipeline run that needs the result.
     pub(super) run: Option<String>,
-    /// The encoded identity of the invoker.
-    caller: String,
+    caller: StoredCaller,
     target: Target,
     /// The message for the agent. It is removed once it is in the mailbox.
     message: Option<String>,
@@ -143,7 +143,7 @@ struct ActiveTask {
     token: String,
     progress: watch::Sender<Progress>,
     end: mpsc::Sender<EndRequest>,
-    charge: Mutex<MemoryCharge>,
+    charge: Mutex<UserCharge>,
 }
 
 /// The tasks of a tenant.
@@ -178,9 +178,11 @@ impl Tasks {
                 format!("the tenant has {max} unfinished tasks; wait or raise agents.max_tasks");
             return Err(Error::new(ErrorKind::Limit, message));
         }
+        let Environment { usage, options, .. } = &*self.env;
+        usage.check_count(caller.user(), ObjectKind::Task, options.max_tasks_per_user)?;
         let mut stored = self.describe(caller, id, invocation)?;
         stored.run = run;
-        let charge = self.env.reserve(stored.memory())?;
+        let charge = usage.reserve(caller.user(), ObjectKind::Task, stored.memory())?;
         let ticket = self.registry.enqueue(caller, &stored.target);
         if let Some(assignee) = ticket.assignee() {
             stored.progress.assign(assignee.clone());
@@ -202,6 +204,7 @@ impl Tasks {
             let tool = self.registry.find(caller, Action::Publish, &target)?;
             input = complete_arguments(&tool.parsed(), input)?;
         }
+        check_depth("input", &input)?;
         check_length("input", &input.to_string(), VALUE_BYTES_MAX)?;
         check_length("task", &task, INSTRUCTION_BYTES_MAX)?;
         check_length("context_id", context_id.as_deref().unwrap_or_default(), LABEL_BYTES_MAX)?;
@@ -257,7 +260,7 @@ impl Tasks {
         stored: StoredTask,
         caller: Caller,
         ticket: Ticket,
-        charge: MemoryCharge,
+        charge: UserCharge,
     ) -> Execution {
         let (end, requests) = mpsc::channel(1);
         let active = Arc::new(ActiveTask {
@@ -286,14 +289,14 @@ impl Tasks {
         for stored in unfinished {
             let Ok(caller) = self.env.restore_caller(&stored.caller) else {
                 tracing::warn!(task = stored.id(), "dropping a task whose caller is unreadable");
-                self.env.retain_result(&key(stored.id()), 0);
+                self.env.retain_result(&key(stored.id()), &stored.progress.invoker, 0);
                 continue;
             };
             let ticket = match stored.progress.assignee.clone() {
                 Some(assignee) => self.registry.reoccupy(assignee),
                 None => self.registry.enqueue(&caller, &stored.target),
             };
-            let charge = self.env.charge(stored.memory());
+            let charge = self.env.usage.charge(caller.user(), ObjectKind::Task, stored.memory());
             let execution = self.activate(stored, caller, ticket, charge);
             self.env.spawn(Execution { is_resumed: true, ..execution }.run());
         }
@@ -366,16 +369,20 @@ impl Tasks {
         reply.error = reply.error.filter(|text| !text.is_empty());
         match (&reply.partial, &reply.output, &mut reply.error) {
             (Some(partial), None, None) => {
+                check_depth("partial", partial)?;
                 self.add_partial(&active, partial.to_string())?;
                 self.registry.count_reply(&assignee.resource, None);
                 return Ok(());
             }
             (None, Some(output), None) => {
+                check_depth("output", output)?;
                 check_length("output", &output.to_string(), VALUE_BYTES_MAX)?;
             }
             (None, None, Some(text)) => text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX)),
             _ => return Err(invalid("a reply must have exactly one of partial, output and error")),
         }
+        // The task must stop counting against its user's limit as soon as it ends.
+        drop(active);
         self.end(id, Ending::Answered(reply)).await
     }
 
@@ -478,7 +485,9 @@ impl Execution {
     /// Finds the task's message by its key. An id could refer to a mailbox that was created again.
     async fn message_id(&self, mailbox: &str) -> Result<Option<u64>> {
         let mailboxes = &self.tasks.env.mailboxes;
-        let query = Query { key: Some(key(self.stored.id())), ..Query::default() };
+        // Another sender can use the same key.
+        let sender = Some(mailboxes.system().user().as_ref().to_owned());
+        let query = Query { key: Some(key(self.stored.id())), sender, ..Query::default() };
         Ok(mailboxes.query(mailboxes.system(), mailbox, query).await?.first().map(|found| found.id))
     }
 
@@ -515,7 +524,7 @@ impl Execution {
 
         let progress = finished.progress;
         if finished.run.is_none() {
-            env.retain_result(&key, now);
+            env.retain_result(&key, &progress.invoker, now);
         }
         if let Some(assignee) = progress.assignee.as_ref().filter(|_| is_answer) {
             registry.count_reply(&assignee.resource, progress.task.latency_ms);

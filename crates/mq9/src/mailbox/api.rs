@@ -186,7 +186,8 @@ impl Mailboxes {
         let write = self.store.with_index(|index| {
             if let Some(existing) = index.live(&address, now_ms()) {
                 let Definition { owner, public, .. } = &existing.definition;
-                if new.idempotent && (*public || **owner == **caller.user()) {
+                // A caller that asks for a private mailbox must not get that of another user.
+                if new.idempotent && ((*public && new.public) || **owner == **caller.user()) {
                     return Ok(Err(MailboxRef::of(existing)));
                 }
                 let message = format!("mailbox {address} already exists");
@@ -590,7 +591,7 @@ impl Mailboxes {
             let Some(last) = entries.last() else { return Ok(found) };
             query.from_id = Some(last.id + 1);
             for message in self.store.read(&target, &entries).await? {
-                if !query.tags.iter().all(|tag| message.tags.contains(tag)) {
+                if !query.matches(&message) {
                     continue;
                 }
                 bytes += records::message_bytes(&message) as usize;

@@ -1,7 +1,7 @@
 //! The index of one mailbox: its messages, groups and delayed messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -32,9 +32,17 @@ const LEASE_BYTES: usize = 4096;
 const DELAYED_BYTES: usize = 64;
 
 /// Hashes a key or a tag. The hash has a secret seed, so a sender cannot cause a collision.
-fn hash(text: &str) -> u64 {
+fn hash(text: impl Hash) -> u64 {
     static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     SEED.hash_one(text).max(1)
+}
+
+/// The bits of a key's hash that do not depend on the sender.
+const KEY_BITS: u64 = u64::MAX << 32;
+
+/// Hashes a key with its sender, because a message replaces only one of the same sender.
+fn hash_key(key: &str, sender: &str) -> u64 {
+    ((hash(key) & KEY_BITS) | (hash((key, sender)) & !KEY_BITS)).max(1)
 }
 
 /// Returns a Bloom filter of tags.
@@ -50,7 +58,7 @@ pub(super) struct Entry {
     pub(super) offset: u64,
     pub(super) created_ms: i64,
     expires_ms: i64,
-    /// The hash of the key, or 0.
+    /// The hash of the key and the sender, or 0.
     key: u64,
     pub(super) bytes: u32,
     tags: u16,
@@ -64,7 +72,7 @@ impl Entry {
             offset: PENDING,
             created_ms: message.created_ms,
             expires_ms: message.expires_ms.unwrap_or(NEVER),
-            key: message.key.as_deref().map_or(0, hash),
+            key: message.key.as_deref().map_or(0, |key| hash_key(key, &message.sender)),
             bytes: message_bytes(message),
             tags: tag_bits(&message.tags),
             priority: message.priority,
@@ -114,6 +122,8 @@ struct Activity {
     groups: Vec<Group>,
     /// The size of each delayed message, by its due time and its offset in the state stream.
     delayed: BTreeMap<(i64, u64), u32>,
+    /// The total size of the delayed messages in bytes.
+    delayed_bytes: u64,
     /// The offset of the stored counter.
     counter: Option<u64>,
     /// The time of the next search for expired messages.
@@ -126,6 +136,7 @@ impl Default for Activity {
         Self {
             groups: Vec::new(),
             delayed: BTreeMap::new(),
+            delayed_bytes: 0,
             counter: None,
             sweep_ms: NEVER,
             changed: Arc::default(),
@@ -221,7 +232,12 @@ impl Mailbox {
         self.definition.options.as_deref().cloned().unwrap_or_default()
     }
 
-    fn delayed_count(&self) -> usize {
+    /// Returns the total size of the delayed messages in bytes.
+    pub(super) fn delayed_bytes(&self) -> u64 {
+        self.activity.as_ref().map_or(0, |activity| activity.delayed_bytes)
+    }
+
+    pub(super) fn delayed_count(&self) -> usize {
         self.activity.as_ref().map_or(0, |activity| activity.delayed.len())
     }
 
@@ -441,11 +457,11 @@ impl Mailbox {
         batch(lanes.filter(|entry| !entry.is_expired(now_ms)), limit)
     }
 
-    /// Returns the oldest messages that can match a query. Their tags must still be compared.
+    /// Returns the oldest messages that can match a query. They must still be compared with it.
     pub(super) fn search(&self, query: &Query, limit: usize, now_ms: i64) -> Vec<Entry> {
         let (key, tags) = (query.key.as_deref().map(hash), tag_bits(&query.tags));
         let matches = |entry: &&Entry| {
-            key.is_none_or(|key| entry.key == key)
+            key.is_none_or(|key| entry.key & KEY_BITS == key & KEY_BITS)
                 && entry.tags & tags == tags
                 && query.since_ms.is_none_or(|since_ms| entry.created_ms >= since_ms)
                 && !entry.is_expired(now_ms)
@@ -483,13 +499,17 @@ impl Mailbox {
 
     /// Adds a delayed message. Its key is its due time and its offset.
     pub(super) fn add_delayed(&mut self, key: (i64, u64), bytes: u32) {
-        self.activity.get_or_insert_default().delayed.insert(key, bytes);
+        let activity = self.activity.get_or_insert_default();
+        activity.delayed.insert(key, bytes);
+        activity.delayed_bytes += u64::from(bytes);
         self.bytes += u64::from(bytes);
     }
 
     /// Removes a delayed message and returns its size.
     pub(super) fn remove_delayed(&mut self, key: (i64, u64)) -> Option<u32> {
-        let bytes = self.activity.as_mut()?.delayed.remove(&key)?;
+        let activity = self.activity.as_mut()?;
+        let bytes = activity.delayed.remove(&key)?;
+        activity.delayed_bytes -= u64::from(bytes);
         self.bytes -= u64::from(bytes);
         Some(bytes)
     }

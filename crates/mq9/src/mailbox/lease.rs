@@ -379,13 +379,26 @@ impl Leases {
             }
             Outcome::Reject => {
                 self.acknowledge(group, entry, AckOutcome::InProgress).await?;
-                if let Some(message) = self.store.read(group.target, &[entry]).await?.pop() {
+                if self.is_unsettled(group, entry).await?
+                    && let Some(message) = self.store.read(group.target, &[entry]).await?.pop()
+                {
                     self.dead_letter(group.target, message).await?;
                 }
                 self.acknowledge(group, entry, AckOutcome::Processed).await?;
             }
         }
         self.advance_cursor(group, entry.priority).await
+    }
+
+    /// Returns `false` if a leased message was already acknowledged or rejected.
+    async fn is_unsettled(&self, group: LeaseGroup<'_>, entry: Entry) -> Result<bool> {
+        match operate(&self.store, (group.id, entry.priority), ConsumerOperation::Export).await {
+            Ok(Reply::ConsumerState(state)) => {
+                Ok(state.unsettled.iter().any(|record| record.offset == entry.offset))
+            }
+            Ok(_) => Err(Error::unexpected_reply()),
+            Err(error) => self.store.checked(Err(error.into())),
+        }
     }
 
     async fn acknowledge(

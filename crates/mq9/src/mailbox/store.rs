@@ -234,6 +234,22 @@ impl Store {
         self.complete(write, apply).await
     }
 
+    /// Checks that a delayed message can arrive. Delayed messages cannot be deleted, so they can use
+    /// only half of a mailbox.
+    fn check_delay(&self, mailbox: &Mailbox, due_ms: i64, bytes: u32) -> Result<()> {
+        let address = &mailbox.address;
+        if mailbox.is_expired(due_ms) {
+            return Err(Error::invalid(format!("mailbox {address} expires before the delay ends")));
+        }
+        if mailbox.delayed_count() as u64 >= self.limits.messages_per_mailbox.div_ceil(2)
+            || mailbox.delayed_bytes() + u64::from(bytes) > self.limits.bytes_per_mailbox / 2
+        {
+            let message = format!("delayed messages can fill only half of mailbox {address}");
+            return Err(Error::new(ErrorKind::Limit, message));
+        }
+        Ok(())
+    }
+
     /// Stores a message that enters its mailbox at its `created_ms`.
     pub(super) async fn append_delayed(
         self: &Arc<Self>,
@@ -246,6 +262,7 @@ impl Store {
         // The reservation counts against the limits while the write is in flight. It is never due.
         let reservation = (i64::MAX, u64::from_le_bytes(random()?) | RESERVED);
         let write = self.with_index(|index| {
+            index.update(target, |mailbox, _| self.check_delay(mailbox, due_ms, bytes))??;
             self.admit(index, target, &keyless)?;
             index.update(target, |mailbox, _| {
                 mailbox.add_delayed(reservation, bytes);

@@ -205,6 +205,8 @@ pub enum Outcome {
 pub struct Query {
     /// The key.
     pub key: Option<String>,
+    /// The user who has sent the message.
+    pub sender: Option<String>,
     /// Tags, all of which the message must have.
     pub tags: Vec<String>,
     /// The earliest arrival as Unix time in milliseconds.
@@ -213,4 +215,13 @@ pub struct Query {
     pub from_id: Option<u64>,
     /// Maximum number of messages. The default is 100, and at most 1,000 are returned.
     pub limit: Option<u32>,
+}
+
+impl Query {
+    /// Checks the conditions for which the index has only hashes or no data.
+    pub(super) fn matches(&self, message: &Message) -> bool {
+        (self.key.is_none() || self.key == message.key)
+            && self.sender.as_ref().is_none_or(|sender| *sender == message.sender)
+            && self.tags.iter().all(|tag| message.tags.contains(tag))
+    }
 }

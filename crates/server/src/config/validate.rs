@@ -78,6 +78,8 @@ impl LoadedConfig {
         super::connector_definitions(config)?;
         self.check_node()?;
         self.check_jetstream()?;
+        #[cfg(feature = "mq9")]
+        self.check_agents()?;
         #[cfg(feature = "replication")]
         self.check_sync()?;
         self.check_leafnode()?;

@@ -10,6 +10,7 @@ use super::admission::{Lifetime, ROW_BYTES};
 use crate::broker::state::BrokerState;
 use crate::request_context::RequestContext;
 use crate::routing::router::index_memory;
+use crate::routing::target::is_service_filter;
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::registry::StreamOrView;
@@ -31,7 +32,10 @@ impl BrokerState {
         alter: &Alter,
     ) -> Result<Stream, RequestError> {
         let mut new = Stream { retention: alter.retention.clone(), ..old.clone() };
-        if old.internal && (alter.options.is_some() || alter.filters.is_some()) {
+        if (old.internal && (alter.options.is_some() || alter.filters.is_some()))
+            || security::is_service_stream(&old.name)
+            || alter.filters.iter().flatten().any(is_service_filter)
+        {
             return Err(RequestError::Reserved);
         }
         if let Some(options) = &alter.options {

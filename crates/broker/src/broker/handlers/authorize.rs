@@ -320,6 +320,7 @@ impl BrokerHandle {
         let allowed = match permissions.decide(required.0, required.1, required.2) {
             Decision::Allowed => true,
             Decision::Denied => false,
+            Decision::NoMatch if security::is_service_stream(name) => false,
             // Individually denied subjects are filtered out of the replies.
             Decision::NoMatch => {
                 permissions.can_subscribe(&Exchange::SHARED, filter, false)

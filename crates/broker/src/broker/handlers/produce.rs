@@ -219,7 +219,11 @@ impl BrokerState {
         append: &Append,
     ) -> Result<Resolved, RequestError> {
         match find_stream(&self.catalog, &append.stream).ok_or(RequestError::NotFound)? {
-            StreamOrView::Stream(stream) if stream.internal => Err(RequestError::PermissionDenied),
+            StreamOrView::Stream(stream)
+                if stream.internal || security::is_service_stream(&stream.name) =>
+            {
+                Err(RequestError::PermissionDenied)
+            }
             StreamOrView::Stream(stream) => {
                 self.partition_of(&stream, append.partition).map(Resolved::Partition)
             }

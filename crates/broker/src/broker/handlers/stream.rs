@@ -34,7 +34,7 @@ use crate::limits::memory::{Priority, available};
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
 use crate::routing::router::{index_memory, lease_memory};
-use crate::routing::target::{is_private, target_stream_of};
+use crate::routing::target::{is_private, is_service_filter, target_stream_of};
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
@@ -277,6 +277,10 @@ impl BrokerState {
         ops: &mut Vec<Op>,
     ) -> Result<Stream, RequestError> {
         let filters = self.catalog.check_stream(declaration)?;
+        if filters.iter().any(is_service_filter) && !security::is_service_stream(&declaration.name)
+        {
+            return Err(RequestError::Reserved);
+        }
         check_subject_limit(&declaration.retention, &declaration.options)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;

@@ -164,7 +164,7 @@ async fn messages(
     let (mailboxes, caller) = open(&cx).await?;
     let permit = cx.page_permit().await;
     let MailboxMessageQuery { from, key, tag, limit } = query;
-    let query = Query { key, tags: Vec::from_iter(tag), since_ms: None, from_id: from, limit };
+    let query = Query { key, tags: Vec::from_iter(tag), from_id: from, limit, ..Query::default() };
     let found =
         mailboxes.query(&caller, &address, query).await.map_err(|error| failed(&cx, error))?;
     permit.respond(&MailboxMessages { items: found.into_iter().map(view).collect() })

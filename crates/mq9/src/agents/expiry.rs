@@ -1,0 +1,98 @@
+//! The order in which the results of tasks and runs are deleted.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// Beyond this number or total size in bytes of the results, some expire early.
+const RESULTS_MAX: usize = 100_000;
+const RESULT_BYTES_MAX: usize = 1 << 30;
+
+/// A stored result.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Expiring {
+    /// The Unix time in milliseconds at which it expires.
+    pub(super) at_ms: i64,
+    pub(super) key: String,
+    /// The user who has started the task or run.
+    pub(super) user: String,
+}
+
+#[derive(Debug, Default)]
+struct UserResults {
+    results: BTreeSet<Expiring>,
+    bytes: usize,
+}
+
+/// The results of a tenant. If they are too many, the user who has the most loses the oldest.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryQueue {
+    /// The size of each result in bytes.
+    sizes: BTreeMap<Expiring, usize>,
+    bytes: usize,
+    users: HashMap<String, UserResults>,
+}
+
+impl ExpiryQueue {
+    pub(super) fn insert(&mut self, result: Expiring, bytes: usize) {
+        if self.sizes.contains_key(&result) {
+            return;
+        }
+        let own = self.users.entry(result.user.clone()).or_default();
+        own.results.insert(result.clone());
+        own.bytes += bytes;
+        self.bytes += bytes;
+        self.sizes.insert(result, bytes);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.sizes.len()
+    }
+
+    fn is_full(&self) -> bool {
+        self.sizes.len() > RESULTS_MAX || self.bytes > RESULT_BYTES_MAX
+    }
+
+    /// Returns the time at which the next result expires.
+    pub(super) fn next_ms(&self) -> Option<i64> {
+        self.sizes.keys().next().map(|first| if self.is_full() { 0 } else { first.at_ms })
+    }
+
+    /// Removes a result that has expired or that exceeds a limit.
+    pub(super) fn pop(&mut self, now_ms: i64) -> Option<Expiring> {
+        let mut next = self.sizes.keys().next()?;
+        if next.at_ms > now_ms {
+            if !self.is_full() {
+                return None;
+            }
+            let by_size = self.bytes > RESULT_BYTES_MAX;
+            let weight = |own: &&UserResults| if by_size { own.bytes } else { own.results.len() };
+            next = self.users.values().max_by_key(weight)?.results.first()?;
+        }
+        let result = next.clone();
+        let (bytes, own) = (self.sizes.remove(&result)?, self.users.get_mut(&result.user)?);
+        self.bytes -= bytes;
+        own.bytes -= bytes;
+        own.results.remove(&result);
+        if own.results.is_empty() {
+            self.users.remove(&result.user);
+        }
+        Some(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_queue_evicts_from_the_largest_user() {
+        let result =
+            |at_ms: i64, user: &str| Expiring { at_ms, key: at_ms.to_string(), user: user.into() };
+        let mut queue = ExpiryQueue::default();
+        queue.insert(result(10, "ada"), 1);
+        queue.insert(result(20, "eve"), RESULT_BYTES_MAX / 2);
+        queue.insert(result(30, "eve"), RESULT_BYTES_MAX / 2);
+        assert_eq!(queue.next_ms(), Some(0));
+        assert_eq!((queue.pop(0), queue.pop(0)), (Some(result(20, "eve")), None));
+        assert_eq!((queue.pop(10), queue.next_ms()), (Some(result(10, "ada")), Some(30)));
+    }
+}

@@ -1,0 +1,134 @@
+//! The resources that each user holds, so that no user can exhaust the limits of a tenant.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use model::budget::MemoryAccount;
+use service::MemoryCharge;
+
+use crate::error::{Error, ErrorKind, Result};
+
+/// The percentage of a tenant's memory that the objects of one user can use.
+const USER_SHARE: u64 = 25;
+
+/// The kinds of objects whose number is limited.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ObjectKind {
+    Agent,
+    Tool,
+    Pipeline,
+    Task,
+    Run,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct UserUsage {
+    /// The number of objects of each kind.
+    counts: [usize; 5],
+    bytes: usize,
+}
+
+/// The objects and the memory of each user of a tenant. Anonymous clients count as one user.
+#[derive(Debug)]
+pub(super) struct Usage {
+    memory: Arc<MemoryAccount>,
+    users: Mutex<HashMap<String, UserUsage>>,
+}
+
+impl Usage {
+    pub(super) fn new(memory: Arc<MemoryAccount>) -> Arc<Self> {
+        Arc::new(Self { memory, users: Mutex::default() })
+    }
+
+    fn users(&self) -> MutexGuard<'_, HashMap<String, UserUsage>> {
+        self.users.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fails if a user has `max` objects of a kind.
+    pub(super) fn check_count(&self, user: &str, kind: ObjectKind, max: usize) -> Result<()> {
+        if self.users().get(user).map_or(0, |usage| usage.counts[kind as usize]) < max {
+            return Ok(());
+        }
+        let detail = match kind {
+            ObjectKind::Agent => "agents; deregister one or raise agents.max_agents_per_user",
+            ObjectKind::Tool => "tools, which is the limit; deregister one",
+            ObjectKind::Pipeline => "pipelines, which is the limit; delete one",
+            ObjectKind::Task => "unfinished tasks; wait or raise agents.max_tasks_per_user",
+            ObjectKind::Run => "unfinished runs; wait or raise agents.max_tasks_per_user",
+        };
+        Err(Error::new(ErrorKind::Limit, format!("the user has {max} {detail}")))
+    }
+
+    /// Charges a new object, if the user's share and the tenant's memory have room.
+    pub(super) fn reserve(
+        self: &Arc<Self>,
+        user: &str,
+        kind: ObjectKind,
+        bytes: usize,
+    ) -> Result<UserCharge> {
+        let mut charge = self.charge(user, kind, 0);
+        charge.try_add(bytes)?;
+        Ok(charge)
+    }
+
+    /// Charges an object that was accepted earlier.
+    pub(super) fn charge(
+        self: &Arc<Self>,
+        user: &str,
+        kind: ObjectKind,
+        bytes: usize,
+    ) -> UserCharge {
+        let mut memory = MemoryCharge::new(self.memory.clone());
+        memory.set(bytes);
+        let mut users = self.users();
+        let usage = users.entry(user.to_owned()).or_default();
+        usage.counts[kind as usize] += 1;
+        usage.bytes += bytes;
+        UserCharge { usage: self.clone(), user: user.to_owned(), kind, memory }
+    }
+}
+
+/// One object and its memory. Dropping it releases both.
+#[derive(Debug)]
+pub(super) struct UserCharge {
+    usage: Arc<Usage>,
+    user: String,
+    kind: ObjectKind,
+    memory: MemoryCharge,
+}
+
+impl UserCharge {
+    /// Adds memory, if the user's share and the tenant's memory have room.
+    pub(super) fn try_add(&mut self, bytes: usize) -> Result<()> {
+        let mut users = self.usage.users();
+        let Some(usage) = users.get_mut(&self.user) else { return Ok(()) };
+        if usage.bytes + bytes > self.usage.memory.share(USER_SHARE, usize::MAX) {
+            let message = "the user's agents, tasks and runs have reached their share of the \
+                           memory; wait, cancel some, or raise memory.budget";
+            return Err(Error::new(ErrorKind::Limit, message));
+        }
+        self.memory.try_add(bytes)?;
+        usage.bytes += bytes;
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.memory.bytes());
+        self.memory.release(bytes);
+        if let Some(usage) = self.usage.users().get_mut(&self.user) {
+            usage.bytes -= bytes;
+        }
+    }
+}
+
+impl Drop for UserCharge {
+    fn drop(&mut self) {
+        let mut users = self.usage.users();
+        let Some(usage) = users.get_mut(&self.user) else { return };
+        usage.counts[self.kind as usize] -= 1;
+        usage.bytes -= self.memory.bytes();
+        if *usage == UserUsage::default() {
+            users.remove(&self.user);
+        }
+    }
+}
