@@ -373,8 +373,9 @@ def test_gateway_applies_authentication_grants_tenants_and_limits(tmp_path):
         assert admin.request("PUT", "users/ada", {"grants": ["allow publish agent a"]})[0] < 300
         own = post(server, "a2a/a", {"method": "SendStreamingMessage", "params": SEND}, ada.headers).getresponse()
         subscribe = {"method": "SubscribeToTask", "params": {"id": task["id"]}}
-        streams = [post(server, "a2a/a", subscribe, admin.headers).getresponse() for _ in range(48)]
-        assert [stream.status for stream in streams] == [200] * 47 + [429]
+        streams = [post(server, "a2a/a", subscribe, admin.headers).getresponse() for _ in range(25)]
+        assert [stream.status for stream in streams] == [200] * 24 + [429]
+        assert tool(ada, "mq9_discover_agents") is not None, "another user is still served"
         assert "robust_gateway_requests_rejected_total 1" in server.http("/metrics", admin.headers)[1]
         for stream in streams:
             stream.close()
