@@ -105,13 +105,18 @@ def test_idle_batch_frees_its_memory(configured):
 
 def test_transform_cannot_forge_a_message_for_a_session(secured):
     server, _, password, add_user = secured
-    eve = add_user("eve", "allow all stream own", "allow publish,consume subject own/**")
+    eve = add_user("eve", "allow all stream own*", "allow publish,consume subject own/**")
     config = {"name": "own", "subjects": ["own.>"]}
     forging = {"subject_transform": {"src": "own.>", "dest": "door.>"}}
     assert is_denied(eve.call("STREAM.CREATE.own", config | forging))
     assert is_denied(eve.call("STREAM.RESTORE.own", {"config": config | forging}))
     eve.ok("STREAM.CREATE.own", config | {"subject_transform": {"src": "own.*", "dest": "own.$1"}})
     assert is_denied(eve.update("own", **forging))
+    source = {"name": "own", "subject_transforms": [forging["subject_transform"]]}
+    assert is_denied(eve.call("STREAM.CREATE.own2", {"name": "own2", "sources": [source]}))
+    source["subject_transforms"] = [{"src": "own.*", "dest": "own.copy.$1"}]
+    eve.ok("STREAM.CREATE.own2", {"name": "own2", "sources": [source]})
+    assert is_denied(eve.update("own2", sources=[source | {"subject_transforms": [{"src": "own.*", "dest": "$1"}]}]))
 
     def connect(user, secret, **options):
         client = Client(server.address("mqtt"), **options)

@@ -243,8 +243,15 @@ impl BrokerHandle {
         };
         // A request with more sources is rejected anyway.
         let sources = sources.sources.iter().take(protocol::SOURCES_MAX);
-        for source in sources.filter(|of| of.is_local() && unchanged(old.as_deref(), of).is_none())
-        {
+        for source in sources.filter(|of| unchanged(old.as_deref(), of).is_none()) {
+            // As with the stream's own transform, readers take a copy for a message to its subject.
+            let rules = source.transforms.iter().take(protocol::CONSUMER_FILTERS_MAX);
+            for rule in rules.filter(|rule| rule.source_text() != rule.destination_text()) {
+                check_publish_filter(permissions, rule.destination())?;
+            }
+            if !source.is_local() {
+                continue;
+            }
             let origin = StreamRef::Name(source.stream.clone());
             if source.filters.is_empty() {
                 self.check_stream(permissions, Action::Consume, &origin)?;
