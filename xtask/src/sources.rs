@@ -37,6 +37,7 @@ const NEUTRAL: &[&str] = &[
 const REGISTRY: &[(&str, &str)] = &[
     ("crates/server/src/registry/protocols.rs", "the registry: one line per protocol"),
     ("crates/server/src/config/sections/protocols.rs", "the configuration keys of protocols"),
+    ("crates/server/src/config/tasks/connector.rs", "the remote systems of connectors"),
     ("crates/server/src/config/renamed.rs", "the former names of configuration keys"),
     ("crates/server/src/http/metrics/compat.rs", "names of metrics of other systems"),
 ];

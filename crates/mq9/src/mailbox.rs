@@ -13,7 +13,7 @@
 //! index        all mailboxes of a tenant, with their deadlines and their owners' usage
 //! contents     one mailbox
 //! records      the stored formats
-//! types        arguments, results, limits and metrics
+//! operations   arguments, results, limits and metrics
 //! ```
 
 mod api;
@@ -22,15 +22,15 @@ mod index;
 mod lease;
 mod load;
 mod maintenance;
+mod operations;
 mod records;
 mod store;
-mod types;
 
 pub use admin_api::MailboxPriority as Priority;
 pub use api::Mailboxes;
 pub(crate) use api::{MessageSummary, Poll};
-pub(crate) use types::Cursors;
-pub use types::{
+pub(crate) use operations::Cursors;
+pub use operations::{
     Created, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox, NewMessage,
     Outcome, Query, Start,
 };

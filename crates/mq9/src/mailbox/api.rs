@@ -17,12 +17,12 @@ use super::contents::{Mailbox, PENDING, RESPONSE_BYTES};
 use super::index::{Index, MailboxRef, not_found};
 use super::lease::{LeaseGroup, Leases};
 use super::maintenance;
-use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
-use super::store::{Store, no_group, random};
-use super::types::{
+use super::operations::{
     Created, Cursors, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox,
     NewMessage, Outcome, Query, Start, after, count,
 };
+use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
+use super::store::{Store, no_group, random};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The beginning of every generated address. No client can choose such an address.

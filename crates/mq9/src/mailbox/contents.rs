@@ -11,8 +11,8 @@ use model::budget::heap_bytes;
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
+use super::operations::{Cursors, Message, NEVER, Query, Start};
 use super::records::{Definition, GroupState, Options, message_bytes};
-use super::types::{Cursors, Message, NEVER, Query, Start};
 
 /// The offset of a record whose write is in flight.
 pub(super) const PENDING: u64 = u64::MAX;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use service::MemoryCharge;
 
 use super::contents::{Entry, Garbage, Mailbox, Usage};
-use super::types::{Limits, Metrics, NEVER};
+use super::operations::{Limits, Metrics, NEVER};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The approximate memory that a new mailbox, message or group needs, in bytes.

@@ -22,9 +22,9 @@ use tokio::sync::Semaphore;
 
 use super::contents::{Entry, Group, RESPONSE_BYTES};
 use super::index::{MailboxRef, not_found};
+use super::operations::{Message, Outcome, after, count};
 use super::records::{MessageRecord, message_bytes};
 use super::store::Store;
-use super::types::{Message, Outcome, after, count};
 use crate::error::{Error, ErrorKind, Result};
 
 /// Maximum number of concurrent pull requests per tenant.

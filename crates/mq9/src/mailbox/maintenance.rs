@@ -11,9 +11,9 @@ use service::{LocalEvent, now_ms};
 use super::contents::Garbage;
 use super::index::{Index, MailboxRef};
 use super::lease::delete_consumers;
+use super::operations::{Metrics, count};
 use super::records::{MessageRecord, OBJECT, StateRecord};
 use super::store::Store;
-use super::types::{Metrics, count};
 use crate::error::{Error, Result};
 
 /// Maximum number of deadlines, and of counters, in one step.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use model::record::{Header, Record};
 use serde::{Deserialize, Serialize};
 
-use super::types::{Cursors, Message, NewMessage, after};
+use super::operations::{Cursors, Message, NewMessage, after};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The last token of the subject of delayed messages.

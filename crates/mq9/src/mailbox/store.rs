@@ -14,8 +14,8 @@ use tokio::sync::{Notify, OnceCell, watch};
 use super::contents::{Entry, Garbage, Group, Mailbox, RESERVED};
 use super::index::{Index, MailboxRef};
 use super::load::load;
+use super::operations::{Limits, Message, Metrics, count};
 use super::records::{DELAYED, GroupState, MessageRecord, OBJECT, StateRecord, message_bytes};
-use super::types::{Limits, Message, Metrics, count};
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::InternalStream;
 

@@ -200,7 +200,9 @@ impl Model {
             Op::Advance { log, end, is_exact } => {
                 let log = self.log(*log)?;
                 if *is_exact && *end < log.next {
-                    return Err(SubmitError::Condition(crate::FailedCondition::End(log.next)));
+                    return Err(SubmitError::Condition(crate::conditions::FailedCondition::End(
+                        log.next,
+                    )));
                 }
                 log.next = log.next.max(*end);
             }
