@@ -82,6 +82,17 @@ def test_account_limits_are_reported_and_enforced(start):
     wait_until(lambda: "error" not in js.publish("m.a"), "the memory stream accepts messages again")
 
 
+def test_max_request_batch_is_the_default_and_the_limit_of_pull_consumers(start):
+    wire = Wire(start("max_request_batch = 5"))
+    wire.stream("s")
+    assert code(wire.put("s", max_batch=6)) == 10125
+    assert wire.put("s", "lower", max_batch=4)["config"]["max_batch"] == 4
+    assert "max_batch" not in wire.put("s", "push", deliver_subject="out")["config"]
+    assert wire.put("s")["config"]["max_batch"] == 5
+    wire.pull("s", batch=6)
+    assert wire.next()[0] == "409 Exceeded MaxRequestBatch of 5"
+
+
 def test_tenant_is_an_account_with_its_quota(start, tmp_path):
     password = init_admin(tmp_path)
     server = start('disabled_tenants = [""]')

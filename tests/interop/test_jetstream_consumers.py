@@ -482,3 +482,34 @@ def test_idle_stream_with_a_consumer_takes_at_most_10_kb(own_server):
     per_pair = (own_server.rss_bytes() - before) // (pairs - step)
     print(f"{per_pair} bytes per pair")
     assert per_pair <= 10_000
+
+
+def test_info_has_a_pinned_client_id_only_while_a_client_is_pinned(wire, token):
+    def group():
+        return wire.ok(f"CONSUMER.INFO.{token}.c")["priority_groups"][0]
+
+    wire.stream(token, messages=1)
+    wire.put(token, priority_policy="pinned_client", priority_groups=["g"])
+    wire.pull(token, batch=1, group="g")
+    headers = wire.next()[1]
+    assert f"Nats-Pin-Id: {group()['pinned_client_id']}" in headers
+    wire.ok(f"CONSUMER.UNPIN.{token}.c", {"group": "g"})
+    assert "pinned_client_id" not in group()
+
+
+def test_consumer_limits_cannot_fall_below_those_of_a_consumer(wire, token):
+    def update(**limits):
+        config = {"name": token, "subjects": [f"{token}.>"], "consumer_limits": limits}
+        return wire.request(f"$JS.API.STREAM.UPDATE.{token}", config)
+
+    wire.stream(token)
+    # The server checks 256 consumers at a time, so "z" is on the second page.
+    for number in range(256):
+        wire.put(token, f"c{number}", max_ack_pending=1, mem_storage=True)
+    wire.put(token, "z", max_ack_pending=10, inactive_threshold=60_000 * MILLISECOND)
+    for limits in ({"max_ack_pending": 9}, {"inactive_threshold": 59_000 * MILLISECOND}):
+        error = update(**limits)["error"]
+        assert (error["err_code"], error["description"]) == (10069, "change to limits violates consumers: z")
+    assert not wire.ok(f"STREAM.INFO.{token}")["config"].get("consumer_limits")
+    limits = {"max_ack_pending": 10, "inactive_threshold": 60_000 * MILLISECOND}
+    assert update(**limits)["config"]["consumer_limits"] == limits

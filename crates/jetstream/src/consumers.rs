@@ -88,8 +88,8 @@ pub(crate) fn create_request(
 ) -> Result<Request, ApiError> {
     let config: Config = parse(json)?;
     let name = config.name().unwrap_or_default().to_owned();
-    let max_pending = cx.connection.peer.node.stream_limits.max_pending;
-    let config = config.normalized(&name, (settings, max_pending), false)?;
+    let limits = &cx.connection.peer.node.stream_limits;
+    let config = config.normalized(&name, (settings, limits), false)?;
     let config = Box::new(config.to_broker(declaration, cx.connection.private)?);
     Ok(request(stream, &name, ConsumerOperation::Put(config, PutMode::CreateOrUpdate)))
 }
@@ -286,8 +286,8 @@ impl Consumers {
             // A mirror or source uses the same name each time, with a later start.
             target.name = format!("{}-{}", target.name, self.new_name(cx));
         }
-        let max_pending = cx.connection.peer.node.stream_limits.max_pending;
-        let config = config.normalized(&target.name, (&stream, max_pending), pedantic)?;
+        let limits = &cx.connection.peer.node.stream_limits;
+        let config = config.normalized(&target.name, (&stream, limits), pedantic)?;
         let config = config.to_broker(&details.declaration, cx.connection.private)?;
         let mode = match action {
             Action::CreateOrUpdate => PutMode::CreateOrUpdate,
@@ -496,10 +496,12 @@ pub(crate) fn info(stream: &StreamName, status: &ConsumerStatus, now_ms: i64) ->
         info["pause_remaining"] = nanos.into();
     }
     if let Some(group) = config.first_group() {
-        let id = status.pin.map(|(pin, _)| output::pin_text(pin)).unwrap_or_default();
         let since = status.pin.map_or(Timestamp::ZERO, |(_, since_ms)| Timestamp(since_ms));
-        info["priority_groups"] =
-            json!([{ "group": group, "pinned_client_id": id, "pinned_ts": since }]);
+        let mut state = json!({ "group": group, "pinned_ts": since });
+        if let Some((pin, _)) = status.pin {
+            state["pinned_client_id"] = output::pin_text(pin).into();
+        }
+        info["priority_groups"] = json!([state]);
     }
     info
 }

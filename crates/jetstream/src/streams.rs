@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! CREATE   Declare -> InspectStreams
-//! UPDATE   InspectStreams -> Alter -> InspectStreams
+//! UPDATE   InspectStreams -> Consumer (if `consumer_limits` change) -> Alter -> InspectStreams
 //! DELETE   InspectStreams -> Delete
 //! PURGE    InspectStreams -> PurgeStream
 //! INFO, NAMES, LIST   InspectStreams
@@ -12,6 +12,7 @@
 //! definitions and reports their progress.
 
 pub(crate) mod config;
+mod consumer_limits;
 mod info;
 pub(crate) mod mapping;
 pub(crate) mod sources;
@@ -24,6 +25,7 @@ use protocol::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::config::ConsumerLimits;
 pub(crate) use self::config::StreamConfig;
 pub(crate) use self::info::stream_info;
 use crate::advisory::{StreamAction, stream_action};
@@ -45,6 +47,14 @@ pub(crate) enum Step {
     Compare(StreamName, Box<StreamConfig>),
     /// The stream is being described before it is updated.
     BeforeUpdate(StreamName, Box<StreamConfig>),
+    /// The consumers after the first `skip` are being listed. If all keep to `limits`, the update
+    /// follows.
+    CheckConsumers {
+        name: StreamName,
+        limits: ConsumerLimits,
+        skip: usize,
+        update: Box<Next<Self>>,
+    },
     /// The stream is being updated. The flag is set if it had a mirror or sources.
     Update(StreamName, bool),
     /// The former origins of an updated stream are being stopped.
@@ -179,6 +189,37 @@ fn before_removal(name: StreamName, removal: Next<Step>) -> Next<Step> {
     Next::Request(describe(&name), Step::BeforeRemoval(name, Box::new(removal)))
 }
 
+/// Returns the first action of an update. `reply` describes the stream.
+fn start_update(
+    cx: &Context<'_, '_>,
+    name: StreamName,
+    config: &StreamConfig,
+    reply: Reply,
+) -> Result<Next<Step>, ApiError> {
+    let (old, details) = described(&name, reply)?;
+    config.check_update(&old)?;
+    if config.size_limit() != old.size_limit() {
+        crate::account::check_stream(cx, config.size_limit())?;
+    }
+    let alter = Alter {
+        stream: name.stream_ref(),
+        retention: config.retention(&details.declaration.retention),
+        filters: (config.subjects != old.subjects).then(|| config.filters()).transpose()?,
+        options: Some(config.options(cx.connection.private)),
+        dry_run: false,
+    };
+    let step = Step::Update(name.clone(), sources::has_origins(&details));
+    let (update, limits) = (Next::Request(Request::Alter(alter), step), config.consumer_limits);
+    if limits == old.consumer_limits {
+        return Ok(update);
+    }
+    let list = consumer_limits::list(&name, 0);
+    Ok(Next::Request(
+        list,
+        Step::CheckConsumers { name, limits, skip: 0, update: Box::new(update) },
+    ))
+}
+
 /// Starts a call.
 pub(crate) fn start(
     cx: &mut Context<'_, '_>,
@@ -253,23 +294,15 @@ pub(crate) fn resume(
             Ok((existing, _)) if existing == *config => Ok(respond_with_info(name, true)),
             Ok(_) | Err(_) => Err(ErrorCode::STREAM_NAME_IN_USE.into()),
         },
-        (Step::BeforeUpdate(name, config), reply) => {
-            let (old, details) = described(&name, reply)?;
-            config.check_update(&old)?;
-            if config.size_limit() != old.size_limit() {
-                crate::account::check_stream(cx, config.size_limit())?;
+        (Step::BeforeUpdate(name, config), reply) => start_update(cx, name, &config, reply),
+        (Step::CheckConsumers { name, limits, skip, update }, Reply::Consumers(page)) => {
+            consumer_limits::check(limits, &page.consumers)?;
+            let skip = skip + page.consumers.len();
+            if skip >= page.total {
+                return Ok(*update);
             }
-            let alter = Alter {
-                stream: name.stream_ref(),
-                retention: config.retention(&details.declaration.retention),
-                filters: (config.subjects != old.subjects).then(|| config.filters()).transpose()?,
-                options: Some(config.options(cx.connection.private)),
-                dry_run: false,
-            };
-            Ok(Next::Request(
-                Request::Alter(alter),
-                Step::Update(name, sources::has_origins(&details)),
-            ))
+            let list = consumer_limits::list(&name, skip);
+            Ok(Next::Request(list, Step::CheckConsumers { name, limits, skip, update }))
         }
         (Step::Update(name, had_origins), Reply::Declared(_)) => {
             stream_action(cx.connection, &name, StreamAction::Update);
@@ -280,7 +313,9 @@ pub(crate) fn resume(
         }
         (Step::AfterUpdate(name), _) => Ok(respond_with_info(name, false)),
         (Step::Progress(body), reply) => Ok(Next::Json(sources::with_progress(body, &reply))),
-        (Step::Update(name, _), reply) => Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE)),
+        (Step::Update(name, _) | Step::CheckConsumers { name, .. }, reply) => {
+            Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE))
+        }
         (Step::Info { name, did_create, subjects_offset }, reply) => {
             let (_, details) = described(&name, reply)?;
             let mut info = stream_info(&details, now_ms);

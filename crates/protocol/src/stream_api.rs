@@ -45,6 +45,8 @@ pub struct StreamLimits {
     pub rejects_erase: bool,
     /// The highest limit on unacknowledged records that the stream API can give to a consumer.
     pub max_pending: Option<u32>,
+    /// The highest limit on the records of one pull that the stream API can give to a consumer.
+    pub max_pull_records: Option<u32>,
 }
 
 /// The calls of a tenant since the server started, and the lower of its limits and its quotas.

@@ -12,6 +12,7 @@ var jetStreamKeys = map[string]string{
 	"max_streams":             "max_streams",
 	"max_consumers":           "max_consumers",
 	"max_ack_pending":         "max_ack_pending",
+	"max_request_batch":       "max_request_batch",
 	"max_mem":                 "max_memory_bytes",
 	"max_memory":              "max_memory_bytes",
 	"max_file":                "max_file_bytes",

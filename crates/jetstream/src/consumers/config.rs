@@ -9,7 +9,7 @@ use model::record::Exchange;
 use model::render;
 use protocol::{
     AckPolicy, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerStart, ConsumerStatus, DeliveryMode,
-    Inbox, PullConfig, PullSelection, PushConfig, StreamDeclaration,
+    Inbox, PullConfig, PullSelection, PushConfig, StreamDeclaration, StreamLimits,
 };
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -307,7 +307,7 @@ impl Config {
     pub(super) fn normalized(
         mut self,
         name: &str,
-        (stream, server_pending): (&StreamConfig, Option<u32>),
+        (stream, server): (&StreamConfig, &StreamLimits),
         pedantic: bool,
     ) -> Result<Self, ApiError> {
         name.clone_into(&mut self.name);
@@ -347,6 +347,15 @@ impl Config {
         if self.inactive_threshold == 0 {
             replace("inactive_threshold", &mut self.inactive_threshold, limits.inactive_threshold);
         }
+        let server_batch = server.max_pull_records.filter(|_| self.deliver_subject.is_empty());
+        if let Some(limit) = server_batch.map(i64::from) {
+            if self.max_batch == 0 {
+                replace("max_batch", &mut self.max_batch, limit);
+            } else if self.max_batch > limit {
+                let text = format!("consumer max request batch exceeds server limit of {limit}");
+                return Err(invalid(10125, text));
+            }
+        }
         if let Some(field) = replaced.filter(|_| pedantic) {
             return Err(
                 ErrorCode::PEDANTIC.with(format_args!("pedantic mode: {field} would be replaced"))
@@ -354,7 +363,7 @@ impl Config {
         }
         set_default(&mut self.max_deliver, true, -1);
         set_default(&mut self.max_waiting, self.deliver_subject.is_empty(), MAX_WAITING);
-        let server_pending = server_pending.map(i64::from);
+        let server_pending = server.max_pending.map(i64::from);
         let pending = MAX_ACK_PENDING.min(server_pending.unwrap_or(i64::MAX));
         set_default(&mut self.max_ack_pending, has_acks, pending);
         let is_pinned = self.priority_policy == PriorityPolicy::PinnedClient;

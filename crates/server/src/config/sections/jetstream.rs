@@ -25,6 +25,8 @@ pub struct JetStreamConfig {
     pub max_consumers: OptionalLimit<u32>,
     /// The highest `max_ack_pending` of a consumer.
     pub max_ack_pending: OptionalLimit<u32>,
+    /// The default and the highest `max_batch` of a pull consumer.
+    pub max_request_batch: OptionalLimit<u32>,
     /// Maximum total size of the memory streams of a tenant.
     pub max_memory_bytes: OptionalLimit<ByteSize>,
     /// Maximum total size of the other streams of a tenant.
@@ -48,6 +50,7 @@ impl Default for JetStreamConfig {
             max_streams: OptionalLimit(None),
             max_consumers: OptionalLimit(None),
             max_ack_pending: OptionalLimit(None),
+            max_request_batch: OptionalLimit(None),
             max_memory_bytes: OptionalLimit(None),
             max_file_bytes: OptionalLimit(None),
             max_memory_stream_bytes: OptionalLimit(None),
@@ -73,14 +76,16 @@ impl JetStreamConfig {
             requires_max_bytes: self.max_bytes_required,
             rejects_erase: self.reject_secure_delete,
             max_pending: self.max_ack_pending.0,
+            max_pull_records: self.max_request_batch.0,
         }
     }
 }
 
 impl LoadedConfig {
-    /// Checks the domain and the limit on pending messages.
+    /// Checks the domain and the limits of consumers.
     pub(in crate::config) fn check_jetstream(&self) -> Result<(), ConfigError> {
-        let JetStreamConfig { domain, max_ack_pending, .. } = &self.config.jetstream;
+        let JetStreamConfig { domain, max_ack_pending, max_request_batch, .. } =
+            &self.config.jetstream;
         let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
         if domain.len() > DOMAIN_BYTES_MAX
             || !domain.bytes().all(is_valid)
@@ -92,9 +97,13 @@ impl LoadedConfig {
             );
             return Err(self.invalid("jetstream.domain", &message));
         }
-        if max_ack_pending.0 == Some(0) {
-            let message = "expected at least 1, or \"none\"";
-            return Err(self.invalid("jetstream.max_ack_pending", message));
+        for (key, limit) in [
+            ("jetstream.max_ack_pending", max_ack_pending),
+            ("jetstream.max_request_batch", max_request_batch),
+        ] {
+            if limit.0 == Some(0) {
+                return Err(self.invalid(key, "expected at least 1, or \"none\""));
+            }
         }
         Ok(())
     }
@@ -151,6 +160,15 @@ pub(in crate::config) const KEYS: &[Key<Config>] = &[
         "max_ack_pending",
         jetstream.max_ack_pending,
         "Highest `max_ack_pending` of a consumer."
+    ),
+    key!(
+        Config,
+        OptionalLimit<u32>,
+        "jetstream",
+        "max_request_batch",
+        jetstream.max_request_batch,
+        "Default and highest `max_batch` of a pull consumer, which limits the messages of one pull \
+             request. Existing consumers keep their value until they are updated."
     ),
     key!(
         Config,
