@@ -14,6 +14,8 @@ use bytes::{Buf, BufMut, BytesMut};
 
 /// The first chunk of a stream.
 pub(crate) const STREAM_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
+/// A chunk without content, which a reader skips.
+pub(crate) const PADDING: &[u8] = b"\xfe\x00\x00\x00";
 /// The size of the blocks that are written.
 pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
 /// The largest block of the format.

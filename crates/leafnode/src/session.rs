@@ -48,6 +48,11 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 const HEADER_ALLOWANCE: usize = 64 * 1024;
 /// The decompressed bytes after which the session lets other connections run.
 const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
+/// The operations of a compressed link after which it does the same. A block of 30 bytes can
+/// contain 300,000 messages.
+const DECOMPRESSED_OPERATIONS_MAX: usize = 4_096;
+/// Maximum number of INFO operations before CONNECT. A leaf node needs one.
+const EARLY_INFOS_MAX: u8 = 2;
 /// The prefix of the subjects that servers subscribe to in order to detect loops.
 const LOOP_PREFIX: &str = "$LDS.";
 /// The start of the error that reports a loop. nats-server matches this text.
@@ -127,6 +132,8 @@ pub(crate) struct LinkSession {
     next_publish: u64,
     /// The number of the site's sync requests that the service has not answered.
     sync_calls: u8,
+    /// The number of INFO operations that the peer has sent before CONNECT.
+    early_infos: u8,
     has_pong: bool,
     heard_at: Instant,
     /// The time of the next ping, or the end of the handshake.
@@ -163,6 +170,7 @@ impl LinkSession {
             ack_bytes: 0,
             next_publish: FIRST_PUBLISH,
             sync_calls: 0,
+            early_infos: 0,
             has_pong: false,
             heard_at: now.instant,
             tick_at: now.instant + HANDSHAKE_TIMEOUT,
@@ -180,17 +188,16 @@ impl LinkSession {
                 self.sender.on_received(now.instant, received);
                 self.count(|of| &of.bytes_in, received);
                 let result = self.read(now, buffer, out);
+                // The driver repeats only the input that it holds itself. With the padding, its
+                // backpressure also applies to the rest of a decompressed block.
+                let has_rest = self.decompressed.as_ref().is_some_and(|plain| !plain.is_empty());
+                if has_rest && buffer.is_empty() && self.is_blocked() {
+                    buffer.extend_from_slice(compression::PADDING);
+                }
                 self.unread_bytes = buffer.len();
                 result
             }
-            Input::Reply(id, reply) => {
-                self.on_reply(now, id, reply, out)?;
-                // The driver repeats only the input that it holds itself.
-                match self.decompressed.as_ref().is_some_and(|plain| !plain.is_empty()) {
-                    true => self.read(now, &mut BytesMut::new(), out),
-                    false => Ok(()),
-                }
-            }
+            Input::Reply(id, reply) => self.on_reply(now, id, reply, out),
             Input::Deliveries(deliveries) => {
                 self.deliver(now, deliveries, out);
                 Ok(())
@@ -215,13 +222,15 @@ impl LinkSession {
     }
 
     fn read(&mut self, now: Now, wire: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
-        let mut decompressed_bytes = 0;
+        let (mut decompressed_bytes, mut operations) = (0, 0);
         while !self.is_blocked() {
             let (limits, block_max) = self.input_limits();
             let buffer = self.decompressed.as_mut().unwrap_or(&mut *wire);
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => {
                     self.operation(now, op, out)?;
+                    operations += usize::from(self.decompressed.is_some());
+                    self.is_yielding = operations == DECOMPRESSED_OPERATIONS_MAX;
                     continue;
                 }
                 Ok(None) => {}
@@ -259,9 +268,13 @@ impl LinkSession {
     fn operation(&mut self, now: Now, op: LeafOp, out: &mut Outbox) -> Result<(), Close> {
         match (op, self.stage) {
             (LeafOp::Err(text), _) => return Err(self.on_peer_error(&text)),
-            (LeafOp::Info(info), _) => self.on_info(now, &info, out)?,
+            (LeafOp::Info(info), Stage::Connect) if self.early_infos < EARLY_INFOS_MAX => {
+                self.early_infos += 1;
+                self.on_info(now, &info, out)?;
+            }
             (LeafOp::Connect(connect), Stage::Connect) => self.on_connect(*connect, out)?,
             (_, Stage::Connect) => return Err(self.violation("Authorization Violation")),
+            (LeafOp::Info(info), _) => self.on_info(now, &info, out)?,
             (LeafOp::Ping, _) => encode::pong(&mut self.sender.control),
             (LeafOp::Pong, _) => self.on_pong(now, out),
             (LeafOp::Ok, _) => {}
