@@ -4,6 +4,9 @@ use std::fmt::Display;
 
 use protocol::RequestError;
 
+/// The broker's error for a record with more than `limits.max_headers` headers.
+pub(crate) const TOO_MANY_HEADERS: RequestError = RequestError::Limit("headers per message");
+
 /// The reason why copying has stopped. The copy is tried again later.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {

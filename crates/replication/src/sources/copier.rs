@@ -26,7 +26,7 @@ use super::headers::{origin_text, rollup_of, set_origin};
 use super::local::LocalReader;
 use super::reader::{Connection, ConsumerState, NewConsumer, OriginRecord, Output, Reader};
 use super::remote::RemoteReader;
-use crate::error::CopyError;
+use crate::error::{CopyError, TOO_MANY_HEADERS};
 use crate::requests::{Stored, find_partition, lock, stable_hash};
 
 /// The limits of a pull request and of a write. A pull request limits only the number of records,
@@ -495,7 +495,7 @@ impl Writer<'_> {
                 self.stored.value.shift = end - first.offset;
             } else if count > 1 && is_about_size(error) {
                 limit = count / 2;
-            } else if let RequestError::TooLarge(_) = error {
+            } else if matches!(error, RequestError::TooLarge(_)) || *error == TOO_MANY_HEADERS {
                 self.stored.copy(&self.client, Vec::new(), position).await?;
                 copier.counters.skipped.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!("{plan} skips the message with sequence {next}: {error}");

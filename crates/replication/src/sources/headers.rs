@@ -19,10 +19,15 @@ pub(super) fn header_value<'r>(record: &'r Record, name: &str) -> Option<&'r Byt
 }
 
 /// Returns the older records that a record replaces.
+///
+/// Only a NATS publisher can replace a whole stream, because the origin has checked its permission.
+/// For other protocols and for sites, the header is ordinary data that nobody has checked.
 pub(super) fn rollup_of(record: &Record) -> Option<Rollup> {
+    let raw = record.properties.as_ref().and_then(|properties| properties.raw.as_ref());
+    let is_from_nats = raw.is_some_and(|raw| raw.protocol == SourceProtocol::Nats);
     match &header_value(record, "Nats-Rollup")?.to_ascii_lowercase()[..] {
         b"sub" => Some(Rollup::Subject),
-        b"all" => Some(Rollup::All),
+        b"all" if is_from_nats => Some(Rollup::All),
         _ => None,
     }
 }

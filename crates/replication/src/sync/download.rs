@@ -10,7 +10,7 @@ use service::LocalClient;
 
 use super::frame::{DownloadPosition, Entry, Operation, ResponseHead};
 use super::uplink::Uplink;
-use crate::error::CopyError;
+use crate::error::{CopyError, TOO_MANY_HEADERS};
 use crate::requests::{Stored, capturing_stream, stable_hash};
 
 /// The time after which the hub answers a download without records.
@@ -27,6 +27,7 @@ pub(super) async fn download(
     let target = capturing_stream(client, filter, &[]).await?.ok_or_else(|| {
         CopyError::other("no stream of the site captures the subjects; restart the site")
     })?;
+    let captured = target.declaration.filters;
     let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
     let key = format!("sync/down/{:032x}", stable_hash(&filter.to_bytes()));
     let mut stored = Stored::<DownloadPosition>::read(client, partition, key.into()).await?;
@@ -41,12 +42,15 @@ pub(super) async fn download(
         let (ResponseHead::Records(position, mut skipped), records) = response else {
             return Err(CopyError::unexpected_reply());
         };
-        let entries = records.decode().map_err(CopyError::other)?;
+        let mut entries = records.decode().map_err(CopyError::other)?;
         // The site publishes with all permissions, so the hub must not choose other subjects.
         if !entries.iter().all(|(subject, _)| filter.matches(subject)) {
             return Err(CopyError::other("the hub sent a subject that the site did not request"));
         }
-
+        // A stream for `a.>` is accepted for the filter `a/#`, but cannot store the subject `a`.
+        let received = entries.len();
+        entries.retain(|(subject, _)| captured.iter().any(|filter| filter.matches(subject)));
+        skipped += (received - entries.len()) as u64;
         if position != stored.value {
             skipped += publish_fitting(client, &mut stored, &entries, |_| position.clone()).await?;
         }
@@ -55,7 +59,7 @@ pub(super) async fn download(
 }
 
 /// Publishes records together with a position, and returns the number of records that were left
-/// out because they exceed the size limit of the stream. `position` gets that number.
+/// out because they exceed a limit of the stream or the server. `position` gets that number.
 pub(super) async fn publish_fitting<T>(
     client: &LocalClient,
     stored: &mut Stored<T>,
@@ -65,9 +69,12 @@ pub(super) async fn publish_fitting<T>(
 where
     T: serde::Serialize + serde::de::DeserializeOwned + Default,
 {
-    let mut limit = usize::MAX;
+    let (mut limit, mut headers_max) = (usize::MAX, usize::MAX);
     loop {
-        let fitting = entries.iter().filter(|(_, record)| record.payload().len() <= limit);
+        let fitting = entries.iter().filter(|(_, record)| {
+            record.payload().len() <= limit && record.headers.len() <= headers_max
+        });
+        let most_headers = fitting.clone().map(|(_, record)| record.headers.len()).max();
         let records: Vec<_> = fitting
             .map(|(subject, record)| {
                 NewRecord::new(Address::shared(subject.clone()), record.clone())
@@ -77,6 +84,11 @@ where
         match stored.publish(client, records, position(skipped)).await {
             Err(CopyError::Rejected { error: RequestError::TooLarge(max), .. }) if max < limit => {
                 limit = max;
+            }
+            // The error does not name the limit, so only the records with the most headers go.
+            Err(error) if error.is(&TOO_MANY_HEADERS) => {
+                headers_max = most_headers.and_then(|most| most.checked_sub(1)).ok_or(error)?;
+                tokio::task::yield_now().await;
             }
             result => return result.map(|()| skipped),
         }

@@ -21,7 +21,11 @@ pub(super) struct Position {
     /// The ascending ranges below `live` that were skipped in favor of newer records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) backlog: Vec<Range<u64>>,
-    /// The timestamp of the record before `live`.
+    /// The highest offset that was uploaded. If the buffer has a record with another timestamp
+    /// there, it was restored from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) last: Option<u64>,
+    /// The timestamp of that record.
     pub(super) last_ms: i64,
 }
 

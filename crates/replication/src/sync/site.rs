@@ -144,7 +144,7 @@ impl Site {
                 if skipped > 0 {
                     self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
                     tracing::warn!(
-                        "{skipped} records of {name} from the hub are too large to store"
+                        "{skipped} records of {name} from the hub do not fit the stream of the site"
                     );
                 }
             };

@@ -307,18 +307,26 @@ impl Uploader {
         Ok(session)
     }
 
-    /// Corrects a position beyond the end of a buffer that was restored from a backup. The upload
-    /// continues with the records that are newer than the last uploaded one.
+    /// Corrects the position in a buffer that was restored from a backup, and therefore uses offsets
+    /// again. The upload continues with the records that are newer than the last uploaded one.
     async fn rewind_if_restored(&mut self) -> Result<(), CopyError> {
         let end = self.buffer().await?.contents.end;
-        if self.totals.position.live <= end {
+        let Position { live, last, last_ms, .. } = self.totals.position;
+        let mut replaced = None;
+        if let Some(last) = last.filter(|last| *last < end) {
+            let found = self.read(RecordBound::Offset(last), 1).await?;
+            let differs = |of: &FoundRecord| of.offset == last && of.record.timestamp_ms != last_ms;
+            replaced = found.records.first().is_some_and(differs).then_some(last);
+        }
+        if live <= end && replaced.is_none() {
             return Ok(());
         }
         tracing::warn!("the hub is ahead of the sync buffer, which was restored or damaged");
-        let after = RecordBound::Time(self.totals.position.last_ms.saturating_add(1));
-        let live = self.read(after, 1).await?.records.first().map_or(end, |found| found.offset);
+        let after = RecordBound::Time(last_ms.saturating_add(1));
+        let newer = self.read(after, 1).await?.records.first().map_or(end, |found| found.offset);
         let position = &mut self.totals.position;
-        position.live = live;
+        let live = newer.min(replaced.unwrap_or(end));
+        (position.live, position.last) = (live, None);
         position.backlog.iter_mut().for_each(|range| range.end = range.end.min(live));
         position.backlog.retain(|range| !range.is_empty());
         Ok(())
@@ -398,9 +406,6 @@ impl Uploader {
         let found = self.read(RecordBound::Offset(before.live), live_max).await?;
         let end = found.end;
         batch.position.live = batch.extend(found, before.live..u64::MAX, live_max);
-        if let Some(last) = batch.records.last() {
-            batch.position.last_ms = last.record.timestamp_ms;
-        }
         if batch.position.live >= end {
             session.caught_up = Some(Instant::now());
         } else if self.settings.live_first
@@ -421,6 +426,11 @@ impl Uploader {
             batch.position.advance_backlog(next);
         }
         batch.from_backlog = batch.records.len() - live;
+        let highest = batch.records.iter().max_by_key(|found| found.offset);
+        if let Some(found) = highest.filter(|found| Some(found.offset) > before.last) {
+            batch.position.last = Some(found.offset);
+            batch.position.last_ms = found.record.timestamp_ms;
+        }
         Ok(batch)
     }
 
