@@ -43,4 +43,15 @@ impl Replication {
         let hub = Hub::new(context.clone(), message_bytes);
         Ok(Self { sources: SourceService::start(context.clone()), hub, site })
     }
+
+    /// Returns the state of this server if it is a site. While it is offline, its error can be the
+    /// reason why the link is down, such as a refused login.
+    pub fn own_site(&self) -> Option<admin_api::Site> {
+        let mut site = self.site.as_ref()?.status();
+        if site.state == admin_api::SiteState::Offline && site.error.is_none() {
+            let remote = links().remotes().remove(protocol::SYNC_SERVICE);
+            site.error = remote.and_then(|of| of.error).map(|of| format!("not connected: {of}"));
+        }
+        Some(site)
+    }
 }

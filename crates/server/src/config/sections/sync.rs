@@ -13,8 +13,11 @@ const FILTERS_MAX: usize = 32;
 /// The lowest values of `sync.bandwidth` and `sync.buffer_bytes`.
 const BANDWIDTH_MIN: u64 = 1 << 10;
 const BUFFER_BYTES_MIN: u64 = 16 << 10;
-/// The subjects that always cross the link, for mirrors and for the replies to shared subjects.
-const ALWAYS_SHARED: [&str; 2] = ["$JS.>", "_INBOX.>"];
+/// The subjects of replies, which always cross the link.
+const REPLIES: &str = "_INBOX.>";
+/// The subjects of JetStream requests. The site can always send them, for its mirrors. It accepts
+/// them only if they are shared, because the link has all permissions at the site.
+const STREAM_REQUESTS: &str = "$JS.>";
 
 /// A key and the reason why its value is invalid.
 type Invalid = (&'static str, String);
@@ -113,7 +116,14 @@ impl SyncConfig {
         }
         let up = distinct_filters(&self.up, &[]).map_err(|text| ("sync.up", text))?;
         let down = distinct_filters(&self.down, &up).map_err(|text| ("sync.down", text))?;
-        RemoteConfig::filters(&self.shared).map_err(|text| ("sync.shared", text))?;
+        for shared in RemoteConfig::filters(&self.shared).map_err(|text| ("sync.shared", text))? {
+            if let Some(other) = up.iter().chain(&down).find(|other| other.overlaps(&shared)) {
+                let text = format!(
+                    "{shared} overlaps {other}; a subject that goes up or down cannot be shared"
+                );
+                return Err(("sync.shared", text));
+            }
+        }
         Ok(Some(SiteSettings {
             name: self.site.clone(),
             up,
@@ -128,7 +138,8 @@ impl SyncConfig {
 
     /// Returns the link to the hub. It has no URL if this server is not a site.
     pub(super) fn remote(&self) -> RemoteConfig {
-        let shared = [&ALWAYS_SHARED.map(str::to_owned)[..], &self.shared].concat();
+        let imports = [&[REPLIES.to_owned()][..], &self.shared].concat();
+        let exports = [&[STREAM_REQUESTS.to_owned()][..], &imports].concat();
         // These subjects would otherwise arrive twice.
         let synchronized = [&self.up[..], &self.down].concat();
         let needs_user = self.user.is_empty() && self.password != Secret::default();
@@ -142,8 +153,8 @@ impl SyncConfig {
             key_file: self.key_file.clone(),
             compression: self.compression,
             max_bytes_per_second: self.bandwidth,
-            allow_imports: shared.clone(),
-            allow_exports: shared,
+            allow_imports: imports,
+            allow_exports: exports,
             deny_imports: synchronized.clone(),
             deny_exports: synchronized,
             isolate: true,

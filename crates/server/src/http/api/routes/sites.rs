@@ -26,8 +26,7 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
     let replication = &cx.require_describe(AREA)?.running.replication;
     let tenant = cx.broker().tenant();
     let mut sites = replication.hub.sites(tenant).await.map_err(|error| unavailable(&error))?;
-    if let Some(own) = replication.site.as_ref().filter(|_| tenant.is_empty()) {
-        let own = own.status();
+    if let Some(own) = replication.own_site().filter(|_| tenant.is_empty()) {
         sites.insert(sites.partition_point(|site| site.name < own.name), own);
     }
     Ok(sites)
