@@ -194,7 +194,7 @@ impl Sender {
             && self.pacer.is_none_or(|pacer| pacer.ready_at <= now)
         {
             let rate = self.pacer.map_or(u64::MAX, |pacer| pacer.bytes_per_second / 4);
-            let size = self.room().min(self.window / 4).min(rate);
+            let size = self.room().min(self.window / 8).min(rate);
             let (block, before) = (self.take_block(size), self.sent);
             self.write(&block, out);
             if let Some(pacer) = &mut self.pacer {
@@ -202,7 +202,7 @@ impl Sender {
                 let from = pacer.ready_at.max(now.checked_sub(BURST).unwrap_or(now));
                 pacer.ready_at = from + Duration::from_micros(micros);
             }
-            if self.sent - self.probed >= self.window / 4 {
+            if self.sent - self.probed >= self.window / 8 {
                 self.ping(now, out);
             }
         }

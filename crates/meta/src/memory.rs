@@ -18,7 +18,7 @@ use crate::catalog::{NAME_BYTES_MAX, Stream, View};
 /// The memory of an index entry with up to three names, without the bytes of the names.
 const KEY: usize = slot_bytes::<[Bytes; 3]>();
 /// The memory of a log's positions in the broker and of its settings in the storage engine.
-const PARTITION: usize = 768;
+const PARTITION: usize = 384;
 
 /// Estimates the memory of a stream in bytes.
 pub fn stream_memory(filters: &[Filter], partitions: usize) -> usize {
@@ -53,7 +53,7 @@ pub fn queue_memory(queue: &QueueDeclaration) -> usize {
     let options = queue.options.as_deref().map_or(0, |options| {
         2 * size_of::<QueueOptions>() + options.dead_letter.as_ref().map_or(0, dead_letter_memory)
     });
-    let stored = slot_bytes::<(Bytes, crate::Queue)>() + PARTITION;
+    let stored = slot_bytes::<(Bytes, crate::Queue)>() + 2 * PARTITION;
     KEY + 2 * heap_bytes(queue.name.len())
         + heap_bytes(queue.arguments.len())
         + options
