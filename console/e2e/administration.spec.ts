@@ -25,6 +25,16 @@ test("a role and a user are created, edited, tested and deleted", async ({ page 
   await expect(page.getByRole("row").nth(1)).toContainText("sensors");
 });
 
+test("the role editor lists the kinds of resources with their actions", async ({ page }) => {
+  await page.goto("/roles");
+  await button(page, "Create role").click();
+  await page.getByText(/^Kinds:.*mailbox, agent/).click();
+  await expect(page.getByRole("term").filter({ hasText: "mailbox" })).toBeVisible();
+  await fill(page, { Name: "planners", Grants: "allow purge mailbox team.*\nallow publish agent writer" });
+  await button(page, "Save").click();
+  await expect(row(page, "planners")).toContainText("allow publish agent writer");
+});
+
 test("creating a role does not replace one with the same name", async ({ page }) => {
   await page.goto("/roles");
   await button(page, "Create role").click();

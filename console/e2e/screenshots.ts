@@ -1,13 +1,47 @@
 // Saves every view with sample data in console/screenshots, for a review by eye.
+// With VIEWS=sites,links, the test "pages" saves only these views.
 
 import type { Page } from "@playwright/test";
 import { button, test } from "./support/fixtures";
+import { HUB_CONFIG } from "./support/server";
 import { open, setTheme, VIEWS } from "./support/views";
 
 const CHART_HISTORY_MS = 60_000;
-const MAIN_VIEWS = Object.entries(VIEWS).filter(([name]) =>
-  ["overview", "subject", "connections", "streams"].includes(name),
+const SELECTED = process.env.VIEWS?.split(",");
+const SAVED_VIEWS = Object.entries(VIEWS).filter(([name]) => SELECTED?.includes(name) ?? true);
+const MAIN_VIEWS = SAVED_VIEWS.filter(([name]) =>
+  ["overview", "subject", "connections", "streams", "connectors"].includes(name),
 );
+
+/** Pipelines and connectors for the messages of demo.py. Nothing listens at the address of the connectors. */
+const TASKS_CONFIG = `
+[[stream]]
+name = "fleet"
+filters = ["fleet/#"]
+
+[[stream]]
+name = "alerts"
+filters = ["alerts/#"]
+
+[[pipeline]]
+name = "geofence"
+from = "fleet/+/position"
+filter = "value.lat > 53.2"
+to = "alerts/{subject}"
+
+[[connector]]
+name = "dispatch"
+type = "sink"
+url = "http://127.0.0.1:1/hooks/alerts"
+from = "alerts/#"
+
+[[connector]]
+name = "prices"
+type = "source"
+url = "mqtt://127.0.0.1:1"
+from = "prices/#"
+to = "supplier/{subject}"
+`;
 
 const save = (page: Page, name: string) => page.screenshot({ path: `screenshots/${name}.png` });
 
@@ -18,24 +52,29 @@ async function saveBothThemes(page: Page, name: string) {
   }
 }
 
-test("pages", async ({ page, server }) => {
-  await server.startDemo();
-  for (const [name, view] of Object.entries(VIEWS)) {
-    await open(page, view);
-    await saveBothThemes(page, name);
-  }
-  for (const [name, view] of MAIN_VIEWS) {
-    await page.setViewportSize({ width: 820, height: 1180 });
-    await open(page, view);
-    await save(page, `${name}-tablet`);
-  }
-  await page.setViewportSize({ width: 1440, height: 900 });
-  await button(page, "切换到中文").click();
-  await button(page, "Switch to English").waitFor();
-  for (const [name, view] of MAIN_VIEWS) {
-    await open(page, view);
-    await save(page, `${name}-chinese`);
-  }
+test.describe("hub", () => {
+  test.use({ moreConfig: HUB_CONFIG + TASKS_CONFIG });
+
+  test("pages", async ({ page, server }) => {
+    await server.startDemo();
+    await server.startSite("store-42");
+    for (const [name, view] of SAVED_VIEWS) {
+      await open(page, view);
+      await saveBothThemes(page, name);
+    }
+    for (const [name, view] of MAIN_VIEWS) {
+      await page.setViewportSize({ width: 820, height: 1180 });
+      await open(page, view);
+      await save(page, `${name}-tablet`);
+    }
+    await page.setViewportSize({ width: 1440, height: 900 });
+    await button(page, "切换到中文").click();
+    await button(page, "Switch to English").waitFor();
+    for (const [name, view] of MAIN_VIEWS) {
+      await open(page, view);
+      await save(page, `${name}-chinese`);
+    }
+  });
 });
 
 test("alarm", async ({ page, server, api }) => {

@@ -1,9 +1,16 @@
 import { expect } from "@playwright/test";
 import { row, test } from "./support/fixtures";
+import { HUB_CONFIG } from "./support/server";
 
-test("a hub without sites explains how to add one", async ({ page }) => {
+test.use({ moreConfig: HUB_CONFIG });
+
+test("a site that connects is listed with its link", async ({ page, server }) => {
   await page.goto("/sites");
   await expect(page.getByText("No sites")).toBeVisible();
+  await server.startSite("store-42");
+  await expect(row(page, "store-42")).toContainText("Online");
+  await page.getByRole("link", { name: "Links" }).click();
+  await expect(row(page, "Leaf node")).toContainText("Up");
 });
 
 test("a site shows its state, backlog and drops", async ({ page }) => {

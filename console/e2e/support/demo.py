@@ -28,7 +28,7 @@ REGIONS = ("eu", "us", "apac")
 
 ROLES = {
     "devices": ["allow publish,consume subject factory/**", "deny publish subject factory/*/commands/**"],
-    "services": [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group")],
+    "services": [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "mailbox", "agent")],
     "operators": ["allow consume subject **", "allow describe admin **"],
 }
 USERS = {"gateway": "devices", "shop": "services", "ada": "operators", "wei": "operators"}
@@ -40,12 +40,25 @@ RESOURCES = [
     ("/queues/payments", {"dead_letter_queue": "payments.dead"}),
     ("/queues/shipping", {"max_messages": 100_000}),
     ("/queues/emails", {"message_ttl_ms": DAY_MS}),
+    ("/buckets/firmware", {"max_bytes": 2**30}),
+    ("/buckets/invoices", {"max_age_ms": 365 * DAY_MS}),
+    ("/buckets/firmware/objects/oven-2.4.json?description=Current%20release", {"image": "0" * 90_000}),
+    ("/buckets/firmware/objects/press-1.9.json", {"image": "0" * 40_000}),
     ("/tenants/staging", None),
     ("/tenants/partner-acme", None),
     ("/quotas/role:devices", {"connections": 500, "messages_in_per_second": 1000, "bytes_in_per_second": 2**20}),
     ("/quotas/tenant:staging", {"streams": 20, "stored_bytes": 10 * 2**30}),
     ("/bans/client:press-line7", {"reason": "Reconnects in a loop since firmware 2.4", "expires_in": 86_400}),
     ("/bans/address:203.0.113.0%2F24", {"reason": "Password guessing"}),
+]
+AGENT_RESOURCES = [
+    ("/mailboxes", {"name": "support.inbox", "description": "Questions of customers", "public": True}),
+    ("/mailboxes/support.inbox/messages", {"value": {"text": "Where is order 48207?"}}),
+    ("/mailboxes/support.inbox/messages", {"value": {"text": "I was charged twice."}, "priority": "urgent"}),
+    ("/agents", {"name": "writer", "description": "Writes articles", "capabilities": ["draft", "translate"]}),
+    ("/agent-tools", {"name": "web_search", "description": "Searches the web"}),
+    ("/agent-pipelines", {"name": "article", "steps": [{"capability": "draft"}, {"tool": "web_search"}]}),
+    ("/agent-pipelines/article/runs", {"input": "bees"}),
 ]
 
 
@@ -69,6 +82,8 @@ def administer(options):
         call("PUT", f"/users/{name}/password", {"password": PASSWORD})
     for path, body in RESOURCES:
         call("PUT", path, body)
+    for path, body in AGENT_RESOURCES:
+        call("POST", path, body)
     for queue, subjects in (("payments", "orders/#"), ("shipping", "orders/eu"), ("emails", "shop/signups")):
         call("POST", "/bindings", {"queue": queue, "filter": subjects})
     call("PATCH", "/config", {"kafka.default_partitions": "3"})
@@ -178,6 +193,24 @@ class Shop:
         self.connection.process_data_events()
 
 
+async def complete_agent_run(client):
+    """Registers an agent, and answers the only task of a pipeline run as that agent."""
+
+    async def request(subject, body):
+        reply = json.loads((await client.request(subject, json.dumps(body).encode(), timeout=10)).data)
+        assert not reply.get("error"), reply
+        return reply
+
+    agent = {"name": "researcher", "description": "Collects facts", "capabilities": ["search"], "max_concurrency": 4}
+    await request("$mq9.AI.API.AGENT.REGISTER", agent)
+    await request("$mq9.AI.API.PIPELINE.CREATE", {"name": "summary", "steps": [{"agent": "researcher"}]})
+    await request("$mq9.AI.API.PIPELINE.RUN.summary", {"input": "bees", "wait": False})
+    fetch = {"deliver": "earliest", "config": {"max_wait_ms": 5000}}
+    [message] = (await request("$mq9.AI.MSG.FETCH.agent.researcher", fetch))["messages"]
+    task = json.loads(base64.b64decode(message["payload"]))
+    await request(task["reply_to"], {"output": {"facts": ["Bees dance to share directions."]}})
+
+
 async def run(options):
     administer(options)
     factory, analytics, shop = Factory(options), Analytics(options), Shop(options)
@@ -188,6 +221,9 @@ async def run(options):
 
     for subjects in ("fleet.>", "orders.*"):
         await fleet.subscribe(subjects, cb=ignore)
+    for name in ("invoicing", "fraud-check"):
+        await fleet.jetstream().add_consumer("orders:0", durable_name=name)
+    await complete_agent_run(fleet)
     for tick in itertools.count():
         for service in (factory, analytics, shop):
             service.tick()

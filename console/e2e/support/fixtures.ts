@@ -1,5 +1,5 @@
 import { test as base, expect, type Locator, type Page } from "@playwright/test";
-import { ADMIN, Server } from "./server";
+import { ADMIN, ADMIN_AUTHORIZATION, Server } from "./server";
 
 interface Fixtures {
   /** With `false`, the server has no users and the browser is not logged in. */
@@ -42,7 +42,7 @@ export const test = base.extend<Fixtures>({
   },
 
   api: async ({ request }, use) => {
-    const headers = { Authorization: `Basic ${btoa(`${ADMIN.user}:${ADMIN.password}`)}` };
+    const headers = { Authorization: ADMIN_AUTHORIZATION };
     await use(async (method, path, data) => {
       const response = await request.fetch(`/api/v1${path}`, { method, data, headers });
       await expect(response).toBeOK();

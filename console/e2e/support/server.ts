@@ -7,6 +7,13 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 
 export const ADMIN = { user: "admin", password: "correct horse battery" };
+export const ADMIN_AUTHORIZATION = `Basic ${btoa(`${ADMIN.user}:${ADMIN.password}`)}`;
+
+/** Makes a server accept sites and other leaf nodes. */
+export const HUB_CONFIG = `
+[leafnode]
+listen = ["127.0.0.1:0"]
+`;
 
 const ROOT = join(import.meta.dirname, "../../..");
 const PYTHON = join(ROOT, ".venv/bin/python");
@@ -33,13 +40,30 @@ export class Server {
 
   /** Starts the server. After `stop`, it starts on the same ports. */
   async start(environment: Record<string, string> = {}) {
-    const config = join(this.directory, "robust.toml");
-    const renderer = join(ROOT, "tests/interop/harness/config.py");
-    const text = await run(PYTHON, [renderer, "--data", this.data, "--workers", "1", ...this.portOptions()]);
-    writeFileSync(config, text + this.moreConfig);
-    const log = await this.launch(BINARY, ["start", "--config", config], /ready in/, environment);
+    const log = await this.launchServer(this.data, this.portOptions(), this.moreConfig, environment);
     const listeners = [...log.matchAll(/listening (\w+) \S+:(\d+)/g)];
     this.ports = Object.fromEntries(listeners.map(([, protocol, port]) => [protocol, Number(port)]));
+  }
+
+  /** Starts a second server as a site of this one, which needs `HUB_CONFIG`. */
+  async startSite(name: string) {
+    const headers = { Authorization: ADMIN_AUTHORIZATION, "Content-Type": "application/json" };
+    const user = { [name]: { grants: [`allow publish subject sites/${name}/**`] }, [`${name}/password`]: { password: ADMIN.password } };
+    for (const [path, body] of Object.entries(user)) {
+      const response = await fetch(`${this.url}/api/v1/users/${path}`, {
+        method: "PUT",
+        headers,
+        body: JSON.stringify(body),
+      });
+      if (!response.ok) throw new Error(`cannot create the user of the site ${name}: ${await response.text()}`);
+    }
+    const sync = `[sync]
+hub = "nats-leaf://127.0.0.1:${this.ports.leafnode}"
+site = "${name}"
+password = "${ADMIN.password}"
+up = ["store/#"]
+`;
+    await this.launchServer(join(this.directory, name), [], sync);
   }
 
   async stop() {
@@ -104,12 +128,23 @@ export class Server {
     for await (const chunk of socket) if (String(chunk).includes("MSG _INBOX.test")) break;
   }
 
+  private async launchServer(data: string, portOptions: string[], moreConfig: string, environment = {}) {
+    const config = `${data}.toml`;
+    const renderer = join(ROOT, "tests/interop/harness/config.py");
+    writeFileSync(
+      config,
+      (await run(PYTHON, [renderer, "--data", data, "--workers", "1", ...portOptions])) + moreConfig,
+    );
+    return this.launch(BINARY, ["start", "--config", config], /ready in/, environment);
+  }
+
   private mqttOptions() {
     return ["-h", "127.0.0.1", "-p", String(this.ports.mqtt), "-q", "1"];
   }
 
   private portOptions() {
-    return Object.entries(this.ports).flatMap(([protocol, port]) => [`--${protocol}`, String(port)]);
+    const { leafnode: _, ...ports } = this.ports;
+    return Object.entries(ports).flatMap(([protocol, port]) => [`--${protocol}`, String(port)]);
   }
 
   /** Starts a program and returns its output up to the moment at which the output matches `ready`. */

@@ -49,8 +49,18 @@ export const VIEWS: Record<string, View> = {
     },
   },
   consumers: { url: "/consumers" },
+  consumer: {
+    url: "/consumers",
+    prepare: async (page) => {
+      await click("Details")(page);
+      await page.getByText("Next offset").waitFor();
+    },
+  },
   buckets: { url: "/buckets" },
+  bucket: { url: "/buckets?name=firmware" },
   mailboxes: { url: "/mailboxes" },
+  mailbox: { url: "/mailboxes?name=support.inbox" },
+  "create-mailbox": { url: "/mailboxes", prepare: click("Create mailbox") },
   retained: { url: "/retained" },
   pipelines: { url: "/pipelines" },
   connectors: { url: "/connectors" },
@@ -58,11 +68,26 @@ export const VIEWS: Record<string, View> = {
   sessions: { url: "/sessions" },
   subscriptions: { url: "/subscriptions" },
   agents: { url: "/agents" },
+  agent: { url: "/agents?name=researcher" },
   "agent-tools": { url: "/agent-tools" },
   "agent-runs": { url: "/agent-runs" },
+  "agent-run": {
+    url: "/agent-runs",
+    prepare: async (page) => {
+      await page.getByRole("link", { name: "summary" }).click();
+      await page.getByRole("heading", { name: "Output" }).waitFor();
+    },
+  },
   users: { url: "/users" },
   "create-user": { url: "/users", prepare: click("Create user") },
   roles: { url: "/roles" },
+  "create-role": {
+    url: "/roles",
+    prepare: async (page) => {
+      await click("Create role")(page);
+      await page.getByText("Kinds:").click();
+    },
+  },
   tokens: { url: "/tokens" },
   permissions: { url: "/permissions?user=gateway&kind=subject&action=publish&name=factory/line1/oven" },
   tenants: { url: "/tenants" },

@@ -7,7 +7,6 @@ import {
   Building2,
   Cable,
   Gauge,
-  Inbox,
   Layers,
   ListOrdered,
   type LucideIcon,
@@ -32,10 +31,10 @@ import { AgentDetail, Agents } from "@/pages/agents/Agents";
 import { RunDetail, Runs } from "@/pages/agents/Runs";
 import { Tools } from "@/pages/agents/Tools";
 import { Connections } from "@/pages/clients/Connections";
-import { Links } from "@/pages/clients/Links";
 import { Sessions } from "@/pages/clients/Sessions";
 import { Subscriptions } from "@/pages/clients/Subscriptions";
 import { Trace } from "@/pages/clients/Trace";
+import { Links } from "@/pages/edge/Links";
 import { Sites } from "@/pages/edge/Sites";
 import { Consumers } from "@/pages/groups/Consumers";
 import { GroupDetail } from "@/pages/groups/GroupDetail";
@@ -111,6 +110,7 @@ export const SECTIONS: Section[] = [
   {
     group: "resources",
     icon: UsersRound,
+    title: t.navigation.consumers,
     routes: [
       { path: "/groups", text: t.groups, page: Groups, detail: GroupDetail },
       { path: "/consumers", text: t.consumers, page: Consumers },
@@ -121,20 +121,7 @@ export const SECTIONS: Section[] = [
     icon: Archive,
     routes: [{ path: "/buckets", text: t.buckets, page: Buckets, detail: BucketDetail }],
   },
-  {
-    group: "resources",
-    icon: Inbox,
-    routes: [{ path: "/mailboxes", text: t.mailboxes, page: Mailboxes, detail: MailboxDetail }],
-  },
   { group: "resources", icon: Pin, routes: [{ path: "/retained", text: t.retained, page: Retained }] },
-  {
-    group: "resources",
-    icon: Workflow,
-    routes: [
-      { path: "/pipelines", text: t.pipelines, page: Pipelines, area: "pipelines" },
-      { path: "/connectors", text: t.connectors, page: Connectors, area: "connectors" },
-    ],
-  },
   {
     group: "resources",
     icon: Cable,
@@ -143,19 +130,37 @@ export const SECTIONS: Section[] = [
       { path: "/connections", text: t.connections, page: Connections, area: "connections" },
       { path: "/sessions", text: t.sessions, page: Sessions, area: "connections" },
       { path: "/subscriptions", text: t.subscriptions, page: Subscriptions, area: "connections" },
+    ],
+  },
+  {
+    group: "services",
+    icon: Workflow,
+    title: t.navigation.integration,
+    routes: [
+      { path: "/pipelines", text: t.pipelines, page: Pipelines, area: "pipelines" },
+      { path: "/connectors", text: t.connectors, page: Connectors, area: "connectors" },
+    ],
+  },
+  {
+    group: "services",
+    icon: MapPin,
+    title: t.navigation.edge,
+    routes: [
+      { path: "/sites", text: t.sites, page: Sites, area: "sites" },
       { path: "/links", text: t.links, page: Links, area: "connections" },
     ],
   },
   {
-    group: "resources",
+    group: "services",
     icon: Bot,
+    title: t.navigation.agents,
     routes: [
       { path: "/agents", text: t.agents, page: Agents, detail: AgentDetail },
+      { path: "/mailboxes", text: t.mailboxes, page: Mailboxes, detail: MailboxDetail },
       { path: "/agent-tools", text: t.agentTools, page: Tools },
       { path: "/agent-runs", text: t.agentRuns, page: Runs, detail: RunDetail },
     ],
   },
-  { group: "resources", icon: MapPin, routes: [{ path: "/sites", text: t.sites, page: Sites, area: "sites" }] },
   {
     group: "administration",
     icon: ShieldCheck,

@@ -47,9 +47,9 @@ export const format = {
   compact: (value: number) => (Math.abs(value) < 10 ? rounded : short).format(value),
   rate: (value: number) => t.units.perSecond(format.compact(value)),
   bytes: (value?: number | null) => (value == null ? NONE : scaled(value, BYTE_UNITS)),
-  duration: (ms: number) => scaled(ms, TIME_UNITS),
+  duration: (ms?: number | null) => (ms == null ? NONE : scaled(ms, TIME_UNITS)),
   clock: (ms: number) => instant(clock, ms),
-  dateTime: (ms: number) => instant(calendar, ms),
+  dateTime: (ms?: number | null) => (ms == null ? NONE : instant(calendar, ms)),
   /** Shows milliseconds for a time of today, and the date otherwise. */
   timestamp: (ms: number) => instant(isToday(ms) ? preciseClock : calendar, ms),
   limit: (value: number | null | undefined, formatter: (value: number) => string) =>

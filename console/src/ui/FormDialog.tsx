@@ -1,5 +1,5 @@
 import { useMutation } from "@tanstack/react-query";
-import { Pencil, Trash2 } from "lucide-react";
+import { Pause, Pencil, Play, Trash2 } from "lucide-react";
 import type { ReactNode } from "react";
 import { t } from "@/i18n";
 import { type Action, Button } from "./Button";
@@ -51,7 +51,7 @@ export function FormDialog({
   );
 }
 
-interface Confirmation extends Partial<Pick<Action, "label" | "icon">> {
+interface Confirmation extends Partial<Pick<Action, "label" | "icon" | "danger">> {
   /** The name of the affected object. */
   name: string;
   consequence: string;
@@ -59,21 +59,25 @@ interface Confirmation extends Partial<Pick<Action, "label" | "icon">> {
   run: () => Promise<unknown>;
 }
 
-/** Returns a destructive action that asks first. By default, it is a deletion. */
+export const PAUSE = { label: t.common.pause, icon: Pause, done: t.common.paused, danger: false };
+export const RESUME = { label: t.common.resume, icon: Play, done: t.common.resumed, danger: false };
+
+/** Returns an action that asks first. By default, it is a deletion. */
 export function confirmed({
   label = t.common.delete,
   icon = Trash2,
   done = t.common.deleted,
+  danger = true,
   name,
   consequence,
   run,
 }: Confirmation): Action {
   const dialog = (
-    <FormDialog title={t.common.confirm(label, name)} submit={run} submitLabel={label} done={done} danger>
+    <FormDialog title={t.common.confirm(label, name)} submit={run} submitLabel={label} done={done} danger={danger}>
       <p>{consequence}</p>
     </FormDialog>
   );
-  return { label, icon, danger: true, run: () => openDialog(dialog) };
+  return { label, icon, danger, run: () => openDialog(dialog) };
 }
 
 /** Returns an action that opens a dialog. By default, it is an edit. */

@@ -16,8 +16,10 @@ export function Link({ to, params, ...props }: LinkProps) {
   return <a href={href} onClick={follow} {...props} />;
 }
 
-/** Links to the page of a stream, queue or consumer group. */
-export function ResourceLink({ to, name }: { to: "/streams" | "/queues" | "/groups"; name: string }) {
+type DetailPath = "/streams" | "/queues" | "/groups" | "/buckets" | "/mailboxes" | "/agents";
+
+/** Links to the page of a named resource. */
+export function ResourceLink({ to, name }: { to: DetailPath; name: string }) {
   return (
     <Link to={to} params={{ name }} className="name">
       {name}

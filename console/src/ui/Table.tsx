@@ -5,8 +5,11 @@ import { type Action, IconButton } from "./Button";
 export interface Column<Row> {
   header: string;
   cell: (row: Row) => ReactNode;
-  /** `number` aligns right, `fill` takes the remaining width on one line, and `wrap` allows several lines. */
-  layout?: "number" | "fill" | "wrap";
+  /**
+   * `number` aligns right, `fill` takes the remaining width on one line, `wrap` breaks long text into lines, and
+   * `lines` leaves room for a `cell-note` below the value.
+   */
+  layout?: "number" | "fill" | "wrap" | "lines";
   /** Whether a narrow screen hides the column. */
   secondary?: boolean;
 }

@@ -9,21 +9,10 @@ import { optionsOf } from "@/ui/controls";
 import { FieldRow, Form, type FormValues, SelectField, TextField } from "@/ui/Form";
 import { Card } from "@/ui/layout";
 import { EmptyState, Loaded, Notice } from "@/ui/states";
+import { ACTIONS } from "./grants";
 
 const text = t.tester;
 
-/** The actions of each kind of resource, as grants spell them. */
-const ACTIONS: Record<string, string[]> = {
-  subject: ["publish", "consume"],
-  stream: ["publish", "consume", "create", "delete", "alter", "describe", "purge"],
-  queue: ["publish", "consume", "create", "delete", "alter", "describe", "purge"],
-  exchange: ["publish", "consume", "create", "delete", "alter", "describe"],
-  group: ["consume", "delete", "describe"],
-  session: ["consume"],
-  mailbox: ["publish", "consume", "create", "delete", "describe", "purge"],
-  agent: ["publish", "consume", "create", "delete", "alter", "describe"],
-  admin: ["describe", "alter"],
-};
 const FIELDS = ["user", "client", "kind", "action", "name"];
 
 export function PermissionTester() {

@@ -3,9 +3,10 @@ import { useGet } from "@/api/queries";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
 import { setParams } from "@/lib/url";
-import { Backlog, Badge, Badges, type Tone } from "@/ui/Badge";
+import { Badge, Badges, type Tone } from "@/ui/Badge";
+import { backlogColumn, countColumn } from "@/ui/columns";
 import { confirmed } from "@/ui/FormDialog";
-import { Link } from "@/ui/Link";
+import { ResourceLink } from "@/ui/Link";
 import { Card, Facts, PageHeader } from "@/ui/layout";
 import { ResourceList } from "@/ui/ResourceList";
 import { Loaded } from "@/ui/states";
@@ -20,28 +21,12 @@ function Status({ status }: { status: Schema<"AgentStatus"> }) {
 }
 
 const columns: Column<Schema<"Agent">>[] = [
-  {
-    header: t.common.name,
-    cell: ({ name }) => (
-      <Link to="/agents" params={{ name }} className="name">
-        {name}
-      </Link>
-    ),
-  },
+  { header: t.common.name, cell: ({ name }) => <ResourceLink to="/agents" name={name} /> },
   { header: t.common.state, cell: ({ status }) => <Status status={status} /> },
   { header: text.capabilities, cell: ({ capabilities }) => <Badges values={capabilities} />, layout: "wrap" },
-  { header: text.active, cell: ({ active_tasks }) => format.number(active_tasks), layout: "number" },
-  {
-    header: text.queued,
-    cell: ({ queued_tasks }) => <Backlog amount={queued_tasks} format={format.number} />,
-    layout: "number",
-  },
-  {
-    header: text.processed,
-    cell: ({ total_processed }) => format.number(total_processed),
-    layout: "number",
-    secondary: true,
-  },
+  countColumn(text.active, ({ active_tasks }) => active_tasks),
+  backlogColumn(text.queued, ({ queued_tasks }) => queued_tasks),
+  { ...countColumn(text.processed, ({ total_processed }) => total_processed), secondary: true },
 ];
 
 function actions({ name }: Schema<"Agent">) {
@@ -82,18 +67,20 @@ export function AgentDetail({ name }: { name: string }) {
               ]}
             />
             <Card title={text.registration}>
-              <Facts
-                facts={[
-                  [text.capabilities, <Badges key="capabilities" values={agent.capabilities} />],
-                  [text.mailbox, agent.mailbox],
-                  [text.owner, format.user(agent.owner)],
-                  [text.concurrency, format.limit(agent.max_concurrency, format.number)],
-                  [t.common.type, agent.type],
-                  [text.model, agent.model],
-                  [text.lastSeen, agent.last_seen_ms == null ? NONE : format.dateTime(agent.last_seen_ms)],
-                  [text.report, agent.report_info],
-                ]}
-              />
+              <div className="card-body">
+                <Facts
+                  facts={[
+                    [text.capabilities, <Badges key="capabilities" values={agent.capabilities} />],
+                    [text.mailbox, <ResourceLink key="mailbox" to="/mailboxes" name={agent.mailbox} />],
+                    [t.common.owner, format.user(agent.owner)],
+                    [text.concurrency, format.limit(agent.max_concurrency, format.number)],
+                    [t.common.type, agent.type || null],
+                    [text.model, agent.model || null],
+                    [t.common.lastSeen, format.dateTime(agent.last_seen_ms)],
+                    [text.report, agent.report_info || null],
+                  ]}
+                />
+              </div>
             </Card>
           </>
         )}

@@ -44,14 +44,14 @@ const columns: Column<Run>[] = [
     ),
   },
   { header: t.common.state, cell: ({ state }) => <State state={state} /> },
-  { header: text.steps, cell: progress, layout: "number" },
+  { header: text.progress, cell: progress, layout: "number" },
   { header: text.started, cell: ({ created_ms }) => format.dateTime(created_ms) },
   { header: text.duration, cell: duration, layout: "number", secondary: true },
   { header: text.startedBy, cell: ({ owner }) => format.user(owner), secondary: true },
 ];
 
 const stepColumns: Column<Schema<"PipelineRunStep"> & { index: number }>[] = [
-  { header: text.step, cell: ({ index }) => index, layout: "number" },
+  { header: text.step, cell: ({ index }) => index },
   { header: text.target, cell: ({ target }) => target },
   { header: t.common.state, cell: ({ state }) => <State state={state} /> },
   { header: text.attempts, cell: ({ attempts }) => attempts, layout: "number" },
@@ -95,7 +95,7 @@ export function RunDetail({ name }: { name: string }) {
               variant="tiles"
               facts={[
                 [t.common.state, <State key="state" state={run.state} />],
-                [text.steps, progress(run)],
+                [text.progress, progress(run)],
                 [text.duration, duration(run)],
                 [text.startedBy, format.user(run.owner)],
               ]}
@@ -109,7 +109,9 @@ export function RunDetail({ name }: { name: string }) {
             </Card>
             {run.output != null && (
               <Card title={text.output}>
-                <Snippet text={JSON.stringify(run.output, null, 2)} />
+                <div className="card-body">
+                  <Snippet text={JSON.stringify(run.output, null, 2)} />
+                </div>
               </Card>
             )}
           </>

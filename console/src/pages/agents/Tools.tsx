@@ -1,17 +1,19 @@
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
+import { nameColumn } from "@/ui/columns";
 import { confirmed } from "@/ui/FormDialog";
+import { ResourceLink } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 
 const text = t.agentTools;
 
 const columns: Column<Schema<"Tool">>[] = [
-  { header: t.common.name, cell: ({ name }) => name },
-  { header: text.purpose, cell: ({ description }) => description || NONE, layout: "wrap" },
-  { header: t.agents.mailbox, cell: ({ mailbox }) => mailbox, secondary: true },
-  { header: t.agents.owner, cell: ({ owner }) => format.user(owner), secondary: true },
+  nameColumn,
+  { header: t.common.description, cell: ({ description }) => description || NONE, layout: "wrap" },
+  { header: t.agents.mailbox, cell: ({ mailbox }) => <ResourceLink to="/mailboxes" name={mailbox} />, secondary: true },
+  { header: t.common.owner, cell: ({ owner }) => format.user(owner), secondary: true },
 ];
 
 function actions({ name }: Schema<"Tool">) {

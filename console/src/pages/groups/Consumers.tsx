@@ -1,12 +1,13 @@
-import { Info, Pause, Play } from "lucide-react";
+import { Info } from "lucide-react";
 import { api, type Schema } from "@/api/client";
 import { useGet } from "@/api/queries";
 import { t } from "@/i18n";
 import { format, NONE, TIME_UNITS } from "@/lib/format";
-import { Backlog, Badge } from "@/ui/Badge";
+import { Badge } from "@/ui/Badge";
+import { backlogColumn, countColumn, nameColumn } from "@/ui/columns";
 import { Dialog } from "@/ui/Dialog";
 import { NumberField } from "@/ui/Form";
-import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
+import { confirmed, FormDialog, opens, PAUSE, RESUME } from "@/ui/FormDialog";
 import { ResourceLink } from "@/ui/Link";
 import { Facts } from "@/ui/layout";
 import { ResourceList } from "@/ui/ResourceList";
@@ -18,20 +19,20 @@ type Consumer = Schema<"Consumer">;
 const text = t.consumers;
 
 const columns: Column<Consumer>[] = [
-  { header: t.common.name, cell: ({ name }) => name },
+  nameColumn,
   { header: t.groups.stream, cell: ({ stream }) => <ResourceLink to="/streams" name={stream} /> },
   { header: t.streams.partition, cell: ({ partition }) => partition, layout: "number", secondary: true },
   {
     header: t.common.state,
     cell: ({ paused_until_ms }) =>
-      paused_until_ms == null ? <Badge tone="good">{text.active}</Badge> : <Badge tone="warning">{text.paused}</Badge>,
+      paused_until_ms == null ? (
+        <Badge tone="good">{text.active}</Badge>
+      ) : (
+        <Badge tone="warning">{t.common.paused}</Badge>
+      ),
   },
-  {
-    header: text.pending,
-    cell: ({ pending }) => <Backlog amount={pending} format={format.number} />,
-    layout: "number",
-  },
-  { header: t.common.unacked, cell: ({ unacked }) => format.number(unacked), layout: "number" },
+  backlogColumn(text.pending, ({ pending }) => pending),
+  countColumn(t.common.unacked, ({ unacked }) => unacked),
 ];
 
 const inputOf = ({ stream, name, partition }: Consumer) => ({ path: { stream, name }, query: { partition } });
@@ -56,7 +57,7 @@ function ConsumerDialog({ consumer }: { consumer: Consumer }) {
                 [text.ackFloor, format.number(shown.ack_floor)],
                 [text.ackWait, format.limit(shown.ack_wait_ms, format.duration)],
                 [text.maxDeliveries, format.limit(shown.max_deliveries, format.number)],
-                [text.pausedUntil, shown.paused_until_ms == null ? NONE : format.dateTime(shown.paused_until_ms)],
+                [text.pausedUntil, format.dateTime(shown.paused_until_ms)],
               ]}
             />
           )}
@@ -71,8 +72,9 @@ function actions(consumer: Consumer) {
   const input = inputOf(consumer);
   const pause = (
     <FormDialog
-      title={t.common.confirm(text.pause, name)}
-      submitLabel={text.pause}
+      title={t.common.confirm(PAUSE.label, name)}
+      submitLabel={PAUSE.label}
+      done={PAUSE.done}
       submit={(form) =>
         api.post("/consumers/{stream}/{name}/pause", { ...input, body: { duration_ms: form.number("duration") } })
       }
@@ -80,18 +82,12 @@ function actions(consumer: Consumer) {
       <NumberField name="duration" label={text.duration} units={TIME_UNITS} />
     </FormDialog>
   );
-  const resume = (
-    <FormDialog
-      title={t.common.confirm(text.resume, name)}
-      submitLabel={text.resume}
-      submit={() => api.post("/consumers/{stream}/{name}/resume", input)}
-    >
-      <p>{text.resumeConsequence}</p>
-    </FormDialog>
-  );
+  const resume = () => api.post("/consumers/{stream}/{name}/resume", input);
   return [
     opens(<ConsumerDialog consumer={consumer} />, text.details, Info),
-    paused_until_ms == null ? opens(pause, text.pause, Pause) : opens(resume, text.resume, Play),
+    paused_until_ms == null
+      ? opens(pause, PAUSE.label, PAUSE.icon)
+      : confirmed({ ...RESUME, name, consequence: text.resumeConsequence, run: resume }),
     confirmed({
       name,
       consequence: text.deleteConsequence,

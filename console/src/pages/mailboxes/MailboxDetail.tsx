@@ -2,13 +2,14 @@ import { api, type Schema } from "@/api/client";
 import { useGet } from "@/api/queries";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
+import { countColumn, nameColumn } from "@/ui/columns";
 import { confirmed } from "@/ui/FormDialog";
+import { ResourceLink } from "@/ui/Link";
 import { Card, Facts, PageHeader } from "@/ui/layout";
 import { EmptyState, Loaded } from "@/ui/states";
 import { type Column, Table } from "@/ui/Table";
 import { columns, MessageTable } from "../messages/MessageTable";
 import { mailboxActions } from "./dialogs";
-import { MailboxLink } from "./Mailboxes";
 
 const text = t.mailboxes;
 const SHOWN_MESSAGES = 50;
@@ -19,6 +20,7 @@ export function MailboxDetail({ name: address }: { name: string }) {
     <>
       <PageHeader
         title={address}
+        description={query.data?.description}
         parent={{ path: "/mailboxes", title: text.title }}
         actions={query.data && mailboxActions(query.data)}
       />
@@ -31,11 +33,23 @@ export function MailboxDetail({ name: address }: { name: string }) {
                 [text.messages, format.number(mailbox.messages)],
                 [text.delayed, format.number(mailbox.delayed)],
                 [t.common.size, format.bytes(mailbox.bytes)],
-                [text.owner, format.user(mailbox.owner)],
-                [t.common.expires, format.expiry(mailbox.expires_ms)],
-                [text.deadLetter, mailbox.dead_letter ? <MailboxLink key="to" address={mailbox.dead_letter} /> : NONE],
               ]}
             />
+            <Card>
+              <div className="card-body">
+                <Facts
+                  facts={[
+                    [t.common.owner, format.user(mailbox.owner)],
+                    [text.public, format.flag(mailbox.public)],
+                    [t.common.expires, format.expiry(mailbox.expires_ms)],
+                    [
+                      text.deadLetter,
+                      mailbox.dead_letter ? <ResourceLink key="to" to="/mailboxes" name={mailbox.dead_letter} /> : NONE,
+                    ],
+                  ]}
+                />
+              </div>
+            </Card>
             {mailbox.groups.length > 0 && <Groups mailbox={mailbox} />}
             <Messages address={address} />
           </>
@@ -46,9 +60,9 @@ export function MailboxDetail({ name: address }: { name: string }) {
 }
 
 const groupColumns: Column<Schema<"MailboxGroup">>[] = [
-  { header: t.common.name, cell: ({ name }) => name },
+  nameColumn,
   { header: text.leased, cell: ({ leased }) => format.flag(leased) },
-  { header: t.common.unacked, cell: ({ unacked }) => format.number(unacked), layout: "number" },
+  countColumn(t.common.unacked, ({ unacked }) => unacked),
 ];
 
 function Groups({ mailbox: { address, groups } }: { mailbox: Schema<"Mailbox"> }) {
@@ -69,7 +83,7 @@ function Groups({ mailbox: { address, groups } }: { mailbox: Schema<"Mailbox"> }
 function Messages({ address }: { address: string }) {
   const query = useGet("/mailboxes/{address}/messages", { path: { address }, query: { limit: SHOWN_MESSAGES } });
   return (
-    <Card title={text.oldest(SHOWN_MESSAGES)}>
+    <Card title={text.messages} aside={<span className="muted">{text.oldest(SHOWN_MESSAGES)}</span>}>
       <Loaded query={query}>
         {({ items }) =>
           items.length === 0 ? (

@@ -1,10 +1,9 @@
 import { Send } from "lucide-react";
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
-import { TIME_UNITS } from "@/lib/format";
 import { setParams } from "@/lib/url";
 import type { Action } from "@/ui/Button";
-import { CheckboxField, type FormValues, NumberField, SelectField, TextArea, TextField } from "@/ui/Form";
+import { CheckboxField, ExpiryField, type FormValues, SelectField, TextArea, TextField } from "@/ui/Form";
 import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
 
 const text = t.mailboxes;
@@ -22,8 +21,8 @@ export function CreateMailboxDialog() {
   return (
     <FormDialog title={text.create} submit={create} submitLabel={t.common.create}>
       <TextField name="address" label={t.common.address} hint={text.addressHint} />
-      <TextField name="description" label={text.about} placeholder={t.common.optional} />
-      <NumberField name="ttl" label={t.common.expiresAfter} units={TIME_UNITS} />
+      <TextField name="description" label={t.common.description} placeholder={t.common.optional} />
+      <ExpiryField name="ttl" />
       <CheckboxField name="public" label={text.publicHint} />
     </FormDialog>
   );

@@ -1,6 +1,6 @@
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
-import { format } from "@/lib/format";
+import { format, NONE } from "@/lib/format";
 import { selectedTenant } from "@/lib/url";
 import { confirmed } from "@/ui/FormDialog";
 import { PageHeader } from "@/ui/layout";
@@ -12,7 +12,7 @@ const text = t.buckets;
 
 /** A link cannot send the header that selects a tenant, so it exists only in the user's own tenant. */
 function ObjectName({ bucket, name }: { bucket: string; name: string }) {
-  if (selectedTenant() || name === "." || name === "..") return name;
+  if (selectedTenant() || name === "." || name === "..") return <b>{name}</b>;
   const href = `/api/v1/buckets/${encodeURIComponent(bucket)}/objects/${encodeURIComponent(name)}`;
   return (
     <a href={href} download={name} className="name">
@@ -24,7 +24,11 @@ function ObjectName({ bucket, name }: { bucket: string; name: string }) {
 export function BucketDetail({ name: bucket }: { name: string }) {
   const columns: Column<Schema<"StoredObject">>[] = [
     { header: t.common.name, cell: ({ name }) => <ObjectName bucket={bucket} name={name} /> },
-    { header: text.objectDescription, cell: ({ description, link }) => link ?? description, layout: "fill" },
+    {
+      header: t.common.description,
+      cell: ({ description, link }) => (link ? `→ ${link}` : description || NONE),
+      layout: "fill",
+    },
     { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number" },
     { header: text.modified, cell: ({ modified_ms }) => format.dateTime(modified_ms), secondary: true },
   ];

@@ -4,21 +4,14 @@ import { BYTE_UNITS, format, TIME_UNITS } from "@/lib/format";
 import { setParams } from "@/lib/url";
 import { NumberField, TextField } from "@/ui/Form";
 import { confirmed, FormDialog } from "@/ui/FormDialog";
-import { Link, ResourceLink } from "@/ui/Link";
+import { ResourceLink } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 
 const text = t.buckets;
 
 const columns: Column<Schema<"Bucket">>[] = [
-  {
-    header: t.common.name,
-    cell: ({ name }) => (
-      <Link to="/buckets" params={{ name }} className="name">
-        {name}
-      </Link>
-    ),
-  },
+  { header: t.common.name, cell: ({ name }) => <ResourceLink to="/buckets" name={name} /> },
   { header: t.groups.stream, cell: ({ stream }) => <ResourceLink to="/streams" name={stream} />, secondary: true },
   { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number" },
   { header: text.maxBytes, cell: ({ max_bytes }) => format.limit(max_bytes, format.bytes), layout: "number" },
