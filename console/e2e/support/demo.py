@@ -28,7 +28,9 @@ REGIONS = ("eu", "us", "apac")
 
 ROLES = {
     "devices": ["allow publish,consume subject factory/**", "deny publish subject factory/*/commands/**"],
-    "services": [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "mailbox", "agent")],
+    "services": [
+        f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "mailbox", "agent")
+    ],
     "operators": ["allow consume subject **", "allow describe admin **"],
 }
 USERS = {"gateway": "devices", "shop": "services", "ada": "operators", "wei": "operators"}

@@ -48,7 +48,10 @@ export class Server {
   /** Starts a second server as a site of this one, which needs `HUB_CONFIG`. */
   async startSite(name: string) {
     const headers = { Authorization: ADMIN_AUTHORIZATION, "Content-Type": "application/json" };
-    const user = { [name]: { grants: [`allow publish subject sites/${name}/**`] }, [`${name}/password`]: { password: ADMIN.password } };
+    const user = {
+      [name]: { grants: [`allow publish subject sites/${name}/**`] },
+      [`${name}/password`]: { password: ADMIN.password },
+    };
     for (const [path, body] of Object.entries(user)) {
       const response = await fetch(`${this.url}/api/v1/users/${path}`, {
         method: "PUT",

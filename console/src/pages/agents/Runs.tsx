@@ -4,7 +4,7 @@ import { useGet } from "@/api/queries";
 import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
 import { Badge, type Tone } from "@/ui/Badge";
-import { Snippet } from "@/ui/Copy";
+import { CopyButton } from "@/ui/Copy";
 import { confirmed } from "@/ui/FormDialog";
 import { Link } from "@/ui/Link";
 import { Card, Facts, PageHeader } from "@/ui/layout";
@@ -84,7 +84,7 @@ export function RunDetail({ name }: { name: string }) {
     <>
       <PageHeader
         title={query.data?.pipeline ?? name}
-        description={query.data?.reason ?? name}
+        description={query.data?.reason ?? text.run(name)}
         parent={{ path: "/agent-runs", title: text.title }}
         actions={query.data && actions(query.data)}
       />
@@ -108,9 +108,9 @@ export function RunDetail({ name }: { name: string }) {
               />
             </Card>
             {run.output != null && (
-              <Card title={text.output}>
+              <Card title={text.output} aside={<CopyButton text={JSON.stringify(run.output)} />}>
                 <div className="card-body">
-                  <Snippet text={JSON.stringify(run.output, null, 2)} />
+                  <pre>{JSON.stringify(run.output, null, 2)}</pre>
                 </div>
               </Card>
             )}

@@ -21,6 +21,7 @@ const columns: Column<Schema<"Bucket">>[] = [
 export function bucketActions({ name }: { name: string }) {
   return [
     confirmed({
+      label: text.delete,
       name,
       consequence: text.deleteConsequence,
       run: () => api.delete("/buckets/{bucket}", { path: { bucket: name } }).then(() => setParams({ name: null })),

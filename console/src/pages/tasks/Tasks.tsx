@@ -24,7 +24,7 @@ const columns: Column<Task>[] = [
   stateColumn(text.states, { starting: "neutral", running: "good", retrying: "bad", paused: "warning" }),
   backlogColumn(t.common.backlog, ({ backlog }) => backlog),
   { header: text.oldest, cell: (task) => format.duration(task.oldest_age_ms), layout: "number", secondary: true },
-  countColumn(text.sent, ({ sent }) => sent),
+  { ...countColumn(text.sent, ({ sent }) => sent), secondary: true },
   lossColumn(text.deadLetters, ({ dead_lettered }) => dead_lettered),
   lossColumn(t.common.dropped, ({ dropped, expired }) => dropped + expired),
 ];
