@@ -66,10 +66,12 @@ pub(crate) fn remove_reply_address(record: &mut Record) {
     });
 }
 
-/// Returns a record as a stream stores it. An answered request loses its reply address.
+/// Returns a record as a stream stores it. An answered request loses its reply address if that is an
+/// inbox, which takes only one reply.
 pub(crate) fn stored_record(record: &Record, is_answered: bool) -> Cow<'_, Record> {
     let mut stored = Cow::Borrowed(record);
-    if is_answered && record.properties.as_ref().is_some_and(|of| of.reply_to.is_some()) {
+    let reply_to = record.properties.as_ref().and_then(|of| of.reply_to.as_ref());
+    if is_answered && matches!(reply_to, Some(Address::Subject(_, subject)) if subject.is_inbox()) {
         remove_reply_address(stored.to_mut());
     }
     stored
