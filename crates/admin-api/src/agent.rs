@@ -21,7 +21,7 @@ pub enum AgentStatus {
 pub struct Agent {
     /// The name.
     pub name: String,
-    /// What the agent does.
+    /// The agent's description.
     pub description: String,
     /// A category that the agent has chosen.
     #[serde(rename = "type")]
@@ -109,7 +109,7 @@ pub struct AgentMatches {
 pub struct Tool {
     /// The name.
     pub name: String,
-    /// What the tool does.
+    /// The tool's description.
     pub description: String,
     /// The JSON Schema of the arguments.
     pub input_schema: Value,
@@ -246,7 +246,7 @@ pub struct AgentPipelineStep {
 pub struct AgentPipeline {
     /// The name.
     pub name: String,
-    /// What the pipeline does.
+    /// The pipeline's description.
     #[serde(default)]
     pub description: String,
     /// The steps, which run in order.
@@ -269,7 +269,7 @@ pub struct NewPipelineRun {
 /// The progress of one step of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PipelineRunStep {
-    /// What the step invokes, such as `agent writer` or `capability translate`.
+    /// The target of the step, such as `agent writer` or `capability translate`.
     pub target: String,
     /// The state.
     pub state: TaskState,

@@ -10,7 +10,7 @@ pub struct Link {
     pub id: String,
     /// The name that the other server has announced, or the section of a hub that is not connected.
     pub name: String,
-    /// What the other server is for this one: `hub` or `leaf`.
+    /// The role of the other server: `hub` or `leaf`.
     pub role: String,
     /// `up`, `connecting` or `down`.
     pub state: String,

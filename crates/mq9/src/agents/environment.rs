@@ -1,4 +1,4 @@
-//! What the agent services of one tenant share: the store, the mailboxes and the permission checks.
+//! The shared state of a tenant's agent services: the store, the mailboxes and the permission checks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -25,7 +25,7 @@ const DENIAL_BYTES_MAX: usize = 256;
 /// Maximum nesting of a stored value. The JSON parser reads 128 levels, and the stored form adds some.
 const DEPTH_MAX: usize = 100;
 
-/// What the agent services of one tenant share.
+/// The shared state of a tenant's agent services.
 #[derive(Debug)]
 pub(super) struct Environment {
     pub(super) context: ServiceContext,

@@ -55,7 +55,7 @@ impl Partials {
     }
 }
 
-/// What the observers of a task can see.
+/// The state of a task that its observers can see.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Progress {
     pub(super) task: AgentTask,

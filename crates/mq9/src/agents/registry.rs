@@ -27,7 +27,7 @@ const USER_TOOLS_MAX: usize = 250;
 /// Maximum length of the text of a heartbeat in bytes.
 const REPORT_BYTES_MAX: usize = 1024;
 
-/// What an invocation is addressed to.
+/// The target of an invocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
@@ -105,7 +105,7 @@ fn can_invoke(caller: &Caller, resource: &str, owner: &str, mailbox: &str) -> bo
         && !caller.permissions.denies(Action::Publish, ResourceKind::Mailbox, mailbox.as_bytes())
 }
 
-/// What is known about an agent since the server started.
+/// The activity of an agent since the server started.
 #[derive(Debug, Default)]
 struct Activity {
     last_seen_ms: Option<i64>,

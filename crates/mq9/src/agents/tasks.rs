@@ -107,7 +107,7 @@ impl StoredTask {
     }
 }
 
-/// What an agent sends to a task's reply subject.
+/// A message from an agent to a task's reply subject.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct AgentReply {
