@@ -15,7 +15,7 @@ target=${1:-x86_64}-unknown-linux-musl
 export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 # Only functions that can unwind get unwind tables, and panic messages omit the registry directory.
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
-# The x86-64 binary is close to its size limit. Unlike Zig, the toolchain's own linker folds identical functions.
+# The x86-64 binary has a size limit. Unlike Zig, the toolchain's own linker folds identical functions.
 if [ "$target" = x86_64-unknown-linux-musl ]; then
     RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
     RUSTFLAGS+=" -C link-arg=--icf=all -C link-arg=--strip-all"

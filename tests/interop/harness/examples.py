@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .server import plain_environment
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 
 
 def run_example(name, server, *options):
