@@ -84,7 +84,17 @@ fn uncaptured_record_goes_to_the_default_stream() {
     assert!(target.is_default);
     let publish = WriteTarget::Publish(Some(target.reference()));
     write(&mut broker, request(publish, vec![new], None)).unwrap();
-    assert_eq!(visible(&mut broker, "_default"), ["1"]);
+    let get = protocol::GetRecords {
+        stream: name("_default"),
+        partition: target.partition,
+        selector: protocol::RecordSelector::Offset(0),
+        batch: None,
+        max_bytes: 1024,
+        direct: false,
+    };
+    let reply = broker.request(conn(1), Request::GetRecords(get));
+    let Some(Reply::Records(found)) = reply else { panic!("{reply:?}") };
+    assert_eq!(found.records[0].record.payload(), "1");
 }
 
 #[test]
