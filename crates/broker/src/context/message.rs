@@ -66,12 +66,17 @@ pub(crate) fn remove_reply_address(record: &mut Record) {
     });
 }
 
+/// Returns `true` if a record's reply address is an inbox, which usually takes only one reply.
+pub(crate) fn replies_to_inbox(record: &Record) -> bool {
+    let reply_to = record.properties.as_ref().and_then(|of| of.reply_to.as_ref());
+    matches!(reply_to, Some(Address::Subject(_, subject)) if subject.is_inbox())
+}
+
 /// Returns a record as a stream stores it. An answered request loses its reply address if that is an
-/// inbox, which takes only one reply.
+/// inbox.
 pub(crate) fn stored_record(record: &Record, is_answered: bool) -> Cow<'_, Record> {
     let mut stored = Cow::Borrowed(record);
-    let reply_to = record.properties.as_ref().and_then(|of| of.reply_to.as_ref());
-    if is_answered && matches!(reply_to, Some(Address::Subject(_, subject)) if subject.is_inbox()) {
+    if is_answered && replies_to_inbox(record) {
         remove_reply_address(stored.to_mut());
     }
     stored

@@ -17,7 +17,7 @@ use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::ids::QueueId;
-use crate::context::message::{detach, detached_address, remove_reply_address};
+use crate::context::message::{detach, detached_address, remove_reply_address, replies_to_inbox};
 use crate::context::sink::ReplyTo;
 use crate::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
@@ -119,6 +119,7 @@ impl BrokerHandle {
         if publish.ack_level == protocol::AckLevel::Captured
             && route.answers_requests()
             && route.receivers() == 0
+            && replies_to_inbox(&message.record)
         {
             // This saves copying an address that nobody will see.
             remove_reply_address(&mut message.record);
