@@ -118,8 +118,9 @@ class Client:
 
     def drop(self):
         """Resets the TCP connection without a DISCONNECT packet."""
-        sock = self.paho.socket()
+        # The network thread closes the socket if the server has gone, so it must stop first.
         self.paho.loop_stop()
+        sock = self.paho.socket()
         if sock is not None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             sock.close()
