@@ -1,0 +1,1 @@
+//! The links between nodes, and the life cycle of a cluster node.

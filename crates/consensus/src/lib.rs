@@ -1,0 +1,1 @@
+//! Raft consensus on openraft, for one replicated shard.

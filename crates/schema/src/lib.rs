@@ -1,0 +1,1 @@
+//! Parsing, compatibility checks and validation of Avro, Protobuf and JSON schemas.
