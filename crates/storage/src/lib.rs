@@ -11,6 +11,7 @@
 //! state    the index, write planner and query code that engines share
 //! memory   the in-memory engine
 //! tenant   a tenant's namespace within a shared engine
+//! replica  the contract between an engine and the consensus that replicates it
 //! suite    the conformance suite that every engine must pass
 //! ```
 //!
@@ -23,6 +24,7 @@ mod format;
 pub mod memory;
 mod namespace;
 pub mod ranges;
+pub mod replica;
 pub mod state;
 pub mod suite;
 mod tenant;
