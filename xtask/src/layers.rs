@@ -17,6 +17,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
         "nats-codec",
         "amqp-codec",
         "websocket",
+        "history",
         "wire",
         "wire-derive",
     ],

@@ -1,0 +1,169 @@
+//! Each test corrupts one valid history and expects exactly the matching violations.
+
+use crate::Guarantee::{self, *};
+use crate::{Event, check};
+
+/// The valid history. A test refers to a line by the label in front of it.
+const VALID: &str = r#"
+once     {"event":"producer","producer":"p","exactly_once":true}
+session  {"event":"reader","reader":"s","subject":"t","exactly_once":true,"ordered":true}
+log      {"event":"reader","reader":"k","subject":"t","exactly_once":true,"ordered":true}
+claim1   {"event":"claim","session":"c","connection":1}
+claimed1 {"event":"claimed","connection":1,"resumed":false}
+send1    {"event":"send","id":["p",1],"subject":"t","connection":1}
+sent1    {"event":"sent","id":["p",1],"outcome":"ok","offset":0}
+claim2   {"event":"claim","session":"c","connection":2}
+claimed2 {"event":"claimed","connection":2,"resumed":true}
+send2    {"event":"send","id":["p",2],"subject":"t","connection":1}
+sent2    {"event":"sent","id":["p",2],"outcome":"unknown"}
+send3    {"event":"send","id":["p",3],"subject":"t"}
+sent3    {"event":"sent","id":["p",3],"outcome":"failed"}
+healed   {"event":"healed"}
+send4    {"event":"send","id":["p",4],"subject":"t","connection":2}
+sent4    {"event":"sent","id":["p",4],"outcome":"ok"}
+s1       {"event":"receive","reader":"s","subject":"t","id":["p",1]}
+s4       {"event":"receive","reader":"s","subject":"t","id":["p",4]}
+s2       {"event":"receive","reader":"s","subject":"t","id":["p",2]}
+k1       {"event":"receive","reader":"k","subject":"t","id":["p",1],"offset":0}
+k4       {"event":"receive","reader":"k","subject":"t","id":["p",4],"offset":1}
+k2       {"event":"receive","reader":"k","subject":"t","id":["p",2],"offset":2}
+reread   {"event":"receive","reader":"k","subject":"t","id":["p",1],"offset":0}
+query    {"event":"query_end","client":"k","subject":"t"}
+end      {"event":"end","client":"k","offset":3}
+write1   {"event":"write","key":"r","value":1}
+written1 {"event":"written","key":"r","value":1,"outcome":"ok"}
+write2   {"event":"write","key":"r","value":2}
+written2 {"event":"written","key":"r","value":2,"outcome":"unknown"}
+write3   {"event":"write","key":"r","value":3}
+read_a   {"event":"read","client":"a","key":"r"}
+written3 {"event":"written","key":"r","value":3,"outcome":"ok"}
+value_a  {"event":"value","client":"a","value":1}
+read_b   {"event":"read","client":"b","key":"r"}
+value_b  {"event":"value","client":"b","value":3}
+read_c   {"event":"read","client":"c","key":"r"}
+value_c  {"event":"value","client":"c","value":2}
+read_d   {"event":"read","client":"d","key":"r"}
+value_d  {"event":"value","client":"d","value":2}
+note     {"event":"note","text":"x"}
+finished {"event":"finished"}"#;
+
+/// Replaces a text in each named line, or removes the line if the text is empty.
+fn violations(edits: &[(&str, &str, &str)]) -> Vec<Guarantee> {
+    let mut events = Vec::<Event>::new();
+    let mut applied = 0;
+    for (label, json) in VALID.lines().filter_map(|line| line.split_once(' ')) {
+        let mut json = json.to_owned();
+        if let Some((_, from, to)) = edits.iter().find(|(edited, ..)| *edited == label) {
+            applied += 1;
+            if from.is_empty() {
+                continue;
+            }
+            assert!(json.contains(from), "{label} does not contain {from}");
+            json = json.replace(from, to);
+        }
+        events.push(serde_json::from_str(&json).unwrap());
+    }
+    assert_eq!(applied, edits.len());
+    check(&events).into_iter().map(|violation| violation.guarantee).collect()
+}
+
+#[test]
+fn valid_history_passes() {
+    assert_eq!(violations(&[]), []);
+}
+
+#[test]
+fn unknown_message_can_be_missing() {
+    assert_eq!(violations(&[("s2", "", ""), ("k2", "", "")]), []);
+}
+
+#[test]
+fn missing_acknowledged_message_is_loss() {
+    assert_eq!(violations(&[("s4", "", "")]), [NoLoss]);
+    assert_eq!(violations(&[("k4", "", "")]), [NoLoss]);
+}
+
+#[test]
+fn forgotten_session_is_loss() {
+    assert_eq!(violations(&[("claimed2", "true", "false")]), [NoLoss]);
+}
+
+#[test]
+fn refused_unsent_or_misrouted_message_is_phantom() {
+    assert_eq!(violations(&[("s2", "2]", "3]")]), [NoPhantom]);
+    assert_eq!(violations(&[("s2", "2]", "9]")]), [NoPhantom]);
+    assert_eq!(violations(&[("s2", r#""t""#, r#""u""#)]), [NoPhantom]);
+}
+
+#[test]
+fn offset_with_two_messages_is_reported() {
+    assert_eq!(violations(&[("reread", "1]", "4]")]), [StableOffset]);
+    assert_eq!(violations(&[("sent4", r#""ok""#, r#""ok","offset":0"#)]), [StableOffset]);
+}
+
+#[test]
+fn reordered_deliveries_are_reported_when_reader_is_ordered() {
+    let swapped = [("s1", "1]", "4]"), ("s4", "4]", "1]")];
+    assert_eq!(violations(&swapped), [Order]);
+    let unordered = ("session", r#""ordered":true"#, r#""ordered":false"#);
+    assert_eq!(violations(&[swapped[0], swapped[1], unordered]), []);
+}
+
+#[test]
+fn reordered_log_is_reported() {
+    let moved = [("sent1", ":0", ":7"), ("k1", ":0", ":7"), ("reread", "", ""), ("end", "3", "8")];
+    assert_eq!(violations(&moved), [Order]);
+}
+
+#[test]
+fn duplicate_is_reported_when_producer_is_exactly_once() {
+    for repeat in [("s2", "2]", "1]"), ("k2", "2]", "1]")] {
+        assert_eq!(violations(&[repeat]), [NoDuplicate]);
+        assert_eq!(violations(&[repeat, ("once", "true", "false")]), []);
+    }
+}
+
+#[test]
+fn acknowledgement_for_displaced_owner_is_reported() {
+    assert_eq!(violations(&[("send4", r#""connection":2"#, r#""connection":1"#)]), [SingleOwner]);
+}
+
+#[test]
+fn shrinking_log_end_is_stale() {
+    assert_eq!(violations(&[("end", "3", "2")]), [NoStaleRead]);
+}
+
+#[test]
+fn overwritten_value_is_stale() {
+    assert_eq!(violations(&[("value_b", "3", "1")]), [NoStaleRead]);
+    assert_eq!(violations(&[("value_a", "1", "null")]), [NoStaleRead]);
+}
+
+#[test]
+fn value_that_returns_after_a_newer_read_is_stale() {
+    assert_eq!(violations(&[("value_d", "2", "3")]), [NoStaleRead]);
+}
+
+#[test]
+fn refused_or_unwritten_value_is_phantom() {
+    assert_eq!(violations(&[("written2", "unknown", "failed")]), [NoPhantom]);
+    assert_eq!(violations(&[("value_d", "2", "9")]), [NoPhantom]);
+}
+
+#[test]
+fn producer_without_acknowledgement_after_healing_is_reported() {
+    assert_eq!(violations(&[("sent4", "ok", "unknown")]), [Progress]);
+}
+
+#[test]
+fn fatal_error_of_client_is_reported() {
+    let fatal = ("note", r#""note","text""#, r#""fatal","client":"c","reason""#);
+    assert_eq!(violations(&[fatal]), [NoFatalError]);
+}
+
+#[test]
+fn incomplete_history_is_reported() {
+    for label in ["finished", "send3", "read_d", "query", "claim2"] {
+        assert_eq!(violations(&[(label, "", "")]), [ValidHistory], "{label}");
+    }
+}
