@@ -310,8 +310,8 @@ impl AmqpSession {
             // No action is needed: deliveries are not buffered here, and TCP backpressure throttles
             // publishers.
             Notice::PermissionsReduced(_) | Notice::Throttled(_) | Notice::Interest(_) => Ok(()),
-            // AMQP cannot announce a shutdown.
-            Notice::LameDuck => Ok(()),
+            // AMQP cannot announce a shutdown or other servers.
+            Notice::LameDuck | Notice::BrokersChanged => Ok(()),
             Notice::SessionTakenOver => Err(Close::SessionTakenOver),
             Notice::Kicked => {
                 let text = "Connection closed by an administrator";

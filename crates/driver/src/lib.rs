@@ -165,6 +165,30 @@ impl<C: Send + 'static> Driver<C> {
     /// disconnect the `fraction` of them, from 0 to 1. A worker handles only some thousand clients
     /// per iteration, so the caller repeats this call at short intervals.
     pub fn lame_duck(&self, fraction: f64) {
+        self.shared.keeps_accepting.store(false, Ordering::Relaxed);
+        self.disconnect(fraction);
+    }
+
+    /// Like [`Self::lame_duck`], but the workers keep accepting and serve the new clients. `None`
+    /// ends it.
+    pub fn evacuate(&self, fraction: Option<f64>) {
+        self.shared.keeps_accepting.store(true, Ordering::Relaxed);
+        match fraction {
+            Some(fraction) => self.disconnect(fraction),
+            None => {
+                self.shared.lame_duck.store(0, Ordering::Relaxed);
+                self.mailboxes.wake_all();
+            }
+        }
+    }
+
+    /// Sends [`protocol::Notice::BrokersChanged`] to every session.
+    pub fn announce_brokers(&self) {
+        self.shared.broker_changes.fetch_add(1, Ordering::Relaxed);
+        self.mailboxes.wake_all();
+    }
+
+    fn disconnect(&self, fraction: f64) {
         let step = (fraction.clamp(0.0, 1.0) * shared::LAME_DUCK_STEPS as f64) as usize;
         self.shared.lame_duck.store(step + 1, Ordering::Relaxed);
         self.mailboxes.wake_all();

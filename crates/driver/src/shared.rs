@@ -77,6 +77,10 @@ pub(crate) struct Shared {
     pub(crate) draining: AtomicBool,
     /// 0 outside lame duck mode, and otherwise one more than the current step.
     pub(crate) lame_duck: AtomicUsize,
+    /// Whether connections are still accepted while `lame_duck` disconnects the clients.
+    pub(crate) keeps_accepting: AtomicBool,
+    /// The number of times that the brokers of the cluster have changed.
+    pub(crate) broker_changes: AtomicUsize,
     pub(crate) counters: Arc<Counters>,
     pub(crate) loads: WorkerLoads,
     pub(crate) large: LargeConnections,
@@ -93,6 +97,8 @@ impl Shared {
             limiter,
             draining: AtomicBool::new(false),
             lame_duck: AtomicUsize::new(0),
+            keeps_accepting: AtomicBool::new(false),
+            broker_changes: AtomicUsize::new(0),
             counters: Arc::new(counters),
             loads: WorkerLoads::new(workers),
             large: LargeConnections::default(),

@@ -54,6 +54,7 @@ pub(crate) struct Worker<R: BrokerApi> {
     /// The time at which the shutdown started.
     draining: Option<Instant>,
     lame_duck: Option<Box<lame_duck::LameDuck>>,
+    announcement: lame_duck::Announcement,
     /// The time slice of the connection that is being processed.
     slice: TimeSlice,
     /// The length of the time slices in this iteration, and its upper bound.
@@ -95,6 +96,7 @@ impl<R: BrokerApi> Worker<R> {
             incoming: Vec::new(),
             draining: None,
             lame_duck: None,
+            announcement: lame_duck::Announcement::default(),
             slice: TimeSlice::default(),
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,

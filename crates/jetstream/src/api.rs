@@ -356,6 +356,9 @@ impl JetStream {
         if let Some(domain) = connection.peer.node.domain.as_deref().filter(|_| !failed) {
             add_domain(call.schema, &mut body, domain);
         }
+        if !failed {
+            crate::cluster::add_cluster(call.schema, &mut body, &connection.peer.node);
+        }
         if let Value::Object(fields) = &mut body {
             let schema = format!("io.nats.jetstream.api.v1.{}_response", call.schema);
             fields.insert("type".to_owned(), schema.into());

@@ -42,6 +42,7 @@ impl ErrorCode {
     pub const WRONG_LAST_SEQUENCE: Self = Self::new(400, 10071, "wrong last sequence");
     pub const REPLICAS_NOT_SUPPORTED: Self =
         Self::new(500, 10074, "replicas > 1 not supported in non-clustered mode");
+    pub const NO_PEERS: Self = Self::new(400, 10005, "no suitable peers for placement");
     pub const STORE_FAILED: Self = Self::new(503, 10077, "failed to store the message");
     pub const STREAM_SEALED: Self = Self::new(400, 10109, "invalid operation on sealed stream");
     pub const STREAM_PURGE: Self = Self::new(500, 10110, "failed to purge the stream");

@@ -30,6 +30,7 @@ mod advisory;
 mod api;
 mod archive;
 mod call;
+mod cluster;
 mod consumers;
 mod domain;
 mod error;

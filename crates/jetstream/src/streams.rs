@@ -228,7 +228,7 @@ pub(crate) fn start(
     let body = &request.payload[..];
     match request.tokens.get(2..).unwrap_or_default() {
         ["CREATE", token] => {
-            let (name, config) = parse_config(token, body)?;
+            let (name, config) = parse_config(cx, token, body)?;
             config.check_create()?;
             crate::account::check_stream(cx, config.size_limit())?;
             let declaration = config.declaration(&name, cx.connection.private)?;
@@ -236,7 +236,7 @@ pub(crate) fn start(
             Ok(Next::Request(request, Step::Create(name, config)))
         }
         ["UPDATE", token] => {
-            let (name, config) = parse_config(token, body)?;
+            let (name, config) = parse_config(cx, token, body)?;
             Ok(Next::Request(describe(&name), Step::BeforeUpdate(name, config)))
         }
         ["INFO", token] => {
@@ -371,6 +371,7 @@ fn whole_stream(token: &str) -> Result<StreamName, ApiError> {
 }
 
 pub(crate) fn parse_config(
+    cx: &Context<'_, '_>,
     token: &str,
     body: &[u8],
 ) -> Result<(StreamName, Box<StreamConfig>), ApiError> {
@@ -378,6 +379,7 @@ pub(crate) fn parse_config(
     if config.name != token {
         return Err(ErrorCode::STREAM_MISMATCH.into());
     }
+    crate::cluster::check_replicas(&cx.connection.peer.node, config.num_replicas)?;
     Ok((whole_stream(token)?, Box::new(config.normalized()?)))
 }
 

@@ -1,10 +1,11 @@
-//! DescribeCluster. The single node is both the broker and the controller.
+//! DescribeCluster.
 
 use kafka_codec::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_codec::messages::{DescribeClusterRequest, DescribeClusterResponse};
 use kafka_codec::{ErrorCode, Text};
 
 use crate::handler::{HandlerResult, RequestContext};
+use crate::placement::Placement;
 
 /// The authorized operations reported for the cluster, as a bit set by operation code. The value is
 /// fixed and does not reflect the user's grants.
@@ -38,14 +39,15 @@ pub(crate) fn describe(
         response.error_message = Some(text.into());
         return HandlerResult::respond(response);
     }
-    let (host, port) = cx.advertised_address();
-    response.controller_id = cx.node().id;
-    response.brokers = vec![DescribeClusterBroker {
-        broker_id: cx.node().id,
-        host: host.into(),
-        port,
+    let placement = Placement::of(cx);
+    response.controller_id = placement.controller();
+    let brokers = placement.brokers.into_iter().map(|broker| DescribeClusterBroker {
+        broker_id: broker.id,
+        host: broker.host.into(),
+        port: broker.port,
         ..Default::default()
-    }];
+    });
+    response.brokers = brokers.collect();
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }

@@ -95,7 +95,7 @@ fn build_response(
 fn broker_configs(name: &str, node: &Node) -> Result<Vec<ConfigEntry>, (ErrorCode, &'static str)> {
     if name.is_empty() {
         Ok(Vec::new())
-    } else if name.parse() == Ok(node.id) {
+    } else if name.parse().is_ok_and(|id| crate::placement::is_node(node, id)) {
         Ok(node_configs(node))
     } else {
         Err((ErrorCode::InvalidRequest, "unknown broker ID"))

@@ -10,7 +10,8 @@ use protocol::{Reply, Request, StreamRef, StreamStatus};
 
 use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::metadata::{LEADER_EPOCH, is_topic_name, text, topic_operations};
+use crate::metadata::{is_topic_name, text, topic_operations};
+use crate::placement::Placement;
 
 /// The maximum number of partitions in one page, regardless of the client's limit.
 const PAGE_MAX: u32 = 2000;
@@ -47,7 +48,7 @@ pub(crate) fn begin(
         streams = Some(Vec::from_iter(Vec::into_iter(valid).map(StreamRef::Name)));
     }
     if streams.as_ref().is_some_and(Vec::is_empty) {
-        return HandlerResult::respond(pending.build_response(Vec::new(), cx.node().id));
+        return HandlerResult::respond(pending.build_response(Vec::new(), &Placement::of(cx)));
     }
     cx.submit(0, Request::DescribeStreams { streams, create: false });
     HandlerResult::pending(pending)
@@ -61,7 +62,7 @@ impl PendingRequest for PendingDescribeTopicPartitions {
         cx: &mut RequestContext<'_>,
     ) -> RequestStatus {
         let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-        RequestStatus::respond(self.build_response(streams, cx.node().id))
+        RequestStatus::respond(self.build_response(streams, &Placement::of(cx)))
     }
 }
 
@@ -69,7 +70,7 @@ impl PendingDescribeTopicPartitions {
     fn build_response(
         &mut self,
         mut streams: Vec<StreamStatus>,
-        node: i32,
+        placement: &Placement,
     ) -> DescribeTopicPartitionsResponse {
         streams.sort_by(|a, b| a.name.cmp(&b.name));
         let mut response = DescribeTopicPartitionsResponse::default();
@@ -91,7 +92,7 @@ impl PendingDescribeTopicPartitions {
             }
             let last = stream.partitions.min(first.saturating_add(remaining));
             remaining -= last.saturating_sub(first);
-            response.topics.push(topic(stream, first..last, node));
+            response.topics.push(topic(stream, first..last, placement));
             if last < stream.partitions {
                 response.next_cursor =
                     Some(Cursor { topic_name: text(name), partition_index: index(last) });
@@ -113,7 +114,7 @@ fn requested_name(stream: &StreamStatus) -> &Bytes {
 fn topic(
     stream: &StreamStatus,
     partitions: std::ops::Range<u32>,
-    node: i32,
+    placement: &Placement,
 ) -> DescribeTopicPartitionsResponseTopic {
     let mut topic = DescribeTopicPartitionsResponseTopic {
         name: Some(text(requested_name(stream))),
@@ -127,15 +128,19 @@ fn topic(
     topic.topic_id = Uuid(stream.id);
     topic.is_internal = stream.internal;
     topic.partitions = partitions
-        .map(|partition| DescribeTopicPartitionsResponsePartition {
-            partition_index: index(partition),
-            leader_id: node,
-            leader_epoch: LEADER_EPOCH,
-            replica_nodes: vec![node],
-            isr_nodes: vec![node],
-            eligible_leader_replicas: Some(Vec::new()),
-            last_known_elr: Some(Vec::new()),
-            ..Default::default()
+        .map(|partition| {
+            let assignment = placement.assignment(&stream.name, partition);
+            DescribeTopicPartitionsResponsePartition {
+                partition_index: index(partition),
+                leader_id: assignment.leader,
+                leader_epoch: assignment.epoch,
+                replica_nodes: assignment.replicas,
+                isr_nodes: assignment.in_sync,
+                offline_replicas: assignment.offline,
+                eligible_leader_replicas: Some(Vec::new()),
+                last_known_elr: Some(Vec::new()),
+                ..Default::default()
+            }
         })
         .collect();
     topic

@@ -12,7 +12,7 @@ use protocol::{Read, ReadItem, ReadOutcome, Reply, Request, StreamRef};
 
 use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::metadata::LEADER_EPOCH;
+use crate::placement::leader_epoch;
 use crate::produce::signed;
 
 /// The maximum response size, regardless of the client's limit (Kafka's `fetch.max.bytes`).
@@ -52,7 +52,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
                 u32::try_from(partition.partition).map_err(|_| error::unknown_topic(&stream));
             let offset =
                 u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange);
-            let epoch = check_epoch(partition.current_leader_epoch);
+            let epoch = check_epoch(partition.current_leader_epoch, cx);
             match epoch.and(number).and_then(|number| offset.map(|offset| (number, offset))) {
                 Ok((number, offset)) => {
                     pending.positions.push((pending.topics.len(), results.len()));
@@ -92,9 +92,11 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     HandlerResult::pending(pending)
 }
 
-/// Rejects a leader epoch that is newer than the server's.
-pub(crate) fn check_epoch(claimed: i32) -> Result<(), ErrorCode> {
-    if claimed > LEADER_EPOCH { Err(ErrorCode::UnknownLeaderEpoch) } else { Ok(()) }
+/// Rejects a leader epoch that is newer than the server's. An older one is accepted, because every
+/// broker serves every partition.
+pub(crate) fn check_epoch(claimed: i32, cx: &RequestContext<'_>) -> Result<(), ErrorCode> {
+    let is_unknown = claimed > 0 && claimed > leader_epoch(cx.node());
+    if is_unknown { Err(ErrorCode::UnknownLeaderEpoch) } else { Ok(()) }
 }
 
 fn size(bytes: i32) -> usize {

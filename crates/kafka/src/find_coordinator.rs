@@ -1,4 +1,4 @@
-//! FindCoordinator. This node is the coordinator of every group.
+//! FindCoordinator. Every broker can coordinate every group.
 
 use kafka_codec::messages::find_coordinator_response::Coordinator;
 use kafka_codec::messages::{FindCoordinatorRequest, FindCoordinatorResponse};
@@ -6,6 +6,7 @@ use kafka_codec::{ErrorCode, Text};
 
 use crate::error::{TRANSACTION_CODE, TRANSACTION_TEXT};
 use crate::handler::{HandlerResult, RequestContext};
+use crate::placement::Placement;
 
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
@@ -18,11 +19,13 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
         TRANSACTION => Some((TRANSACTION_CODE, TRANSACTION_TEXT)),
         _ => Some((ErrorCode::InvalidRequest, Text::from_static("unknown coordinator key type"))),
     };
-    let (host, port) = cx.advertised_address();
-    let host = Text::from(host);
-    let node_id = cx.node().id;
+    let placement = Placement::of(cx);
     let coordinator = |key: Text| match &error {
-        None => Coordinator { key, node_id, host: host.clone(), port, ..Default::default() },
+        None => {
+            let broker = placement.broker_for(key.as_bytes(), 0);
+            let (node_id, host, port) = (broker.id, broker.host.as_str().into(), broker.port);
+            Coordinator { key, node_id, host, port, ..Default::default() }
+        }
         Some((code, text)) => Coordinator {
             key,
             node_id: -1,

@@ -39,6 +39,7 @@ mod list_offsets;
 mod metadata;
 mod offset_commit;
 mod offset_fetch;
+mod placement;
 mod produce;
 mod sasl;
 mod scram_users;

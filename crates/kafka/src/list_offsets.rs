@@ -58,7 +58,7 @@ pub(crate) fn begin(request: ListOffsetsRequest, cx: &mut RequestContext<'_>) ->
             };
             let number =
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
-            match check_epoch(partition.current_leader_epoch).and(number) {
+            match check_epoch(partition.current_leader_epoch, cx).and(number) {
                 Err(code) => result.error_code = code.into(),
                 Ok(number) => match parse_timestamp(partition.timestamp) {
                     OffsetQuery::TieredStorage => {}

@@ -1,4 +1,4 @@
-//! Metadata. The single node leads every partition, always in leader epoch 0.
+//! Metadata.
 
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -11,6 +11,7 @@ use kafka_codec::{ErrorCode, Text, Uuid};
 use protocol::{Reply, Request, StreamRef, StreamStatus};
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::placement::Placement;
 use crate::{cluster, error};
 
 /// The authorized operations reported for a topic, as a bit set by operation code. The value is
@@ -23,8 +24,8 @@ const TOPIC_OPERATIONS: i32 = 1 << 3 // read
     | 1 << 10 // describe configs
     | 1 << 11; // alter configs
 
-/// The epoch of every leader. It must not be -1, which makes Java clients discard their metadata
-/// for the partition.
+/// The leader epoch that is reported for stored records. Readers never see a record that a later
+/// leader lacks, so clients have no truncation to detect.
 pub(crate) const LEADER_EPOCH: i32 = 0;
 
 /// The maximum length of a topic name.
@@ -109,20 +110,20 @@ impl PendingMetadata {
         streams: Vec<StreamStatus>,
         cx: &RequestContext<'_>,
     ) -> MetadataResponse {
-        let (host, port) = cx.advertised_address();
-        let node = cx.node();
+        let placement = Placement::of(cx);
         let mut topics: Vec<_> =
-            streams.iter().map(|stream| topic(stream, node.id, self.topic_operations)).collect();
+            streams.iter().map(|stream| topic(stream, &placement, self.topic_operations)).collect();
         topics.append(&mut self.invalid);
+        let brokers = placement.brokers.iter().map(|broker| MetadataResponseBroker {
+            node_id: broker.id,
+            host: broker.host.as_str().into(),
+            port: broker.port,
+            rack: None,
+        });
         MetadataResponse {
-            brokers: vec![MetadataResponseBroker {
-                node_id: node.id,
-                host: host.into(),
-                port,
-                rack: None,
-            }],
-            cluster_id: Some(Text::from(node.cluster_id.as_str())),
-            controller_id: node.id,
+            brokers: brokers.collect(),
+            cluster_id: Some(Text::from(cx.node().cluster_id.as_str())),
+            controller_id: placement.controller(),
             topics,
             cluster_authorized_operations: cluster::operations(self.cluster_operations),
             ..Default::default()
@@ -130,7 +131,7 @@ impl PendingMetadata {
     }
 }
 
-fn topic(stream: &StreamStatus, node: i32, operations: bool) -> MetadataResponseTopic {
+fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> MetadataResponseTopic {
     let requested_name = match &stream.requested {
         StreamRef::Name(name) => Some(text(name)),
         StreamRef::Id(_) => None,
@@ -152,13 +153,17 @@ fn topic(stream: &StreamStatus, node: i32, operations: bool) -> MetadataResponse
             topic.topic_id = Uuid(stream.id);
             topic.is_internal = stream.internal;
             topic.partitions = (0..stream.partitions)
-                .map(|index| MetadataResponsePartition {
-                    partition_index: i32::try_from(index).unwrap_or(i32::MAX),
-                    leader_id: node,
-                    leader_epoch: LEADER_EPOCH,
-                    replica_nodes: vec![node],
-                    isr_nodes: vec![node],
-                    ..Default::default()
+                .map(|index| {
+                    let assignment = placement.assignment(&stream.name, index);
+                    MetadataResponsePartition {
+                        partition_index: i32::try_from(index).unwrap_or(i32::MAX),
+                        leader_id: assignment.leader,
+                        leader_epoch: assignment.epoch,
+                        replica_nodes: assignment.replicas,
+                        isr_nodes: assignment.in_sync,
+                        offline_replicas: assignment.offline,
+                        ..Default::default()
+                    }
                 })
                 .collect();
         }

@@ -327,6 +327,7 @@ impl Session for KafkaSession {
                 | Notice::ConsumerCancelled(_)
                 | Notice::Interest(_)
                 | Notice::LameDuck
+                | Notice::BrokersChanged
                 | Notice::PublishingBlocked(_)
                 | Notice::PermissionsReduced(_)
                 | Notice::PublishDenied(_)

@@ -194,7 +194,12 @@ pub(crate) fn node_configs(node: &Node) -> Vec<ConfigEntry> {
             "Whether a metadata request for an unknown topic creates the topic.",
         ),
         set("broker.id", node.id.to_string(), INT, "The ID of this node."),
-        set("default.replication.factor", "1".to_owned(), INT, "The replicas per partition."),
+        set(
+            "default.replication.factor",
+            node.replica_count().to_string(),
+            INT,
+            "The replicas per partition.",
+        ),
         set("delete.topic.enable", "true".to_owned(), BOOLEAN, "Whether topics can be deleted."),
         set("log.cleanup.policy", "delete".to_owned(), LIST, "The default retention policy."),
         set("log.retention.bytes", "-1".to_owned(), LONG, "The default size limit of a partition."),

@@ -1,7 +1,7 @@
 //! CreateTopics and DeleteTopics.
 //!
-//! Every topic has one replica, on this node. A higher replication factor is rejected, as on a
-//! single Kafka broker, because the client would otherwise rely on copies that do not exist.
+//! Every replica has every topic. A higher replication factor is rejected, because the client would
+//! otherwise rely on copies that do not exist.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,13 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{ErrorCode, Text, Uuid};
 use protocol::{
-    Declare, Declared, Delete, Durability, Reply, Request, Retention, StreamDeclaration, StreamRef,
-    StreamStatus,
+    Declare, Declared, Delete, Durability, Node, Reply, Request, Retention, StreamDeclaration,
+    StreamRef, StreamStatus,
 };
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{is_topic_name, text};
+use crate::placement::is_node;
 use crate::{error, topic_config};
 
 /// The maximum number of partitions of a topic.
@@ -82,12 +83,14 @@ fn declaration(
                  and '-'",
         );
     }
-    let partitions = partitions(topic, cx.node().id)?;
-    if !matches!(topic.replication_factor, -1 | 1) {
-        return reject(
-            ErrorCode::InvalidReplicationFactor,
-            "the server is a single node, so the replication factor must be 1, or -1 for the default",
-        );
+    let partitions = partitions(topic, cx.node())?;
+    let replicas = replication_factor(cx.node());
+    if topic.replication_factor != -1 && !(1..=replicas).contains(&topic.replication_factor) {
+        let text = match replicas {
+            1 => "the server is a single node, so the replication factor must be 1".to_owned(),
+            _ => format!("the replication factor must be from 1 to the {replicas} replicas"),
+        };
+        return Err((ErrorCode::InvalidReplicationFactor, text + ", or -1 for the default"));
     }
     let mut declaration = StreamDeclaration {
         name: topic.name.bytes().clone(),
@@ -106,8 +109,13 @@ fn declaration(
     Ok(declaration)
 }
 
+/// Returns the replication factor of every topic.
+fn replication_factor(node: &Node) -> i16 {
+    i16::try_from(node.replica_count()).unwrap_or(i16::MAX)
+}
+
 /// Returns the requested number of partitions, or 0 for the node's default.
-fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, TopicError> {
+fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
     let reject = |code, text: &str| Err((code, text.to_owned()));
     if topic.assignments.is_empty() {
         return match topic.num_partitions {
@@ -132,8 +140,12 @@ fn partitions(topic: &CreatableTopic, node: i32) -> Result<u32, TopicError> {
         let text = "a manual assignment must number partitions consecutively from 0";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
-    if topic.assignments.iter().any(|assignment| assignment.broker_ids != [node]) {
-        let text = "a manual assignment must assign every partition to this node only";
+    let is_valid = |ids: &[i32]| {
+        (1..=node.replica_count()).contains(&ids.len()) && ids.iter().all(|id| is_node(node, *id))
+    };
+    if !topic.assignments.iter().all(|assignment| is_valid(&assignment.broker_ids)) {
+        let text =
+            "a manual assignment must name existing nodes, and no more than there are replicas";
         return reject(ErrorCode::InvalidReplicaAssignment, text);
     }
     Ok(u32::try_from(dense).unwrap_or_default())
@@ -149,7 +161,7 @@ impl PendingRequest for PendingCreateTopics {
         if let Reply::Declared(Declared::Stream(status)) = reply {
             result.topic_id = Uuid(status.id);
             result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
-            result.replication_factor = 1;
+            result.replication_factor = replication_factor(cx.node());
             result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
         } else {
             let error = error::from_reply(reply);

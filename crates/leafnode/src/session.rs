@@ -370,6 +370,7 @@ impl LinkSession {
             Notice::SlowReceiver => return Err(Close::Rejected("slow consumer".to_owned())),
             Notice::ConsumerCancelled(_)
             | Notice::LameDuck
+            | Notice::BrokersChanged
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
             | Notice::PermissionsReduced(_) => {}

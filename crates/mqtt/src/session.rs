@@ -446,6 +446,7 @@ impl Session {
             | Notice::Throttled(_)
             | Notice::Interest(_)
             | Notice::LameDuck
+            | Notice::BrokersChanged
             | Notice::PublishDenied(_) => return Ok(()),
         };
         match &self.state {

@@ -1,7 +1,9 @@
 //! Builds the INFO messages that describe the server to a client.
 
+use std::sync::Arc;
+
 use nats_codec::Info;
-use protocol::Peer;
+use protocol::{Peer, Topology};
 
 use crate::auth;
 
@@ -23,8 +25,21 @@ pub(crate) fn client_id(peer: &Peer) -> u64 {
 /// Builds the first INFO of a connection.
 pub(crate) fn initial(peer: &Peer) -> Info {
     let node = &peer.node;
+    let topology = node.topology.get();
+    // The addresses are of no use to a client of another listener, such as a WebSocket.
+    let is_listed = |topology: &&Arc<Topology>| {
+        let own = topology.node(node.id).and_then(|own| own.endpoint("nats", peer.encrypted));
+        own.is_some_and(|own| own.port == peer.local.port())
+    };
+    let brokers = topology.iter().filter(is_listed).flat_map(|topology| topology.brokers());
+    let endpoints = brokers.filter_map(|broker| broker.endpoint("nats", peer.encrypted));
     Info {
-        server_id: node.cluster_id.clone(),
+        server_id: match topology {
+            Some(_) => format!("{}-{}", node.cluster_id, node.id),
+            None => node.cluster_id.clone(),
+        },
+        cluster: topology.as_ref().map(|_| node.cluster_id.clone()),
+        connect_urls: endpoints.map(ToString::to_string).collect(),
         server_name: node.name.clone(),
         version: NATS_SERVER_VERSION.to_owned(),
         proto: 1,

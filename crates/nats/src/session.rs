@@ -619,6 +619,14 @@ impl NatsSession {
                 self.announce_lame_duck(out);
                 Ok(())
             }
+            Notice::BrokersChanged => {
+                // The INFO that follows the first PONG has the current addresses.
+                if self.stage == Stage::InfoSent && self.options.async_info && !self.lame_duck_sent
+                {
+                    encode::info(out.buffer(), &info::initial(&self.peer));
+                }
+                Ok(())
+            }
             Notice::Draining => {
                 self.announce_lame_duck(out);
                 Err(Close::Draining)

@@ -38,6 +38,7 @@ mod stream;
 mod stream_api;
 mod sync;
 mod tail;
+mod topology;
 mod write;
 
 pub use authentication::{Authenticate, Authenticated, Certificate, Credentials, PeerInfo, Secret};
@@ -94,6 +95,7 @@ pub use stream::{
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
+pub use topology::{ClusterNode, CurrentTopology, NodeEndpoint, ReplicaKind, Topology};
 pub use write::{
     CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, FindPartition, NewRecord,
     PartitionRef, ReadCheckpoint, StoredCheckpoint, TargetPartition, WRITE_BYTES_MAX,

@@ -131,6 +131,8 @@ pub enum Notice {
     BrokerClosed,
     /// The interest has changed. Only a link gets this notice ([`crate::LinkRequest::Open`]).
     Interest(Box<crate::InterestChanges>),
+    /// The brokers in [`Node::topology`] have changed.
+    BrokersChanged,
 }
 
 /// The handling of at-most-once deliveries to a peer that does not read fast enough.
@@ -228,6 +230,15 @@ pub struct Node {
     pub domain: Option<String>,
     /// The limits on the streams of each tenant.
     pub stream_limits: crate::StreamLimits,
+    /// The nodes of the cluster.
+    pub topology: crate::CurrentTopology,
+}
+
+impl Node {
+    /// Returns the number of nodes that have a copy of the data, which is 1 on a single node.
+    pub fn replica_count(&self) -> usize {
+        self.topology.get().map_or(1, |topology| topology.replicas().count().max(1))
+    }
 }
 
 impl Default for Node {
@@ -249,6 +260,7 @@ impl Default for Node {
             stream_api: true,
             domain: None,
             stream_limits: crate::StreamLimits::default(),
+            topology: crate::CurrentTopology::default(),
         }
     }
 }

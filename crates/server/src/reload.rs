@@ -321,6 +321,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         stream_api: cfg!(feature = "jetstream") && config.jetstream.enabled,
         domain: Some(config.jetstream.domain.clone()).filter(|domain| !domain.is_empty()),
         stream_limits: config.jetstream.limits(),
+        topology: protocol::CurrentTopology::default(),
     }
 }
 

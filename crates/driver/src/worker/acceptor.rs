@@ -68,6 +68,11 @@ impl Acceptor {
         if self.ready.is_empty() { None } else { self.paused_until }
     }
 
+    /// Returns `true` if a listener may have pending connections.
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// Returns `true` if [`Acceptor::accept`] has work to do now.
     pub(crate) fn is_ready(&self) -> bool {
         !self.ready.is_empty() && self.paused_until.is_none()

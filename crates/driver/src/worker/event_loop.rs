@@ -130,8 +130,8 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Returns the poll timeout, or `None` to wait indefinitely.
     fn timeout(&self) -> Option<Duration> {
-        let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready);
-        if !self.table.with_inbox.is_empty() || accepts {
+        let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
+        if !self.table.with_inbox.is_empty() || accepts || self.announcement.is_pending() {
             return Some(Duration::ZERO);
         }
         if !self.table.ready.is_empty() {
@@ -180,6 +180,9 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     fn accept(&mut self) {
+        if !self.acceptor.as_ref().is_some_and(Acceptor::has_waiting) || !self.can_accept() {
+            return;
+        }
         let Some(acceptor) = &mut self.acceptor else { return };
         let mut own = Vec::new();
         let (table, instant) = (&mut self.table, self.now.instant);
@@ -200,7 +203,7 @@ impl<R: BrokerApi> Worker<R> {
     /// Registers a new connection with this worker. It is dropped if the peer has already
     /// disconnected.
     fn adopt(&mut self, mut stream: Socket, info: ListenerInfo, bridged: Option<Box<BridgedPeer>>) {
-        if self.lame_duck.is_some() {
+        if self.lame_duck.is_some() && !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
             return self.release_slot(info.admission);
         }
         let (slot, generation) = self.table.slab.vacant();

@@ -281,6 +281,7 @@ impl<R: BrokerApi> Worker<R> {
                         | Notice::Draining
                         | Notice::Interest(_)
                         | Notice::LameDuck
+                        | Notice::BrokersChanged
                         | Notice::PermissionsReduced(_)
                         | Notice::PublishDenied(_)
                         | Notice::PublishingBlocked(_)

@@ -397,7 +397,11 @@ impl Config {
         }
         let is_pull = self.deliver_subject.is_empty();
         first_error([
-            (self.num_replicas > 1, 10126, "consumer config replica count exceeds parent stream"),
+            (
+                self.num_replicas > stream.num_replicas.max(1),
+                10126,
+                "consumer config replica count exceeds parent stream",
+            ),
             (self.num_replicas < 0, 10133, "replicas count cannot be negative"),
             (
                 is_pull

@@ -35,14 +35,8 @@ const SERVER_KEYS: &str = "_nats.";
 const RESERVED: [&str; 6] = ["$JS.API.>", "$JS.ACK.>", "$JS.FC.>", "$JSC.>", "$NRG.>", "$SYS.>"];
 
 /// The fields that [`StreamConfig::of`] takes from the broker's settings.
-const DERIVED: [&str; 6] = [
-    "max_consumers",
-    "max_msgs",
-    "max_bytes",
-    "max_msgs_per_subject",
-    "max_msg_size",
-    "num_replicas",
-];
+const DERIVED: [&str; 5] =
+    ["max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size"];
 
 /// The effect of acknowledgements on the messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -117,7 +111,7 @@ pub(crate) struct StreamConfig {
     max_msg_size: i32,
     discard: Discard,
     storage: Storage,
-    num_replicas: i64,
+    pub(crate) num_replicas: i64,
     #[serde(skip_serializing_if = "is_default")]
     no_ack: bool,
     duplicate_window: i64,
@@ -231,7 +225,7 @@ impl StreamConfig {
         ];
         limits.into_iter().filter(|limit| **limit <= 0).for_each(|limit| *limit = -1);
         self.max_msg_size = if self.max_msg_size > 0 { self.max_msg_size } else { -1 };
-        (self.num_replicas, self.placement) = (1, Value::Null);
+        (self.num_replicas, self.placement) = (self.num_replicas.max(1), Value::Null);
         if self.subjects.is_empty() && self.origins().is_empty() {
             self.subjects.push(self.name.replace('~', "."));
         }
@@ -277,9 +271,6 @@ impl StreamConfig {
 
     /// Rejects the settings that are not implemented.
     fn check_supported(&self) -> Result<(), ApiError> {
-        if self.num_replicas > 1 {
-            return Err(ErrorCode::REPLICAS_NOT_SUPPORTED.into());
-        }
         let is_set =
             |value: &Value| !value.is_null() && *value != "" && *value != Value::Array(vec![]);
         let is_placed =
@@ -420,7 +411,10 @@ impl StreamConfig {
 
     /// Returns the broker's options. `private` is the exchange for subjects that start with `$`.
     pub(crate) fn options(&self, private: &Exchange) -> StreamOptions {
-        let stored = Self { name: String::new(), subjects: Vec::new(), ..self.clone() };
+        // The usual number of replicas is not stored.
+        let num_replicas = if self.num_replicas > 1 { self.num_replicas } else { 0 };
+        let stored =
+            Self { name: String::new(), subjects: Vec::new(), num_replicas, ..self.clone() };
         StreamOptions {
             consumption: match self.retention {
                 RetentionPolicy::Limits => Consumption::Limits,
@@ -515,7 +509,7 @@ impl StreamConfig {
                 Durability::Async => PersistMode::Async,
                 Durability::Memory | Durability::Durable => PersistMode::Default,
             },
-            num_replicas: 1,
+            num_replicas: stored.num_replicas.max(1),
             ..stored
         }
     }

@@ -137,7 +137,8 @@ impl Restore {
         subject: String,
     ) -> Result<(Box<Self>, Request), ApiError> {
         let request: RestoreRequest = parse(body)?;
-        let (stream, config) = streams::parse_config(token, request.config.to_string().as_bytes())?;
+        let (stream, config) =
+            streams::parse_config(cx, token, request.config.to_string().as_bytes())?;
         account::check_stream(cx, config.size_limit())?;
         let declaration = config.declaration(&stream, cx.connection.private)?;
         let check = StreamDeclaration { dry_run: true, ..declaration.clone() };

@@ -1,0 +1,145 @@
+//! The nodes of a cluster, as sessions describe them to clients (ADR 67).
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
+/// The part that a node takes in replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReplicaKind {
+    /// The node stores nothing.
+    #[default]
+    None,
+    /// The node has a copy of the data, but does not count towards the quorum.
+    Learner,
+    /// The node has a copy of the data and counts towards the quorum.
+    Voter,
+}
+
+/// An address at which a node serves clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeEndpoint {
+    /// The name of the protocol, as in [`crate::Protocol::name`].
+    pub protocol: String,
+    /// `true` if the listener uses TLS.
+    pub is_encrypted: bool,
+    /// A host name or an IP address without brackets.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+}
+
+impl std::fmt::Display for NodeEndpoint {
+    /// Writes `host:port`, with an IPv6 address in brackets.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+/// One node of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterNode {
+    /// The node's positive number, as in [`crate::Node::id`].
+    pub id: i32,
+    /// The name that the operator gave the node.
+    pub name: String,
+    /// `true` if the leader hears from the node.
+    pub is_online: bool,
+    /// `true` if the node is an online broker that is not draining.
+    pub is_serving: bool,
+    /// The part that the node takes in replication.
+    pub replica: ReplicaKind,
+    /// `true` if the node's replica keeps up with the leader.
+    pub is_in_sync: bool,
+    /// The number of committed log entries that the replica lacks.
+    pub lag_entries: u64,
+    /// The time since the leader has heard from the node.
+    pub silent_ms: u64,
+    /// The addresses for clients.
+    pub endpoints: Vec<NodeEndpoint>,
+}
+
+impl ClusterNode {
+    /// Returns the node's address for a protocol with or without TLS.
+    pub fn endpoint(&self, protocol: &str, is_encrypted: bool) -> Option<&NodeEndpoint> {
+        let mut all = self.endpoints.iter();
+        all.find(|one| one.protocol == protocol && one.is_encrypted == is_encrypted)
+    }
+}
+
+/// The nodes of a cluster at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topology {
+    /// The node that runs the broker, if there is one.
+    pub leader: Option<i32>,
+    /// The Raft term.
+    pub term: u64,
+    /// The index of the last committed log entry.
+    pub commit_index: u64,
+    /// The nodes that clients are sent to for a partition or a group: the leader if it serves
+    /// clients, and otherwise all nodes that do. Any broker would serve them, by forwarding.
+    pub preferred: Vec<i32>,
+    /// A number that increases whenever `leader` or `preferred` changes.
+    pub leader_epoch: i32,
+    /// All nodes.
+    pub nodes: Vec<ClusterNode>,
+}
+
+impl Topology {
+    /// Returns the node with this number.
+    pub fn node(&self, id: i32) -> Option<&ClusterNode> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the nodes that clients should connect to.
+    pub fn brokers(&self) -> impl Iterator<Item = &ClusterNode> {
+        self.nodes.iter().filter(|node| node.is_serving)
+    }
+
+    /// Returns the nodes that have a copy of the data.
+    pub fn replicas(&self) -> impl Iterator<Item = &ClusterNode> {
+        self.nodes.iter().filter(|node| node.replica != ReplicaKind::None)
+    }
+
+    /// Returns the nodes that count towards the quorum.
+    pub fn voters(&self) -> impl Iterator<Item = &ClusterNode> {
+        self.nodes.iter().filter(|node| node.replica == ReplicaKind::Voter)
+    }
+
+    /// Returns the number of voters that sync a write before it is acknowledged.
+    pub fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+}
+
+/// A shared handle to the current [`Topology`]. Open sessions see its changes. The default value is
+/// that of a single node, which never has one.
+#[derive(Clone, Debug, Default)]
+pub struct CurrentTopology(Option<Arc<ArcSwapOption<Topology>>>);
+
+impl CurrentTopology {
+    /// Creates the handle of a cluster node that has not heard from a leader yet.
+    pub fn pending() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// Returns `true` on a cluster node until the first [`Self::set`]. It accepts no clients then.
+    pub fn is_pending(&self) -> bool {
+        self.0.as_ref().is_some_and(|current| current.load().is_none())
+    }
+
+    /// Returns the topology, or `None` on a single node.
+    pub fn get(&self) -> Option<Arc<Topology>> {
+        self.0.as_ref()?.load_full()
+    }
+
+    /// Replaces the topology. It has no effect on a single node.
+    pub fn set(&self, topology: Topology) {
+        if let Some(current) = &self.0 {
+            current.store(Some(Arc::new(topology)));
+        }
+    }
+}
