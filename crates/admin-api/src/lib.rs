@@ -15,6 +15,7 @@
 //! quota       quotas
 //! audit       the audit log
 //! connection  connections, sessions and subscriptions
+//! cluster     the nodes of a cluster
 //! link        leaf node links
 //! event       live events over WebSocket
 //! trace       client traces
@@ -37,6 +38,7 @@ mod access;
 mod agent;
 mod alarm;
 mod audit;
+mod cluster;
 mod config;
 mod connection;
 mod consumer;
@@ -72,6 +74,10 @@ pub use agent::{
 };
 pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};
+pub use cluster::{
+    CLUSTER_SECRET_HEADER, Cluster, ClusterJoin, ClusterNode, ClusterReplace, ClusterReplica,
+    ClusterState, ClusterTransfer,
+};
 pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 pub use connection::{
     Connection, ConnectionFilter, Session, SessionFilter, Subscription, SubscriptionFilter,

@@ -74,7 +74,7 @@ pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
 pub use meta::catalog::PARTITIONS_MAX;
-pub use node::{cluster_id, node_secret};
+pub use node::{cluster_id, node_secret, put_server_value, server_value};
 pub use pins::{ConsumerBacklog, DroppedRecords};
 pub use retained::store::RetainedLimits;
 pub use routing::balance::BalanceStrategy;

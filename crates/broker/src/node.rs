@@ -1,4 +1,4 @@
-//! Values that identify a data directory: the cluster id and the node secret.
+//! Values that identify a data directory: the cluster id, the node secret and the server's own.
 
 use bytes::Bytes;
 use storage::{Engine, Op};
@@ -40,4 +40,22 @@ pub fn node_secret(engine: &dyn Engine, fresh: [u8; 32]) -> Result<Bytes, OpenEr
     let value = Bytes::copy_from_slice(&fresh);
     write_blocking(engine, vec![Op::Put { table: table::NODE, key: KEY, value: value.clone() }])?;
     Ok(value)
+}
+
+/// Returns a value that the server has stored with [`put_server_value`].
+pub fn server_value(engine: &dyn Engine, name: &str) -> Option<Bytes> {
+    engine.get(table::NODE, &server_key(name))
+}
+
+/// Stores a value of the server durably, so that every later leader of a cluster has it. Blocks.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the write fails.
+pub fn put_server_value(engine: &dyn Engine, name: &str, value: Bytes) -> Result<(), OpenError> {
+    write_blocking(engine, vec![Op::Put { table: table::NODE, key: server_key(name), value }])
+}
+
+fn server_key(name: &str) -> Bytes {
+    format!("server/{name}").into()
 }

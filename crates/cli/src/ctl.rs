@@ -196,6 +196,9 @@ enum RemoteCommand {
     /// List and kick client connections.
     #[command(subcommand, visible_alias = "connections")]
     Connection(connection::ConnectionCommand),
+    /// Show and change the nodes of a cluster.
+    #[command(subcommand)]
+    Cluster(commands::cluster::ClusterCommand),
     /// List leaf node links.
     #[command(subcommand, visible_aliases = ["links", "leafnode"])]
     Link(commands::link::LinkCommand),
@@ -302,6 +305,7 @@ impl RemoteCommand {
             Self::Quota(command) => command.run(cx),
             Self::Tenant(command) => command.run(cx),
             Self::Connection(command) => command.run(cx),
+            Self::Cluster(command) => command.run(cx),
             Self::Link(command) => command.run(cx),
             Self::Session(command) => command.run(cx),
             Self::Subscription(command) => command.run(cx),

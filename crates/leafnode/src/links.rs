@@ -137,6 +137,13 @@ impl Links {
         watchers.push(watcher);
     }
 
+    /// Removes the watchers and the configured hubs, when the broker that they belong to closes.
+    pub fn reset(&self) {
+        let watchers = std::mem::take(&mut *lock(&self.watchers));
+        drop(watchers);
+        lock(&self.remotes).clear();
+    }
+
     /// Returns the link of a connection.
     pub fn get(&self, conn: ConnId) -> Option<Arc<Link>> {
         lock(&self.open).get(&conn).cloned()

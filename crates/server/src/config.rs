@@ -51,6 +51,7 @@ pub use secret::Secret;
 pub use sections::agents::AgentsConfig;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
 pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
+pub use sections::cluster::ClusterConfig;
 pub use sections::connector::ConnectorConfig;
 pub use sections::jetstream::JetStreamConfig;
 pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
@@ -99,6 +100,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// `[node]`.
     pub node: NodeConfig,
+    /// `[cluster]`.
+    pub cluster: ClusterConfig,
     /// `[limits]`.
     pub limits: LimitsConfig,
     /// `[storage]`.
@@ -399,6 +402,7 @@ impl Config {
         Self {
             data_dir: PathBuf::from("./data"),
             node: NodeConfig::default(),
+            cluster: ClusterConfig::default(),
             limits: LimitsConfig {
                 max_message_bytes: ByteSize(16 << 20),
                 max_record_bytes: ByteSize(1 << 20),

@@ -41,10 +41,9 @@ use driver::{Counters, LocalClients};
 use model::budget::MemoryBudget;
 use storage::Engine;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 
 use crate::auth::AuthService;
-use crate::monitor::HealthMonitor;
+use crate::monitor::{HealthMonitor, LocalStorage};
 use crate::net::tls::CertificateStore;
 use crate::os::memory_pool::MemoryPool;
 use crate::registry::services::RunningServices;
@@ -77,9 +76,12 @@ impl Services {
     }
 }
 
-/// The components that the HTTP handlers use.
+/// The components of the open kernel that the HTTP handlers use. It dereferences to those of the
+/// node.
 #[derive(Debug)]
 pub struct Services {
+    /// The components that outlive the kernel.
+    pub node: Arc<NodeServices>,
     /// The brokers of all tenants.
     pub tenants: Arc<Tenants>,
     /// The broker of the default tenant.
@@ -88,12 +90,29 @@ pub struct Services {
     pub auth: Arc<AuthService>,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
+    /// The services that run beside the broker.
+    pub running: RunningServices,
+    /// The cluster's id.
+    pub cluster_id: String,
+}
+
+impl std::ops::Deref for Services {
+    type Target = NodeServices;
+
+    fn deref(&self) -> &NodeServices {
+        &self.node
+    }
+}
+
+/// The components that exist as long as the process, with or without a kernel.
+#[derive(Debug)]
+pub struct NodeServices {
+    /// The storage of this node.
+    pub storage: LocalStorage,
     /// The driver's counters.
     pub counters: Arc<Counters>,
     /// The in-process clients through which requests reach the broker.
     pub local_clients: Arc<LocalClients>,
-    /// The services that run beside the broker.
-    pub running: RunningServices,
     /// Whether local clients must authenticate.
     pub local_auth_required: bool,
     /// Whether remote clients must authenticate.
@@ -108,8 +127,6 @@ pub struct Services {
     pub console_dir: Option<PathBuf>,
     /// The time without activity after which a login session ends.
     pub session_idle_timeout: Duration,
-    /// The cluster's id.
-    pub cluster_id: String,
     /// The health monitor and its alarms.
     pub monitor: Arc<HealthMonitor>,
     /// The TLS certificates, if any are configured.
@@ -126,7 +143,6 @@ pub struct ServerStatus {
     version: &'static str,
     stage: AtomicU8,
     services: OnceLock<Services>,
-    started: Notify,
     /// The start time in milliseconds since the Unix epoch.
     started_ms: i64,
     logins: LoginSessions,
@@ -145,13 +161,12 @@ impl ServerStatus {
     /// Creates the status of a server that is starting.
     pub fn new(version: &'static str, budget: &Arc<MemoryBudget>) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
-        let (services, started) = (OnceLock::new(), Notify::new());
+        let services = OnceLock::new();
         let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
         Arc::new(Self {
             version,
             stage,
             services,
-            started,
             started_ms,
             logins,
             cursors: api::CursorTable::default(),
@@ -167,9 +182,8 @@ impl ServerStatus {
 
     /// Makes the components available to the handlers. Only the first call has an effect.
     pub fn set_services(&self, services: Services) {
-        // The server starts only once, so the cell is always empty here.
+        // Each kernel has a status of its own, so the cell is always empty here.
         let _ = self.services.set(services);
-        self.started.notify_one();
     }
 
     /// Returns the components, or `None` while the server is starting.
@@ -226,7 +240,7 @@ pub fn serve(
         }
     }
     let handle = runtime.handle().clone();
-    let router = router(status.clone());
+    let router = router(status);
     std::thread::Builder::new().name("http".to_owned()).spawn(move || {
         let _scope = storage::NonBlocking::enter();
         runtime.block_on(async move {
@@ -237,17 +251,11 @@ pub fn serve(
                     .into_make_service_with_connect_info::<Peer>();
                 tasks.spawn(async move { axum::serve(listener, service).await });
             }
-            status.started.notified().await;
-            if let Some(services) = status.services.get() {
-                let local_clients = services.local_clients.clone();
-                tasks.spawn(async move {
-                    local_clients.run().await;
-                    Ok(())
-                });
-            }
             while let Some(ended) = tasks.join_next().await {
                 tracing::error!(?ended, "HTTP task exited unexpectedly");
             }
+            // The runtime has other tasks, even without a listener.
+            std::future::pending::<()>().await;
         });
     })?;
     Ok(handle)

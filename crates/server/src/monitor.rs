@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
 use model::budget::MemoryBudget;
+use storage::replica::Replica;
 use storage::{ClockFault, Engine, EngineStats, Health};
 
 use crate::config::Thresholds;
@@ -36,13 +37,42 @@ const BACKLOG: f64 = 0.25;
 /// Number of sessions and queues that the backlog alarm names.
 const BACKLOGS_NAMED: usize = 3;
 
-/// The components that the monitor samples.
-#[derive(Debug)]
-pub struct MonitorSources {
+/// The components of the open kernel that the monitor samples.
+#[derive(Clone, Debug)]
+pub struct KernelSources {
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The brokers of all tenants.
     pub tenants: Arc<Tenants>,
+}
+
+/// The storage of this node.
+#[derive(Clone, Debug)]
+pub enum LocalStorage {
+    /// The node stores nothing.
+    None,
+    /// The engine of a single node.
+    Engine(Arc<dyn Engine>),
+    /// The replica of a cluster node.
+    Replica(Arc<dyn Replica>),
+}
+
+impl LocalStorage {
+    /// Collects the statistics of the storage, which are zero if there is none.
+    pub fn stats(&self) -> EngineStats {
+        match self {
+            Self::None => EngineStats::default(),
+            Self::Engine(engine) => engine.stats(),
+            Self::Replica(replica) => replica.stats(),
+        }
+    }
+}
+
+/// The components of the node that the monitor samples.
+#[derive(Debug)]
+pub struct MonitorSources {
+    /// The storage.
+    pub storage: LocalStorage,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
     /// The data directory, or `None` if nothing is stored on disk.
@@ -60,6 +90,7 @@ pub struct HealthMonitor {
     /// The alarms.
     pub alarms: Alarms,
     thresholds: Mutex<Thresholds>,
+    kernel: Mutex<Option<KernelSources>>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
     /// Milliseconds for which the WAL writer has had pending writes without committing one.
@@ -72,6 +103,7 @@ impl Default for HealthMonitor {
             began: Instant::now(),
             alarms: Alarms::default(),
             thresholds: Mutex::default(),
+            kernel: Mutex::default(),
             disk_free: AtomicU64::new(0),
             disk_size: AtomicU64::new(0),
             stalled: AtomicU64::new(0),
@@ -83,6 +115,11 @@ impl HealthMonitor {
     /// Replaces the alarm thresholds.
     pub(crate) fn set_thresholds(&self, thresholds: Thresholds) {
         *self.thresholds.lock().expect("no panic under this lock") = thresholds;
+    }
+
+    /// Sets the kernel to sample, or `None` when it closes.
+    pub(crate) fn set_kernel(&self, kernel: Option<KernelSources>) {
+        *self.kernel.lock().expect("no panic under this lock") = kernel;
     }
 
     /// Returns the time since the monitor started.
@@ -106,19 +143,18 @@ impl HealthMonitor {
 /// # Errors
 ///
 /// Returns the I/O error if the thread cannot be started.
-pub fn start(sources: MonitorSources) -> io::Result<Arc<HealthMonitor>> {
-    let monitor = Arc::new(HealthMonitor::default());
+pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Result<()> {
     monitor.set_thresholds(sources.thresholds);
     let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
-        let mut progress = WriterProgress::new(Instant::now(), &sources.engine.stats());
+        let mut progress = WriterProgress::new(Instant::now(), &sources.storage.stats());
         let mut damage = DamageSampler::default();
         loop {
             poll(&sources, (&mut progress, &mut damage), &seen);
             std::thread::sleep(POLL_INTERVAL);
         }
     })?;
-    Ok(monitor)
+    Ok(())
 }
 
 fn poll(
@@ -128,15 +164,20 @@ fn poll(
 ) {
     let Thresholds { disk_free, backlog, sync, certificate } =
         *monitor.thresholds.lock().expect("no panic under this lock");
-    let stats = sources.engine.stats();
+    let stats = sources.storage.stats();
+    let kernel = monitor.kernel.lock().expect("no panic under this lock").clone();
     let mut samples = Vec::new();
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
         monitor.disk_free.store(free, Ordering::Relaxed);
         monitor.disk_size.store(size, Ordering::Relaxed);
         samples.push(disk_sample(free, size, disk_free, stats.health));
-        let mut sample = backlog_sample(sources.tenants.pinned_bytes(), free, backlog);
-        if sample.load >= 1.0 && !monitor.alarms.is_raised(AlarmKind::Backlog) {
-            sample.message += &largest_backlogs(&sources.tenants);
+        let pinned = kernel.as_ref().map_or(0, |kernel| kernel.tenants.pinned_bytes());
+        let mut sample = backlog_sample(pinned, free, backlog);
+        if let Some(kernel) = &kernel
+            && sample.load >= 1.0
+            && !monitor.alarms.is_raised(AlarmKind::Backlog)
+        {
+            sample.message += &largest_backlogs(&kernel.tenants);
         }
         samples.push(sample);
     }
@@ -155,8 +196,8 @@ fn poll(
         load: if stats.is_poisoned() { 2.0 } else { 0.0 },
         message: "storage is read-only after an fsync failure; restart the server".to_owned(),
     });
-    samples.push(damage.sample(sources.engine.damage(), &sources.tenants));
-    samples.push(clock_sample(sources.engine.clock_fault()));
+    samples.extend(kernel.as_ref().map(|of| damage.sample(of.engine.damage(), &of.tenants)));
+    samples.push(clock_sample(kernel.and_then(|kernel| kernel.engine.clock_fault())));
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = sources.certificates.iter().flat_map(|store| store.expiries());

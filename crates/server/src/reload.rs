@@ -12,11 +12,12 @@ use broker::Tenants;
 use driver::ConnectionLimits;
 use model::limits::Limits;
 use protocol::{CurrentNode, Node};
+use storage::Engine;
 use thiserror::Error;
 
 use crate::config::{
-    self, Config, ConfigError, ConfigSources, HistoryEntry, LoadedConfig, ProtocolSection,
-    ReloadMode, ValidatedConfig, ValueSource,
+    self, Config, ConfigError, ConfigHistory, ConfigSources, HistoryEntry, LoadedConfig,
+    ProtocolSection, ReloadMode, ValidatedConfig, ValueSource,
 };
 use crate::monitor::HealthMonitor;
 use crate::net::tls::CertificateStore;
@@ -25,6 +26,9 @@ use crate::os::{VERSION, logging, process};
 /// The bounds of the file descriptors that are reserved for other uses than connections, normally a
 /// quarter of the limit.
 const RESERVED_FILES: (u64, u64) = (256, 1024);
+
+/// The name under which a cluster stores the changes.
+const STORED_CHANGES: &str = "config-changes";
 
 /// Holds the current configuration and applies changes to the running components.
 #[derive(Debug)]
@@ -35,13 +39,22 @@ pub struct ConfigManager {
     /// The configuration at startup, which stays in effect for keys that require a restart.
     started: LoadedConfig,
     loaded: Mutex<LoadedConfig>,
+    /// Locked after `loaded`.
+    kernel: Mutex<Option<KernelTargets>>,
+}
+
+/// The parts of the open kernel that changes affect.
+#[derive(Clone, Debug)]
+pub struct KernelTargets {
+    /// The brokers.
+    pub tenants: Arc<Tenants>,
+    /// The storage engine, which stores the changes in a cluster.
+    pub engine: Arc<dyn Engine>,
 }
 
 /// The components that dynamic keys affect.
 #[derive(Debug)]
 pub struct ReloadTargets {
-    /// The brokers.
-    pub tenants: Arc<Tenants>,
     /// The health monitor.
     pub monitor: Arc<HealthMonitor>,
     /// The server properties that protocol sessions read.
@@ -121,7 +134,62 @@ impl ConfigManager {
         targets: ReloadTargets,
     ) -> Arc<Self> {
         let loaded = Mutex::new(started.clone());
-        Arc::new(Self { sources, sections, targets, started, loaded })
+        Arc::new(Self { sources, sections, targets, started, loaded, kernel: Mutex::default() })
+    }
+
+    fn kernel(&self) -> MutexGuard<'_, Option<KernelTargets>> {
+        self.kernel.lock().expect("no panic under this lock")
+    }
+
+    /// Sets the kernel to which changes apply, or `None` when it closes.
+    pub(crate) fn set_kernel(&self, kernel: Option<KernelTargets>) {
+        *self.kernel() = kernel;
+    }
+
+    /// Returns the configuration that is in effect for dynamic keys.
+    pub(crate) fn current(&self) -> LoadedConfig {
+        self.lock().clone()
+    }
+
+    /// Applies the changes that a cluster has stored. If it has none, it gets those that this node
+    /// had as a single node. Blocks.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn restore(&self, engine: &dyn Engine, cluster_id: String) -> std::io::Result<()> {
+        let changes = match broker::server_value(engine, STORED_CHANGES) {
+            Some(stored) => ConfigHistory::parse(&stored)?,
+            None => {
+                let own = self.lock().history.clone();
+                store(engine, &own)?;
+                own
+            }
+        };
+        self.adopt(changes, cluster_id);
+        Ok(())
+    }
+
+    /// Applies the changes and the id of the cluster. Changes that are invalid with this node's
+    /// configuration are logged and have no effect here.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn adopt(&self, changes: ConfigHistory, cluster_id: String) {
+        let mut current = self.lock();
+        self.targets.node.set(Node { cluster_id, ..Node::clone(&self.node()) });
+        let loaded = current.with(&self.sections, changes.clone());
+        match loaded.and_then(|loaded| Ok((loaded.check(&self.sections, 1)?, loaded))) {
+            Ok((validated, loaded)) => {
+                self.apply(&loaded, validated);
+                *current = loaded;
+            }
+            Err(error) => {
+                tracing::error!("failed to apply the settings of the cluster: {error}");
+                current.history = changes;
+            }
+        }
+    }
+
+    /// Returns the values that were set through the admin API, unless a change is in progress.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn overrides(&self) -> Option<BTreeMap<String, String>> {
+        Some(self.loaded.try_lock().ok()?.history.values.clone())
     }
 
     fn lock(&self) -> MutexGuard<'_, LoadedConfig> {
@@ -266,7 +334,11 @@ impl ConfigManager {
         let loaded = current.with(&self.sections, changes)?;
         let validated = loaded.check(&self.sections, 1).map_err(ChangeError::Invalid)?;
         let data_dir = &self.started.config.data_dir;
-        if data_dir.exists() {
+        if self.started.config.cluster.is_enabled() {
+            let engine = self.kernel().as_ref().map(|kernel| kernel.engine.clone());
+            let deposed = || std::io::Error::other("this node is no longer the leader");
+            store(&*engine.ok_or_else(deposed)?, &loaded.history)?;
+        } else if data_dir.exists() {
             loaded.history.write(data_dir)?;
         }
         self.apply(&loaded, validated);
@@ -277,10 +349,12 @@ impl ConfigManager {
     /// Applies the dynamic keys to the running components.
     fn apply(&self, loaded: &LoadedConfig, mut validated: ValidatedConfig) {
         loaded.fit_to_budget(&mut validated.limits, budget_bytes(&self.started.config));
-        let ReloadTargets { tenants, monitor, node: current, limits, .. } = &self.targets;
+        let ReloadTargets { monitor, node: current, limits, .. } = &self.targets;
         let before = self.node();
         let node = Node {
             // These keys require a restart.
+            id: before.id,
+            topology: before.topology.clone(),
             name: before.name.clone(),
             stream_api: before.stream_api,
             domain: before.domain.clone(),
@@ -290,9 +364,17 @@ impl ConfigManager {
         apply_connection_limits(limits, &loaded.config, &node.limits);
         current.set(node);
         logging::set_filter(validated.log);
-        tenants.first().set_quota(loaded.config.quota.quota());
+        if let Some(kernel) = &*self.kernel() {
+            kernel.tenants.first().set_quota(loaded.config.quota.quota());
+        }
         monitor.set_thresholds(loaded.config.alarms.thresholds());
     }
+}
+
+/// Stores the changes in the replicated storage of a cluster. Blocks.
+fn store(engine: &dyn Engine, changes: &ConfigHistory) -> std::io::Result<()> {
+    let value = serde_json::to_vec(changes)?.into();
+    broker::put_server_value(engine, STORED_CHANGES, value).map_err(std::io::Error::other)
 }
 
 /// Returns the configured memory budget in bytes, or half of the available memory.

@@ -7,44 +7,42 @@
 //!  shutdown  not ready -> notify clients and close connections -> close engine
 //! ```
 
+mod kernel;
+
 use std::ffi::c_long;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker::{
-    Authenticator, BrokerHost, BrokerOptions, DefaultStream, OptionsFactory, Protocols, Tenants,
-};
+use broker::{Authenticator, BrokerHost};
 use driver::otel::{Endpoint, Tracer};
 use driver::{
-    Admission, ConnectionLimits, Driver, InjectConnection, Listener, ListenerInfo, LocalClients,
-    Settings, read_clocks,
+    Admission, ConnectionLimits, Counters, Driver, InjectConnection, Listener, ListenerInfo,
+    LocalClients, Settings, read_clocks,
 };
 use model::budget::MemoryBudget;
-use protocol::{CurrentNode, Node, Protocol, Seed, StreamDeclaration};
-use service::{ServiceContext, ServiceRegistry};
+use protocol::{Node, Protocol};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 use tokio::runtime::Handle;
 
-use crate::auth::{self, AuthService};
+use self::kernel::Kernel;
+use crate::auth;
 use crate::config::{
     self, Config, Endpoints, EngineKind, LoadedConfig, SecurityConfig, TlsConfig, Transport,
     ValidatedConfig, ValueSource,
 };
-use crate::http::{self, ServerStatus, Services, Stage};
+use crate::http::{self, NodeServices, ServerStatus, Stage};
 use crate::lame_duck;
-use crate::monitor::{self, HealthMonitor, MonitorSources};
+use crate::monitor::{self, HealthMonitor, LocalStorage, MonitorSources};
 use crate::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "quic")]
 use crate::net::quic;
 use crate::net::tls::{self, CertificateStore};
-use crate::os::{VERSION, allocator, code_pages, process, systemd};
-use crate::registry::services::{RunningServices, ServiceStartError};
+use crate::os::{VERSION, allocator, code_pages, systemd};
+use crate::registry::services::ServiceStartError;
 use crate::registry::{engines, protocols};
 use crate::reload::{self, ConfigManager, ReloadTargets};
-use crate::sys_topics;
 
 /// The reason why the server cannot start. It is displayed on one line.
 #[derive(Debug, thiserror::Error)]
@@ -126,104 +124,189 @@ pub fn run(
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
     let status = ServerStatus::new(VERSION, &budget);
     let certificates = open_certificates(&loaded.config.tls)?;
-    let config = &loaded.config;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
     let bound = bind_protocols(loaded, &protocols)?;
-    let plain_ports = plain_ports(&bound, protocols.len());
-    let http_runtime = serve_http(&status, http_sockets)?;
-
-    let engine = open_engine(config)?;
+    let ports = plain_ports(&bound, protocols.len());
+    let runtime = serve_http(&status, http_sockets)?;
     loaded.fit_to_budget(&mut validated.limits, budget.limit());
+    let process = Process {
+        sources,
+        loaded,
+        validated,
+        protocols,
+        ports,
+        budget,
+        status,
+        certificates,
+        runtime,
+        began,
+        purge_delay_ms,
+    };
+    run_single_node(&process, bound, &mut signals)
+}
+
+/// What a single node and a cluster node set up alike, before they open their storage.
+struct Process<'a> {
+    sources: &'a config::ConfigSources,
+    /// The configuration at startup.
+    loaded: &'a LoadedConfig,
+    validated: ValidatedConfig,
+    protocols: Arc<[Box<dyn Protocol>]>,
+    /// The first unencrypted TCP port of each protocol.
+    ports: Vec<Option<u16>>,
+    budget: Arc<MemoryBudget>,
+    status: Arc<ServerStatus>,
+    certificates: Option<Arc<CertificateStore>>,
+    /// The runtime of the HTTP thread.
+    runtime: Handle,
+    began: Instant,
+    purge_delay_ms: c_long,
+}
+
+impl Process<'_> {
+    /// Returns the settings of the workers. `instance` identifies the server in traces.
+    fn settings(&self, node: Node, instance: &str) -> Result<Settings, StartError> {
+        let config = &self.loaded.config;
+        let endpoint = self.validated.otlp_endpoint.clone();
+        let limits = Arc::<ConnectionLimits>::default();
+        reload::apply_connection_limits(&limits, config, &node.limits);
+        let certificates = self.certificates.clone();
+        Ok(Settings {
+            protocols: self.protocols.clone(),
+            node: node.into(),
+            budget: self.budget.clone(),
+            limits,
+            port_connections: config.limits.max_connections_per_port.0.clone().into(),
+            tls: certificates.map(|certificates| Arc::new(move || certificates.server()) as _),
+            tracer: tracer(endpoint, config.tracing.sample_ratio, instance)?,
+            trusted_proxies: config.transport.trusted_proxies.0.clone().into(),
+            stalled_max: driver::STALLED_MAX,
+            remote_login: config.security.requires_authentication(false),
+            websocket: protocols::websocket_handshakes(&self.protocols, &config.transport),
+            topics: self.validated.topics.clone(),
+        })
+    }
+
+    /// Starts to dispatch the events of the in-process clients, and returns the components that
+    /// outlive a kernel.
+    fn node_services(
+        &self,
+        settings: &Settings,
+        (counters, local_clients): (Arc<Counters>, Arc<LocalClients>),
+        storage: LocalStorage,
+    ) -> Arc<NodeServices> {
+        let config = &self.loaded.config;
+        let clients = local_clients.clone();
+        self.runtime.spawn(async move { clients.run().await });
+        let monitor = Arc::<HealthMonitor>::default();
+        let targets = ReloadTargets {
+            monitor: monitor.clone(),
+            node: settings.node.clone(),
+            limits: settings.limits.clone(),
+            certificates: self.certificates.clone(),
+        };
+        let sections = protocols::sections(&self.protocols);
+        Arc::new(NodeServices {
+            config: ConfigManager::new(
+                self.sources.clone(),
+                sections,
+                self.loaded.clone(),
+                targets,
+            ),
+            storage,
+            counters,
+            local_clients,
+            local_auth_required: config.security.requires_authentication(true),
+            remote_auth_required: config.security.requires_authentication(false),
+            budget: self.budget.clone(),
+            protocols: self.protocols.iter().map(|protocol| protocol.name()).collect(),
+            ports: self.ports.clone(),
+            console_dir: Some(&config.console_dir).filter(|dir| !dir.is_empty()).map(Into::into),
+            session_idle_timeout: Duration::from_millis(config.session_idle_timeout.0),
+            monitor,
+            certificates: self.certificates.clone(),
+            tracer: settings.tracer.clone(),
+        })
+    }
+
+    /// Starts the health monitor.
+    fn start_monitor(&self, node: &NodeServices) -> Result<(), StartError> {
+        let config = &self.loaded.config;
+        let has_disk = config.cluster.has_storage() && config.data_dir.exists();
+        let sources = MonitorSources {
+            storage: node.storage.clone(),
+            budget: self.budget.clone(),
+            data_dir: has_disk.then(|| config.data_dir.clone()),
+            certificates: self.certificates.clone(),
+            thresholds: config.alarms.thresholds(),
+        };
+        monitor::start(&node.monitor, sources).map_err(system("failed to start the health monitor"))
+    }
+
+    /// Starts the QUIC listeners.
+    fn serve_quic(
+        &self,
+        bound: BoundSockets,
+        workers: &Arc<dyn InjectConnection>,
+    ) -> Result<(), StartError> {
+        serve_quic(bound, &self.protocols, self.certificates.as_ref(), workers, &self.budget)
+    }
+
+    /// Reports that the server has started, and releases the memory that only startup needed.
+    fn announce_started(&self) -> Result<(), StartError> {
+        let no_thread = || system("failed to start a background thread");
+        self.status.set_stage(Stage::Ready);
+        systemd::ready();
+        let watched = self.status.clone();
+        systemd::start_watchdog(move || watched.stall_reason()).map_err(no_thread())?;
+        code_pages::release_after_startup().map_err(no_thread())?;
+        allocator::set_purge_delay(self.purge_delay_ms);
+        Ok(())
+    }
+
+    /// Logs the line that tests and scripts wait for.
+    fn log_ready(&self) {
+        tracing::info!("ready in {} ms", self.began.elapsed().as_millis());
+    }
+}
+
+/// Runs a server that opens one kernel on its own storage engine.
+fn run_single_node(
+    process: &Process<'_>,
+    bound: BoundSockets,
+    signals: &mut Signals,
+) -> Result<(), StartError> {
+    let (config, validated) = (&process.loaded.config, &process.validated);
+    let engine = open_engine(config)?;
     let (polls, mailboxes) =
         driver::mailboxes(validated.workers).map_err(system("failed to create the event loops"))?;
-    let node = node(loaded, &validated, &*engine)?;
-    let cluster_id = node.cluster_id.clone();
-    let auth = start_auth(&*engine, &loaded.config)?;
-    let seed = random_seed()?;
-    let tracer = tracer(validated.otlp_endpoint, loaded.config.tracing.sample_ratio, &cluster_id)?;
-    let limits = Arc::<ConnectionLimits>::default();
-    reload::apply_connection_limits(&limits, &loaded.config, &node.limits);
-    let node = CurrentNode::from(node);
-    let settings = Settings {
-        protocols: protocols.clone(),
-        node: node.clone(),
-        budget: budget.clone(),
-        limits: limits.clone(),
-        port_connections: loaded.config.limits.max_connections_per_port.0.clone().into(),
-        tls: certificates.clone().map(|certificates| Arc::new(move || certificates.server()) as _),
-        tracer: tracer.clone(),
-        trusted_proxies: config.transport.trusted_proxies.0.clone().into(),
-        stalled_max: driver::STALLED_MAX,
-        remote_login: config.security.requires_authentication(false),
-        websocket: protocols::websocket_handshakes(&protocols, &config.transport),
-        topics: validated.topics.clone(),
-    };
-    let registry = Arc::<ServiceRegistry>::default();
-    let callbacks = (seed, auth.clone(), registry.clone());
-    let factory = options(callbacks, settings.clone(), loaded, validated.streams);
-    let (workers, ports) = (validated.workers, config.security.port_tenants.0.clone());
-    let host = BrokerHost::new(mailboxes.clone(), workers);
-    let tenants = host.open(engine.clone(), ports, factory)?;
-    let has_users = auth.has_users(&tenants.first().policy());
-    check_authentication(&loaded.config.security, &validated.remote, has_users)?;
+    let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
+    let settings =
+        process.settings(reload::node(config, validated, cluster_id.clone()), &cluster_id)?;
+    let host = BrokerHost::new(mailboxes.clone(), validated.workers);
+    let kernel = Kernel::recover(process, &host, &settings, engine.clone())?;
+    let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
+    check_authentication(&config.security, &validated.remote, has_users)?;
     let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
     let (listeners, datagrams) = listen(bound)?;
     let local_clients = LocalClients::new(&host, mailboxes.clone());
-    let context = ServiceContext::new(local_clients.clone(), tenants.clone(), http_runtime.clone());
-    let running = RunningServices::start(context.clone(), config)?;
-    registry.start(context, running.callable());
-    let driver = Driver::serve(settings, (polls, mailboxes), dispatchers, listeners)
+    let running = kernel.start_services(config, &local_clients, &process.runtime)?;
+    let driver = Driver::serve(settings.clone(), (polls, mailboxes), dispatchers, listeners)
         .map_err(system("failed to start the I/O threads"))?;
-    serve_quic(datagrams, &protocols, certificates.as_ref(), &driver.injector(), &budget)?;
-    #[cfg(feature = "leafnode")]
-    crate::links::connect(config, &running.context, &protocols, &driver.injector())?;
-    let monitor = start_monitor(config, &engine, &tenants, &budget, certificates.clone())?;
-    let targets = ReloadTargets {
-        tenants: tenants.clone(),
-        monitor: monitor.clone(),
-        node,
-        limits,
-        certificates: certificates.clone(),
-    };
-    let sections = protocols::sections(&protocols);
-    let manager = ConfigManager::new(sources.clone(), sections, loaded.clone(), targets);
-    status.set_services(Services {
-        config: manager.clone(),
-        auth,
-        broker: tenants.first().clone(),
-        tenants: tenants.clone(),
-        engine: engine.clone(),
-        counters: driver.counters(),
-        local_clients,
-        running,
-        local_auth_required: loaded.config.security.requires_authentication(true),
-        remote_auth_required: loaded.config.security.requires_authentication(false),
-        budget,
-        protocols: protocols.iter().map(|protocol| protocol.name()).collect(),
-        ports: plain_ports,
-        console_dir: Some(&config.console_dir).filter(|dir| !dir.is_empty()).map(Into::into),
-        session_idle_timeout: Duration::from_millis(config.session_idle_timeout.0),
-        cluster_id,
-        monitor,
-        certificates: certificates.clone(),
-        tracer,
-    });
-    if let Some(interval) = config.clients.sys_interval() {
-        http_runtime.spawn(sys_topics::publish(status.clone(), interval));
-    }
-    announce_ready(&status, began, purge_delay_ms)?;
-    wait_for_shutdown(&mut signals, &manager, &status, &config.node, &driver);
-    shut_down(driver, &tenants, &*engine);
-    Ok(())
-}
-
-/// Disconnects the clients, stores the remaining state and closes the engine.
-fn shut_down<C: Send>(driver: Driver<C>, tenants: &Tenants, engine: &dyn storage::Engine) {
+    process.serve_quic(datagrams, &driver.injector())?;
+    let storage = LocalStorage::Engine(engine.clone());
+    let node = process.node_services(&settings, (driver.counters(), local_clients), storage);
+    kernel.serve(process, (&node, &process.status), running, &driver.injector())?;
+    process.start_monitor(&node)?;
+    process.announce_started()?;
+    process.log_ready();
+    wait_for_shutdown(signals, &node.config, &process.status, &config.node, &driver);
     systemd::stopping();
     driver.drain();
-    tenants.flush(read_clocks());
+    kernel.tenants.flush(read_clocks());
     engine.close();
     tracing::info!("shutdown complete");
+    Ok(())
 }
 
 /// The bound sockets of the protocols.
@@ -249,23 +332,6 @@ fn log_startup(loaded: &LoadedConfig) {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-}
-
-/// Reports readiness and releases the memory that only startup needed.
-fn announce_ready(
-    status: &Arc<ServerStatus>,
-    began: Instant,
-    purge_delay_ms: c_long,
-) -> Result<(), StartError> {
-    let no_thread = || system("failed to start a background thread");
-    status.set_stage(Stage::Ready);
-    systemd::ready();
-    let watched = status.clone();
-    systemd::start_watchdog(move || watched.stall_reason()).map_err(no_thread())?;
-    tracing::info!("ready in {} ms", began.elapsed().as_millis());
-    code_pages::release_after_startup().map_err(no_thread())?;
-    allocator::set_purge_delay(purge_delay_ms);
-    Ok(())
 }
 
 /// Waits for a shutdown signal, and for the end of lame duck mode if that signal is SIGUSR2. SIGHUP
@@ -302,40 +368,6 @@ fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> 
     Ok(engine)
 }
 
-/// Returns the settings of the default stream. A size that the operator has not chosen is reduced
-/// to a quarter of the disk, which leaves room for the WAL, merges and other streams.
-fn default_stream(loaded: &LoadedConfig) -> DefaultStream {
-    let keys = &loaded.config.default_stream;
-    let disk = process::disk(&loaded.config.data_dir).filter(|(_, size)| *size > 0);
-    let fitting = disk.filter(|_| !loaded.source("default_stream.max_bytes").is_chosen());
-    let fitting = fitting.map_or(u64::MAX, |(_, size)| size / 4);
-    DefaultStream {
-        partitions: keys.partitions,
-        max_age_ms: keys.max_age.0.map(|span| span.0),
-        max_bytes: keys.max_bytes.0.map(|size| size.0.min(fitting)),
-        durability: keys.durability,
-    }
-}
-
-/// Starts the health monitor.
-fn start_monitor(
-    config: &Config,
-    engine: &Arc<dyn storage::Engine>,
-    tenants: &Arc<Tenants>,
-    budget: &Arc<MemoryBudget>,
-    certificates: Option<Arc<CertificateStore>>,
-) -> Result<Arc<HealthMonitor>, StartError> {
-    let sources = MonitorSources {
-        engine: engine.clone(),
-        tenants: tenants.clone(),
-        budget: budget.clone(),
-        data_dir: config.data_dir.exists().then(|| config.data_dir.clone()),
-        certificates,
-        thresholds: config.alarms.thresholds(),
-    };
-    monitor::start(sources).map_err(system("failed to start the health monitor"))
-}
-
 /// Starts the tracer if an OTLP endpoint is configured.
 fn tracer(
     endpoint: Option<Endpoint>,
@@ -357,69 +389,6 @@ fn open_certificates(keys: &TlsConfig) -> Result<Option<Arc<CertificateStore>>, 
     let certificates = CertificateStore::open(keys)?;
     certificates.watch().map_err(system("failed to start the certificate watcher"))?;
     Ok(Some(certificates))
-}
-
-/// Returns a seed from the operating system's generator.
-fn random_seed() -> Result<Seed, StartError> {
-    let mut seed = Seed([0; 32]);
-    getrandom::fill(&mut seed.0)
-        .map_err(io::Error::other)
-        .map_err(system("failed to get random bytes"))?;
-    Ok(seed)
-}
-
-/// Returns a function that builds the options of each tenant's broker.
-fn options(
-    (seed, auth, services): (Seed, Arc<AuthService>, Arc<ServiceRegistry>),
-    settings: Settings,
-    loaded: &LoadedConfig,
-    streams: Vec<StreamDeclaration>,
-) -> OptionsFactory {
-    let (config, default_stream) = (&loaded.config, default_stream(loaded));
-    let (audit, quota) = (config.audit.bounds(), config.quota.quota());
-    let (shared_subscriptions, retained) =
-        (config.shared_subscriptions.to_broker_config(), config.retained.bounds());
-    // The broker and the coordinators of each tenant get independent seeds.
-    let seeds = AtomicU64::new(0);
-    Box::new(move || {
-        let next_seed = || seed.derive(seeds.fetch_add(1, Ordering::Relaxed));
-        let Settings { protocols, node, budget, .. } = &settings;
-        BrokerOptions {
-            node: node.clone(),
-            seed: next_seed(),
-            default_stream,
-            streams: streams.clone(),
-            protocols: Protocols(protocols.clone()),
-            builtins: protocols.iter().flat_map(|protocol| protocol.builtins()).collect(),
-            coordinators: protocols
-                .iter()
-                .flat_map(|protocol| protocol.coordinators(next_seed()))
-                .collect(),
-            authenticator: Some(auth.clone()),
-            services: Some(services.clone()),
-            audit,
-            quota,
-            shared_subscriptions,
-            retained,
-            tenant: Arc::default(),
-            budget: budget.clone(),
-            now: read_clocks(),
-        }
-    })
-}
-
-/// Starts the authentication service.
-fn start_auth(
-    engine: &dyn storage::Engine,
-    config: &Config,
-) -> Result<Arc<AuthService>, StartError> {
-    let mut fresh = [0; 32];
-    getrandom::fill(&mut fresh)
-        .map_err(io::Error::other)
-        .map_err(system("failed to get random bytes"))?;
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let secret = broker::node_secret(engine, fresh)?;
-    Ok(AuthService::start(cores, secret, &config.security, &config.auth)?)
 }
 
 /// Logs which listeners allow anonymous clients. Fails if a listener requires authentication and no
@@ -494,6 +463,9 @@ fn bind_protocols(
     protocols: &[Box<dyn Protocol>],
 ) -> Result<Vec<(ListenerInfo, BoundSocket)>, BindError> {
     let mut bound = Vec::new();
+    if !loaded.config.cluster.has_role("broker") {
+        return Ok(bound);
+    }
     for (index, transport, endpoints) in loaded.config.listeners() {
         let Some(protocol) = protocols.get(index) else { continue };
         for socket in bind(loaded, protocol.name(), transport, endpoints)? {
@@ -580,15 +552,9 @@ fn bind(
     Ok(bound)
 }
 
-/// Builds the server properties that protocol sessions read.
-fn node(
-    loaded: &LoadedConfig,
-    validated: &ValidatedConfig,
-    engine: &dyn storage::Engine,
-) -> Result<Node, StartError> {
-    let mut fresh = [0; 16];
-    getrandom::fill(&mut fresh)
-        .map_err(io::Error::other)
-        .map_err(system("failed to get random bytes"))?;
-    Ok(reload::node(&loaded.config, validated, broker::cluster_id(engine, fresh)?))
+/// Returns bytes from the operating system's generator.
+fn random_bytes<const N: usize>() -> Result<[u8; N], StartError> {
+    let mut bytes = [0; N];
+    let filled = getrandom::fill(&mut bytes).map_err(io::Error::other);
+    filled.map(|()| bytes).map_err(system("failed to get random bytes"))
 }

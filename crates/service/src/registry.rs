@@ -1,7 +1,7 @@
 //! Runs the calls that sessions send to services, and limits them per connection.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use broker::{CallerInfo, ServiceCompletion, ServiceHost};
 use futures_util::future::BoxFuture;
@@ -92,11 +92,13 @@ impl Drop for ActiveCall {
     }
 }
 
+type Started = (ServiceContext, Vec<Arc<dyn Service>>);
+
 /// The services of a server. The brokers get it before the services exist, because services are
 /// clients of the brokers.
 #[derive(Default)]
 pub struct ServiceRegistry {
-    started: OnceLock<(ServiceContext, Vec<Arc<dyn Service>>)>,
+    started: RwLock<Option<Started>>,
     connections: Arc<Connections>,
 }
 
@@ -107,19 +109,37 @@ impl std::fmt::Debug for ServiceRegistry {
 }
 
 impl ServiceRegistry {
-    /// Makes the services callable. Only the first call has an effect.
+    /// Makes the services callable.
     pub fn start(&self, context: ServiceContext, services: Vec<Arc<dyn Service>>) {
-        self.started.get_or_init(|| (context, services));
+        self.replace(Some((context, services)));
+    }
+
+    /// Drops the services. They refer to the brokers, which refer to this registry, so the brokers
+    /// cannot be freed without this call.
+    pub fn stop(&self) {
+        self.replace(None);
+    }
+
+    /// Returns the previous services, so that they are not dropped under the lock.
+    fn replace(&self, started: Option<Started>) -> Option<Started> {
+        let mut current = self.started.write().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *current, started)
+    }
+
+    fn find(&self, call: &ServiceCall) -> Result<(ServiceContext, Arc<dyn Service>), RequestError> {
+        let started = self.started.read().unwrap_or_else(PoisonError::into_inner);
+        let (context, services) = started.as_ref().ok_or(RequestError::StorageUnavailable)?;
+        let service = services.iter().find(|service| call.service == service.name());
+        Ok((context.clone(), service.ok_or(RequestError::NotFound)?.clone()))
     }
 }
 
 impl ServiceHost for ServiceRegistry {
     fn call(&self, conn: ConnId, caller: CallerInfo, call: ServiceCall, done: ServiceCompletion) {
-        let found = self.started.get().and_then(|(context, services)| {
-            let service = services.iter().find(|service| call.service == service.name())?;
-            Some((context, service.clone()))
-        });
-        let Some((context, service)) = found else { return done(Err(RequestError::NotFound)) };
+        let (context, service) = match self.find(&call) {
+            Ok(found) => found,
+            Err(error) => return done(Err(error)),
+        };
         let mut charge = MemoryCharge::new(caller.memory.clone());
         let bytes = CALL_OVERHEAD + call.operation.len() + call.record.size();
         let connection = match self.connections.admit(conn, bytes) {

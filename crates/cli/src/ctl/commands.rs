@@ -4,6 +4,7 @@ pub(super) mod access;
 pub(super) mod agent;
 pub(super) mod ban;
 pub(super) mod cert;
+pub(super) mod cluster;
 pub(super) mod config;
 pub(super) mod connection;
 pub(super) mod consumer;

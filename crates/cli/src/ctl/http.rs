@@ -287,6 +287,12 @@ impl Client {
         if let Some(tenant) = &self.server.tenant {
             request = request.header("Tenant", tenant);
         }
+        // Only the requests that accept the secret carry it.
+        let takes_secret =
+            ["/api/v1/cluster", "/api/v1/setup"].iter().any(|path| resource.0.starts_with(path));
+        if takes_secret && let Some(secret) = Secret::from_environment("ROBUST_CLUSTER_SECRET") {
+            request = request.header("Cluster-Secret", secret.expose());
+        }
         match &self.authorization {
             Some(authorization) => request.header(header::AUTHORIZATION, authorization.expose()),
             None => request,

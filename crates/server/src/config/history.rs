@@ -86,7 +86,8 @@ impl ConfigHistory {
         }
     }
 
-    fn parse(text: &[u8]) -> serde_json::Result<Self> {
+    /// Decodes the stored form.
+    pub(crate) fn parse(text: &[u8]) -> serde_json::Result<Self> {
         let mut stored: Self = serde_json::from_slice(text)?;
         rename_keys(&mut stored.values);
         for entry in &mut stored.history {

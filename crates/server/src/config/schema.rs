@@ -460,6 +460,8 @@ pub const KEYS: &[Key<Config>] = &[
 
 /// The keys that are defined in `sections`, in the order of the reference page.
 pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
+    #[cfg(feature = "cluster")]
+    super::sections::cluster::KEYS,
     listeners::KEYS,
     security::KEYS,
     auth::KEYS,

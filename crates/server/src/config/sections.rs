@@ -4,6 +4,7 @@
 pub(super) mod agents;
 pub(super) mod alarms;
 pub(super) mod auth;
+pub(super) mod cluster;
 pub(super) mod connector;
 pub(super) mod jetstream;
 pub(super) mod leafnode;

@@ -77,6 +77,7 @@ impl LoadedConfig {
         #[cfg(feature = "connectors")]
         super::connector_definitions(config)?;
         self.check_node()?;
+        self.check_cluster()?;
         self.check_jetstream()?;
         #[cfg(feature = "mq9")]
         self.check_agents()?;
@@ -295,7 +296,10 @@ impl LoadedConfig {
         ])
     }
 
-    fn within(&self, ranges: &[(&str, u64, RangeInclusive<u64>)]) -> Result<(), ConfigError> {
+    pub(super) fn within(
+        &self,
+        ranges: &[(&str, u64, RangeInclusive<u64>)],
+    ) -> Result<(), ConfigError> {
         for (path, value, range) in ranges {
             if !range.contains(value) {
                 let (low, high) = (range.start(), range.end());
@@ -313,7 +317,11 @@ impl LoadedConfig {
         secs.map(Some).ok_or_else(bad)
     }
 
-    fn advertise(&self, key: &str, text: &str) -> Result<Option<(String, u16)>, ConfigError> {
+    pub(super) fn advertise(
+        &self,
+        key: &str,
+        text: &str,
+    ) -> Result<Option<(String, u16)>, ConfigError> {
         if text.is_empty() {
             return Ok(None);
         }

@@ -36,11 +36,19 @@ pub enum AlarmKind {
     StorageDamage,
     /// The system clock is implausible.
     Clock,
+    /// The cluster has no leader that this node can reach.
+    QuorumLost,
+    /// A node of the cluster does not report to the leader.
+    NodeOffline,
+    /// A replica is far behind the leader.
+    ReplicaLag,
+    /// The disk of a replica is full or has failed, or its node was not admitted.
+    ReplicaFault,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 9] = [
+    pub const ALL: [(Self, &'static str); 13] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -50,12 +58,24 @@ impl AlarmKind {
         (Self::Backlog, "backlog"),
         (Self::StorageDamage, "storage_damage"),
         (Self::Clock, "clock"),
+        (Self::QuorumLost, "quorum_lost"),
+        (Self::NodeOffline, "node_offline"),
+        (Self::ReplicaLag, "replica_lag"),
+        (Self::ReplicaFault, "replica_fault"),
     ];
 
     /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
     /// hysteresis, and its message is kept up to date.
     const fn is_state(self) -> bool {
-        matches!(self, Self::StorageDamage | Self::Clock)
+        matches!(
+            self,
+            Self::StorageDamage
+                | Self::Clock
+                | Self::QuorumLost
+                | Self::NodeOffline
+                | Self::ReplicaLag
+                | Self::ReplicaFault
+        )
     }
 
     /// Returns the name that the metrics, the log and the API use.

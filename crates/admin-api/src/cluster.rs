@@ -1,0 +1,112 @@
+//! The nodes of a cluster, and operations on them.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The header with which a caller proves that it has the cluster secret.
+pub const CLUSTER_SECRET_HEADER: &str = "cluster-secret";
+
+/// The state of a cluster as one node sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClusterState {
+    /// The node has not founded or found a cluster.
+    Uninitialized,
+    /// The node is being added to a cluster.
+    Joining,
+    /// The node knows no leader.
+    NoLeader,
+    /// A leader exists.
+    #[default]
+    Available,
+}
+
+/// The part that a node takes in replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClusterReplica {
+    /// The node stores nothing.
+    None,
+    /// The node has a copy of the data, but does not count towards the quorum.
+    Learner,
+    /// The node has a copy of the data and counts towards the quorum.
+    Voter,
+}
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Cluster {
+    /// `false` on a single node, which lists no nodes.
+    pub enabled: bool,
+    /// The id of the cluster, once it is known.
+    pub id: Option<String>,
+    /// The state.
+    pub state: ClusterState,
+    /// The name of the node that has answered.
+    pub node: String,
+    /// The name of the leader.
+    pub leader: Option<String>,
+    /// The Raft term.
+    pub term: u64,
+    /// The index of the log entry with which the leader has started.
+    pub epoch: u64,
+    /// The index of the last committed log entry.
+    pub commit_index: u64,
+    /// The nodes, ordered by name.
+    pub nodes: Vec<ClusterNode>,
+}
+
+/// One node of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterNode {
+    /// The name.
+    pub name: String,
+    /// The number, which is the node's Kafka broker id.
+    pub number: i32,
+    /// The address of its cluster port.
+    pub address: String,
+    /// Any of `broker`, `meta` and `engine`.
+    pub roles: Vec<String>,
+    /// The version of the server.
+    pub version: String,
+    /// The part that it takes in replication.
+    pub replica: ClusterReplica,
+    /// Whether it is the leader.
+    pub leader: bool,
+    /// Whether it reports to the leader.
+    pub online: bool,
+    /// Whether it is being drained.
+    pub draining: bool,
+    /// Whether its replica keeps up with the leader.
+    pub in_sync: bool,
+    /// The number of committed log entries that its replica lacks.
+    pub lag_entries: u64,
+    /// The time since its last report, in milliseconds.
+    pub silent_ms: u64,
+    /// The reason why its replica does not work.
+    pub fault: Option<String>,
+}
+
+/// The cluster that a node should join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterJoin {
+    /// The `host:port` of the cluster port of any member.
+    pub address: String,
+}
+
+/// The successor of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterReplace {
+    /// The name of the new node.
+    pub with: String,
+}
+
+/// The next leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterTransfer {
+    /// The name of a voter. Without it, the leader chooses one.
+    pub node: Option<String>,
+}
