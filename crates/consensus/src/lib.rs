@@ -1,1 +1,49 @@
-//! Raft consensus on openraft, for one replicated shard.
+//! Raft consensus for one replicated shard (ADR 64). This is the only crate that uses openraft.
+//!
+//! A [`Shard`] replicates the log of a [`storage::replica::Replica`] over a [`Transport`]. While the
+//! node leads, it offers a [`Leadership`], whose engine the broker writes to.
+//!
+//! ```text
+//! simulation     shards on a deterministic runtime
+//! shard          the public handle
+//! housekeeping   purges, disk conditions and interrupted membership changes
+//! backend        status and membership changes, for any runtime
+//! leadership     epochs, proposals and quorum confirmations
+//! network        outgoing calls; server answers them
+//! client         one pipelined connection
+//! log_store      openraft's log on the replica; state_machine applies it
+//! local          the replica, and the node's id and vote
+//! message        the frames between replicas
+//! raft_types     openraft's type configuration
+//! ```
+//!
+//! The crate opens no socket and starts no thread. Its time and randomness come from the runtime.
+
+mod backend;
+mod client;
+mod error;
+mod housekeeping;
+mod leadership;
+mod local;
+mod log_store;
+mod message;
+mod network;
+mod raft_types;
+mod server;
+mod shard;
+#[cfg(feature = "simulation")]
+pub mod simulation;
+mod state_machine;
+mod status;
+mod timing;
+mod transport;
+
+pub use error::ShardError;
+pub use futures_util::future::BoxFuture;
+pub use leadership::Leadership;
+pub use shard::{Shard, ShardOptions};
+pub use status::{MemberStatus, ShardStatus};
+pub use timing::Timing;
+pub use transport::{
+    Channel, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender, Member, NodeId, Transport,
+};

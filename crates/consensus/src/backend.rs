@@ -1,0 +1,226 @@
+//! The status and the operations of a shard, behind a trait that hides the runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::type_config::TypeConfigExt;
+use openraft::{ChangeMembers, Instant, RaftMetrics};
+use storage::replica::ReplicaHealth;
+
+use crate::error::ShardError;
+use crate::leadership::leader_with_quorum;
+use crate::local::{Local, lock};
+use crate::raft_types::Runtime;
+use crate::server;
+use crate::state_machine::Raft;
+use crate::status::{MemberStatus, ShardStatus};
+use crate::transport::{Connection, Member, NodeId};
+
+/// The longest time that an operation waits for its result.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An operation that changes the members or the leader.
+#[derive(Debug)]
+pub(crate) enum Change {
+    Initialize([u8; 16], Member),
+    AddLearner(NodeId, Member),
+    SetVoters(BTreeSet<NodeId>),
+    Remove(NodeId),
+    TransferLeadership(NodeId),
+}
+
+pub(crate) trait Backend: Send + Sync {
+    fn status(&self) -> ShardStatus;
+    fn serve(&self, connection: Connection) -> BoxFuture<'_, ()>;
+    fn change(&self, change: Change) -> BoxFuture<'_, Result<(), ShardError>>;
+    fn shutdown(&self) -> BoxFuture<'_, ()>;
+}
+
+pub(crate) struct RaftBackend<C: Runtime> {
+    pub(crate) raft: Raft<C>,
+    pub(crate) local: Arc<Local>,
+    /// Held during a change, which can consist of several entries.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+}
+
+impl<C: Runtime> Backend for RaftBackend<C> {
+    fn status(&self) -> ShardStatus {
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        let failure = match self.local.replica.health() {
+            ReplicaHealth::Failed(reason) => Some(reason),
+            ReplicaHealth::Good | ReplicaHealth::Full => {
+                metrics.running_state.as_ref().err().map(ToString::to_string)
+            }
+        };
+        let members = metrics.membership_config.nodes();
+        ShardStatus {
+            term: metrics.current_term,
+            leader: metrics.current_leader.filter(|_| failure.is_none()),
+            last: metrics.last_log_index,
+            committed: metrics.local_committed.map(|id| id.index),
+            applied: metrics.last_applied.map(|id| id.index),
+            members: members.map(|(id, member)| self.member(&metrics, *id, member)).collect(),
+            failure,
+            snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
+            snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
+        }
+    }
+
+    fn serve(&self, connection: Connection) -> BoxFuture<'_, ()> {
+        async move {
+            let serving = server::serve(&self.raft, &self.local, connection).boxed();
+            if let Some(Err(error)) = self.local.until_stopped(serving).await {
+                tracing::debug!(%error, "Raft connection ended");
+            }
+        }
+        .boxed()
+    }
+
+    fn change(&self, change: Change) -> BoxFuture<'_, Result<(), ShardError>> {
+        let changing = async move {
+            let _changing = self.changing.lock().await;
+            match change {
+                Change::Initialize(cluster_id, member) => self.initialize(cluster_id, member).await,
+                Change::AddLearner(id, member) => self.add_learner(id, member).await,
+                Change::SetVoters(voters) => self.set_voters(voters, true).await,
+                Change::Remove(id) => self.remove(id).await,
+                Change::TransferLeadership(id) => self.transfer_leadership(id).await,
+            }
+        };
+        let timed_out = "the change was not committed in time, and can still take effect";
+        let limited = C::timeout(OPERATION_TIMEOUT, changing.boxed());
+        limited.map(move |result| result.map_err(|_| ShardError::failed(timed_out))?).boxed()
+    }
+
+    fn shutdown(&self) -> BoxFuture<'_, ()> {
+        async move {
+            self.local.is_stopped.send_replace(true);
+            if let Err(error) = self.raft.shutdown().await {
+                tracing::error!(%error, "the Raft task has panicked");
+            }
+        }
+        .boxed()
+    }
+}
+
+impl<C: Runtime> RaftBackend<C> {
+    fn member(&self, metrics: &RaftMetrics<C>, id: NodeId, member: &Member) -> MemberStatus {
+        let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+        let matched = matched.map(|matched| matched.index);
+        let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+        let (silence, is_full) = if id == self.local.id {
+            let is_full = self.local.replica.health() == ReplicaHealth::Full;
+            (metrics.state.is_leader().then_some(Duration::ZERO), is_full)
+        } else {
+            (answered.map(|at| at.elapsed()), lock(&self.local.full_followers).contains(&id))
+        };
+        let is_in_sync = silence.is_some_and(|silence| silence < self.local.timing.lease())
+            && matched >= Some(self.local.in_sync_index.load(Ordering::Relaxed));
+        let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == id);
+        MemberStatus { id, member: member.clone(), is_voter, matched, silence, is_in_sync, is_full }
+    }
+
+    /// Returns the status if this node leads with a quorum.
+    pub(crate) fn leader_status(&self) -> Result<ShardStatus, ShardError> {
+        let leader = leader_with_quorum(&self.raft.metrics().borrow_watched(), &self.local);
+        leader.map(|_| self.status()).ok_or(ShardError::NotLeader)
+    }
+
+    async fn wait_for(
+        &self,
+        condition: impl Fn(&RaftMetrics<C>) -> bool + Send,
+    ) -> Result<(), ShardError> {
+        let waiting = self.raft.wait(Some(OPERATION_TIMEOUT));
+        waiting.metrics(condition, "a change").await.map(drop).map_err(ShardError::failed)
+    }
+
+    async fn initialize(&self, cluster_id: [u8; 16], member: Member) -> Result<(), ShardError> {
+        if self.raft.is_initialized().await.map_err(ShardError::failed)? {
+            return Err(ShardError::Refused("this node already belongs to a cluster".to_owned()));
+        }
+        let saving = self.local.update_metadata(|metadata| metadata.cluster_id = Some(cluster_id));
+        saving.await.map_err(ShardError::failed)?;
+        let members = BTreeMap::from([(self.local.id, member)]);
+        self.raft.initialize(members).await.map_err(ShardError::failed)?;
+        self.wait_for(|metrics| metrics.state.is_leader() && metrics.last_applied.is_some()).await
+    }
+
+    /// Requests a purge of the entries up to an applied index.
+    pub(crate) async fn purge(&self, index: u64) -> Result<(), ShardError> {
+        self.raft.trigger().snapshot().await.map_err(ShardError::failed)?;
+        self.wait_for(|metrics| metrics.snapshot.is_some_and(|id| id.index >= index)).await?;
+        self.raft.trigger().purge_log(index).await.map_err(ShardError::failed)
+    }
+
+    async fn add_learner(&self, id: NodeId, member: Member) -> Result<(), ShardError> {
+        self.leader_status()?;
+        // The log lacks the data that the first node had before it founded the cluster. Without the
+        // first entry, every new replica starts from a snapshot, which has that data.
+        if self.raft.metrics().borrow_watched().purged.is_none() {
+            self.purge(0).await?;
+            self.wait_for(|metrics| metrics.purged.is_some()).await?;
+        }
+        self.change_members(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+    }
+
+    async fn set_voters(&self, voters: BTreeSet<NodeId>, retain: bool) -> Result<(), ShardError> {
+        let status = self.leader_status()?;
+        let in_sync = |id: &&NodeId| status.member(**id).is_some_and(|member| member.is_in_sync);
+        let in_sync = voters.iter().filter(in_sync).count();
+        if in_sync * 2 <= voters.len() {
+            return Err(ShardError::Refused(format!(
+                "the change would leave {} voters, of which {in_sync} are in sync; that is no quorum",
+                voters.len()
+            )));
+        }
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), retain).await
+    }
+
+    async fn remove(&self, id: NodeId) -> Result<(), ShardError> {
+        let mut voters = self.leader_status()?.voters();
+        if voters.remove(&id) {
+            return self.set_voters(voters, false).await;
+        }
+        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([id])), true).await
+    }
+
+    pub(crate) async fn change_members(
+        &self,
+        change: ChangeMembers<NodeId, Member>,
+        retain: bool,
+    ) -> Result<(), ShardError> {
+        match self.raft.change_membership(change, retain).boxed().await {
+            Ok(_) => Ok(()),
+            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
+                Err(ShardError::Refused(error.to_string()))
+            }
+            Err(error) => Err(ShardError::Failed(format!("the change was interrupted: {error}"))),
+        }
+    }
+
+    async fn transfer_leadership(&self, id: NodeId) -> Result<(), ShardError> {
+        let status = self.leader_status()?;
+        if id == self.local.id {
+            return Ok(());
+        }
+        if !status.member(id).is_some_and(|member| member.is_voter && member.is_in_sync) {
+            return Err(ShardError::Refused("only a voter that is in sync can lead".to_owned()));
+        }
+        self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
+        let is_decided = |metrics: &RaftMetrics<C>| {
+            metrics.current_term > status.term && metrics.current_leader.is_some()
+        };
+        self.wait_for(is_decided).await?;
+        match self.status().leader == Some(id) {
+            true => Ok(()),
+            false => Err(ShardError::failed("another node has won the election")),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The periodic work of a shard.
+
+use std::sync::atomic::Ordering;
+
+use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::TypeConfigExt;
+
+use crate::backend::{Backend, RaftBackend};
+use crate::raft_types::Runtime;
+use crate::status::{MemberStatus, ShardStatus};
+
+/// The state between two rounds.
+#[derive(Debug, Default)]
+struct Progress {
+    committed: u64,
+    appends_synced: u64,
+    /// The number of consecutive rounds in which an append was waiting and none was synced.
+    stalled_rounds: u32,
+}
+
+/// Runs a round per election timeout. Returns the reason if the replica has failed.
+pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
+    let local = &backend.local;
+    let mut progress = Progress::default();
+    loop {
+        C::sleep(local.timing.election_timeout).await;
+        let status = backend.status();
+        if let Some(failure) = status.failure {
+            return failure;
+        }
+        let committed = status.committed.unwrap_or(0);
+        let earlier = std::mem::replace(&mut progress.committed, committed);
+        local.in_sync_index.store(earlier, Ordering::Relaxed);
+        let synced = local.appends_synced.load(Ordering::Relaxed);
+        let is_stalled = std::mem::replace(&mut progress.appends_synced, synced) == synced
+            && local.appends_started.load(Ordering::Relaxed) > synced;
+        progress.stalled_rounds = if is_stalled { progress.stalled_rounds + 1 } else { 0 };
+        let stalled_for = local.timing.election_timeout * progress.stalled_rounds;
+        let round = async {
+            if let Ok(status) = backend.leader_status() {
+                lead(backend, &status, stalled_for >= local.timing.stall()).await;
+            }
+            purge(backend).await;
+        };
+        // A stalled disk must not stop the rounds that detect it.
+        let _ = C::timeout(local.timing.election_timeout, Box::pin(round)).await;
+    }
+}
+
+async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_stalled: bool) {
+    let local = &backend.local;
+    let needed = |member: &MemberStatus| member.matched.map_or(0, |matched| matched + 1);
+    let needed_from = status.members.iter().map(needed).min().unwrap_or(0);
+    local.needed_from.store(needed_from, Ordering::Relaxed);
+
+    let voters = || status.members.iter().filter(|member| member.is_voter);
+    let is_silent = |voter: &MemberStatus| voter.silence.is_none_or(|s| s > local.timing.stall());
+    let has_space = voters().filter(|voter| !voter.is_full && !is_silent(voter)).count();
+    let is_any_full = voters().any(|voter| voter.is_full);
+    local.replica.set_quorum_full(is_any_full && has_space * 2 <= voters().count());
+
+    // An operation of the operator takes precedence.
+    let Ok(_changing) = backend.changing.try_lock() else { return };
+    let Some(own) = status.member(local.id) else { return };
+    let can_lead = |voter: &&MemberStatus| voter.id != own.id && voter.is_in_sync && !voter.is_full;
+    let successor = voters().filter(can_lead).max_by_key(|it| (it.member.is_engine, it.matched));
+    let reason = successor.and_then(|successor| {
+        if is_stalled {
+            Some("the disk of this node does not respond")
+        } else if own.is_full && has_space * 2 > voters().count() {
+            Some("the disk of this node is full")
+        } else if successor.member.is_engine && !own.member.is_engine {
+            Some("this node does not have the engine role")
+        } else {
+            None
+        }
+    });
+    if let (Some(successor), Some(reason)) = (successor, reason) {
+        tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
+        let _ = backend.raft.trigger().transfer_leader(successor.id).await;
+        return;
+    }
+
+    // A change of the voters has two entries, and a leader can fail between them.
+    let membership = backend.raft.metrics().borrow_watched().membership_config.clone();
+    if let [_, voters] = &membership.get_joint_config()[..] {
+        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
+        if let Err(error) = backend.change_members(change, true).await {
+            tracing::debug!(%error, "failed to complete a change of the voters");
+        }
+    }
+}
+
+/// Purges the entries that no replica needs, and those beyond the limit on retained entries.
+async fn purge<C: Runtime>(backend: &RaftBackend<C>) {
+    let local = &backend.local;
+    let Some(index) = local.replica.purgeable(local.needed_from.load(Ordering::Relaxed)) else {
+        return;
+    };
+    if let Err(error) = backend.purge(index).await {
+        tracing::debug!(%error, index, "failed to purge the log");
+    }
+}

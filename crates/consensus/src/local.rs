@@ -1,0 +1,135 @@
+//! The replica of this node, with the state that the tasks of its shard share.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use storage::replica::{Replica, ReplicaCallback};
+use tokio::sync::{oneshot, watch};
+
+use crate::message::{WireVote, decode};
+use crate::timing::Timing;
+use crate::transport::NodeId;
+
+/// The node's own durable state, which snapshots do not replace.
+#[derive(Clone, Copy, Debug, wire::Wire)]
+pub(crate) struct Metadata {
+    pub(crate) id: NodeId,
+    pub(crate) cluster_id: Option<[u8; 16]>,
+    pub(crate) vote: Option<WireVote>,
+}
+
+/// The replica of this node, with the state that the tasks of its shard share.
+#[derive(Debug)]
+pub(crate) struct Local {
+    pub(crate) id: NodeId,
+    pub(crate) replica: Arc<dyn Replica>,
+    pub(crate) timing: Timing,
+    metadata: Mutex<Metadata>,
+    /// The first index that some replica lacks. Followers learn it from the leader.
+    pub(crate) needed_from: AtomicU64,
+    /// The followers whose last answer has reported a full disk.
+    pub(crate) full_followers: Mutex<BTreeSet<NodeId>>,
+    /// An index that was committed about a lease ago. A replica that lacks it is not in sync.
+    pub(crate) in_sync_index: AtomicU64,
+    pub(crate) appends_started: AtomicU64,
+    pub(crate) appends_synced: Arc<AtomicU64>,
+    pub(crate) snapshots_sent: AtomicU64,
+    pub(crate) snapshots_received: AtomicU64,
+    /// Held while a snapshot is received.
+    pub(crate) importing: tokio::sync::Mutex<()>,
+    pub(crate) is_stopped: watch::Sender<bool>,
+}
+
+impl Local {
+    /// Reads the node's metadata, or stores `new_id` if the replica has none.
+    pub(crate) async fn open(
+        replica: Arc<dyn Replica>,
+        timing: Timing,
+        new_id: NodeId,
+    ) -> io::Result<Arc<Self>> {
+        let stored = replica.state().metadata;
+        let metadata = match stored.is_empty() {
+            true => Metadata { id: new_id, cluster_id: None, vote: None },
+            false => decode(&stored)?,
+        };
+        let local = Self {
+            id: metadata.id,
+            replica,
+            timing,
+            metadata: Mutex::new(metadata),
+            needed_from: AtomicU64::new(0),
+            full_followers: Mutex::default(),
+            in_sync_index: AtomicU64::new(0),
+            appends_started: AtomicU64::new(0),
+            appends_synced: Arc::default(),
+            snapshots_sent: AtomicU64::new(0),
+            snapshots_received: AtomicU64::new(0),
+            importing: tokio::sync::Mutex::new(()),
+            is_stopped: watch::Sender::new(false),
+        };
+        if stored.is_empty() {
+            local.update_metadata(|_| {}).await?;
+        }
+        Ok(Arc::new(local))
+    }
+
+    pub(crate) fn metadata(&self) -> Metadata {
+        *lock(&self.metadata)
+    }
+
+    /// Changes the metadata, and returns when the change is durable.
+    pub(crate) async fn update_metadata(
+        &self,
+        change: impl FnOnce(&mut Metadata),
+    ) -> io::Result<()> {
+        let saved = {
+            // The lock keeps the writes in the order of the changes.
+            let mut metadata = lock(&self.metadata);
+            change(&mut metadata);
+            let (done, saved) = completion();
+            self.replica.save_metadata(wire::encode(&*metadata), done);
+            saved
+        };
+        saved.await
+    }
+
+    /// Runs a future until it ends or the shard stops.
+    pub(crate) async fn until_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut is_stopped = self.is_stopped.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_stopped.wait_for(|is_stopped| *is_stopped) => None,
+            output = future => Some(output),
+        }
+    }
+}
+
+/// Returns a callback for an operation of a replica, and the future of its result.
+pub(crate) fn completion<T: Send + 'static>()
+-> (ReplicaCallback<T>, impl Future<Output = io::Result<T>> + Send + 'static) {
+    let (sender, receiver) = oneshot::channel();
+    let done: ReplicaCallback<T> = Box::new(move |result| {
+        // The shard may have stopped meanwhile.
+        let _ = sender.send(result);
+    });
+    let result = async move {
+        let result = receiver.await.map_err(|_| io::Error::other("the replica is closed"))?;
+        result.map_err(io::Error::other)
+    };
+    (done, result)
+}
+
+/// Starts an operation of a replica, and returns the future of its result.
+pub(crate) fn call<T: Send + 'static>(
+    start: impl FnOnce(ReplicaCallback<T>),
+) -> futures_util::future::BoxFuture<'static, io::Result<T>> {
+    let (done, result) = completion();
+    start(done);
+    Box::pin(result)
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,131 @@
+//! openraft's log storage, on the write-ahead log of a replica.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::{Stream, TryStreamExt, stream};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
+
+use crate::local::{Local, call};
+use crate::message::{from_stored, to_stored};
+use crate::raft_types::{LogId, RaftEntry, Runtime, Vote, entry_id, log_id};
+
+/// The size in bytes of the entries in one request or one step of applying.
+const READ_BYTES: usize = 2 << 20;
+
+#[derive(Clone, Debug)]
+pub(crate) struct LogStore(pub(crate) Arc<Local>);
+
+impl LogStore {
+    async fn read(&self, indexes: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
+        if indexes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let entries = call(|done| self.0.replica.read(indexes, max_bytes, done)).await?;
+        entries.into_iter().map(from_stored).collect()
+    }
+}
+
+fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    start..end
+}
+
+impl<C: Runtime> RaftLogReader<C> for LogStore {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: R,
+    ) -> io::Result<Vec<RaftEntry>> {
+        let indexes = to_range(&range);
+        self.read(indexes, usize::MAX).await
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> io::Result<Vec<RaftEntry>> {
+        self.read(start..end, READ_BYTES).await
+    }
+
+    /// Reads in steps, because a replica that has restarted can have many entries to apply.
+    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = io::Result<RaftEntry>> + Send {
+        let step = |(store, rest): (Self, Range<u64>)| async move {
+            let entries = store.read(rest.clone(), READ_BYTES).await?;
+            let next = entries.last().map(|last| (store, last.log_id.index + 1..rest.end));
+            io::Result::Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+        };
+        stream::try_unfold((self.clone(), to_range(&range)), step).try_flatten()
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.0.metadata().vote.map(Vote::from))
+    }
+}
+
+impl<C: Runtime> RaftLogStorage<C> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
+        let state = self.0.replica.state();
+        Ok(LogState {
+            last_purged_log_id: state.purged.map(log_id),
+            last_log_id: state.last.map(log_id),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let vote = *vote;
+        self.0.update_metadata(move |metadata| metadata.vote = Some(vote.into())).await
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = RaftEntry> + Send,
+        I::IntoIter: Send,
+    {
+        self.0.appends_started.fetch_add(1, Ordering::Relaxed);
+        let synced = self.0.appends_synced.clone();
+        self.0.replica.append(
+            entries.into_iter().map(to_stored).collect(),
+            Box::new(move |result| {
+                synced.fetch_add(1, Ordering::Relaxed);
+                callback.io_completed(result.map_err(io::Error::other));
+            }),
+        );
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let index = last.map_or(0, |last| last.index + 1);
+        call(|done| self.0.replica.truncate(index, done)).await
+    }
+
+    async fn purge(&mut self, id: LogId) -> io::Result<()> {
+        // A snapshot has already purged the entries that it contains.
+        if self.0.replica.state().purged.is_some_and(|purged| purged.index >= id.index) {
+            return Ok(());
+        }
+        call(|done| self.0.replica.purge(entry_id(id), done)).await
+    }
+}

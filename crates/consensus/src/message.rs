@@ -1,0 +1,187 @@
+//! The frames between replicas, and the encodings of votes and memberships on the disk.
+//!
+//! The types mirror openraft's, so that a new version of that library cannot change the formats.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
+use wire::Wire;
+
+use crate::raft_types::{
+    LeaderId, LogId, Membership, Payload, Proposal, RaftEntry, SnapshotMeta, StoredMembership,
+    Vote, entry_id, log_id,
+};
+use crate::transport::{Member, NodeId};
+
+/// A log id, as term, leader and index.
+#[derive(Clone, Copy, Debug, Wire)]
+pub(crate) struct WireLogId(u64, NodeId, u64);
+
+impl From<LogId> for WireLogId {
+    fn from(id: LogId) -> Self {
+        Self(id.leader_id.term, id.leader_id.node_id, id.index)
+    }
+}
+
+impl From<WireLogId> for LogId {
+    fn from(WireLogId(term, leader, index): WireLogId) -> Self {
+        log_id(EntryId { term, leader, index })
+    }
+}
+
+/// A vote, as term, candidate and whether a quorum has granted it.
+#[derive(Clone, Copy, Debug, Wire)]
+pub(crate) struct WireVote(u64, NodeId, bool);
+
+impl From<Vote> for WireVote {
+    fn from(vote: Vote) -> Self {
+        Self(vote.leader_id.term, vote.leader_id.node_id, vote.committed)
+    }
+}
+
+impl From<WireVote> for Vote {
+    fn from(WireVote(term, node_id, committed): WireVote) -> Self {
+        Self { leader_id: LeaderId { term, node_id }, committed }
+    }
+}
+
+#[derive(Debug, Wire)]
+struct WireMembership {
+    /// One set of voters, or two during a change.
+    voters: Vec<Vec<NodeId>>,
+    members: Vec<(NodeId, Member)>,
+}
+
+#[derive(Debug, Wire)]
+pub(crate) enum WirePayload {
+    Blank,
+    Membership(Bytes),
+    Epoch,
+    /// The epoch, the sequence number and the content.
+    Group(u64, u64, Bytes),
+}
+
+/// A frame from the node that has connected.
+#[derive(Debug, Wire)]
+pub(crate) enum Request {
+    Append {
+        vote: WireVote,
+        previous: Option<WireLogId>,
+        commit: Option<WireLogId>,
+        entries: Vec<(WireLogId, WirePayload)>,
+        /// The first index that some replica lacks.
+        needed_from: u64,
+    },
+    Vote {
+        vote: WireVote,
+        last: Option<WireLogId>,
+        is_pre_vote: bool,
+        is_transfer: bool,
+    },
+    Transfer {
+        vote: WireVote,
+        to: NodeId,
+        last: Option<WireLogId>,
+    },
+    /// Begins a snapshot. After [`Response::Ready`], the chunks and an empty frame follow.
+    Snapshot {
+        vote: WireVote,
+        applied: Option<WireLogId>,
+        membership: Option<(WireLogId, Bytes)>,
+    },
+}
+
+/// The answer to a [`Request`]. Answers have the order of the requests.
+#[derive(Debug, Wire)]
+pub(crate) enum Response {
+    Appended { is_full: bool },
+    Conflict,
+    HigherVote(WireVote),
+    Voted { vote: WireVote, last: Option<WireLogId>, is_granted: bool },
+    Transferred { is_accepted: bool },
+    Ready,
+    Installed(WireVote),
+}
+
+impl Response {
+    pub(crate) fn unexpected(&self) -> io::Error {
+        io::Error::other(format!("the peer has sent an unexpected response: {self:?}"))
+    }
+}
+
+pub(crate) fn decode<T: Wire>(frame: &Bytes) -> io::Result<T> {
+    wire::decode(frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+fn encode_membership(membership: &Membership) -> Bytes {
+    let sets = membership.get_joint_config().iter();
+    wire::encode(&WireMembership {
+        voters: sets.map(|set| set.iter().copied().collect()).collect(),
+        members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+    })
+}
+
+fn decode_membership(bytes: &Bytes) -> io::Result<Membership> {
+    let WireMembership { voters, members } = decode(bytes)?;
+    let voters = voters.into_iter().map(|set| set.into_iter().collect()).collect();
+    Membership::new(voters, BTreeMap::from_iter(members)).map_err(io::Error::other)
+}
+
+/// Returns openraft's description of an applied state.
+pub(crate) fn snapshot_meta(
+    applied: Option<EntryId>,
+    membership: Option<(EntryId, Bytes)>,
+) -> io::Result<SnapshotMeta> {
+    let last_membership = match membership {
+        Some((id, bytes)) => StoredMembership::new(Some(log_id(id)), decode_membership(&bytes)?),
+        None => StoredMembership::default(),
+    };
+    Ok(SnapshotMeta { last_log_id: applied.map(log_id), last_membership })
+}
+
+pub(crate) fn to_stored(entry: RaftEntry) -> Entry {
+    let payload = match entry.payload {
+        Payload::Blank => EntryPayload::Blank,
+        Payload::Membership(membership) => EntryPayload::Membership(encode_membership(&membership)),
+        Payload::Normal(Proposal::Epoch) => EntryPayload::Epoch,
+        Payload::Normal(Proposal::Group(group)) => EntryPayload::Group(group),
+    };
+    Entry { id: entry_id(entry.log_id), payload }
+}
+
+pub(crate) fn from_stored(entry: Entry) -> io::Result<RaftEntry> {
+    let payload = match entry.payload {
+        EntryPayload::Blank => Payload::Blank,
+        EntryPayload::Membership(bytes) => Payload::Membership(decode_membership(&bytes)?),
+        EntryPayload::Epoch => Payload::Normal(Proposal::Epoch),
+        EntryPayload::Group(group) => Payload::Normal(Proposal::Group(group)),
+    };
+    Ok(RaftEntry { log_id: log_id(entry.id), payload })
+}
+
+pub(crate) fn to_wire(entry: RaftEntry) -> (WireLogId, WirePayload) {
+    let id = entry.log_id.into();
+    let payload = match to_stored(entry).payload {
+        EntryPayload::Blank => WirePayload::Blank,
+        EntryPayload::Membership(bytes) => WirePayload::Membership(bytes),
+        EntryPayload::Epoch => WirePayload::Epoch,
+        EntryPayload::Group(group) => {
+            WirePayload::Group(group.epoch, group.sequence, group.content)
+        }
+    };
+    (id, payload)
+}
+
+pub(crate) fn from_wire((id, payload): (WireLogId, WirePayload)) -> io::Result<RaftEntry> {
+    let payload = match payload {
+        WirePayload::Blank => EntryPayload::Blank,
+        WirePayload::Membership(bytes) => EntryPayload::Membership(bytes),
+        WirePayload::Epoch => EntryPayload::Epoch,
+        WirePayload::Group(epoch, sequence, content) => {
+            EntryPayload::Group(PlannedGroup { epoch, sequence, content })
+        }
+    };
+    from_stored(Entry { id: entry_id(id.into()), payload })
+}

@@ -1,0 +1,240 @@
+//! openraft's calls to other replicas.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
+
+use crate::client::{Client, Target, within};
+use crate::local::{Local, call, lock};
+use crate::message::{Request, Response, decode, to_wire};
+use crate::raft_types::{Runtime, Vote, log_id};
+use crate::state_machine::{Snapshot, SnapshotData};
+use crate::transport::{Channel, Connection, Member, NodeId, Transport};
+
+/// The number of append requests that can be unanswered on one connection.
+pub(crate) const PIPELINE_DEPTH: usize = 16;
+/// The longest time for the transfer of one chunk of a snapshot.
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time for the installation of a snapshot, which includes its recovery.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub(crate) struct Network {
+    pub(crate) local: Arc<Local>,
+    pub(crate) transport: Arc<dyn Transport>,
+}
+
+impl Network {
+    fn peer<C: Runtime>(&self, id: NodeId, member: &Member, channel: Channel) -> Peer {
+        let (transport, timing) = (self.transport.clone(), self.local.timing);
+        let target = Target { id, member: member.clone(), transport, timing };
+        let appends = Client::new::<C>(target.clone(), channel);
+        Peer { local: self.local.clone(), target, appends }
+    }
+}
+
+impl<C: Runtime> RaftNetworkFactory<C> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        self.peer::<C>(id, member, Channel::Entries)
+    }
+
+    async fn new_heartbeat_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        self.peer::<C>(id, member, Channel::Control)
+    }
+}
+
+pub(crate) struct Peer {
+    local: Arc<Local>,
+    target: Target,
+    appends: Client,
+}
+
+fn unreachable<C: Runtime>(error: io::Error) -> RPCError<C> {
+    RPCError::Unreachable(Unreachable::new(&error))
+}
+
+impl Peer {
+    fn append<C: Runtime>(
+        &self,
+        request: AppendEntriesRequest<C>,
+    ) -> impl Future<Output = Result<AppendEntriesResponse<C>, RPCError<C>>> + Send + use<C> {
+        let has_previous = request.prev_log_id.is_some();
+        let response = self.appends.call(&Request::Append {
+            vote: request.vote.into(),
+            previous: request.prev_log_id.map(Into::into),
+            commit: request.leader_commit.map(Into::into),
+            entries: request.entries.into_iter().map(to_wire).collect(),
+            needed_from: self.local.needed_from.load(Ordering::Relaxed),
+        });
+        let (local, id) = (self.local.clone(), self.target.id);
+        async move {
+            match response.await.map_err(unreachable)? {
+                Response::Appended { is_full } => {
+                    let mut full = lock(&local.full_followers);
+                    let _ = if is_full { full.insert(id) } else { full.remove(&id) };
+                    Ok(AppendEntriesResponse::Success)
+                }
+                Response::Conflict if has_previous => Ok(AppendEntriesResponse::Conflict),
+                Response::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
+                other @ (Response::Conflict
+                | Response::Voted { .. }
+                | Response::Transferred { .. }
+                | Response::Ready
+                | Response::Installed(_)) => Err(unreachable(other.unexpected())),
+            }
+        }
+    }
+
+    /// Makes a call on a new connection, because an idle one can have failed unnoticed.
+    async fn call_once<C: Runtime>(&self, request: Request) -> Result<Response, RPCError<C>> {
+        let client = Client::new::<C>(self.target.clone(), Channel::Control);
+        client.call(&request).await.map_err(unreachable)
+    }
+
+    async fn request_vote<C: Runtime>(
+        &self,
+        request: VoteRequest<C>,
+        is_pre_vote: bool,
+    ) -> Result<VoteResponse<C>, RPCError<C>> {
+        let request = Request::Vote {
+            vote: request.vote.into(),
+            last: request.last_log_id.map(Into::into),
+            is_pre_vote,
+            is_transfer: request.leadership_transfer,
+        };
+        let response = self.call_once(request).await?;
+        let Response::Voted { vote, last, is_granted } = response else {
+            return Err(unreachable(response.unexpected()));
+        };
+        Ok(VoteResponse::new(Vote::from(vote), last.map(Into::into), is_granted))
+    }
+
+    /// Sends the current state, which can be later than the snapshot that openraft has chosen. The
+    /// follower then ignores the entries that it already has. Returns the follower's vote.
+    async fn send_snapshot<C: Runtime>(&self, vote: Vote) -> io::Result<Vote> {
+        let Connection { mut sender, mut receiver } =
+            self.target.connect::<C>(Channel::Snapshot).await?;
+        let mut source = call(|done| self.local.replica.export(done)).await?;
+        let applied = source.applied().map(log_id);
+        if applied.is_some_and(|applied| applied.leader_id > vote.leader_id) {
+            return Err(io::Error::other("this node has applied the entries of a later leader"));
+        }
+        let header = Request::Snapshot {
+            vote: vote.into(),
+            applied: applied.map(Into::into),
+            membership: source.membership().map(|(id, bytes)| (log_id(id).into(), bytes)),
+        };
+        within::<C, _>(CHUNK_TIMEOUT, sender.send(wire::encode(&header))).await?;
+        let mut response = decode(&within::<C, _>(CHUNK_TIMEOUT, receiver.receive()).await?)?;
+        if let Response::Ready = response {
+            let node = &self.target.member.name;
+            tracing::info!(node, index = applied.map(|id| id.index), "sending a snapshot");
+            while let Some(chunk) = call(|done| source.next_chunk(done)).await? {
+                if !chunk.is_empty() {
+                    within::<C, _>(CHUNK_TIMEOUT, sender.send(chunk)).await?;
+                }
+            }
+            drop(source);
+            within::<C, _>(CHUNK_TIMEOUT, sender.send(Bytes::new())).await?;
+            response = decode(&within::<C, _>(INSTALL_TIMEOUT, receiver.receive()).await?)?;
+            self.local.snapshots_sent.fetch_add(1, Ordering::Relaxed);
+        }
+        let (Response::Installed(vote) | Response::HigherVote(vote)) = response else {
+            return Err(response.unexpected());
+        };
+        Ok(vote.into())
+    }
+}
+
+impl<C: Runtime> RaftNetworkV2<C> for Peer {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<C>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+        self.append(request).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
+    {
+        let responses = requests.map(move |request| {
+            let previous = request.prev_log_id;
+            let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+            let response = self.append(request);
+            async move { Ok(response.await?.into_stream_result(previous, last)) }
+        });
+        Box::pin(std::future::ready(Ok(responses.buffered(PIPELINE_DEPTH).boxed())))
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<C>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<C>, RPCError<C>> {
+        self.request_vote(request, false).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<C>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<C>, RPCError<C>> {
+        self.request_vote(request, true).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        _: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot::<C>(vote) => sent.map(SnapshotResponse::new).map_err(|error| {
+                tracing::debug!(node = self.target.member.name, %error, "failed to send a snapshot");
+                Unreachable::new(&error).into()
+            }),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<C>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
+        let request = Request::Transfer {
+            vote: (*request.from_leader()).into(),
+            to: *request.to_node_id(),
+            last: request.last_log_id().map(|last| (*last).into()),
+        };
+        let response = self.call_once(request).await?;
+        let Response::Transferred { is_accepted: true } = response else {
+            return Err(unreachable(response.unexpected()));
+        };
+        Ok(Ok(()))
+    }
+}

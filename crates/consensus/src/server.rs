@@ -1,0 +1,153 @@
+//! Answers the calls of other replicas.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
+};
+use storage::replica::ReplicaHealth;
+
+use crate::client::within;
+use crate::local::{Local, call};
+use crate::message::{Request, Response, decode, from_wire, snapshot_meta};
+use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
+use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
+use crate::state_machine::{Raft, Snapshot, SnapshotData};
+use crate::transport::Connection;
+
+/// Answers requests until the connection ends.
+pub(crate) async fn serve<C: Runtime>(
+    raft: &Raft<C>,
+    local: &Local,
+    mut connection: Connection,
+) -> io::Result<()> {
+    let first = decode(&connection.receiver.receive().await?)?;
+    if let Request::Snapshot { vote, applied, membership } = first {
+        let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
+        let meta = snapshot_meta(applied.map(|id| entry_id(id.into())), membership)?;
+        let response = receive_snapshot(raft, local, &mut connection, (vote.into(), meta)).await;
+        let response = response.inspect_err(|error| {
+            tracing::warn!(%error, "failed to receive a snapshot; the leader will send it again");
+        })?;
+        return connection.sender.send(wire::encode(&response)).await;
+    }
+    let Connection { mut sender, receiver } = connection;
+    let rest = stream::unfold(receiver, |mut receiver| async move {
+        let request = receiver.receive().await.and_then(|frame| decode(&frame));
+        Some((request, receiver))
+    });
+    let requests = stream::iter([Ok(first)]).chain(rest).boxed();
+    // Later requests are passed on while an earlier one waits for its sync.
+    let mut responses =
+        requests.map(|request| answer(raft, local, request)).buffered(PIPELINE_DEPTH);
+    while let Some(response) = responses.next().await {
+        sender.send(wire::encode(&response?)).await?;
+    }
+    Ok(())
+}
+
+fn answer<'a, C: Runtime>(
+    raft: &'a Raft<C>,
+    local: &'a Local,
+    request: io::Result<Request>,
+) -> BoxFuture<'a, io::Result<Response>> {
+    async move {
+        match request? {
+            Request::Append { vote, previous, commit, entries, needed_from } => {
+                let request = AppendEntriesRequest {
+                    vote: vote.into(),
+                    prev_log_id: previous.map(Into::into),
+                    entries: entries.into_iter().map(from_wire).collect::<Result<_, _>>()?,
+                    leader_commit: commit.map(Into::into),
+                };
+                append(raft, local, request, needed_from).await
+            }
+            Request::Vote { vote, last, is_pre_vote, is_transfer } => {
+                let request = VoteRequest {
+                    vote: vote.into(),
+                    last_log_id: last.map(Into::into),
+                    leadership_transfer: is_transfer,
+                };
+                let response = match is_pre_vote {
+                    true => raft.pre_vote(request).await,
+                    false => raft.vote(request).await,
+                };
+                let response = response.map_err(io::Error::other)?;
+                Ok(Response::Voted {
+                    vote: response.vote.into(),
+                    last: response.last_log_id.map(Into::into),
+                    is_granted: response.vote_granted,
+                })
+            }
+            Request::Transfer { vote, to, last } => {
+                let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
+                let result =
+                    raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
+                Ok(Response::Transferred { is_accepted: result.is_ok() })
+            }
+            Request::Snapshot { .. } => {
+                Err(io::Error::other("a snapshot needs its own connection"))
+            }
+        }
+    }
+    .boxed()
+}
+
+async fn append<C: Runtime>(
+    raft: &Raft<C>,
+    local: &Local,
+    request: AppendEntriesRequest<C>,
+    needed_from: u64,
+) -> io::Result<Response> {
+    let first = request.prev_log_id.map_or(Some(0), |previous| previous.index.checked_add(1));
+    let indexes = std::iter::successors(first, |index| index.checked_add(1));
+    if !request
+        .entries
+        .iter()
+        .map(|entry| entry.log_id.index)
+        .eq(indexes.take(request.entries.len()))
+    {
+        return Err(io::Error::other("the entries of a request are not consecutive"));
+    }
+    match raft.append_entries(request).await.map_err(io::Error::other)? {
+        AppendEntriesResponse::Success => {
+            local.needed_from.store(needed_from, Ordering::Relaxed);
+            Ok(Response::Appended { is_full: local.replica.health() == ReplicaHealth::Full })
+        }
+        AppendEntriesResponse::Conflict => Ok(Response::Conflict),
+        AppendEntriesResponse::HigherVote(vote) => Ok(Response::HigherVote(vote.into())),
+        AppendEntriesResponse::PartialSuccess(_) => Err(io::Error::other("incomplete append")),
+    }
+}
+
+async fn receive_snapshot<C: Runtime>(
+    raft: &Raft<C>,
+    local: &Local,
+    connection: &mut Connection,
+    (vote, meta): (Vote, SnapshotMeta),
+) -> io::Result<Response> {
+    let _importing = local.importing.lock().await;
+    let own_vote = raft.metrics().borrow_watched().vote;
+    if own_vote > vote {
+        return Ok(Response::HigherVote(own_vote.into()));
+    }
+    connection.sender.send(wire::encode(&Response::Ready)).await?;
+    let mut sink = local.replica.import();
+    loop {
+        let chunk = within::<C, _>(CHUNK_TIMEOUT, connection.receiver.receive()).await?;
+        if chunk.is_empty() {
+            break;
+        }
+        call(|done| sink.write_chunk(chunk, done)).await?;
+    }
+    let index = meta.last_log_id.map(|id| id.index);
+    let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(sink) };
+    let response = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
+    local.snapshots_received.fetch_add(1, Ordering::Relaxed);
+    tracing::info!(index, "received a snapshot");
+    Ok(Response::Installed(response.vote.into()))
+}

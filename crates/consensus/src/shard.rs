@@ -1,0 +1,220 @@
+//! The public handle of a shard.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::type_config::TypeConfigExt;
+use openraft::{Config, SnapshotPolicy};
+use storage::replica::Replica;
+use tokio::sync::watch;
+
+use crate::backend::{Backend, Change, RaftBackend};
+use crate::error::ShardError;
+use crate::housekeeping;
+use crate::leadership::{self, Leadership};
+use crate::local::Local;
+use crate::log_store::LogStore;
+use crate::network::Network;
+use crate::raft_types::{Runtime, Tokio};
+use crate::state_machine::{Raft, StateMachine};
+use crate::status::ShardStatus;
+use crate::timing::Timing;
+use crate::transport::{Connection, Member, NodeId, Transport};
+
+/// The parts from which a [`Shard`] is started.
+pub struct ShardOptions {
+    /// The storage of this node.
+    pub replica: Arc<dyn Replica>,
+    /// The connections to the other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The timeouts.
+    pub timing: Timing,
+    /// A random id, which is used if the replica has none yet.
+    pub new_id: NodeId,
+}
+
+impl fmt::Debug for ShardOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ShardOptions").field("timing", &self.timing).finish_non_exhaustive()
+    }
+}
+
+/// This node's member of a Raft group. Its async methods must run on the runtime that started it.
+#[derive(Clone)]
+pub struct Shard {
+    backend: Arc<dyn Backend>,
+    local: Arc<Local>,
+    leadership: watch::Receiver<Option<Leadership>>,
+}
+
+impl fmt::Debug for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shard").field("id", &self.local.id).finish_non_exhaustive()
+    }
+}
+
+fn config(timing: Timing) -> Result<Config, ShardError> {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let config = Config {
+        heartbeat_interval: millis(timing.heartbeat),
+        election_timeout_min: millis(timing.election_timeout),
+        election_timeout_max: millis(timing.lease()),
+        // A leader that can send but not receive would otherwise prevent every election.
+        quorum_loss_probe_interval: Some(millis(timing.stall())),
+        enable_pre_vote: Some(true),
+        enable_leader_restore: Some(false),
+        allow_log_reversion: Some(false),
+        // The replica decides what to purge, by size.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        backoff: format!("{}ms", millis(timing.heartbeat)),
+        ..Config::default()
+    };
+    config.validate().map_err(|error| ShardError::Refused(format!("invalid timing: {error}")))
+}
+
+impl Shard {
+    /// Starts the shard on the current tokio runtime. A new replica waits until it is initialized or
+    /// a leader contacts it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError`] if the timing is invalid or the replica cannot be read or written.
+    pub fn start(options: ShardOptions) -> crate::BoxFuture<'static, Result<Self, ShardError>> {
+        Box::pin(Self::start_on::<Tokio>(options))
+    }
+
+    pub(crate) async fn start_on<C: Runtime>(options: ShardOptions) -> Result<Self, ShardError> {
+        let ShardOptions { replica, transport, timing, new_id } = options;
+        let config = Arc::new(config(timing)?);
+        let local = Local::open(replica, timing, new_id).await.map_err(ShardError::failed)?;
+        let network = Network { local: local.clone(), transport };
+        let (log, state_machine) = (LogStore(local.clone()), StateMachine(local.clone()));
+        let raft = Box::pin(Raft::<C>::new(local.id, config, network, log, state_machine)).await;
+        let raft = raft.map_err(ShardError::failed)?;
+        let backend =
+            Arc::new(RaftBackend { raft, local: local.clone(), changing: <_>::default() });
+        let (current, leadership) = watch::channel(None);
+        drop(C::spawn(supervise(backend.clone(), current)));
+        Ok(Self { backend, local, leadership })
+    }
+
+    /// Returns the id of this replica.
+    pub fn id(&self) -> NodeId {
+        self.local.id
+    }
+
+    /// Returns the id of the cluster that this replica has founded or joined.
+    pub fn cluster_id(&self) -> Option<u128> {
+        self.local.metadata().cluster_id.map(u128::from_be_bytes)
+    }
+
+    /// Returns the state of the shard.
+    pub fn status(&self) -> ShardStatus {
+        self.backend.status()
+    }
+
+    /// Returns the current epoch of this node, which is `None` while it does not lead.
+    pub fn leadership(&self) -> watch::Receiver<Option<Leadership>> {
+        self.leadership.clone()
+    }
+
+    /// Answers the calls on a connection from another replica, until it ends or the shard stops.
+    pub async fn serve(&self, connection: Connection) {
+        self.backend.serve(connection).await;
+    }
+
+    /// Founds a cluster in which this node is the only voter. The replica keeps its data.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] if the replica has taken part in a cluster.
+    pub async fn initialize(&self, cluster_id: u128, member: Member) -> Result<(), ShardError> {
+        self.backend.change(Change::Initialize(cluster_id.to_be_bytes(), member)).await
+    }
+
+    /// Records the cluster that this replica is about to join.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] if the replica has data, which the leader's would replace.
+    pub async fn join(&self, cluster_id: u128) -> Result<(), ShardError> {
+        let state = self.local.replica.state();
+        if state.has_data || state.last.is_some() {
+            let reason = "the data directory is not empty, and joining would erase it";
+            return Err(ShardError::Refused(reason.to_owned()));
+        }
+        let id = Some(cluster_id.to_be_bytes());
+        let saving = self.local.update_metadata(|metadata| metadata.cluster_id = id);
+        saving.await.map_err(ShardError::failed)
+    }
+
+    /// Adds a replica that does not vote, or updates the properties of a member.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError`] if this node does not lead or the change is not committed.
+    pub async fn add_learner(&self, id: NodeId, member: Member) -> Result<(), ShardError> {
+        self.backend.change(Change::AddLearner(id, member)).await
+    }
+
+    /// Replaces the voters, which must be members. Former voters become learners.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] unless a majority of the new voters is in sync.
+    pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ShardError> {
+        self.backend.change(Change::SetVoters(voters)).await
+    }
+
+    /// Removes a voter or a learner.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] unless a majority of the remaining voters is in sync.
+    pub async fn remove(&self, id: NodeId) -> Result<(), ShardError> {
+        self.backend.change(Change::Remove(id)).await
+    }
+
+    /// Makes another voter the leader, and waits for its election.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] unless that voter is in sync.
+    pub async fn transfer_leadership(&self, id: NodeId) -> Result<(), ShardError> {
+        self.backend.change(Change::TransferLeadership(id)).await
+    }
+
+    /// Ends the current epoch and stops the tasks of the shard. The replica stays open.
+    pub async fn shutdown(&self) {
+        self.backend.shutdown().await;
+    }
+}
+
+/// Runs the epochs and the housekeeping. A replica that has failed stops, so that it neither leads
+/// nor votes.
+async fn supervise<C: Runtime>(
+    backend: Arc<RaftBackend<C>>,
+    current: watch::Sender<Option<Leadership>>,
+) {
+    let (raft, local) = (&backend.raft, &backend.local);
+    let running = Box::pin(async {
+        tokio::select! {
+            biased;
+            () = leadership::run(raft, local, &current) => backend.status().failure.unwrap_or_default(),
+            failure = housekeeping::run(&backend) => failure,
+        }
+    });
+    if let Some(failure) = local.until_stopped(running).await {
+        tracing::error!(
+            "the replica of this node has stopped: {failure}; restart the node, or empty its data \
+             directory so that it copies the data again"
+        );
+        backend.shutdown().await;
+    }
+    // The channel stays open, so that a node with a failed replica can keep waiting on it.
+    drop(backend);
+    current.closed().await;
+}

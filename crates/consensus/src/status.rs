@@ -1,0 +1,60 @@
+//! The state of a shard, as one replica sees it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::transport::{Member, NodeId};
+
+/// The state of a shard, as one replica sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShardStatus {
+    /// The Raft term.
+    pub term: u64,
+    /// The last known leader, which may have failed since.
+    pub leader: Option<NodeId>,
+    /// The index of the last entry, or `None` if the replica has never received one.
+    pub last: Option<u64>,
+    /// The index of the last entry that is known to be committed.
+    pub committed: Option<u64>,
+    /// The index of the last applied entry.
+    pub applied: Option<u64>,
+    /// The voters and learners, ordered by id.
+    pub members: Vec<MemberStatus>,
+    /// The reason why the replica has stopped, if it has.
+    pub failure: Option<String>,
+    /// The number of snapshots that this replica has sent.
+    pub snapshots_sent: u64,
+    /// The number of snapshots that this replica has received.
+    pub snapshots_received: u64,
+}
+
+impl ShardStatus {
+    /// Returns the member with an id.
+    pub fn member(&self, id: NodeId) -> Option<&MemberStatus> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns the ids of the voters.
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|member| member.is_voter).map(|member| member.id).collect()
+    }
+}
+
+/// One member of a shard. Only the leader knows the fields after `is_voter`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The id of the replica.
+    pub id: NodeId,
+    /// Its name, address and role.
+    pub member: Member,
+    /// `false` for a learner.
+    pub is_voter: bool,
+    /// The index of the last entry that it has synced.
+    pub matched: Option<u64>,
+    /// The time since the last request that it has answered.
+    pub silence: Option<Duration>,
+    /// `true` if it answers, and has the entries that were committed about a second ago.
+    pub is_in_sync: bool,
+    /// `true` if its disk is full.
+    pub is_full: bool,
+}

@@ -1,0 +1,73 @@
+//! The connections between replicas, which the caller provides.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+/// The size of the largest frame: a commit group of 576 MiB, and the entries that precede it.
+pub const FRAME_BYTES_MAX: usize = 640 << 20;
+
+/// The id of a replica. It is random and belongs to the data directory, so a node that has lost its
+/// data cannot vote under its old id.
+pub type NodeId = u64;
+
+/// The properties of a replica that the Raft membership stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
+pub struct Member {
+    /// The name of the node.
+    pub name: String,
+    /// The address at which the other nodes reach it, as `host:port`.
+    pub address: String,
+    /// `true` if the node has the `engine` role. Other voters lead only if none of these can.
+    pub is_engine: bool,
+}
+
+/// The kind of traffic on a connection. Each has its own, so that no heartbeat waits behind data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Channel {
+    /// Heartbeats, votes and leadership transfers.
+    Control,
+    /// Log entries.
+    Entries,
+    /// One snapshot.
+    Snapshot,
+}
+
+/// The sending half of a [`Connection`].
+pub trait FrameSender: Send {
+    /// Sends a frame. The future is not dropped unless the connection is.
+    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>>;
+}
+
+/// The receiving half of a [`Connection`].
+pub trait FrameReceiver: Send {
+    /// Returns the next frame, or an error if the connection has ended. The future is not dropped
+    /// unless the connection is.
+    fn receive(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
+}
+
+/// An ordered, reliable exchange of frames with one replica.
+pub struct Connection {
+    /// The sending half.
+    pub sender: Box<dyn FrameSender>,
+    /// The receiving half.
+    pub receiver: Box<dyn FrameReceiver>,
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Connection")
+    }
+}
+
+/// Opens connections to other replicas, which pass them to [`crate::Shard::serve`].
+pub trait Transport: Send + Sync {
+    /// Connects to a replica. It must fail if the node at the member's address has another id.
+    fn connect(
+        &self,
+        id: NodeId,
+        member: &Member,
+        channel: Channel,
+    ) -> BoxFuture<'static, io::Result<Connection>>;
+}
