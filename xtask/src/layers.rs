@@ -26,6 +26,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["mqtt", "kafka", "nats", "amqp", "storage-journal"],
     &["meta", "leafnode", "storage-object", "consensus"],
     &["broker"],
+    &["link"],
     &["driver"],
     &["service", "agent-search", "cluster"],
     &["stream-task"],

@@ -1,11 +1,18 @@
 //! The broker interface that workers use. It is a trait so that tests can substitute a fake broker.
 
-use std::net::IpAddr;
+#[cfg(feature = "cluster")]
+mod gateway;
+
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{BrokerEvent, ConnectionSink, HostedDispatcher, Quota, TenantDispatcher, TenantId};
+#[cfg(not(feature = "cluster"))]
+pub use broker::ConnectionSink as WorkerSink;
+use broker::{BrokerEvent, HostedDispatcher, Quota, TenantDispatcher, TenantId};
 use bytes::Bytes;
+#[cfg(feature = "cluster")]
+pub use link::Host as WorkerSink;
 use model::budget::MemoryAccount;
 use protocol::{ConnId, Now, Request, RequestId, StreamRef};
 use security::Identity;
@@ -13,27 +20,43 @@ use security::Identity;
 /// A broker event together with the tenant that it belongs to.
 pub(crate) type TenantEvent = (TenantId, BrokerEvent);
 
+/// A connection whose session is about to start.
+#[derive(Debug)]
+pub struct NewConnection {
+    /// The address of the peer.
+    pub address: SocketAddr,
+    /// The port of the listener.
+    pub port: u16,
+    /// Index of the protocol in the settings.
+    pub protocol: u8,
+    /// Whether the connection is encrypted.
+    pub is_encrypted: bool,
+    /// Whether the client must authenticate before any request is served.
+    pub requires_login: bool,
+    /// Whether the connection is over its port's limit, so that its authentication fails.
+    pub is_over_limit: bool,
+    /// The identity of a connection that the server has made itself.
+    pub identity: Option<Identity>,
+}
+
 /// Handles the requests of one worker's connections. Output goes to the sink, in the same call or
 /// in a later one. Calls are never reentrant.
 pub trait BrokerApi: Send + 'static {
     /// The event type that the storage engine's thread posts to the worker's mailbox.
     type Completion: Send + 'static;
 
-    /// Registers a new connection from `address` to a local port. If `login` is `true`, the connection must
-    /// authenticate before any request is served. Returns `false` if the port currently accepts no
-    /// connections.
-    fn on_connect(&mut self, _conn: ConnId, _address: IpAddr, _port: u16, _login: bool) -> bool {
-        true
+    /// Returns the gateway of a worker in a cluster.
+    #[cfg(feature = "cluster")]
+    #[inline]
+    fn gateway(&mut self) -> Option<&mut link::Gateway> {
+        None
     }
 
-    /// Registers a connection that the server has made to `address`. Returns `false` if the identity
-    /// is not accepted.
-    fn on_outgoing(&mut self, _: Now, _conn: ConnId, _address: IpAddr, _: Identity) -> bool {
+    /// Registers a new connection. Returns `false` if its port currently accepts no connections, or
+    /// if its identity is not accepted.
+    fn on_connect(&mut self, _: Now, _conn: ConnId, _: NewConnection) -> bool {
         true
     }
-
-    /// Marks a new connection as over its port's limit, so that its authentication fails.
-    fn mark_over_limit(&mut self, _conn: ConnId) {}
 
     /// Executes a request.
     fn request(
@@ -42,24 +65,24 @@ pub trait BrokerApi: Send + 'static {
         conn: ConnId,
         token: Option<RequestId>,
         request: Request,
-        port: &mut dyn ConnectionSink,
+        port: &mut dyn WorkerSink,
     );
 
     /// Allows the broker to delay the writes of publishes until [`BrokerApi::end_batch`].
     fn begin_batch(&mut self) {}
 
     /// Submits the delayed writes. The worker calls it before it waits.
-    fn end_batch(&mut self, _port: &mut dyn ConnectionSink) {}
+    fn end_batch(&mut self, _port: &mut dyn WorkerSink) {}
 
     /// Handles an event from the mailbox, such as a completed write.
-    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink);
+    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn WorkerSink);
 
     /// Removes a connection after its last request.
-    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn ConnectionSink);
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn WorkerSink);
 
     /// Pauses or resumes the deliveries that can wait. Called when the connection's pending output
     /// crosses a water mark or its session's send queue fills up.
-    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn ConnectionSink);
+    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn WorkerSink);
 
     /// Returns `true` if sockets should not be read because the storage write queue is nearly full.
     fn is_congested(&self) -> bool {
@@ -105,25 +128,24 @@ pub trait BrokerApi: Send + 'static {
     fn deadline(&self) -> Option<Instant>;
 
     /// Runs the timers that are due.
-    fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink);
+    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink);
 }
 
 /// While the host has no tenants, the worker has no connections and refuses new ones.
 impl BrokerApi for HostedDispatcher {
     type Completion = TenantEvent;
 
-    fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
-        self.get_mut().is_some_and(|tenants| tenants.on_connect(conn, address, port, login))
-    }
-
-    fn on_outgoing(&mut self, now: Now, conn: ConnId, address: IpAddr, identity: Identity) -> bool {
-        self.get_mut().is_some_and(|of| of.set_authenticated(now, conn, Some(address), identity))
-    }
-
-    fn mark_over_limit(&mut self, conn: ConnId) {
-        if let Some(tenants) = self.get_mut() {
+    fn on_connect(&mut self, now: Now, conn: ConnId, new: NewConnection) -> bool {
+        let Some(tenants) = self.get_mut() else { return false };
+        let address = new.address.ip();
+        let is_accepted = match new.identity {
+            Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity),
+            None => tenants.on_connect(conn, address, new.port, new.requires_login),
+        };
+        if is_accepted && new.is_over_limit {
             tenants.mark_over_limit(conn);
         }
+        is_accepted
     }
 
     #[inline]
@@ -133,7 +155,7 @@ impl BrokerApi for HostedDispatcher {
         conn: ConnId,
         token: Option<RequestId>,
         request: Request,
-        port: &mut dyn ConnectionSink,
+        port: &mut dyn WorkerSink,
     ) {
         if let Some(tenants) = self.get_mut() {
             tenants.request(now, conn, token, request, port);
@@ -146,21 +168,21 @@ impl BrokerApi for HostedDispatcher {
         }
     }
 
-    fn end_batch(&mut self, port: &mut dyn ConnectionSink) {
+    fn end_batch(&mut self, port: &mut dyn WorkerSink) {
         if let Some(tenants) = self.get_mut() {
             tenants.end_batch(port);
         }
     }
 
-    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn ConnectionSink) {
+    fn complete(&mut self, now: Now, completion: Self::Completion, port: &mut dyn WorkerSink) {
         Self::on_event(self, now, completion, port);
     }
 
-    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn ConnectionSink) {
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn WorkerSink) {
         Self::on_disconnect(self, now, conn, port);
     }
 
-    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn ConnectionSink) {
+    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn WorkerSink) {
         if let Some(tenants) = self.get_mut() {
             tenants.set_paused(now, conn, paused, port);
         }
@@ -204,7 +226,7 @@ impl BrokerApi for HostedDispatcher {
         self.get()?.deadline()
     }
 
-    fn timeout(&mut self, now: Now, port: &mut dyn ConnectionSink) {
+    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink) {
         if let Some(tenants) = self.get_mut() {
             tenants.on_timeout(now, port);
         }

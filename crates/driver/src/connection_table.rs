@@ -2,6 +2,8 @@
 //! connections into their inboxes, and batches output for other workers' mailboxes.
 
 mod backpressure;
+#[cfg(feature = "cluster")]
+mod links;
 mod memory;
 mod query;
 
@@ -86,6 +88,9 @@ pub(crate) struct ConnectionTable<C> {
     /// Limits the log lines about dropped messages.
     drop_log: LogThrottle,
     pub(crate) round_trip: RoundTrip,
+    /// `None` on a single node.
+    #[cfg(feature = "cluster")]
+    pub(crate) links: Option<Box<links::TableLinks>>,
 }
 
 impl<C> ConnectionTable<C> {
@@ -122,6 +127,8 @@ impl<C> ConnectionTable<C> {
             last_paced: None,
             drop_log: LogThrottle::new(1),
             round_trip: RoundTrip::new(),
+            #[cfg(feature = "cluster")]
+            links: None,
         }
     }
 

@@ -4,6 +4,7 @@
 //! The modules form layers (see `layers.txt`), highest first:
 //!
 //! ```text
+//!  links             the handle for the links and the leadership of a cluster node
 //!  worker            one thread with its own poll: event loop, accept, handshakes, reads and writes
 //!  injector          connections set up elsewhere: QUIC streams and outgoing links
 //!  memory_network    connections without sockets, for benchmarks
@@ -13,6 +14,7 @@
 //!  mailbox           batched messages between threads, with one wake-up per batch
 //!  broker_api        the broker as a trait
 //!  connection        per-connection state, slab and timers
+//!  link_state        the commands and reports between that handle and the workers
 //!  client_trace      the events behind `robust-ctl trace`
 //!  transport         TLS, PROXY protocol, WebSocket state, read and write buffers
 //!  limits            connection limits, rate limits, time slices, memory and load shedding
@@ -39,6 +41,10 @@ mod connection;
 mod connection_table;
 mod injector;
 mod limits;
+#[cfg(feature = "cluster")]
+mod link_state;
+#[cfg(feature = "cluster")]
+mod links;
 mod local_client;
 mod mailbox;
 #[cfg(feature = "memory-transport")]
@@ -56,12 +62,16 @@ use std::thread::JoinHandle;
 
 use broker::HostedDispatcher;
 
-pub use broker_api::BrokerApi;
+pub use broker_api::{BrokerApi, NewConnection, WorkerSink};
 pub use client_trace::{TraceEvent, TraceFilter};
 pub use clock::{read_clocks, set_wall_clock};
 pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};
+#[cfg(feature = "cluster")]
+pub use link_state::{Confirm, LinkStats};
+#[cfg(feature = "cluster")]
+pub use links::Links;
 pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, PendingReply};
 pub use mailbox::{Mailboxes, Polls, mailboxes};
 #[cfg(feature = "memory-transport")]
@@ -74,6 +84,8 @@ pub use telemetry::metrics::{
 pub use telemetry::otel;
 pub use telemetry::topic_metrics::{Direction, TOPICS_MAX, TopicCounters};
 pub use transport::certificate;
+#[cfg(feature = "cluster")]
+pub use transport::link_stream::LinkStream;
 pub use transport::listener::{Listener, ListenerInfo};
 #[cfg(feature = "memory-transport")]
 pub use transport::memory::MemoryPeer;
@@ -109,6 +121,29 @@ impl Driver<TenantEvent> {
     ) -> io::Result<Self> {
         Self::start(settings, mailboxes, brokers, listeners)
     }
+
+    /// Starts the workers of a cluster node. They serve no client until the returned handle gives
+    /// them an epoch or a link, and the answers to `local_clients` wait for a quorum from now on.
+    ///
+    /// # Errors
+    ///
+    /// See [`Driver::start`].
+    #[cfg(feature = "cluster")]
+    pub fn serve_cluster(
+        settings: Settings,
+        mailboxes: (Polls, Arc<Mailboxes<TenantEvent>>),
+        brokers: Vec<HostedDispatcher>,
+        listeners: Vec<Listener>,
+        local_clients: &Arc<LocalClients>,
+    ) -> io::Result<(Self, Links)> {
+        let reports = Arc::new(link_state::LinkReports::new(brokers.len()));
+        let links = Links::new(mailboxes.1.clone(), reports.clone(), local_clients.clone());
+        let gateway =
+            |(worker, broker)| link::Gateway::new(worker, broker, settings.budget.clone());
+        let gateways = (0..).zip(brokers).map(gateway).collect();
+        let prepare = |worker: &mut Worker<link::Gateway>| worker.enable_links(reports.clone());
+        Ok((Self::start_with(settings, mailboxes, gateways, listeners, prepare)?, links))
+    }
 }
 
 impl<C: Send + 'static> Driver<C> {
@@ -119,15 +154,26 @@ impl<C: Send + 'static> Driver<C> {
     /// Returns an error if a listener cannot be registered or a thread cannot be spawned.
     pub fn start<R: BrokerApi<Completion = C>>(
         settings: Settings,
+        mailboxes: (Polls, Arc<Mailboxes<C>>),
+        brokers: Vec<R>,
+        listeners: Vec<Listener>,
+    ) -> io::Result<Self> {
+        Self::start_with(settings, mailboxes, brokers, listeners, |_| {})
+    }
+
+    /// Starts the workers, and calls `prepare` for each before its thread runs.
+    fn start_with<R: BrokerApi<Completion = C>>(
+        settings: Settings,
         (polls, mailboxes): (Polls, Arc<Mailboxes<C>>),
         brokers: Vec<R>,
         listeners: Vec<Listener>,
+        prepare: impl Fn(&mut Worker<R>),
     ) -> io::Result<Self> {
         let shared = Shared::new(settings, brokers.len());
         let mut acceptor = Some(Acceptor::new(listeners, mailboxes.local_index())?);
         let mut threads = Vec::new();
         for ((number, poll), broker) in (0_u16..).zip(polls.0).zip(brokers) {
-            let worker = Worker::new(
+            let mut worker = Worker::new(
                 number,
                 poll,
                 broker,
@@ -135,6 +181,7 @@ impl<C: Send + 'static> Driver<C> {
                 shared.clone(),
                 acceptor.take(),
             )?;
+            prepare(&mut worker);
             let thread =
                 std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
                     let _scope = storage::NonBlocking::enter();

@@ -6,6 +6,9 @@
 //! which one task drains ([`LocalClients::run`]). This module starts no threads and does not depend
 //! on HTTP.
 
+#[cfg(feature = "cluster")]
+mod quorum;
+
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -24,6 +27,8 @@ use crate::broker_api::TenantEvent;
 use crate::client_trace::{TraceEvent, TraceFilter};
 use crate::clock::read_clocks;
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
+#[cfg(feature = "cluster")]
+use crate::link_state::LinkCommand;
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage, trace_event_size};
 use crate::round_trip::RoundTrip;
 use crate::telemetry::metrics::ProtocolTotals;
@@ -66,6 +71,9 @@ struct LocalSink {
     mailboxes: Arc<Mailboxes<TenantEvent>>,
     totals: Arc<ProtocolTotals>,
     round_trip: RoundTrip,
+    /// `None` on a single node.
+    #[cfg(feature = "cluster")]
+    gate: Option<Box<quorum::LocalGate>>,
 }
 
 #[derive(Debug, Default)]
@@ -174,6 +182,8 @@ impl LocalClients {
             mailboxes: mailboxes.clone(),
             totals: totals.clone(),
             round_trip: RoundTrip::new(),
+            #[cfg(feature = "cluster")]
+            gate: None,
         };
         let state = Mutex::new(LocalState { dispatcher: host.dispatcher(worker), sink });
         Arc::new(Self { state, mailboxes, totals })
@@ -244,6 +254,12 @@ impl LocalClients {
                             client.push(LocalEvent::Trace(event), bytes);
                         }
                     }
+                    #[cfg(feature = "cluster")]
+                    WorkerMessage::Link(command) => {
+                        if let LinkCommand::Confirmed { round, is_leader } = *command {
+                            sink.on_confirmed(round, is_leader);
+                        }
+                    }
                     WorkerMessage::Adopt(..)
                     | WorkerMessage::Query(_)
                     | WorkerMessage::Pace(_)
@@ -253,6 +269,15 @@ impl LocalClients {
                 }
             }
         }
+    }
+
+    /// Returns `true` once a quorum has confirmed that this node leads, so that what is read from
+    /// the brokers afterwards is current. A single node needs no confirmation.
+    pub async fn confirm(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        return self.ask_quorum().await;
+        #[cfg(not(feature = "cluster"))]
+        true
     }
 
     /// Returns `true` unless the address is banned.
@@ -521,15 +546,9 @@ impl LocalSink {
     fn post(&self, conn: ConnId, message: WorkerMessage<TenantEvent>, bytes: usize) {
         self.mailboxes.send(usize::from(conn.worker), &mut vec![message], bytes);
     }
-}
 
-impl ConnectionSink for LocalSink {
-    fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+    fn push_delivery(&mut self, conn: ConnId, delivery: Delivery) {
         let bytes = size_of_delivery(&delivery);
-        if conn.worker != self.worker {
-            self.post(conn, WorkerMessage::Deliver(conn, delivery), bytes);
-            return;
-        }
         let delivery = self.round_trip.delivery(delivery);
         self.totals.count_deliveries(std::slice::from_ref(&delivery));
         if let Some(client) = self.find(conn) {
@@ -537,19 +556,14 @@ impl ConnectionSink for LocalSink {
         }
     }
 
-    fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
-        if conn.worker != self.worker {
-            self.post(conn, WorkerMessage::Reply(conn, token, Box::new(reply)), MESSAGE_OVERHEAD);
-        } else if let Some(sender) = self.find(conn).and_then(|w| w.replies.remove(&token)) {
+    fn push_reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
+        if let Some(sender) = self.find(conn).and_then(|w| w.replies.remove(&token)) {
             // The receiver is gone if the request has timed out.
             let _ = sender.send(self.round_trip.reply(reply));
         }
     }
 
-    fn notice(&mut self, conn: ConnId, notice: Notice) {
-        if conn.worker != self.worker {
-            return self.post(conn, WorkerMessage::Notice(conn, notice), MESSAGE_OVERHEAD);
-        }
+    fn push_notice(&mut self, conn: ConnId, notice: Notice) {
         let notice = self.round_trip.notice(notice);
         if let Some(client) = self.find(conn) {
             if notice == Notice::BrokerClosed {
@@ -563,6 +577,43 @@ impl ConnectionSink for LocalSink {
             }
             client.push(LocalEvent::Notice(notice), MESSAGE_OVERHEAD);
         }
+    }
+}
+
+impl ConnectionSink for LocalSink {
+    fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+        if conn.worker != self.worker {
+            let bytes = size_of_delivery(&delivery);
+            return self.post(conn, WorkerMessage::Deliver(conn, delivery), bytes);
+        }
+        #[cfg(feature = "cluster")]
+        if self.gate.is_some() {
+            return self.send_gated(conn, link::Output::Delivery(delivery));
+        }
+        self.push_delivery(conn, delivery);
+    }
+
+    fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
+        if conn.worker != self.worker {
+            let message = WorkerMessage::Reply(conn, token, Box::new(reply));
+            return self.post(conn, message, MESSAGE_OVERHEAD);
+        }
+        #[cfg(feature = "cluster")]
+        if self.gate.is_some() {
+            return self.send_gated(conn, link::Output::Reply(token, reply));
+        }
+        self.push_reply(conn, token, reply);
+    }
+
+    fn notice(&mut self, conn: ConnId, notice: Notice) {
+        if conn.worker != self.worker {
+            return self.post(conn, WorkerMessage::Notice(conn, notice), MESSAGE_OVERHEAD);
+        }
+        #[cfg(feature = "cluster")]
+        if self.gate.is_some() {
+            return self.send_gated(conn, link::Output::Notice(notice));
+        }
+        self.push_notice(conn, notice);
     }
 
     // Rate limits do not apply: a local client is a service, or lives for one HTTP request.

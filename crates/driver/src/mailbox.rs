@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 use crate::client_trace::{ClientTraces, TraceEvent};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::limits::memory::MemoryLimit;
+#[cfg(feature = "cluster")]
+use crate::link_state::{LinkCommand, Quorum};
 use crate::transport::listener::ListenerInfo;
 use crate::transport::socket::Socket;
 use crate::transport::state::BridgedPeer;
@@ -57,6 +59,8 @@ pub(crate) enum WorkerMessage<C> {
     /// A new connection for the worker, with its listener's attributes and, if it is bridged, its
     /// real peer.
     Adopt(Socket, ListenerInfo, Option<Box<BridgedPeer>>),
+    #[cfg(feature = "cluster")]
+    Link(Box<LinkCommand>),
 }
 
 /// One poll per worker, to be passed to the driver.
@@ -257,6 +261,19 @@ impl<C> Mailboxes<C> {
                 mailbox.wake();
             }
         }
+    }
+}
+
+#[cfg(feature = "cluster")]
+impl<C: Send + 'static> Mailboxes<C> {
+    /// Asks a quorum to confirm a round of a gate, and posts the result to a mailbox.
+    pub(crate) fn confirm(self: &Arc<Self>, index: usize, Quorum(confirm): &Quorum, round: u64) {
+        let mailboxes = self.clone();
+        confirm(Box::new(move |is_leader| {
+            let message =
+                WorkerMessage::Link(Box::new(LinkCommand::Confirmed { round, is_leader }));
+            mailboxes.send(index, &mut vec![message], MESSAGE_OVERHEAD);
+        }));
     }
 }
 

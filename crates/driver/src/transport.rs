@@ -2,6 +2,8 @@
 
 pub mod certificate;
 pub(crate) mod close;
+#[cfg(feature = "cluster")]
+pub(crate) mod link_stream;
 pub(crate) mod listener;
 #[cfg(feature = "memory-transport")]
 pub(crate) mod memory;

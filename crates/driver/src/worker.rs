@@ -6,6 +6,8 @@ mod event_loop;
 mod handshake;
 mod io;
 mod lame_duck;
+#[cfg(feature = "cluster")]
+mod links;
 #[cfg(feature = "memory-transport")]
 mod memory_poll;
 mod requests;
@@ -66,6 +68,9 @@ pub(crate) struct Worker<R: BrokerApi> {
     load: OverloadLevel,
     /// `None` if OpenTelemetry tracing is disabled.
     tracing: Option<WorkerTracer>,
+    /// `None` on a single node.
+    #[cfg(feature = "cluster")]
+    links: Option<Box<links::WorkerLinks>>,
 }
 
 impl<R: BrokerApi> Worker<R> {
@@ -104,6 +109,8 @@ impl<R: BrokerApi> Worker<R> {
             latency: LoopLatency::default(),
             load: OverloadLevel::Normal,
             tracing,
+            #[cfg(feature = "cluster")]
+            links: None,
         })
     }
 }

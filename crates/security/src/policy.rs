@@ -21,6 +21,7 @@ const OBJECTS_MAX: usize = 1_000_000;
 
 /// The identity of a client after authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Identity {
     /// The user name, or empty for an anonymous client.
     pub user: Arc<str>,

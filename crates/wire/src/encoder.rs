@@ -6,7 +6,7 @@ use crate::{Wire, major};
 
 /// The output of [`Wire::encode`].
 #[derive(Debug, Default)]
-pub struct Encoder(Vec<u8>);
+pub struct Encoder(pub(crate) Vec<u8>);
 
 impl Encoder {
     /// Writes the head of an item in its shortest form (RFC 8949 §3).

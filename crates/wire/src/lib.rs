@@ -81,6 +81,13 @@ pub fn encode(value: &dyn Wire) -> Bytes {
     out.finish()
 }
 
+/// Appends the encoding of a value to `buffer`.
+pub fn encode_into(value: &dyn Wire, buffer: &mut Vec<u8>) {
+    let mut out = Encoder(std::mem::take(buffer));
+    value.encode(&mut out);
+    *buffer = out.0;
+}
+
 /// Decodes a value that fills `frame`. Its byte strings are slices of the frame.
 ///
 /// Lists and boxes take at most 64 bytes of memory for each byte of the frame, plus 4 KiB.

@@ -102,6 +102,11 @@ encoding! {
         |input| input.list().map(Vec::into_boxed_slice),
         absent if value.is_empty(),
     }
+    impl[T: Wire] Arc<[T]> {
+        |value, out| out.list(value),
+        |input| input.list().map(Self::from),
+        absent if value.is_empty(),
+    }
     impl[T: Wire] Box<T> {
         |value, out| T::encode(value, out),
         |input| input.allocate(size_of::<T>(), T::decode).map(Self::new),

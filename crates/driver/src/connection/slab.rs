@@ -37,9 +37,32 @@ impl Slab {
             entry.connection = Some(connection);
             return;
         }
+        self.push(Some(connection));
+    }
+
+    /// Takes a slot for a connection of another node, and returns it with its generation.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn reserve(&mut self) -> (u32, u32) {
+        let vacant = self.vacant();
+        if self.free.pop().is_none() {
+            self.push(None);
+        }
+        vacant
+    }
+
+    /// Frees a slot that [`Self::reserve`] has returned.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn release(&mut self, slot: u32) {
+        if let Some(entry) = self.entry_mut(slot) {
+            entry.generation = entry.generation.wrapping_add(1);
+            self.free.push(slot);
+        }
+    }
+
+    fn push(&mut self, connection: Option<Connection>) {
         let page = self.len as usize / PAGE_SLOTS;
         self.pages.resize_with(page + 1, Vec::new);
-        self.pages[page].push(SlabEntry { generation: 0, connection: Some(connection) });
+        self.pages[page].push(SlabEntry { generation: 0, connection });
         self.len += 1;
     }
 

@@ -1,6 +1,7 @@
 //! Paged queries for the connections of a worker.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use broker::TenantId;
 use protocol::{ConnId, SessionStats};
@@ -25,6 +26,8 @@ pub(crate) struct ConnectionQuery {
 pub struct ConnectionSnapshot {
     /// The connection id.
     pub conn: ConnId,
+    /// The name of the node that has the socket, or `None` for this node.
+    pub node: Option<Arc<str>>,
     /// The tenant of the connection.
     pub tenant: TenantId,
     /// Index of the protocol in the settings.
@@ -49,6 +52,7 @@ impl ConnectionSnapshot {
     pub(crate) fn new(conn: ConnId, tenant: TenantId, connection: &Connection) -> Self {
         Self {
             conn,
+            node: None,
             tenant,
             protocol: connection.protocol.into(),
             remote: connection.remote(),

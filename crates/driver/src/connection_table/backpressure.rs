@@ -97,6 +97,14 @@ impl<C> ConnectionTable<C> {
             return;
         }
         let worker = usize::from(publisher.worker);
+        #[cfg(feature = "cluster")]
+        if let Some(links) = &mut self.links
+            && (worker >= self.mailboxes.len()
+                || (publisher.worker == self.worker && self.slab.find(publisher).is_none()))
+        {
+            // The id is one of the leader, or that of a remote connection.
+            return links.paced.push(publisher);
+        }
         if publisher.worker != self.worker {
             // A local client has no socket to stop reading.
             if worker != self.mailboxes.local_index() {

@@ -9,11 +9,17 @@ use crate::mailbox::WorkerMessage;
 
 impl<C> ConnectionTable<C> {
     /// Scans one page of slots and sends the result.
-    pub(crate) fn answer_query(
+    pub(crate) fn answer_query(&self, query: ConnectionQuery, tenant: impl Fn(ConnId) -> TenantId) {
+        // The requester may have timed out.
+        let _ = query.reply.send(self.connection_page(query.from, tenant));
+    }
+
+    /// Returns the sockets in one page of slots, and the first slot of the next page.
+    pub(super) fn connection_page(
         &self,
-        ConnectionQuery { from, reply }: ConnectionQuery,
+        from: u32,
         tenant: impl Fn(ConnId) -> TenantId,
-    ) {
+    ) -> (Vec<ConnectionSnapshot>, Option<u32>) {
         let worker = self.worker;
         let snapshot = self.slab.iter_from(from).take(QUERY_PAGE_SIZE).filter_map(
             |(slot, generation, connection)| {
@@ -23,8 +29,7 @@ impl<C> ConnectionTable<C> {
         );
         let snapshot = snapshot.collect();
         let next = self.slab.iter_from(from).nth(QUERY_PAGE_SIZE).map(|(slot, ..)| slot);
-        // The requester may have timed out.
-        let _ = reply.send((snapshot, next));
+        (snapshot, next)
     }
 
     /// Reports a new connection to the local clients that watch connections.

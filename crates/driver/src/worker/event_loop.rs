@@ -37,10 +37,10 @@ const TIMERS: usize = 512;
 const ROUNDS: usize = 8;
 
 /// The time after which the collected publishes are submitted, although more connections are ready.
-const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
+pub(super) const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// Poll timeout while the worker must not read.
-const BACKOFF: Duration = Duration::from_millis(1);
+pub(super) const BACKOFF: Duration = Duration::from_millis(1);
 
 /// Time that clients have at shutdown to read their remaining output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +67,8 @@ impl<R: BrokerApi> Worker<R> {
                 protocol::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
             self.table.set_default_account(self.broker.memory_account(unknown));
             let timeout = self.timeout();
+            #[cfg(feature = "cluster")]
+            let timeout = self.link_timeout(timeout);
             #[cfg(feature = "memory-transport")]
             let timeout = self.before_memory_poll(timeout);
             self.table.shared.counters.end_iteration(self.table.worker);
@@ -97,11 +99,19 @@ impl<R: BrokerApi> Worker<R> {
             self.check_lame_duck();
             self.accept();
             self.receive();
+            #[cfg(feature = "cluster")]
+            self.read_links();
             self.expire();
+            #[cfg(feature = "cluster")]
+            self.process_remote();
             self.process_ready();
+            #[cfg(feature = "cluster")]
+            self.write_links();
             self.table.flush_to_mailboxes();
             if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
                 self.close_all();
+                #[cfg(feature = "cluster")]
+                self.flush_links();
                 return;
             }
         }
@@ -162,6 +172,10 @@ impl<R: BrokerApi> Worker<R> {
         {
             return;
         }
+        #[cfg(feature = "cluster")]
+        if self.links.as_mut().is_some_and(|links| links.on_event(event)) {
+            return;
+        }
         let Ok(slot) = u32::try_from(token) else { return };
         let Some(connection) = self.table.slab.get(slot) else { return };
         if event.is_readable() || event.is_read_closed() || event.is_error() {
@@ -202,10 +216,19 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Registers a new connection with this worker. It is dropped if the peer has already
     /// disconnected.
-    fn adopt(&mut self, mut stream: Socket, info: ListenerInfo, bridged: Option<Box<BridgedPeer>>) {
+    pub(super) fn adopt(
+        &mut self,
+        stream: Socket,
+        info: ListenerInfo,
+        bridged: Option<Box<BridgedPeer>>,
+    ) {
         if self.lame_duck.is_some() && !self.table.shared.keeps_accepting.load(Ordering::Relaxed) {
             return self.release_slot(info.admission);
         }
+        let accepted = (stream, info, bridged);
+        #[cfg(feature = "cluster")]
+        let Some(accepted) = self.wait_for_leader(accepted) else { return };
+        let (mut stream, info, bridged) = accepted;
         let (slot, generation) = self.table.slab.vacant();
         let conn = protocol::ConnId { worker: self.table.worker, slot, generation };
         let registered = stream.register(self.poll.registry(), conn);
@@ -248,7 +271,7 @@ impl<R: BrokerApi> Worker<R> {
             let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
             let origin = (addrs.local.port(), connection.first_stream_prefix());
             connection.session = match connection.outgoing() {
-                Some(outgoing) => self.new_outgoing_session(conn, outgoing, addrs),
+                Some(outgoing) => self.new_outgoing_session(conn, (outgoing, protocol), addrs),
                 None => self.new_session(conn, info, addrs, origin),
             };
             if connection.session.is_none() {
@@ -277,6 +300,8 @@ impl<R: BrokerApi> Worker<R> {
         let mut incoming = std::mem::take(&mut self.incoming);
         self.table.receive(&mut incoming);
         for message in incoming.drain(..) {
+            #[cfg(feature = "cluster")]
+            let Some(message) = self.on_link_message(message) else { continue };
             match message {
                 WorkerMessage::Deliver(conn, delivery) => self.table.deliver(conn, delivery),
                 WorkerMessage::Reply(conn, token, reply) => self.table.reply(conn, token, *reply),
@@ -291,6 +316,8 @@ impl<R: BrokerApi> Worker<R> {
                     let broker = &self.broker;
                     self.table.answer_query(query, |conn| broker.tenant(conn));
                 }
+                #[cfg(feature = "cluster")]
+                WorkerMessage::Link(_) => debug_assert!(false, "a single node has no links"),
                 WorkerMessage::Connected(_)
                 | WorkerMessage::Disconnected(_)
                 | WorkerMessage::Trace(..) => {
@@ -434,6 +461,7 @@ mod tests {
     use protocol::{ConnId, Input, Node, Now, Request, Session};
 
     use super::*;
+    use crate::broker_api::WorkerSink;
     use crate::limits::connections::ConnectionLimits;
     use crate::mailbox::mailboxes;
     use crate::shared::{STALLED_MAX, Settings, Shared};
@@ -467,22 +495,22 @@ mod tests {
             _: ConnId,
             _: Option<protocol::RequestId>,
             _: Request,
-            _: &mut dyn ConnectionSink,
+            _: &mut dyn WorkerSink,
         ) {
             unreachable!("the session sends no requests");
         }
 
-        fn complete(&mut self, _: Now, (): (), _: &mut dyn ConnectionSink) {}
+        fn complete(&mut self, _: Now, (): (), _: &mut dyn WorkerSink) {}
 
-        fn on_disconnect(&mut self, _: Now, _: ConnId, _: &mut dyn ConnectionSink) {}
+        fn on_disconnect(&mut self, _: Now, _: ConnId, _: &mut dyn WorkerSink) {}
 
-        fn set_paused(&mut self, _: Now, _: ConnId, _: bool, _: &mut dyn ConnectionSink) {}
+        fn set_paused(&mut self, _: Now, _: ConnId, _: bool, _: &mut dyn WorkerSink) {}
 
         fn deadline(&self) -> Option<Instant> {
             None
         }
 
-        fn timeout(&mut self, _: Now, _: &mut dyn ConnectionSink) {}
+        fn timeout(&mut self, _: Now, _: &mut dyn WorkerSink) {}
     }
 
     /// Creates a worker whose loop latency has settled at `iteration`.

@@ -12,7 +12,7 @@ use broker::ConnectionSink;
 use bytes::Bytes;
 use protocol::{Close, ConnId, Input, Notice, Outbox, Peer, Session};
 
-use crate::broker_api::BrokerApi;
+use crate::broker_api::{BrokerApi, NewConnection};
 use crate::transport::close::CloseReason;
 use crate::transport::listener::ListenerInfo;
 use crate::transport::proxy_protocol;
@@ -253,12 +253,18 @@ impl<R: BrokerApi> Worker<R> {
         let over_limit = info.admission.over_limit;
         let auth_required =
             info.requires_auth || over_limit || (is_remote && settings.remote_login);
-        if !self.broker.on_connect(conn, remote.ip(), port, auth_required) {
+        let new = NewConnection {
+            address: remote,
+            port,
+            protocol: u8::try_from(info.protocol).unwrap_or(u8::MAX),
+            is_encrypted: info.encrypted,
+            requires_login: auth_required,
+            is_over_limit: over_limit,
+            identity: None,
+        };
+        if !self.broker.on_connect(self.now, conn, new) {
             shared.counters.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
-        }
-        if over_limit {
-            self.broker.mark_over_limit(conn);
         }
         let (encrypted, node) = (info.encrypted, Arc::clone(&settings.node.get()));
         let peer = Peer { remote, local, seed, conn, auth_required, encrypted, node };
@@ -274,7 +280,7 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn new_outgoing_session(
         &mut self,
         conn: ConnId,
-        outgoing: &Outgoing,
+        (outgoing, protocol): (&Outgoing, u8),
         SocketAddrs { remote, local }: SocketAddrs,
     ) -> Option<Box<dyn Session>> {
         let mut seed = protocol::Seed([0; 32]);
@@ -282,8 +288,16 @@ impl<R: BrokerApi> Worker<R> {
         let node = Arc::clone(&self.table.shared.settings.node.get());
         let encrypted = outgoing.is_encrypted;
         let peer = Peer { remote, local, seed, conn, auth_required: false, encrypted, node };
-        let identity = outgoing.identity.clone();
-        let is_accepted = self.broker.on_outgoing(self.now, conn, remote.ip(), identity);
+        let new = NewConnection {
+            address: remote,
+            port: local.port(),
+            protocol,
+            is_encrypted: encrypted,
+            requires_login: false,
+            is_over_limit: false,
+            identity: Some(outgoing.identity.clone()),
+        };
+        let is_accepted = self.broker.on_connect(self.now, conn, new);
         is_accepted.then(|| (outgoing.open)(self.now, peer))
     }
 

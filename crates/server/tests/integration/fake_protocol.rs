@@ -21,7 +21,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use broker::ConnectionSink;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use driver::{
     BrokerApi, ConnectionLimits, Counters, Driver, Listener, ListenerInfo, Mailboxes,
@@ -285,7 +284,7 @@ impl BrokerApi for FakeBroker {
         conn: ConnId,
         token: Option<RequestId>,
         request: Request,
-        sink: &mut dyn ConnectionSink,
+        sink: &mut dyn driver::WorkerSink,
     ) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         match request {
@@ -318,17 +317,17 @@ impl BrokerApi for FakeBroker {
         &mut self,
         _: Now,
         (conn, token): (ConnId, RequestId),
-        sink: &mut dyn ConnectionSink,
+        sink: &mut dyn driver::WorkerSink,
     ) {
         sink.reply(conn, token, Reply::Done);
     }
 
-    fn on_disconnect(&mut self, _: Now, conn: ConnId, _: &mut dyn ConnectionSink) {
+    fn on_disconnect(&mut self, _: Now, conn: ConnId, _: &mut dyn driver::WorkerSink) {
         self.shared.subscribers.lock().unwrap().remove(&conn);
         self.shared.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn set_paused(&mut self, _: Now, _: ConnId, stopped: bool, _: &mut dyn ConnectionSink) {
+    fn set_paused(&mut self, _: Now, _: ConnId, stopped: bool, _: &mut dyn driver::WorkerSink) {
         if stopped {
             self.shared.stopped.fetch_add(1, Ordering::Relaxed);
         } else {
@@ -344,7 +343,7 @@ impl BrokerApi for FakeBroker {
         None
     }
 
-    fn timeout(&mut self, _: Now, _: &mut dyn ConnectionSink) {}
+    fn timeout(&mut self, _: Now, _: &mut dyn driver::WorkerSink) {}
 }
 
 /// A running driver and the thread that answers its requests.

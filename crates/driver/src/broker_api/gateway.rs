@@ -1,0 +1,114 @@
+//! The broker interface of a cluster node, where the brokers can be on another node (ADR 66).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use broker::{Quota, TenantId};
+use bytes::Bytes;
+use link::{Client, Gateway};
+use model::budget::MemoryAccount;
+use protocol::{ConnId, Now, Request, RequestId, StreamRef};
+
+use super::{BrokerApi, NewConnection, TenantEvent, WorkerSink};
+
+/// Behind a link, the leader checks the address of a new connection. It also sends the connection's
+/// rate limits, and tells it if publishing is blocked.
+impl BrokerApi for Gateway {
+    type Completion = TenantEvent;
+
+    fn gateway(&mut self) -> Option<&mut Gateway> {
+        Some(self)
+    }
+
+    fn on_connect(&mut self, now: Now, conn: ConnId, new: NewConnection) -> bool {
+        let client = Client {
+            address: new.address,
+            port: new.port,
+            protocol: new.protocol,
+            is_encrypted: new.is_encrypted,
+            requires_login: new.requires_login,
+            is_over_limit: new.is_over_limit,
+            identity: new.identity,
+        };
+        self.connect(now, conn, client)
+    }
+
+    #[inline]
+    fn request(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        token: Option<RequestId>,
+        request: Request,
+        port: &mut dyn WorkerSink,
+    ) {
+        Self::request(self, now, conn, token, request, port);
+    }
+
+    fn begin_batch(&mut self) {
+        Self::begin_batch(self);
+    }
+
+    fn end_batch(&mut self, port: &mut dyn WorkerSink) {
+        Self::end_batch(self, port);
+    }
+
+    fn complete(&mut self, now: Now, completion: TenantEvent, port: &mut dyn WorkerSink) {
+        self.on_event(now, completion, port);
+    }
+
+    fn on_disconnect(&mut self, now: Now, conn: ConnId, port: &mut dyn WorkerSink) {
+        self.disconnect(now, conn, port);
+    }
+
+    fn set_paused(&mut self, now: Now, conn: ConnId, paused: bool, port: &mut dyn WorkerSink) {
+        Self::set_paused(self, now, conn, paused, port);
+    }
+
+    fn is_congested(&self) -> bool {
+        Self::is_congested(self)
+    }
+
+    fn is_publishing_blocked(&self, conn: ConnId) -> bool {
+        self.tenants().is_some_and(|tenants| tenants.is_publishing_blocked(conn))
+    }
+
+    fn set_overloaded(&self, overloaded: bool) {
+        if let Some(tenants) = self.tenants() {
+            tenants.set_overloaded(overloaded);
+        }
+    }
+
+    fn is_address_allowed(&self, address: IpAddr, unix_ms: i64) -> bool {
+        self.tenants().is_none_or(|tenants| tenants.is_address_allowed(address, unix_ms))
+    }
+
+    fn quota(&self, conn: ConnId) -> Quota {
+        self.tenants().map(|tenants| tenants.quota(conn)).unwrap_or_default()
+    }
+
+    fn tenant(&self, conn: ConnId) -> TenantId {
+        Self::tenant(self, conn)
+    }
+
+    fn memory_account(&self, conn: ConnId) -> Option<&Arc<MemoryAccount>> {
+        Self::memory_account(self, conn)
+    }
+
+    fn stream_name(&self, conn: ConnId, stream: &StreamRef) -> Option<Bytes> {
+        match (self.tenants(), stream) {
+            (Some(tenants), _) => tenants.stream_name(conn, stream),
+            (None, StreamRef::Name(name)) => Some(name.clone()),
+            (None, StreamRef::Id(_)) => None,
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.broker_deadline()
+    }
+
+    fn timeout(&mut self, now: Now, port: &mut dyn WorkerSink) {
+        self.on_timeout(now, port);
+    }
+}

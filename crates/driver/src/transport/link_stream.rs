@@ -1,0 +1,102 @@
+//! The socket of a link between nodes, with its established TLS connection.
+
+use std::io::{self, BufRead, Read, Write};
+
+use mio::net::TcpStream;
+use mio::{Interest, Registry, Token};
+
+/// The encrypted bytes that wait for the socket. More would delay keep-alives and acknowledgements.
+const TLS_BUFFER_BYTES: usize = 256 * 1024;
+
+/// A connection to another node whose handshake is complete.
+#[derive(Debug)]
+pub struct LinkStream {
+    socket: TcpStream,
+    tls: Option<Box<rustls::Connection>>,
+}
+
+impl LinkStream {
+    /// Wraps a socket and its TLS connection, which can already hold plaintext. Only tests pass no
+    /// TLS connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the options of the socket cannot be set.
+    pub fn new(socket: std::net::TcpStream, tls: Option<rustls::Connection>) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        socket.set_nodelay(true)?;
+        let mut tls = tls.map(Box::new);
+        if let Some(tls) = &mut tls {
+            tls.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+        }
+        Ok(Self { socket: TcpStream::from_std(socket), tls })
+    }
+
+    pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+        registry.register(&mut self.socket, token, Interest::READABLE | Interest::WRITABLE)
+    }
+
+    /// Reads the socket once into `buffer`, and passes the plaintext to `take`. Returns the number
+    /// of bytes that the socket has supplied, which is 0 at the end of the stream.
+    pub(crate) fn read(
+        &mut self,
+        buffer: &mut [u8],
+        take: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else {
+            let count = self.socket.read(buffer)?;
+            take(&buffer[..count]);
+            return Ok(count);
+        };
+        if !take_plaintext(tls, take)? {
+            return Ok(0);
+        }
+        let count = self.socket.read(buffer)?;
+        let mut rest = &buffer[..count];
+        while !rest.is_empty() {
+            if tls.read_tls(&mut rest)? == 0 || !take_plaintext(tls, take)? {
+                return Ok(0);
+            }
+        }
+        Ok(count)
+    }
+
+    /// Takes bytes from the front of `output`, and returns their number. They can stay in a buffer
+    /// until [`Self::flush`].
+    pub(crate) fn write(&mut self, output: &[u8]) -> io::Result<usize> {
+        self.flush()?;
+        match &mut self.tls {
+            Some(tls) => tls.writer().write(output),
+            None => self.socket.write(output),
+        }
+    }
+
+    /// Writes the buffered TLS records to the socket.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        let Some(tls) = &mut self.tls else { return Ok(()) };
+        while tls.wants_write() {
+            if tls.write_tls(&mut self.socket)? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decrypts the complete records and passes them on. Returns `false` at the end of the stream.
+fn take_plaintext(tls: &mut rustls::Connection, take: &mut dyn FnMut(&[u8])) -> io::Result<bool> {
+    tls.process_new_packets().map_err(io::Error::other)?;
+    let mut reader = tls.reader();
+    loop {
+        let count = match reader.fill_buf() {
+            Ok([]) => return Ok(false),
+            Ok(bytes) => {
+                take(bytes);
+                bytes.len()
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
+            Err(error) => return Err(error),
+        };
+        reader.consume(count);
+    }
+}

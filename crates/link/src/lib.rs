@@ -1,0 +1,49 @@
+//! Links: the protocol through which sessions on any node of a cluster reach the brokers on the
+//! leader (ADR 66).
+//!
+//! ```text
+//!  broker node                          leader
+//!  session -> Gateway -> Uplink  ====>  Downlink -> Gateway -> HostedDispatcher
+//!                                <====  Downlink <- Gate <-----'
+//! ```
+//!
+//! Each I/O worker has one [`Gateway`]. It passes the requests of the worker's connections to the
+//! brokers of this process while the node leads, and to a link otherwise. On the leader, a remote
+//! connection has an ordinary connection id on the worker that owns its link.
+//!
+//! The crate does no I/O and reads no clock. The caller moves the bytes of each link, and passes the
+//! time as an argument.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `gateway` | The choice between the local brokers and a link |
+//! | `leader` | The connections that the local brokers serve, and the scheduling of remote requests |
+//! | `uplink`, `downlink` | The end of a link on the broker node, and on the leader |
+//! | `gate` | Output that waits until a quorum has confirmed the leader |
+//! | `messages` | The table through which a message crosses a link once |
+//! | `channel` | The byte queues, keep-alives and timeouts of one link |
+//! | `frame`, `framing` | The frames and their layout |
+//! | `host` | The interface to the worker |
+
+mod channel;
+mod client;
+mod downlink;
+mod error;
+mod frame;
+mod framing;
+mod gate;
+mod gateway;
+mod host;
+mod leader;
+mod messages;
+#[cfg(test)]
+mod tests;
+mod uplink;
+
+pub use channel::{ClosedLink, LinkId};
+pub use client::{Client, ConnectionDetails};
+pub use error::LinkError;
+pub use framing::FRAME_BYTES_MAX;
+pub use gate::Gate;
+pub use gateway::{Gateway, GatewayStats};
+pub use host::{Activity, Host, Output};
