@@ -1,1 +1,46 @@
-//! The links between nodes, and the life cycle of a cluster node.
+//! A node of a cluster: its port, the discovery of the leader, and membership operations (ADR 64).
+//!
+//! A [`Node`] runs on one thread. It connects its replica, if it has one, to those of the other
+//! nodes. Twice a second it reports to the leader, which answers with a [`ClusterView`].
+//!
+//! ```text
+//! node        the public handle and its thread
+//! listener    accepts connections and answers reports
+//! discovery   finds the leader and reports to it
+//! membership  the leader adds, promotes and replaces replicas by itself
+//! operations  the commands of an operator
+//! state       what the tasks of a node share
+//! dialer      opens connections
+//! registry    the last report of each node
+//! stream      frames on a TLS connection; socket is below it
+//! message     the handshake and the control messages
+//! tls         certificates that are derived from the cluster secret
+//! ```
+//!
+//! The crate does not know the broker. Connections for links and for the admin API are passed to
+//! the handlers of [`Node::set_handler`].
+
+mod dialer;
+mod discovery;
+mod listener;
+mod membership;
+mod message;
+mod metrics;
+mod node;
+mod operation;
+mod operations;
+mod registry;
+mod socket;
+mod state;
+mod stream;
+mod tls;
+mod view;
+
+pub use consensus::{Leadership, Timing};
+pub use message::Purpose;
+pub use metrics::NodeMetrics;
+pub use node::{Node, NodeOptions, StartError};
+pub use operation::{Operation, OperationError};
+pub use stream::PeerStream;
+pub use tls::SECRET_CHARS_MIN;
+pub use view::{ClusterState, ClusterView, NodeView, ReplicaRole, Roles};

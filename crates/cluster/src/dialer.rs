@@ -1,0 +1,61 @@
+//! Opens connections to other nodes.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use consensus::{BoxFuture, Channel, Connection, Member, NodeId, Transport};
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::message::{ClusterId, Hello, Service, Welcome};
+use crate::metrics::Counters;
+use crate::socket::Socket;
+use crate::stream::{PeerStream, within};
+use crate::tls::SERVER_NAME;
+
+/// Opens connections in the name of this node.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    pub(crate) name: String,
+    /// The first cluster that this node has founded or found. It connects to no other.
+    pub(crate) cluster_id: Arc<OnceLock<ClusterId>>,
+    pub(crate) tls: TlsConnector,
+    pub(crate) timeout: Duration,
+    pub(crate) counters: Arc<Counters>,
+}
+
+impl Dialer {
+    pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<PeerStream> {
+        let dialing = Box::pin(async {
+            let socket = Socket::new(TcpStream::connect(address).await?)?;
+            let server_name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+            let mut stream = PeerStream::new(self.tls.connect(server_name, socket).await?);
+            let cluster_id = self.cluster_id.get().copied();
+            let hello = Hello { name: self.name.clone(), cluster_id, service };
+            stream.peer_name = stream.call::<Welcome>(&hello).await?.map_err(io::Error::other)?;
+            Ok(stream)
+        });
+        within(self.timeout, dialing).await.map_err(|error| {
+            let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+            let advice = if is_tls { "; check that both nodes have the same secret" } else { "" };
+            io::Error::new(error.kind(), format!("failed to connect to {address}: {error}{advice}"))
+        })
+    }
+}
+
+impl Transport for Dialer {
+    fn connect(
+        &self,
+        id: NodeId,
+        member: &Member,
+        _: Channel,
+    ) -> BoxFuture<'static, io::Result<Connection>> {
+        let (dialer, address) = (self.clone(), member.address.clone());
+        Box::pin(async move {
+            let stream = dialer.dial(&address, Service::Raft(id)).await?;
+            Ok(stream.into_raft_connection(&dialer.counters))
+        })
+    }
+}

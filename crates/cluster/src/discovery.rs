@@ -1,0 +1,157 @@
+//! Finds the leader and reports to it.
+//!
+//! Each known address has a task, so that a node which does not answer delays no other. While there
+//! is a leader, only the task that has found it is active.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use crate::message::{ControlRequest, ReportAnswer, Service};
+use crate::state::{NodeState, lock};
+use crate::stream::{PeerStream, within};
+use crate::view::{ClusterView, ReplicaRole};
+
+/// The largest number of addresses that are remembered from the answers of other nodes.
+const HINTS_MAX: usize = 64;
+
+/// Keeps one task for each address, and the view current unless a leader sends it.
+pub(crate) async fn run(state: Arc<NodeState>) {
+    let (mut tasks, mut probes) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut leadership = state.leadership.clone();
+    loop {
+        let leads = leadership.borrow_and_update().is_some();
+        let mut view = state.current_view();
+        if leads || view.leader.as_ref().is_none_or(|leader| *leader == state.own.name) {
+            view = state.publish_own_view();
+        }
+        let addresses = addresses(&state, &view);
+        probes
+            .extract_if(.., |address, _| !addresses.contains(address))
+            .for_each(|(_, task)| task.abort());
+        for address in addresses {
+            let probe = probe(state.clone(), address.clone());
+            probes.entry(address).or_insert_with(|| tasks.spawn(probe));
+        }
+        while tasks.try_join_next().is_some() {}
+        let timing = state.timing;
+        let interval =
+            if view.leader.is_some() { timing.election_timeout } else { timing.heartbeat };
+        if let Ok(Err(_)) = timeout(interval, leadership.changed()).await {
+            sleep(interval).await;
+        }
+    }
+}
+
+/// Returns the addresses at which the leader can be.
+fn addresses(state: &NodeState, view: &ClusterView) -> BTreeSet<String> {
+    let replicas = view.nodes.iter().filter(|node| node.replica != ReplicaRole::None);
+    let mut addresses: BTreeSet<_> = replicas.map(|node| node.address.clone()).collect();
+    addresses.extend(lock(&state.seeds).iter().cloned());
+    addresses.extend(lock(&state.hints).iter().cloned());
+    addresses.remove(&state.own.address);
+    addresses
+}
+
+/// Gives up the view of a leader when the task that has received it ends or fails.
+struct Following<'a>(&'a NodeState, u64);
+
+impl Drop for Following<'_> {
+    fn drop(&mut self) {
+        if self.0.current_view().epoch == self.1 {
+            self.0.publish_own_view();
+        }
+    }
+}
+
+/// Reports to one address while no leader is known, or while the leader is there.
+async fn probe(state: Arc<NodeState>, address: String) {
+    let (mut view, mut stream) = (state.view.subscribe(), None);
+    let (mut following, mut last_error) = (None::<Following<'_>>, String::new());
+    loop {
+        if following.is_none() && view.borrow_and_update().leader.is_some() {
+            stream = None;
+            let _ = view.wait_for(|view| view.leader.is_none()).await;
+        }
+        let mut interval = state.timing.heartbeat;
+        match report(&state, &address, &mut stream).await {
+            Ok(answer) => {
+                last_error.clear();
+                match (accept(&state, answer).await, &mut following) {
+                    (Some(epoch), Some(following)) => following.1 = epoch,
+                    (Some(epoch), None) => following = Some(Following(&state, epoch)),
+                    (None, _) => following = None,
+                }
+            }
+            Err(error) => {
+                (stream, following, interval) = (None, None, interval * 2);
+                if last_error != error.to_string() {
+                    last_error = error.to_string();
+                    tracing::warn!(address, "cannot reach a node of the cluster: {error}");
+                }
+            }
+        }
+        match following {
+            Some(_) => drop(timeout(state.timing.election_timeout, state.refresh.notified()).await),
+            None => sleep(interval).await,
+        }
+    }
+}
+
+async fn report(
+    state: &NodeState,
+    address: &str,
+    stream: &mut Option<PeerStream>,
+) -> io::Result<ReportAnswer> {
+    let stream = match stream {
+        Some(stream) => stream,
+        None => stream.insert(state.dialer.dial(address, Service::Control).await?),
+    };
+    within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
+}
+
+/// Uses the answer of a node. Returns its epoch if it is the current leader.
+async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
+    let ReportAnswer { report, cluster_id, voters, view, refusal } = answer;
+    let own_id = state.dialer.cluster_id.get();
+    if own_id.is_some() && cluster_id.is_some() && own_id != cluster_id.as_ref() {
+        return None;
+    }
+    let Some(view) = view else {
+        if report.node.name != state.own.name {
+            let _ = lock(&state.registry).record(report, Instant::now());
+        }
+        let mut hints = lock(&state.hints);
+        let space = HINTS_MAX.saturating_sub(hints.len());
+        hints.extend(voters.into_iter().take(space));
+        if refusal.is_some() {
+            state.set_refusal(refusal);
+        }
+        return None;
+    };
+    let cluster_id = *state.dialer.cluster_id.get_or_init(|| cluster_id.unwrap_or_default());
+    let joined = match &state.shard {
+        Some(shard) if shard.cluster_id().is_none() => {
+            shard.join(u128::from_be_bytes(cluster_id)).await.map_err(|error| error.to_string())
+        }
+        // A replica that has been added can be ahead of the view.
+        Some(shard) if shard.status().committed.is_some_and(|index| index <= view.commit_index) => {
+            let is_member =
+                view.node(&state.own.name).is_some_and(|own| own.replica != ReplicaRole::None);
+            let removed = "its replica has been removed; empty the data directory to join again";
+            is_member.then_some(()).ok_or_else(|| removed.to_owned())
+        }
+        Some(_) | None => Ok(()),
+    };
+    state.set_refusal(joined.err());
+    if state.epoch().is_some() || view.epoch < state.current_view().epoch {
+        return None;
+    }
+    lock(&state.hints).clear();
+    lock(&state.registry).copy_from(&view, Instant::now());
+    Some(state.publish(view).epoch)
+}

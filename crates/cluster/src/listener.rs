@@ -1,0 +1,167 @@
+//! Accepts the connections of other nodes, and answers their control messages.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use crate::message::{
+    ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service, Welcome,
+};
+use crate::operations;
+use crate::socket::Socket;
+use crate::state::{NodeState, lock};
+use crate::stream::{PeerStream, within};
+use crate::view::ReplicaRole;
+
+/// The limits on connections that have not completed their handshake.
+const HANDSHAKES_MAX: usize = 2048;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shortest time between two warnings about rejected connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+struct Acceptor {
+    state: Arc<NodeState>,
+    tls: TlsAcceptor,
+    handshakes: Mutex<HashMap<IpAddr, usize>>,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAcceptor) {
+    let acceptor = Arc::new(Acceptor {
+        state,
+        tls,
+        handshakes: Mutex::default(),
+        warned_at: Mutex::default(),
+    });
+    loop {
+        match listener.accept().await {
+            Ok((tcp, peer)) if acceptor.begin_handshake(peer.ip()) => {
+                tokio::spawn(acceptor.clone().serve(tcp, peer));
+            }
+            Ok((_, peer)) => acceptor.reject(peer, "too many handshakes are in progress"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection on the cluster port");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+impl Acceptor {
+    fn begin_handshake(&self, address: IpAddr) -> bool {
+        let mut handshakes = lock(&self.handshakes);
+        let is_allowed = handshakes.values().sum::<usize>() < HANDSHAKES_MAX
+            && handshakes.get(&address).is_none_or(|count| *count < HANDSHAKES_PER_ADDRESS_MAX);
+        if is_allowed {
+            *handshakes.entry(address).or_default() += 1;
+        }
+        is_allowed
+    }
+
+    fn end_handshake(&self, address: IpAddr) {
+        let mut handshakes = lock(&self.handshakes);
+        if let Some(count) = handshakes.remove(&address).filter(|count| *count > 1) {
+            handshakes.insert(address, count - 1);
+        }
+    }
+
+    fn reject(&self, peer: SocketAddr, reason: &str) {
+        self.state.dialer.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+        let mut warned_at = lock(&self.warned_at);
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(%peer, "rejected a connection on the cluster port: {reason}");
+        }
+    }
+
+    async fn serve(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr) {
+        let handshake = Box::pin(async {
+            let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
+            let hello: Hello = stream.receive().await?;
+            let welcome = welcome(&self.state, &hello);
+            stream.send(&welcome).await?;
+            stream.peer_name = hello.name;
+            Ok(welcome.ok().map(|_| (stream, hello.service)))
+        });
+        let accepted = within(HANDSHAKE_TIMEOUT, handshake).await;
+        self.end_handshake(peer.ip());
+        let state = &self.state;
+        match accepted {
+            // The peer logs the refusal.
+            Ok(None) => {}
+            Ok(Some((stream, Service::Control))) => drop(Box::pin(answer(state, stream)).await),
+            Ok(Some((stream, Service::Raft(_)))) => {
+                if let Some(shard) = &state.shard {
+                    shard.serve(stream.into_raft_connection(&state.dialer.counters)).await;
+                }
+            }
+            Ok(Some((stream, Service::Handler(purpose)))) => {
+                let handler = lock(&state.handlers).get(&purpose).cloned();
+                if let Some(handler) = handler {
+                    handler(stream);
+                }
+            }
+            Err(error) => self.reject(peer, &error.to_string()),
+        }
+    }
+}
+
+fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
+    let own_id = state.dialer.cluster_id.get().copied();
+    let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
+    let refusal = match hello.service {
+        Service::Control if own_id.is_none() || hello.cluster_id.is_none() => None,
+        _ if !is_same_cluster => Some("belongs to another cluster, or to none"),
+        Service::Control => None,
+        Service::Raft(id) => {
+            let shard = state.shard.as_ref().filter(|shard| shard.id() == id);
+            shard.and_then(consensus::Shard::cluster_id).is_none().then_some("has another replica")
+        }
+        Service::Handler(Purpose::Link) if state.epoch().is_none() => Some("is not the leader"),
+        Service::Handler(purpose) => {
+            (!lock(&state.handlers).contains_key(&purpose)).then_some("is starting")
+        }
+    };
+    match refusal {
+        Some(reason) => Err(format!("node \"{}\" {reason}", state.own.name)),
+        None => Ok(state.own.name.clone()),
+    }
+}
+
+/// Answers control messages until the connection ends.
+async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
+    loop {
+        match stream.receive().await? {
+            ControlRequest::Report(report) => stream.send(&answer_report(state, report)).await?,
+            ControlRequest::Execute(operation) => {
+                stream.send(&operations::execute_as_leader(state, &operation).await).await?;
+            }
+            ControlRequest::SetDraining(is_draining) => {
+                state.is_draining.send_replace(is_draining);
+                state.refresh.notify_waiters();
+                stream.send(&OperationResult::Ok(())).await?;
+            }
+        }
+    }
+}
+
+fn answer_report(state: &NodeState, report: Report) -> ReportAnswer {
+    let recorded = lock(&state.registry).record(report, Instant::now());
+    let leads = state.epoch().is_some();
+    let view = if leads { state.publish_own_view() } else { state.current_view() };
+    let voters = view.nodes.iter().filter(|node| node.replica == ReplicaRole::Voter);
+    ReportAnswer {
+        report: state.report(),
+        cluster_id: state.dialer.cluster_id.get().copied(),
+        voters: voters.map(|node| node.address.clone()).collect(),
+        view: (leads && recorded.is_ok() && view.leader.is_some()).then(|| (*view).clone()),
+        refusal: recorded.err().filter(|_| leads),
+    }
+}

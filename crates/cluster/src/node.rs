@@ -1,0 +1,269 @@
+//! The public handle of a node, and its thread.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use consensus::{Leadership, Shard, ShardError, ShardOptions, Timing};
+use storage::replica::Replica;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::dialer::Dialer;
+use crate::message::{LEVEL, Purpose, Service};
+use crate::metrics::NodeMetrics;
+use crate::operation::{Operation, OperationError};
+use crate::registry::Registry;
+use crate::state::{NodeState, lock};
+use crate::stream::PeerStream;
+use crate::view::{ClusterView, NodeView, Roles, number_of};
+use crate::{discovery, listener, membership, operations, tls};
+
+/// The longest time for each of the two steps of a shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The settings of a [`Node`].
+pub struct NodeOptions {
+    /// The name of the node, which must be unique in the cluster.
+    pub name: String,
+    /// The listening socket of the cluster port.
+    pub listener: std::net::TcpListener,
+    /// The address at which the other nodes reach that port, as `host:port`.
+    pub advertise: String,
+    /// The cluster addresses of some nodes. They can include this one.
+    pub peers: Vec<String>,
+    /// The secrets that peers can know. This node proves that it knows the first.
+    pub secrets: Vec<String>,
+    /// The components that the node runs.
+    pub roles: Roles,
+    /// The version of the server.
+    pub version: String,
+    /// The timeouts.
+    pub timing: Timing,
+    /// The addresses for clients, each with the name of its listener. They are only passed on.
+    pub endpoints: Vec<(String, String)>,
+    /// The storage of a node with the `meta` or `engine` role.
+    pub replica: Option<Arc<dyn Replica>>,
+}
+
+/// Omits the secrets.
+impl fmt::Debug for NodeOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeOptions").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// The reason why a node cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// No certificate can be derived from the secrets.
+    #[error("invalid cluster secret: {0}")]
+    Secret(String),
+    /// The replica cannot be read or written, or the timing is invalid.
+    #[error("failed to start the replica: {0}")]
+    Shard(#[from] ShardError),
+    /// A system call has failed.
+    #[error("failed to start the cluster thread: {0}")]
+    System(#[from] io::Error),
+}
+
+/// This server's part in a cluster. The async methods work on any runtime.
+#[derive(Clone)]
+pub struct Node {
+    state: Arc<NodeState>,
+    runtime: Handle,
+    thread: Arc<Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>>,
+    /// Keeps the channel of a node without a replica open.
+    _never_leads: watch::Sender<Option<Leadership>>,
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("name", &self.name()).finish_non_exhaustive()
+    }
+}
+
+impl Node {
+    /// Starts the thread of the node. It ends at [`Node::shutdown`], or when all handles are dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError`].
+    pub fn start(options: NodeOptions) -> Result<Self, StartError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (handle, never_leads) = (runtime.handle().clone(), watch::Sender::new(None));
+        let ((report, started), (stop, stopped)) = (mpsc::channel(), oneshot::channel());
+        let no_leadership = never_leads.subscribe();
+        let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
+            runtime.block_on(async {
+                let state = start_tasks(options, no_leadership).await;
+                let running = state.as_ref().ok().cloned();
+                let _ = report.send(state);
+                if let Some(state) = running {
+                    let _ = stopped.await;
+                    leave(&state).await;
+                }
+            });
+            // A name lookup in progress must not delay the shutdown.
+            runtime.shutdown_background();
+        })?;
+        let state = started.recv().map_err(io::Error::other)??;
+        let thread = Arc::new(Mutex::new(Some((stop, thread))));
+        Ok(Self { state, runtime: handle, thread, _never_leads: never_leads })
+    }
+
+    /// Returns the name of this node.
+    pub fn name(&self) -> &str {
+        &self.state.own.name
+    }
+
+    /// Returns a positive number that is derived from the name and unique in the cluster.
+    pub fn number(&self) -> i32 {
+        self.state.own.number
+    }
+
+    /// Returns the current epoch of this node, which is `None` while it does not lead.
+    pub fn leadership(&self) -> watch::Receiver<Option<Leadership>> {
+        self.state.leadership.clone()
+    }
+
+    /// Returns the state of the cluster, which is replaced several times per second.
+    pub fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.state.view.subscribe()
+    }
+
+    /// Returns whether an operator is draining this node.
+    pub fn draining(&self) -> watch::Receiver<bool> {
+        self.state.is_draining.subscribe()
+    }
+
+    /// Returns the counters of this node.
+    pub fn metrics(&self) -> NodeMetrics {
+        let counters = &self.state.dialer.counters;
+        let status = self.state.shard.as_ref().map(Shard::status).unwrap_or_default();
+        NodeMetrics {
+            leader_changes: counters.leader_changes.load(Ordering::Relaxed),
+            rejected_connections: counters.rejected_connections.load(Ordering::Relaxed),
+            snapshots_sent: status.snapshots_sent,
+            snapshots_received: status.snapshots_received,
+            bytes_sent: counters.bytes_sent.load(Ordering::Relaxed),
+            bytes_received: counters.bytes_received.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Executes a command. It continues if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OperationError`].
+    pub async fn execute(&self, operation: Operation) -> Result<(), OperationError> {
+        let state = self.state.clone();
+        let task = self.runtime.spawn(async move { operations::execute(&state, operation).await });
+        task.await.map_err(|_| OperationError::Failed("the node is shutting down".to_owned()))?
+    }
+
+    /// Makes one attempt to connect to the leader. The stream belongs to the caller's runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no leader is known, or if it does not accept the connection.
+    pub async fn connect_to_leader(&self, purpose: Purpose) -> io::Result<PeerStream> {
+        self.state.dial_leader(Service::Handler(purpose)).await
+    }
+
+    /// Makes one attempt to connect to a node. The stream belongs to the caller's runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node is unknown, or if it does not accept the connection.
+    pub async fn connect(&self, node_name: &str, purpose: Purpose) -> io::Result<PeerStream> {
+        self.state.dial(node_name, Service::Handler(purpose)).await
+    }
+
+    /// Sets the receiver of connections. It runs on the thread of the node and must not block.
+    pub fn set_handler(&self, purpose: Purpose, handler: Arc<dyn Fn(PeerStream) + Send + Sync>) {
+        lock(&self.state.handlers).insert(purpose, handler);
+    }
+
+    /// Hands over the leadership and stops the thread. It blocks, and does not close the replica.
+    pub fn shutdown(&self) {
+        let Some((stop, thread)) = lock(&self.thread).take() else { return };
+        drop(stop);
+        if thread.join().is_err() {
+            tracing::error!("the cluster thread has panicked");
+        }
+    }
+}
+
+async fn start_tasks(
+    options: NodeOptions,
+    no_leadership: watch::Receiver<Option<Leadership>>,
+) -> Result<Arc<NodeState>, StartError> {
+    let NodeOptions { name, listener, advertise, peers, roles, timing, replica, .. } = options;
+    let tls =
+        tls::configs(&options.secrets).map_err(|error| StartError::Secret(error.to_string()))?;
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let dialer = Dialer {
+        name: name.clone(),
+        cluster_id: Arc::new(OnceLock::new()),
+        tls: tls.client.into(),
+        timeout: timing.lease(),
+        counters: Arc::default(),
+    };
+    let mut shard = None;
+    if let Some(replica) = replica.clone() {
+        let new_id = getrandom::u64().map_err(io::Error::other)?;
+        let transport = Arc::new(dialer.clone());
+        let started = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;
+        if let Some(cluster_id) = started.cluster_id() {
+            dialer.cluster_id.get_or_init(|| cluster_id.to_be_bytes());
+        }
+        shard = Some(started);
+    }
+    let own = NodeView {
+        number: number_of(&name),
+        name,
+        id: shard.as_ref().map(Shard::id),
+        address: advertise,
+        roles,
+        version: options.version,
+        level: LEVEL,
+        endpoints: options.endpoints,
+        ..NodeView::default()
+    };
+    let state = Arc::new(NodeState {
+        own,
+        timing,
+        dialer,
+        leadership: shard.as_ref().map_or(no_leadership, Shard::leadership),
+        shard,
+        replica,
+        view: watch::Sender::default(),
+        is_draining: watch::Sender::new(false),
+        registry: Mutex::new(Registry::new(timing.lease() * 2, Instant::now())),
+        seeds: Mutex::new(peers.into_iter().collect()),
+        hints: Mutex::default(),
+        refusal: Mutex::default(),
+        handlers: Mutex::default(),
+        refresh: Notify::new(),
+        changing: tokio::sync::Mutex::default(),
+    });
+    state.publish_own_view();
+    tokio::spawn(listener::run(state.clone(), listener, tls.server.into()));
+    tokio::spawn(discovery::run(state.clone()));
+    if state.shard.is_some() {
+        tokio::spawn(membership::run(state.clone()));
+    }
+    Ok(state)
+}
+
+async fn leave(state: &NodeState) {
+    lock(&state.handlers).clear();
+    let Some(shard) = &state.shard else { return };
+    // Without a successor, the others hold an election after the lease.
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, operations::hand_over(state)).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shard.shutdown()).await;
+}

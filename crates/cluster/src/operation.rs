@@ -1,0 +1,70 @@
+//! The commands of an operator.
+
+use consensus::ShardError;
+use wire::Wire;
+
+/// A command of an operator. Nodes are identified by name.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub enum Operation {
+    /// Founds a cluster on this node, with its data.
+    Initialize,
+    /// Makes this node look for its cluster at another address.
+    Join {
+        /// The cluster address of any node, as `host:port`.
+        address: String,
+    },
+    /// Makes a node give up its leadership and its clients, until it is resumed or restarted.
+    Drain {
+        /// The node.
+        node: String,
+    },
+    /// Ends [`Operation::Drain`].
+    Resume {
+        /// The node.
+        node: String,
+    },
+    /// Removes the replica of a node. Its data directory is not changed.
+    Remove {
+        /// The node.
+        node: String,
+    },
+    /// Gives the vote of one node to another, and removes the first.
+    Replace {
+        /// The node to remove.
+        old: String,
+        /// A node that has joined and is in sync.
+        new: String,
+    },
+    /// Makes another voter the leader.
+    TransferLeadership {
+        /// The new leader, or `None` for any voter that is in sync.
+        node: Option<String>,
+    },
+}
+
+/// The reason why an [`Operation`] has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Wire)]
+pub enum OperationError {
+    /// No leader is reachable. Nothing has changed.
+    #[error("the cluster has no leader; check that a majority of its voters is running")]
+    NoLeader,
+    /// The named node is unknown.
+    #[error("node \"{0}\" not found; `robust-ctl cluster status` lists the nodes")]
+    NotFound(String),
+    /// The operation is not allowed in the current state. Nothing has changed.
+    #[error("{0}")]
+    Refused(String),
+    /// The operation was interrupted, and can still take effect.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<ShardError> for OperationError {
+    fn from(error: ShardError) -> Self {
+        match error {
+            ShardError::NotLeader => Self::NoLeader,
+            ShardError::Refused(reason) => Self::Refused(reason),
+            ShardError::Failed(reason) => Self::Failed(reason),
+        }
+    }
+}

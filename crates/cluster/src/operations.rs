@@ -1,0 +1,229 @@
+//! Executes the commands of an operator.
+
+use std::time::{Duration, Instant};
+
+use consensus::{MemberStatus, Shard, ShardStatus};
+
+use crate::membership::successors;
+use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
+use crate::operation::{Operation, OperationError};
+use crate::state::{NodeState, lock, member_of};
+use crate::stream::within;
+
+/// The longest time that an operation waits for a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time that a forwarded operation waits for its result.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn refused<T>(reason: impl Into<String>) -> Result<T, OperationError> {
+    Err(OperationError::Refused(reason.into()))
+}
+
+fn failed(error: impl ToString) -> OperationError {
+    OperationError::Failed(error.to_string())
+}
+
+/// Executes an operation on this node, or on the leader if it concerns the cluster.
+pub(crate) async fn execute(state: &NodeState, operation: Operation) -> OperationResult {
+    if let Operation::Initialize = operation {
+        return initialize(state).await;
+    }
+    if let Operation::Join { address } = operation {
+        return join(state, address).await;
+    }
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    loop {
+        let result = match state.epoch() {
+            Some(_) => execute_as_leader(state, &operation).await,
+            None => forward(state, &operation).await,
+        };
+        // This error means that nothing has changed, so the operation can be repeated.
+        if result != Err(OperationError::NoLeader) || Instant::now() >= deadline {
+            state.refresh.notify_waiters();
+            return result;
+        }
+        tokio::time::sleep(state.timing.heartbeat).await;
+    }
+}
+
+async fn forward(state: &NodeState, operation: &Operation) -> OperationResult {
+    let dialed = state.dial_leader(Service::Control).await;
+    let mut stream = dialed.map_err(|_| OperationError::NoLeader)?;
+    let request = ControlRequest::Execute(operation.clone());
+    let answer = within(ANSWER_TIMEOUT, stream.call(&request)).await;
+    answer.map_err(|error| failed(format!("the leader has not answered: {error}")))?
+}
+
+async fn ask(state: &NodeState, address: &str) -> std::io::Result<ReportAnswer> {
+    let mut stream = state.dialer.dial(address, Service::Control).await?;
+    within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
+}
+
+async fn initialize(state: &NodeState) -> OperationResult {
+    let Some(shard) = state.shard.as_ref().filter(|_| state.own.roles.meta) else {
+        return refused("only a node with the meta role can found a cluster");
+    };
+    let _changing = state.changing.lock().await;
+    if shard.status().last.is_some() || state.current_view().epoch > 0 {
+        return refused("this node already belongs to a cluster");
+    }
+    // A node that has lost its data must not found a second cluster beside its peers.
+    let seeds = lock(&state.seeds).clone();
+    for address in seeds.iter().filter(|address| **address != state.own.address) {
+        if let Ok(ReportAnswer { cluster_id: Some(_), report, .. }) = ask(state, address).await
+            && report.node.name != state.own.name
+        {
+            return refused(format!(
+                "node \"{}\" already belongs to a cluster, which this node joins when it has a leader",
+                report.node.name
+            ));
+        }
+    }
+    let mut fresh = [0; 16];
+    getrandom::fill(&mut fresh).map_err(failed)?;
+    let cluster_id = *state.dialer.cluster_id.get_or_init(|| fresh);
+    shard.initialize(u128::from_be_bytes(cluster_id), member_of(&state.own)).await?;
+    tracing::info!("founded a cluster");
+    await_leader(state).await
+}
+
+async fn join(state: &NodeState, address: String) -> OperationResult {
+    let answer = ask(state, &address).await.or_else(|error| refused(error.to_string()))?;
+    if let Some(reason) = answer.refusal {
+        return refused(reason);
+    }
+    if answer.cluster_id.is_none() {
+        return refused(format!(
+            "the node at {address} belongs to no cluster; run `robust-ctl cluster init` there first"
+        ));
+    }
+    let is_new = state.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_none());
+    if is_new && state.replica.as_ref().is_some_and(|replica| replica.state().has_data) {
+        return refused("the data directory of this node is not empty, and joining would erase it");
+    }
+    lock(&state.seeds).insert(address);
+    await_leader(state).await
+}
+
+async fn await_leader(state: &NodeState) -> OperationResult {
+    let mut view = state.view.subscribe();
+    let waiting = tokio::time::timeout(LEADER_TIMEOUT, view.wait_for(|view| view.leader.is_some()));
+    waiting.await.map(drop).map_err(|_| failed("no leader has answered yet; the node keeps trying"))
+}
+
+/// Executes an operation that concerns the cluster.
+pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) -> OperationResult {
+    let _changing = state.changing.lock().await;
+    let shard = state.leading_shard().ok_or(OperationError::NoLeader)?;
+    let leader = Leader { state, shard, status: shard.status() };
+    match operation {
+        Operation::Initialize | Operation::Join { .. } => refused("the cluster exists already"),
+        Operation::Drain { node } => leader.set_draining(node, true).await,
+        Operation::Resume { node } => leader.set_draining(node, false).await,
+        Operation::Remove { node } => leader.remove(node).await,
+        Operation::Replace { old, new } => leader.replace(old, new).await,
+        Operation::TransferLeadership { node } => leader.transfer(node.as_deref()).await,
+    }?;
+    tracing::info!(?operation, "executed a cluster operation");
+    Ok(())
+}
+
+/// Hands the leadership to another voter, if this node leads and one can take over.
+pub(crate) async fn hand_over(state: &NodeState) -> OperationResult {
+    let shard = state.leading_shard().ok_or(OperationError::NoLeader)?;
+    Leader { state, shard, status: shard.status() }.transfer(None).await
+}
+
+struct Leader<'a> {
+    state: &'a NodeState,
+    shard: &'a Shard,
+    status: ShardStatus,
+}
+
+impl Leader<'_> {
+    /// Returns the replicas of a node. It has two while it replaces one that it has lost.
+    fn replicas(&self, name: &str) -> impl Iterator<Item = &MemberStatus> {
+        self.status.members.iter().filter(move |member| member.member.name == name)
+    }
+
+    fn check_known(&self, name: &str) -> OperationResult {
+        let is_known = self.state.publish_own_view().node(name).is_some();
+        is_known.then_some(()).ok_or_else(|| OperationError::NotFound(name.to_owned()))
+    }
+
+    async fn set_draining(&self, name: &str, is_draining: bool) -> OperationResult {
+        self.check_known(name)?;
+        let dialed = self.state.dial(name, Service::Control).await;
+        let mut stream = dialed.or_else(|error| refused(error.to_string()))?;
+        let request = ControlRequest::SetDraining(is_draining);
+        within(self.state.timing.lease(), stream.call(&request)).await.map_err(failed)?
+    }
+
+    /// Hands over if the node to remove is this one. The caller then asks the next leader.
+    async fn step_aside(&self, name: &str) -> OperationResult {
+        if name != self.state.own.name {
+            return Ok(());
+        }
+        self.transfer(None).await?;
+        Err(OperationError::NoLeader)
+    }
+
+    async fn remove(&self, name: &str) -> OperationResult {
+        self.check_known(name)?;
+        self.step_aside(name).await?;
+        let is_online = self.state.current_view().node(name).is_some_and(|node| node.is_online);
+        if is_online && self.replicas(name).next().is_none() {
+            return refused(format!("node \"{name}\" has no replica; it leaves when you stop it"));
+        }
+        for replica in self.replicas(name) {
+            self.shard.remove(replica.id).await?;
+        }
+        lock(&self.state.registry).forget(name, Instant::now());
+        self.state.publish_own_view();
+        Ok(())
+    }
+
+    async fn replace(&self, old: &str, new: &str) -> OperationResult {
+        self.check_known(old)?;
+        self.check_known(new)?;
+        if old == new {
+            return refused("a node with an empty data directory replaces its replica by itself");
+        }
+        let Some(successor) = self.replicas(new).find(|replica| replica.is_in_sync) else {
+            return refused(format!("node \"{new}\" is not in sync; wait until it has caught up"));
+        };
+        let mut voters = self.status.voters();
+        let had_vote = self.replicas(old).filter(|replica| voters.remove(&replica.id)).count() > 0;
+        let can_vote = self.state.current_view().node(new).is_some_and(|node| node.roles.meta);
+        if had_vote && !can_vote {
+            return refused(format!("node \"{new}\" cannot vote, because it lacks the meta role"));
+        }
+        self.step_aside(old).await?;
+        if had_vote && voters.insert(successor.id) {
+            self.shard.set_voters(voters).await?;
+        }
+        self.remove(old).await
+    }
+
+    async fn transfer(&self, name: Option<&str>) -> OperationResult {
+        if let Some(name) = name {
+            self.check_known(name)?;
+            if name == self.state.own.name {
+                return Ok(());
+            }
+        }
+        let successors = successors(&self.status, &self.state.current_view(), self.shard.id());
+        let is_named = |member: &&&MemberStatus| name.is_none_or(|name| member.member.name == name);
+        let Some(successor) = successors.iter().find(is_named) else {
+            let subject =
+                name.map_or("no other node can".to_owned(), |name| format!("\"{name}\" cannot"));
+            return refused(format!(
+                "{subject} lead: a leader must be a voter that is in sync, has disk space and is not draining"
+            ));
+        };
+        if name.is_some() && !successor.member.is_engine && self.state.own.roles.engine {
+            return refused("a node without the engine role leads only if no other voter can");
+        }
+        Ok(self.shard.transfer_leadership(successor.id).await?)
+    }
+}

@@ -1,0 +1,166 @@
+//! The last report of each node. Only the members of the Raft group are durable; a new leader learns
+//! the other nodes from the last view and from their reports.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use consensus::{MemberStatus, ShardStatus};
+
+use crate::message::Report;
+use crate::view::{ClusterView, NodeView, ReplicaRole, Roles, number_of};
+
+/// The largest number of nodes in a cluster.
+const NODES_MAX: usize = 1024;
+/// The time after which a silent node without a replica is no longer listed.
+const FORGET_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(crate) struct Registry {
+    /// The time after which a silent node is offline.
+    offline_after: Duration,
+    reports: BTreeMap<String, (Instant, Report)>,
+    /// The time from which a member that has never reported counts as silent.
+    created: Instant,
+}
+
+impl Registry {
+    pub(crate) fn new(offline_after: Duration, now: Instant) -> Self {
+        Self { offline_after, reports: BTreeMap::new(), created: now }
+    }
+
+    /// Records a report, or returns the reason why its node is not accepted.
+    pub(crate) fn record(&mut self, report: Report, now: Instant) -> Result<(), String> {
+        let new = &report.node;
+        let is_other = |other: &NodeView| other.name != new.name || other.address != new.address;
+        let mut online = self.online(now).map(|report| &report.node);
+        if let Some(other) = online.find(|other| other.number == new.number && is_other(other)) {
+            return Err(format!(
+                "node \"{}\" at {} has the same name or number; change node.name",
+                other.name, other.address
+            ));
+        }
+        drop(online);
+        if self.reports.len() >= NODES_MAX && !self.reports.contains_key(&new.name) {
+            return Err(format!("the cluster has reached its limit of {NODES_MAX} nodes"));
+        }
+        self.reports.insert(new.name.clone(), (now, report));
+        Ok(())
+    }
+
+    /// Replaces the reports with those that the leader has.
+    pub(crate) fn copy_from(&mut self, view: &ClusterView, now: Instant) {
+        let entry = |node: &NodeView| {
+            let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(self.created);
+            (node.name.clone(), (at, Report { node: node.clone(), wants_to_join: false }))
+        };
+        self.reports = view.nodes.iter().map(entry).collect();
+    }
+
+    /// Returns the reports of the nodes that are online.
+    pub(crate) fn online(&self, now: Instant) -> impl Iterator<Item = &Report> {
+        let recent = self.reports.values().filter(move |(at, _)| now - *at < self.offline_after);
+        recent.map(|(_, report)| report)
+    }
+
+    /// Forgets a node unless it is online. Returns `false` if it is unknown.
+    pub(crate) fn forget(&mut self, name: &str, now: Instant) -> bool {
+        let Some((at, _)) = self.reports.get(name) else { return false };
+        if now - *at >= self.offline_after {
+            self.reports.remove(name);
+        }
+        true
+    }
+
+    /// Combines the reports with the Raft membership. A node without a replica passes `None`, and
+    /// keeps the members that it has last heard of.
+    pub(crate) fn nodes(&mut self, shard: Option<&ShardStatus>, now: Instant) -> Vec<NodeView> {
+        let shard = shard.filter(|shard| !shard.members.is_empty());
+        let mut nodes = BTreeMap::new();
+        self.reports.retain(|name, (at, report)| {
+            let mut node = report.node.clone();
+            node.silent_ms = millis(now - *at);
+            node.is_online = now - *at < self.offline_after;
+            (node.is_in_sync, node.lag_entries) = (false, 0);
+            if let Some(shard) = shard {
+                node.replica = ReplicaRole::None;
+                if let Some(member) = node.id.and_then(|id| shard.member(id)) {
+                    add_replication(&mut node, member, shard);
+                }
+            }
+            let is_listed = node.replica != ReplicaRole::None || now - *at < FORGET_AFTER;
+            nodes.extend(is_listed.then(|| (name.clone(), node)));
+            is_listed
+        });
+        let Some(shard) = shard else { return nodes.into_values().collect() };
+        for member in &shard.members {
+            nodes.entry(member.member.name.clone()).or_insert_with(|| {
+                let mut node = NodeView {
+                    name: member.member.name.clone(),
+                    number: number_of(&member.member.name),
+                    id: Some(member.id),
+                    address: member.member.address.clone(),
+                    roles: Roles {
+                        broker: false,
+                        meta: member.is_voter,
+                        engine: member.member.is_engine,
+                    },
+                    silent_ms: millis((now - self.created).max(self.offline_after)),
+                    ..NodeView::default()
+                };
+                add_replication(&mut node, member, shard);
+                node
+            });
+        }
+        nodes.into_values().collect()
+    }
+}
+
+fn add_replication(node: &mut NodeView, member: &MemberStatus, shard: &ShardStatus) {
+    let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
+    node.replica = if member.is_voter { ReplicaRole::Voter } else { ReplicaRole::Learner };
+    node.is_in_sync = member.is_in_sync;
+    // Only a leader, which never is silent to itself, knows the progress of the replicas.
+    if shard.members.iter().any(|member| member.silence.is_some()) {
+        node.lag_entries = count(shard.committed).saturating_sub(count(member.matched));
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(name: &str, address: &str) -> Report {
+        let (number, name, address) = (number_of(name), name.to_owned(), address.to_owned());
+        Report {
+            node: NodeView { name, number, address, ..NodeView::default() },
+            wants_to_join: false,
+        }
+    }
+
+    #[test]
+    fn name_is_refused_while_its_owner_is_online() {
+        let start = Instant::now();
+        let mut registry = Registry::new(Duration::from_secs(2), start);
+        assert_eq!(registry.record(report("a", "one:1"), start), Ok(()));
+        assert!(registry.record(report("a", "two:1"), start + Duration::from_secs(1)).is_err());
+        assert_eq!(registry.record(report("a", "two:1"), start + Duration::from_secs(2)), Ok(()));
+    }
+
+    #[test]
+    fn silent_broker_goes_offline_and_is_forgotten() {
+        let start = Instant::now();
+        let mut registry = Registry::new(Duration::from_secs(2), start);
+        assert_eq!(registry.record(report("a", "one:1"), start), Ok(()));
+        let mut online_after = |seconds| {
+            let nodes = registry.nodes(None, start + Duration::from_secs(seconds));
+            nodes.iter().map(|node| node.is_online).collect::<Vec<_>>()
+        };
+        assert_eq!(online_after(1), [true]);
+        assert_eq!(online_after(2), [false]);
+        assert!(online_after(30).is_empty());
+    }
+}

@@ -1,0 +1,144 @@
+//! An authenticated connection to another node, and the frames on it.
+//!
+//! A frame is a length of 4 bytes, in network order, and that many bytes.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use consensus::{BoxFuture, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
+use tokio_rustls::TlsStream;
+use wire::Wire;
+
+use crate::metrics::Counters;
+use crate::socket::{Socket, write_to_field};
+
+/// The size of the largest control message. It is also the most that is allocated ahead of the data.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// A connection to a node that has proved that it knows the cluster secret.
+#[derive(Debug)]
+pub struct PeerStream {
+    tls: TlsStream<Socket>,
+    pub(crate) peer_name: String,
+}
+
+impl PeerStream {
+    pub(crate) fn new(tls: impl Into<TlsStream<Socket>>) -> Self {
+        Self { tls: tls.into(), peer_name: String::new() }
+    }
+
+    /// Returns the name of the node at the other end.
+    pub fn peer_name(&self) -> &str {
+        &self.peer_name
+    }
+
+    /// Returns the non-blocking socket and the TLS state, which can contain unread plaintext.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the socket cannot be removed from its runtime.
+    pub fn into_parts(self) -> io::Result<(std::net::TcpStream, rustls::Connection)> {
+        let (socket, tls) = match self.tls {
+            TlsStream::Client(stream) => {
+                let (socket, tls) = stream.into_inner();
+                (socket, tls.into())
+            }
+            TlsStream::Server(stream) => {
+                let (socket, tls) = stream.into_inner();
+                (socket, tls.into())
+            }
+        };
+        Ok((socket.into_std()?, tls))
+    }
+
+    pub(crate) async fn send(&mut self, message: &(impl Wire + Sync)) -> io::Result<()> {
+        write_frame(&mut self.tls, wire::encode(message)).await
+    }
+
+    pub(crate) async fn receive<T: Wire>(&mut self) -> io::Result<T> {
+        let frame = read_frame(&mut self.tls, MESSAGE_BYTES_MAX).await?;
+        wire::decode(&frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    /// Sends a message and returns the answer. After an error, the connection must be dropped.
+    pub(crate) async fn call<T: Wire>(&mut self, message: &(impl Wire + Sync)) -> io::Result<T> {
+        self.send(message).await?;
+        self.receive().await
+    }
+
+    pub(crate) fn into_raft_connection(mut self, counters: &Arc<Counters>) -> Connection {
+        self.tls.get_mut().0.buffer_reads();
+        let (reader, writer) = tokio::io::split(self.tls);
+        Connection {
+            sender: Box::new(Counted(writer, counters.clone())),
+            receiver: Box::new(Counted(reader, counters.clone())),
+        }
+    }
+}
+
+impl AsyncRead for PeerStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tls).poll_read(context, out)
+    }
+}
+
+write_to_field!(PeerStream, tls);
+
+/// One half of a Raft connection.
+struct Counted<T>(T, Arc<Counters>);
+
+impl FrameSender for Counted<WriteHalf<TlsStream<Socket>>> {
+    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        self.1.bytes_sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
+        Box::pin(write_frame(&mut self.0, frame))
+    }
+}
+
+impl FrameReceiver for Counted<ReadHalf<TlsStream<Socket>>> {
+    fn receive(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(async move {
+            let frame = read_frame(&mut self.0, FRAME_BYTES_MAX).await?;
+            self.1.bytes_received.fetch_add(frame.len() as u64, Ordering::Relaxed);
+            Ok(frame)
+        })
+    }
+}
+
+async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: Bytes) -> io::Result<()> {
+    let length = u32::try_from(frame.len()).map_err(io::Error::other)?.to_be_bytes();
+    writer.write_all_buf(&mut Buf::chain(&length[..], frame)).await?;
+    writer.flush().await
+}
+
+async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> io::Result<Bytes> {
+    let length = reader.read_u32().await? as usize;
+    if length > max_bytes {
+        return Err(io::Error::other(format!("a frame of {length} bytes exceeds the limit")));
+    }
+    let mut frame = Vec::with_capacity(length.min(MESSAGE_BYTES_MAX));
+    let mut rest = reader.take(length as u64);
+    while frame.len() < length {
+        if rest.read_buf(&mut frame).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(frame.into())
+}
+
+/// Fails an operation that takes longer than `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    operation: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::time::timeout(limit, operation).await?
+}

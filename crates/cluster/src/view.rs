@@ -1,0 +1,109 @@
+//! The nodes of a cluster, as the leader reports them.
+
+use wire::Wire;
+
+/// The components that a node runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub struct Roles {
+    /// The node serves clients.
+    pub broker: bool,
+    /// The node has a replica and votes.
+    pub meta: bool,
+    /// The node has a replica, and is preferred as the leader if it also votes.
+    pub engine: bool,
+}
+
+/// The relation of a node to its cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub enum ClusterState {
+    /// The node has found no cluster.
+    #[default]
+    Uninitialized,
+    /// The node has found a cluster, but has not been accepted yet.
+    Joining,
+    /// The node belongs to a cluster and cannot reach a leader.
+    NoLeader,
+    /// The node leads or reaches the leader.
+    Available,
+}
+
+/// The part of a node in the Raft group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub enum ReplicaRole {
+    /// The node is not a member.
+    #[default]
+    None,
+    /// The node receives the log and does not vote.
+    Learner,
+    /// The node counts for the quorum.
+    Voter,
+}
+
+/// The state of a cluster. Without a leader, it contains only what this node can observe.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
+pub struct ClusterView {
+    /// The id of the cluster, as 32 hexadecimal digits.
+    pub id: Option<String>,
+    /// The relation of this node to the cluster.
+    pub state: ClusterState,
+    /// The name of the leader.
+    pub leader: Option<String>,
+    /// The Raft term.
+    pub term: u64,
+    /// The epoch of the current leader, or of the last one. It never decreases.
+    pub epoch: u64,
+    /// The index of the last committed entry.
+    pub commit_index: u64,
+    /// The level of the protocol between nodes that all listed nodes support.
+    pub level: u32,
+    /// The nodes, ordered by name.
+    pub nodes: Vec<NodeView>,
+}
+
+impl ClusterView {
+    /// Returns the node with a name.
+    pub fn node(&self, name: &str) -> Option<&NodeView> {
+        self.nodes.iter().find(|node| node.name == name)
+    }
+}
+
+/// One node of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
+pub struct NodeView {
+    /// The unique name.
+    pub name: String,
+    /// A unique positive number that is derived from the name.
+    pub number: i32,
+    /// The id of the node's replica, if it has one.
+    pub id: Option<u64>,
+    /// The address of its cluster port, as `host:port`.
+    pub address: String,
+    /// Its roles.
+    pub roles: Roles,
+    /// The version of its server, or empty if it has not reported yet.
+    pub version: String,
+    /// The highest level of the protocol between nodes that it supports.
+    pub level: u32,
+    /// The addresses for clients, each with the name of its listener.
+    pub endpoints: Vec<(String, String)>,
+    /// Its part in the Raft group.
+    pub replica: ReplicaRole,
+    /// `true` if it has reported recently.
+    pub is_online: bool,
+    /// `true` if it is being drained.
+    pub is_draining: bool,
+    /// `true` if its replica follows the leader closely.
+    pub is_in_sync: bool,
+    /// The number of committed entries that its replica lacks.
+    pub lag_entries: u64,
+    /// The time since its last report, in milliseconds.
+    pub silent_ms: u64,
+    /// A condition that needs an operator.
+    pub fault: Option<String>,
+}
+
+/// Returns the number of a node: 30 bits of the FNV-1a hash of its name, plus one.
+pub(crate) fn number_of(name: &str) -> i32 {
+    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+    (name.bytes().fold(0x811c_9dc5, step) & 0x3fff_ffff).cast_signed() + 1
+}
