@@ -15,10 +15,12 @@ use storage::state::query::Search;
 use storage::{
     Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health,
     IndexMemory, LoadTask, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
-    StoredBatch, SubjectSpan, Table, WriteBatch,
+    StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 
+use crate::file_set::{FilePins, FileSet};
 use crate::fs::vfs::{Lock, Vfs};
+use crate::leader::Leader;
 use crate::maintenance::Maintenance;
 use crate::metrics::{MetricsSnapshot, QueueStats};
 use crate::open::{OpenError, OpenedDir, open};
@@ -36,7 +38,7 @@ use crate::writer::queue::WriteQueue;
 use crate::writer::syncer::Syncer;
 
 /// The longest time between two checks for maintenance work.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The disk-based storage engine.
 #[derive(Debug)]
@@ -47,7 +49,9 @@ pub struct JournalEngine {
     writer: WriterMode,
     readers: Arc<ReaderPool>,
     vfs: Arc<dyn Vfs>,
-    _lock: Box<dyn Lock>,
+    pins: Arc<FilePins>,
+    /// `None` if a replica owns the directory.
+    _lock: Option<Box<dyn Lock>>,
 }
 
 #[derive(Debug)]
@@ -56,6 +60,19 @@ enum WriterMode {
     Thread { queue: Arc<WriteQueue>, threads: Mutex<Option<Threads>> },
     /// Each call runs on the caller's thread, which makes tests deterministic.
     Inline(Mutex<WalWriter>, Mutex<Maintenance>),
+    /// A replica owns the WAL. The leader proposes the writes, and without one they are rejected.
+    Replicated { leader: Option<Arc<Leader>>, is_inline: bool },
+}
+
+/// The components of a replica's directory that its engines use.
+#[derive(Clone, Debug)]
+pub(crate) struct EngineParts {
+    pub(crate) read_state: Arc<ReadState>,
+    pub(crate) status: Arc<WriterStatus>,
+    pub(crate) pool: Arc<SegmentPool>,
+    pub(crate) readers: Arc<ReaderPool>,
+    pub(crate) vfs: Arc<dyn Vfs>,
+    pub(crate) pins: Arc<FilePins>,
 }
 
 #[derive(Debug)]
@@ -74,7 +91,7 @@ impl JournalEngine {
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } =
             open(vfs.clone(), &options)?;
-        let (status, pool) = (writer.status(), writer.pool());
+        let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
         let queue = Arc::new(WriteQueue::new(options, status.clone(), read_state.clone()));
         let weak_queue = Arc::downgrade(&queue);
         writer.set_syncer(Syncer::threaded(Arc::new(move || {
@@ -92,7 +109,16 @@ impl JournalEngine {
         let maintenance = thread.spawn(maintain).map_err(OpenError::Thread)?;
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
-        Ok(Self { read_state, status, pool, writer, readers: Arc::default(), vfs, _lock: lock })
+        Ok(Self {
+            read_state,
+            status,
+            pool,
+            writer,
+            readers: Arc::default(),
+            vfs,
+            pins,
+            _lock: Some(lock),
+        })
     }
 
     /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
@@ -103,9 +129,47 @@ impl JournalEngine {
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let options = Options { full_retry_interval: Duration::ZERO, ..options };
         let OpenedDir { writer, read_state, maintenance, lock } = open(vfs.clone(), &options)?;
-        let (status, pool) = (writer.status(), writer.pool());
+        let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
         let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
-        Ok(Self { read_state, status, pool, writer, readers: Arc::default(), vfs, _lock: lock })
+        Ok(Self {
+            read_state,
+            status,
+            pool,
+            writer,
+            readers: Arc::default(),
+            vfs,
+            pins,
+            _lock: Some(lock),
+        })
+    }
+
+    /// Returns an engine on the state of a replica.
+    pub(crate) fn replicated(
+        parts: EngineParts,
+        leader: Option<Arc<Leader>>,
+        is_inline: bool,
+    ) -> Self {
+        let EngineParts { read_state, status, pool, readers, vfs, pins } = parts;
+        let writer = WriterMode::Replicated { leader, is_inline };
+        Self { read_state, status, pool, writer, readers, vfs, pins, _lock: None }
+    }
+
+    /// Pins the files that contain all writes that are visible now. It performs no I/O.
+    pub fn pin_files(&self) -> FileSet {
+        self.pins.pin()
+    }
+
+    fn leader(&self) -> Option<&Leader> {
+        let WriterMode::Replicated { leader, .. } = &self.writer else { return None };
+        leader.as_deref()
+    }
+
+    fn queued(&self) -> QueueStats {
+        match &self.writer {
+            WriterMode::Thread { queue, .. } => queue.queued(),
+            WriterMode::Replicated { leader: Some(leader), .. } => leader.queued(),
+            WriterMode::Inline(..) | WriterMode::Replicated { .. } => QueueStats::default(),
+        }
     }
 
     /// Quarantines a damaged data file that no read has found yet. Maintenance then rewrites it.
@@ -181,10 +245,7 @@ impl JournalEngine {
 
     /// Returns the writer's metrics since startup.
     pub fn metrics(&self) -> MetricsSnapshot {
-        let queued = match &self.writer {
-            WriterMode::Thread { queue, .. } => queue.queued(),
-            WriterMode::Inline(..) => QueueStats::default(),
-        };
+        let queued = self.queued();
         MetricsSnapshot {
             padding_bytes: self.read_state.counters.padding_bytes.load(Ordering::Relaxed),
             pool_segments: self.pool.len(),
@@ -195,7 +256,7 @@ impl JournalEngine {
     }
 }
 
-fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -226,13 +287,19 @@ impl Engine for JournalEngine {
                 writer.await_sync();
                 writer.maintain_pool();
             }
+            WriterMode::Replicated { leader: Some(leader), .. } => leader.submit(write, done),
+            WriterMode::Replicated { leader: None, .. } => done(Err(SubmitError::Poisoned)),
         }
     }
 
     fn load(&self, task: LoadTask) {
         match &self.writer {
-            WriterMode::Thread { .. } => self.readers.submit(task),
-            WriterMode::Inline(..) => storage::allow_blocking(task),
+            WriterMode::Thread { .. } | WriterMode::Replicated { is_inline: false, .. } => {
+                self.readers.submit(task)
+            }
+            WriterMode::Inline(..) | WriterMode::Replicated { is_inline: true, .. } => {
+                storage::allow_blocking(task)
+            }
         }
     }
 
@@ -294,7 +361,7 @@ impl Engine for JournalEngine {
     }
 
     fn clock_ms(&self) -> i64 {
-        self.read_state.clocks().engine_ms
+        self.leader().map_or_else(|| self.read_state.clocks().engine_ms, Leader::clock_ms)
     }
 
     fn wall_ms(&self) -> Option<i64> {
@@ -346,10 +413,7 @@ impl Engine for JournalEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let queued = match &self.writer {
-            WriterMode::Thread { queue, .. } => queue.queued(),
-            WriterMode::Inline(..) => QueueStats::default(),
-        };
+        let queued = self.queued();
         let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
         all.extend(self.read_state.fault_metrics());
@@ -357,7 +421,7 @@ impl Engine for JournalEngine {
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,
-            health: self.status.health_state.health(),
+            health: self.leader().map_or_else(|| self.status.health_state.health(), Leader::health),
             metrics: all,
             histograms: stats::histograms(metrics),
             ..self.read_state.counters.stats()
@@ -380,6 +444,9 @@ impl Engine for JournalEngine {
                 }
             }
             WriterMode::Inline(writer, _) => lock_mutex(writer).close(),
+            WriterMode::Replicated { leader, .. } => {
+                return leader.iter().for_each(|leader| leader.close());
+            }
         }
         if let Err(error) = self.read_state.quarantine.save(self.vfs.as_ref()) {
             tracing::error!(%error, "failed to save the list of damage; the log has its entries");

@@ -4,4 +4,5 @@ pub(crate) mod codec;
 pub(crate) mod entry;
 pub mod frame;
 pub mod group;
+pub(crate) mod raft;
 pub(crate) mod rows;

@@ -5,12 +5,16 @@
 //!
 //! ```text
 //!  offline_repair  verifies a data directory and repairs all of its damage
+//!  replica         the `Replica` implementation: the WAL as a Raft log, and snapshots
 //!  inspect         offline listing, verification and reading of a data directory
 //!  engine          the `Engine` implementation and its threads
 //!  open            loads the checkpoint and replays the WAL
+//!  leader          plans and proposes the commit groups of one epoch
+//!  raft_log        the entries of a replica: their content, application, replay and index
 //!  repair          rebuilds a directory whose WAL, checkpoint or manifest is damaged
 //!  writer          the write queue and the group-commit thread
 //!  maintenance     flushes segments to data files, merges them and writes checkpoints
+//!  file_set        a consistent, pinned set of files for snapshots and backups
 //!  read_state      the index, segments and tail cache that readers share with the writer
 //!  manifest        the list of valid data files and state tables
 //!  quarantine      the durable list of damage, and the damaged files
@@ -27,10 +31,12 @@
 
 mod clock;
 mod engine;
+mod file_set;
 pub mod files;
 pub mod format;
 mod fs;
 pub mod inspect;
+mod leader;
 mod maintenance;
 pub mod manifest;
 mod metrics;
@@ -38,10 +44,12 @@ mod offline_repair;
 mod open;
 mod options;
 mod quarantine;
+mod raft_log;
 pub mod random;
 mod read_state;
 mod reader_pool;
 mod repair;
+mod replica;
 mod stats;
 mod status;
 pub mod wal;
@@ -49,9 +57,11 @@ mod write_throttle;
 mod writer;
 
 pub use engine::JournalEngine;
+pub use file_set::{FileSet, PinnedFile, PinnedReader};
 pub use fs::{sim, vfs};
 pub use metrics::{HistogramSummary, MetricsSnapshot, QueueStats};
 pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use repair::RepairError;
+pub use replica::JournalReplica;

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use hashbrown::{HashMap, HashSet};
 use storage::{Health, LogId};
 
+use crate::file_set::FilePins;
 use crate::files::data_file::{DataFileKind, WrittenFile};
 use crate::files::page_cache::PageCacheWindow;
 use crate::files::{FileId, data_file, state_table};
@@ -63,6 +64,7 @@ pub(crate) struct Maintenance {
     pool: Arc<SegmentPool>,
     status: Arc<WriterStatus>,
     options: MaintenanceOptions,
+    pins: Arc<FilePins>,
     /// Created on demand, once the WAL is in real use.
     manifest: Option<Manifest>,
     dir_id: [u8; 16],
@@ -142,7 +144,9 @@ impl Maintenance {
         options: MaintenanceOptions,
         (recovered, dir_id): (RecoveredFiles, [u8; 16]),
     ) -> Self {
+        let pins = Arc::new(FilePins::new(vfs.clone(), read_state.clone(), segments.clone()));
         if let Some(manifest) = &recovered.manifest {
+            pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &read_state.counters);
         }
         let maintenance = Self {
@@ -152,6 +156,7 @@ impl Maintenance {
             pool,
             status,
             options,
+            pins,
             manifest: recovered.manifest,
             dir_id,
             checkpoint: recovered.checkpoint,
@@ -173,6 +178,11 @@ impl Maintenance {
         };
         maintenance.update_reserve_metric();
         maintenance
+    }
+
+    /// Returns the source of pinned file sets.
+    pub(crate) fn pins(&self) -> Arc<FilePins> {
+        self.pins.clone()
     }
 
     /// Runs the most urgent step. Returns `true` if it did any work.
@@ -522,6 +532,7 @@ impl Maintenance {
     /// Removes the files that a successful manifest edit no longer references.
     fn after_save(&mut self, data_files: &[(FileId, DataFileKind)], tables: &[FileId]) {
         if let Some(manifest) = &self.manifest {
+            self.pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &self.read_state.counters);
         }
         let files = self.checkpoint.files();
@@ -539,7 +550,7 @@ impl Maintenance {
                 data_file::names(*id, *kind)
                     .for_each(|name| quarantine::set_aside(self.vfs.as_ref(), &name));
             } else {
-                flush::remove(self.vfs.as_ref(), *id, *kind);
+                data_file::names(*id, *kind).for_each(|name| self.pins.remove(name));
             }
         }
         self.remove_tables(tables);
@@ -547,12 +558,7 @@ impl Maintenance {
 
     fn remove_tables(&self, ids: &[FileId]) {
         for id in ids {
-            match self.vfs.remove(&state_table::name(*id)) {
-                // The file has already been removed.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(%error, %id, "failed to remove state table"),
-                Ok(()) => {}
-            }
+            self.pins.remove(state_table::name(*id));
         }
     }
 

@@ -67,6 +67,7 @@ pub(crate) use layout::name as file_name;
 pub(crate) use read::benign_corruptions;
 pub use read::{ManifestCorruption, OpenError, read};
 pub(crate) use repair::{rewrite, salvage};
+pub(crate) use replace::image;
 
 use std::io;
 use std::sync::Arc;

@@ -11,6 +11,7 @@ use crate::inspect::{Corruption, DataDir, FileRole, InspectError};
 use crate::open::{self, OpenError};
 use crate::options::{OnDamage, Options};
 use crate::repair::{self, RepairError};
+use crate::wal::segment;
 
 /// Reads all data, quarantines what is damaged and rewrites the affected files.
 ///
@@ -28,6 +29,9 @@ pub fn repair(vfs: Arc<dyn Vfs>, options: Options) -> Result<Option<JournalEngin
     }
     if let Some(newer) = found.iter().find(|found| found.part == FileRole::NewerVersion) {
         return Err(OpenError::Repair(RepairError::TooNew(newer.to_string())));
+    }
+    if segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
+        return Err(OpenError::Repair(RepairError::Replicated));
     }
     if found.iter().any(|found| found.part != FileRole::DataFile) {
         let lock = open::lock(vfs.as_ref())?;

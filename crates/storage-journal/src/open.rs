@@ -21,6 +21,7 @@ use crate::repair::{self, RepairError};
 use crate::wal::recovery;
 use crate::wal::segment::HeaderError;
 use crate::writer::WalWriter;
+use crate::writer::replay::{self, RecoverWal};
 
 /// The name of the file that a server locks while it uses the data directory.
 pub(crate) const LOCK_FILE: &str = "lock";
@@ -49,6 +50,12 @@ pub enum OpenError {
     /// The directory is damaged and cannot be repaired.
     #[error("failed to repair the damage: {0}")]
     Repair(#[source] RepairError),
+    /// The directory of a replica is damaged. Contains the problem.
+    #[error(
+        "{0}; a replica cannot be repaired, so empty the data directory and start the node again: \
+         it then rejoins the cluster and copies the data of the leader"
+    )]
+    DamagedReplica(String),
     /// A background thread cannot be started.
     #[error("failed to start a storage thread: {0}")]
     Thread(#[source] io::Error),
@@ -59,6 +66,7 @@ fn describe(error: &recovery::OpenError) -> String {
         recovery::OpenError::Io { source, .. } => format!("{error}: {source}"),
         recovery::OpenError::Corrupt { .. }
         | recovery::OpenError::Header { .. }
+        | recovery::OpenError::Replicated
         | recovery::OpenError::Replay { .. } => error.to_string(),
     }
 }
@@ -92,7 +100,7 @@ impl OpenError {
                 recovery::OpenError::Header { reason, .. } => {
                     !matches!(reason, HeaderError::TooNew { .. })
                 }
-                recovery::OpenError::Replay { .. } => false,
+                recovery::OpenError::Replicated | recovery::OpenError::Replay { .. } => false,
                 recovery::OpenError::Io { source, .. } => vfs::is_media_error(source),
             },
             Self::Manifest(error) => error.damaged_file().is_some(),
@@ -102,6 +110,7 @@ impl OpenError {
             | Self::InUse
             | Self::NotWritable(_)
             | Self::Repair(_)
+            | Self::DamagedReplica(_)
             | Self::Thread(_) => false,
         }
     }
@@ -118,14 +127,15 @@ pub(crate) struct OpenedDir {
 /// Opens the directory. With [`OnDamage::Quarantine`], a damaged directory is rebuilt first.
 pub(crate) fn open(vfs: Arc<dyn Vfs>, options: &Options) -> Result<OpenedDir, OpenError> {
     let lock = lock(vfs.as_ref())?;
-    let (writer, read_state, maintenance) = match recover(vfs.clone(), options) {
-        Err(error) if error.is_corruption() && options.on_damage == OnDamage::Quarantine => {
-            tracing::error!("{error}; repairing the damage");
-            repair::rebuild(&vfs, options).map_err(OpenError::Repair)?;
-            recover(vfs, options)
-        }
-        recovered => recovered,
-    }?;
+    let (writer, read_state, maintenance) =
+        match recover(vfs.clone(), options, &mut replay::recover) {
+            Err(error) if error.is_corruption() && options.on_damage == OnDamage::Quarantine => {
+                tracing::error!("{error}; repairing the damage");
+                repair::rebuild(&vfs, options).map_err(OpenError::Repair)?;
+                recover(vfs, options, &mut replay::recover)
+            }
+            recovered => recovered,
+        }?;
     Ok(OpenedDir { writer, read_state, maintenance, lock })
 }
 
@@ -140,9 +150,11 @@ pub(crate) fn lock(vfs: &dyn Vfs) -> Result<Box<dyn Lock>, OpenError> {
     })
 }
 
-fn recover(
+/// Loads the checkpoint and recovers the WAL. The caller must hold the directory lock.
+pub(crate) fn recover(
     vfs: Arc<dyn Vfs>,
     options: &Options,
+    recover_wal: RecoverWal<'_>,
 ) -> Result<(WalWriter, Arc<ReadState>, Maintenance), OpenError> {
     let opening = Manifest::begin(vfs.clone()).map_err(OpenError::Manifest)?;
     let content = opening.as_ref().map(|opening| opening.content().clone());
@@ -174,7 +186,7 @@ fn recover(
     })?;
     let known = content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
     let (writer, read_state) =
-        WalWriter::open(vfs.clone(), options, (state, data_files, quarantine), known)
+        WalWriter::open(vfs.clone(), options, (state, data_files, quarantine), known, recover_wal)
             .map_err(from_recovery_error)?;
     // Recovery has synced the directory, so obsolete manifests and unreferenced files can be
     // removed.
@@ -199,6 +211,7 @@ fn from_recovery_error(error: recovery::OpenError) -> OpenError {
         recovery::OpenError::Io { .. }
         | recovery::OpenError::Corrupt { .. }
         | recovery::OpenError::Header { .. }
+        | recovery::OpenError::Replicated
         | recovery::OpenError::Replay { .. } => OpenError::Recovery(error),
     }
 }

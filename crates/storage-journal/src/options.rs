@@ -31,6 +31,8 @@ pub struct Options {
     pub dedicated_file_min_bytes: u64,
     /// The maximum copy rate of flushes and merges, or 0 for no limit.
     pub flush_bytes_per_second: u64,
+    /// The size of the flushed segments that a replica keeps for other replicas that lag behind.
+    pub retained_wal_bytes: u64,
     /// The number of changed rows that triggers a checkpoint.
     pub checkpoint_rows: usize,
     /// The maximum time until an asynchronous append is synced.
@@ -68,6 +70,7 @@ impl Default for Options {
             flush_threshold_segments: 4,
             dedicated_file_min_bytes: 4 << 20,
             flush_bytes_per_second: 256 << 20,
+            retained_wal_bytes: 1 << 30,
             checkpoint_rows: 100_000,
             sync_interval: Duration::from_millis(50),
             ack_write_interval: Duration::from_millis(50),

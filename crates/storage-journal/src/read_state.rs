@@ -5,7 +5,7 @@ mod log_reader;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{
-    Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+    Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
 };
 use std::time::Duration;
 
@@ -41,6 +41,10 @@ pub(crate) struct ReadState {
     pub(crate) quarantine: Quarantine,
     /// The newest segment in which a read has found damage, or 0. It is flushed early.
     pub(crate) damaged_segment: AtomicU64,
+    /// `true` for a replica. It must not skip damage, because it would then differ from the others.
+    is_replica: AtomicBool,
+    /// The first damage that a replica has found.
+    fatal_damage: OnceLock<String>,
 }
 
 /// Wakes or stops a background thread.
@@ -162,7 +166,23 @@ impl ReadState {
             clock,
             quarantine,
             damaged_segment: AtomicU64::new(0),
+            is_replica: AtomicBool::new(false),
+            fatal_damage: OnceLock::new(),
         }
+    }
+
+    /// Makes all damage fatal from now on.
+    pub(crate) fn set_replica(&self) {
+        self.is_replica.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.is_replica.load(Ordering::Relaxed)
+    }
+
+    /// Returns a message for the operator if a replica has found damage.
+    pub(crate) fn fatal_damage(&self) -> Option<&str> {
+        self.fatal_damage.get().map(String::as_str)
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<BatchLocation>> {
@@ -215,6 +235,15 @@ impl ReadState {
 
     /// Quarantines damage, and wakes maintenance to save the report and to rewrite the file.
     pub(crate) fn report_damage(&self, file: &str, reason: &str, lost: Option<LostOffsets>) {
+        if self.is_replica() {
+            self.fatal_damage.get_or_init(|| {
+                format!(
+                    "{file} is damaged: {reason}; stop the node, empty its data directory and start \
+                     it again, so that it rejoins the cluster"
+                )
+            });
+            return;
+        }
         self.quarantine.record(file, reason, lost, self.clocks().wall_ms);
         self.maintenance_signal.notify();
     }

@@ -47,6 +47,12 @@ pub enum RepairError {
     /// A file is intact, but this version cannot read it.
     #[error("{0}; this is not damage, so use the server version that wrote the data directory")]
     TooNew(String),
+    /// The directory belongs to a replica, whose state must not differ from that of the others.
+    #[error(
+        "the data directory belongs to a cluster; empty it instead, so that the node rejoins and \
+         copies the data of the leader"
+    )]
+    Replicated,
 }
 
 impl From<manifest::OpenError> for RepairError {
@@ -142,6 +148,9 @@ impl Layout {
 
 /// Rebuilds the directory. The caller must hold the directory lock.
 pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), RepairError> {
+    if segment::is_replicated(vfs.as_ref())? {
+        return Err(RepairError::Replicated);
+    }
     let mut findings = Findings::default();
     let layout = Layout::read(vfs.as_ref(), options, &mut findings)?;
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
@@ -175,6 +184,7 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
         clock_ms: wal.clocks.engine_ms,
         wall_ms: wal.clocks.wall_ms,
         oldest: wal.sequences.start,
+        is_replicated: false,
     };
     segment::create(vfs.as_ref(), header, &[])?;
     (content.lsn, content.wal_oldest) = (wal.last_lsn, header.sequence);

@@ -176,6 +176,10 @@ pub struct Wal {
     /// The LSN of the last group whose fsync has returned.
     pub(crate) durable_lsn: u64,
     pub(crate) poisoned: bool,
+    /// The flag of new segments; see [`SegmentHeader::is_replicated`].
+    pub(crate) is_replicated: bool,
+    /// Segments from this sequence number on are kept for other replicas, even if they are flushed.
+    pub(crate) retained_from: u64,
 }
 
 /// A failed write that may have left a part of a group on disk.
@@ -297,7 +301,7 @@ impl Wal {
         let headroom = HEADROOM_BYTES.min(self.options.segment_bytes / 16) & !(ALIGN - 1);
         let needed = match priority {
             AllocPriority::Data => (end + headroom).min(limit),
-            AllocPriority::Control => end,
+            AllocPriority::Control | AllocPriority::Reserved => end,
         };
         let (allocated, filled) = (self.current.length(), self.current.filled());
         let small = length <= SMALL_BYTES && self.pool.rewrites();
@@ -461,6 +465,7 @@ impl Wal {
             clock_ms: clocks.engine_ms,
             wall_ms: clocks.wall_ms,
             oldest,
+            is_replicated: self.is_replicated,
         };
         match next_segment(self.vfs.as_ref(), &self.pool, (header, &[]), priority) {
             Ok(segment) => self.switch_to(segment),
@@ -497,7 +502,7 @@ impl Wal {
     /// the current segment's header or in the source of
     /// [`RecoveryOptions::oldest`](recovery::RecoveryOptions::oldest).
     pub fn release(&mut self, oldest: u64) -> bool {
-        let oldest = oldest.min(self.segment());
+        let oldest = oldest.min(self.segment()).min(self.retained_from);
         if oldest <= self.oldest {
             return false;
         }
@@ -519,7 +524,11 @@ pub(crate) fn next_segment(
     (header, groups): (SegmentHeader, &[u8]),
     priority: AllocPriority,
 ) -> io::Result<Arc<Segment>> {
-    if let Some(free) = pool.take(AllocPriority::Data, false) {
+    let preferred = match priority {
+        AllocPriority::Data | AllocPriority::Control => pool.take(AllocPriority::Data, false),
+        AllocPriority::Reserved => pool.take(priority, true),
+    };
+    if let Some(free) = preferred {
         match adopt(vfs, pool, free, (header, groups)) {
             // The free file was removed externally.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

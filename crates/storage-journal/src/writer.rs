@@ -22,10 +22,11 @@
 //! failed fsync fails both.
 
 pub(crate) mod classify;
-mod encode;
+pub(crate) mod encode;
 pub(crate) mod in_flight;
 pub(crate) mod queue;
 pub(crate) mod replay;
+mod replicated;
 mod sync_latency;
 pub(crate) mod syncer;
 
@@ -51,7 +52,7 @@ use crate::read_state::{Counters, ReadState};
 use crate::status::WriterStatus;
 use crate::wal::durable_mark::DurableMark;
 use crate::wal::pool::SegmentPool;
-use crate::wal::recovery::{self, OpenError, RecoveryOptions};
+use crate::wal::recovery::{OpenError, RecoveryOptions};
 use crate::wal::{
     AllocPriority, BatchLocation, Clocks, GroupPosition, Segments, SyncJob, Wal, WalOptions,
     WriteError,
@@ -60,7 +61,7 @@ use crate::write_throttle::WriteThrottle;
 use crate::writer::encode::EncodedStep;
 use crate::writer::in_flight::{FinishedWrites, InFlightGroup, WriteGroup};
 use crate::writer::queue::OVERLAP_BYTES;
-use crate::writer::replay::replay;
+use crate::writer::replay::RecoverWal;
 use crate::writer::sync_latency::SyncLatency;
 use crate::writer::syncer::{SyncResult, Syncer};
 
@@ -105,6 +106,8 @@ pub(crate) struct WalWriter {
     noted_length: u64,
     finished: FinishedWrites,
     closed: bool,
+    /// The commit index of a replica, which its groups and commit markers record.
+    commit_index: Option<u64>,
 }
 
 impl WalWriter {
@@ -114,6 +117,7 @@ impl WalWriter {
         options: &Options,
         (mut state, data_files, quarantine): (State<BatchLocation>, DataFileCache, Quarantine),
         (oldest, checkpoint_lsn): (u64, u64),
+        recover_wal: RecoverWal<'_>,
     ) -> Result<(Self, Arc<ReadState>), OpenError> {
         let start = RecoveryOptions {
             options: WalOptions {
@@ -126,8 +130,7 @@ impl WalWriter {
             oldest,
             checkpoint_lsn,
         };
-        let (wal, clocks) = recovery::open(vfs, start, &mut |group| replay(&mut state, &group))?;
-        state.finish_replay();
+        let (wal, clocks) = recover_wal(vfs, start, &mut state)?;
         let throttle = WriteThrottle::of(
             options.maintenance().segments,
             wal.options().segment_bytes,
@@ -155,6 +158,7 @@ impl WalWriter {
             noted_length: 0,
             finished: FinishedWrites::default(),
             closed: false,
+            commit_index: None,
         };
         writer.update_disk_bytes();
         Ok((writer, read_state))
@@ -352,7 +356,7 @@ impl WalWriter {
         }
         let placed = match self.write_to_current_segment(group, priority) {
             // A reserved segment may have the space that the current one lacks.
-            Err(WriteError::NotWritten(error)) if priority == AllocPriority::Control => {
+            Err(WriteError::NotWritten(error)) if self.may_take_reserve(priority) => {
                 tracing::debug!(%error, "control write failed; rolling to a reserved segment");
                 self.roll(priority)?;
                 self.write_to_current_segment(group, priority)?
@@ -372,6 +376,14 @@ impl WalWriter {
         self.status.metrics.record_group(padded);
         self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
         Ok(placed)
+    }
+
+    fn may_take_reserve(&self, priority: AllocPriority) -> bool {
+        match priority {
+            AllocPriority::Data => false,
+            AllocPriority::Control => true,
+            AllocPriority::Reserved => self.wal.pool.len() > 0,
+        }
     }
 
     fn write_to_current_segment(
@@ -522,7 +534,10 @@ impl WalWriter {
     fn complete(&mut self, in_flight: InFlightGroup, outcome: &Result<(), SubmitError>) {
         let InFlightGroup { results, requests, mut group, since, bytes, .. } = in_flight;
         let metrics = &self.status.metrics;
-        metrics.group_writes.record(requests as u64);
+        // The leader counts the writes of a replicated group.
+        if !self.read_state.is_replica() {
+            metrics.group_writes.record(requests as u64);
+        }
         if self.finished.completed == 0 {
             // Read this first, because a client may submit again before the last callback runs.
             self.finished.waiting = self.status.waiting.load(Ordering::Relaxed);
@@ -746,6 +761,7 @@ impl WalWriter {
         let wanted = self.commit_marker_at.take().is_some() && !self.closed;
         self.sync();
         let mut group = self.spare.pop().unwrap_or_default();
+        self.push_commit_index(&mut group);
         let good = !self.wal.poisoned() && self.status.health_state.health() == Health::Good;
         if wanted && good && !self.wal.wants_roll(group.length()) {
             let clocks = self.clocks();
@@ -756,6 +772,7 @@ impl WalWriter {
                 Err(error) => tracing::debug!(%error, "failed to write WAL commit marker"),
             }
         }
+        group.clear(BUFFER_BYTES);
         self.spare.push(group);
     }
 

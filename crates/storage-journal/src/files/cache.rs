@@ -167,7 +167,7 @@ impl ExtentQueries<'_> {
             (Err(error), Some(damage)) if error.is_damage() => match open() {
                 Err(error) if error.is_damage() => {
                     damage.skip(extent.base..extent.last + 1, &error);
-                    return Ok(T::default());
+                    return damage.check_fatal().map(|()| T::default());
                 }
                 again => again,
             },
@@ -177,7 +177,8 @@ impl ExtentQueries<'_> {
         .ok_or(FetchError::Moved)?;
         let mut reader = data_file.reader(&index);
         reader.damage = self.damage;
-        query(&reader).map_err(|error| unreadable(&error))
+        let found = query(&reader).map_err(|error| unreadable(&error))?;
+        self.damage.map_or(Ok(()), DamageSink::check_fatal).map(|()| found)
     }
 
     /// Returns the last offset of each subject in an extent.

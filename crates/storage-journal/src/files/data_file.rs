@@ -301,6 +301,11 @@ impl DataFileError {
 pub(crate) trait DamageSink: std::fmt::Debug {
     /// Records damage. `offsets` is empty if no records are affected.
     fn skip(&self, offsets: Range<Offset>, error: &DataFileError);
+
+    /// Fails if the result of a read that may have skipped damage must not be used.
+    fn check_fatal(&self) -> Result<(), storage::state::query::FetchError> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -400,7 +400,8 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             })?,
         },
         tag::CURSOR => {
-            let name = fields.bytes()?;
+            // The state keeps the name until the next checkpoint, and must not keep the group too.
+            let name = Bytes::copy_from_slice(&fields.bytes()?);
             let log = LogId(fields.u64()?);
             let state = if fields.u8()? == 0 { None } else { Some(cursor(fields)?) };
             Mutation::Cursor { name, log, state }

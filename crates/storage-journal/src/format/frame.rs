@@ -30,7 +30,7 @@ pub enum FrameKind {
     Data = 1,
     /// Mutations of tables, cursors, queue references, logs and offset leases.
     Meta = 2,
-    /// Reserved: votes and truncations of a replicated group.
+    /// A record of the replicated log: an entry, a vote, a truncation, a purge or the commit index.
     Raft = 3,
     /// Reserved: position of a state checkpoint.
     Checkpoint = 4,
@@ -138,6 +138,19 @@ pub(crate) fn seal(group: &mut [u8], start: usize, seed: u32) -> Option<&[u8]> {
 ///
 /// Returns [`FrameError`] if the length, checksum, kind or padding is invalid.
 pub fn decode(bytes: &Bytes, at: usize, seed: u32) -> Result<Frame, FrameError> {
+    decode_with(bytes, at, |checked| crc32c::crc32c_append(seed, checked))
+}
+
+/// Like [`decode`], for a frame whose checksum has not been set.
+pub(crate) fn decode_unsealed(bytes: &Bytes, at: usize) -> Result<Frame, FrameError> {
+    decode_with(bytes, at, |_| 0)
+}
+
+fn decode_with(
+    bytes: &Bytes,
+    at: usize,
+    checksum: impl FnOnce(&[u8]) -> u32,
+) -> Result<Frame, FrameError> {
     let length = u32_at(bytes, at).and_then(|length| usize::try_from(length).ok());
     let length = length.ok_or(FrameError::Length)?;
     if !(HEADER_BYTES..=FRAME_BYTES_MAX).contains(&length) {
@@ -149,7 +162,7 @@ pub fn decode(bytes: &Bytes, at: usize, seed: u32) -> Result<Frame, FrameError> 
         return Err(FrameError::Length);
     };
     let checked = all.get(8..).ok_or(FrameError::Length)?;
-    if crc32c::crc32c_append(seed, checked) != u32::from_le_bytes([c0, c1, c2, c3]) {
+    if checksum(checked) != u32::from_le_bytes([c0, c1, c2, c3]) {
         return Err(FrameError::Checksum);
     }
     let kind = FrameKind::from_wire(kind).ok_or(FrameError::Kind(kind))?;

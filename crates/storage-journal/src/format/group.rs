@@ -163,6 +163,19 @@ impl GroupBuilder {
         Ok(start)
     }
 
+    /// Appends frames that another builder has encoded, and returns the position of the first.
+    pub(crate) fn extend(&mut self, frames: &[u8]) -> usize {
+        let start = self.bytes.len();
+        self.frames.extend(frame_starts(frames).map(|at| start + at));
+        self.bytes.extend_from_slice(frames);
+        start
+    }
+
+    /// Overwrites the start of the unsealed header.
+    pub(crate) fn set_header(&mut self, header: &[u8; HEADER_BYTES]) {
+        put(&mut self.bytes, 0, header);
+    }
+
     /// Returns the current length in bytes, without padding.
     pub fn length(&self) -> usize {
         self.bytes.len()
@@ -228,6 +241,15 @@ impl GroupBuilder {
     pub(crate) fn unseal(&mut self, length: usize) {
         self.bytes.truncate(length);
     }
+}
+
+/// Iterates over the positions of consecutive, valid frames.
+pub(crate) fn frame_starts(frames: &[u8]) -> impl Iterator<Item = usize> {
+    let next = |at: &usize| {
+        let length = usize::try_from(u32_at(frames, *at)?).ok()?;
+        Some(at + frame::padded(length.max(frame::HEADER_BYTES)))
+    };
+    std::iter::successors(Some(0), next).take_while(|at| *at < frames.len())
 }
 
 /// Recomputes the header and checksums of a group for another segment. Returns `None` if the group

@@ -19,10 +19,10 @@ use crate::manifest::checkpoint::{Checkpoint, LoadError};
 use crate::manifest::{self, ManifestState};
 use crate::options::Options;
 use crate::quarantine::Quarantine;
+use crate::raft_log::replay::LogReplay;
 use crate::read_state::ReadState;
 use crate::wal::Clocks;
 use crate::write_throttle::WriteThrottle;
-use crate::writer::replay::replay;
 
 /// Size of the cache for extent indexes, in bytes.
 const INDEX_BYTES: usize = 16 << 20;
@@ -75,9 +75,12 @@ impl DataDir {
             }
         }
         let names = self.names()?;
+        let invalid = |reason| InspectError::Corrupt(state_corruption(&LoadError::Row(reason)));
+        let mut replay = LogReplay::new(&state, known.oldest).map_err(invalid)?;
         let scan = wal_scan::scan(self.vfs.as_ref(), &names, known, &mut |group| {
-            replay(&mut state, group)
+            replay.replay(&mut state, group)
         });
+        replay.finish(&mut state).map_err(invalid)?;
         let clock =
             Clock::new(Clocks { engine_ms: scan.clock_ms, wall_ms: 0 }, &Options::default());
         let stores = (scan.open.clone(), data_files, Quarantine::default());

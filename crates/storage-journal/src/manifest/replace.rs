@@ -62,6 +62,28 @@ fn write(
     header: Header,
     content: &ManifestState,
 ) -> Result<NewManifest, ReplaceError> {
+    let (bytes, previous) = encode(&header, content);
+    let end = bytes.len() as u64;
+    let length = end + u64::from(header.log_bytes);
+
+    let unfinished = layout::name_new(header.number);
+    let file = write_unfinished(vfs, &unfinished, &bytes, length)?;
+    vfs.rename(&unfinished, &layout::name(header.number)).map_err(ReplaceError::Write)?;
+    vfs.fsync_dir("").map_err(ReplaceError::Sync)?;
+    Ok(NewManifest { file, header, previous, end, length })
+}
+
+/// Returns the names and contents of a manifest and of `CURRENT`, for a copy of the directory.
+pub(crate) fn image(content: &ManifestState) -> [(String, Vec<u8>); 2] {
+    let dir_id = content.dir_id;
+    let header = Header { dir_id, number: 1, first: 1, log_bytes: super::LOG_BYTES };
+    let (bytes, _) = encode(&header, content);
+    let current = Current { dir_id, number: header.number, seed: header.seed() };
+    [(layout::name(header.number), bytes), (CURRENT.to_owned(), current.encode().to_vec())]
+}
+
+/// Encodes a manifest that contains only its snapshot. Also returns the checksum of the snapshot.
+fn encode(header: &Header, content: &ManifestState) -> (Vec<u8>, u32) {
     let seed = header.seed();
     let mut bytes = header.encode();
     for _ in 0..2 {
@@ -73,14 +95,7 @@ fn write(
     let (snapshot, previous) =
         layout::record(seed, (header.first, seed, EditKind::Snapshot), &body);
     bytes.extend_from_slice(&snapshot);
-    let end = bytes.len() as u64;
-    let length = end + u64::from(header.log_bytes);
-
-    let unfinished = layout::name_new(header.number);
-    let file = write_unfinished(vfs, &unfinished, &bytes, length)?;
-    vfs.rename(&unfinished, &layout::name(header.number)).map_err(ReplaceError::Write)?;
-    vfs.fsync_dir("").map_err(ReplaceError::Sync)?;
-    Ok(NewManifest { file, header, previous, end, length })
+    (bytes, previous)
 }
 
 /// Switches `CURRENT` to a manifest.

@@ -106,7 +106,7 @@ impl<'a> LogReader<'a> {
                 self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
                 let reason = format!("the batch at byte {position} is corrupt or unreadable");
                 self.quarantine(&segment::name(sequence), &reason, offsets);
-                Err(FetchError::Lost)
+                self.check_fatal().and(Err(FetchError::Lost))
             }
             Err(error) => Err(read_failure(|| error.to_string())),
         }
@@ -161,6 +161,11 @@ impl DamageSink for LogReader<'_> {
     fn skip(&self, offsets: Range<Offset>, error: &DataFileError) {
         let (file, reason) = error.describe();
         self.quarantine(file, &reason, offsets);
+    }
+
+    fn check_fatal(&self) -> Result<(), FetchError> {
+        let damage = self.read_state.fatal_damage();
+        damage.map_or(Ok(()), |damage| Err(read_failure(|| damage.to_owned())))
     }
 }
 

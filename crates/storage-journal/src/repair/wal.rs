@@ -172,6 +172,7 @@ fn header_from_first_group(bytes: &[u8], sequence: u64) -> Option<SegmentHeader>
         clock_ms: group.clock_ms,
         wall_ms: 0,
         oldest: 0,
+        is_replicated: false,
     })
 }
 

@@ -36,6 +36,9 @@ pub enum AllocPriority {
     Data,
     /// A group of control writes, which may use the reserved space.
     Control,
+    /// An entry that a replica must store although its disk is full. A new segment is a reserved
+    /// one, if there is any.
+    Reserved,
 }
 
 /// The settings of the pool.
@@ -153,7 +156,7 @@ impl SegmentPool {
         let mut state = self.state();
         let kept = match priority {
             AllocPriority::Data => RESERVE,
-            AllocPriority::Control => 0,
+            AllocPriority::Control | AllocPriority::Reserved => 0,
         };
         if state.free.len() <= kept {
             return None;

@@ -75,6 +75,12 @@ pub enum OpenError {
         /// A description of the problem.
         reason: HeaderError,
     },
+    /// A single node has tried to open the log of a replica. No file was changed.
+    #[error(
+        "the data directory belongs to a cluster; start the server with its `[cluster]` \
+         configuration, or use another directory"
+    )]
+    Replicated,
     /// The visitor rejected a group.
     #[error("failed to replay the WAL: group {lsn}: {reason}")]
     Replay {
@@ -119,11 +125,21 @@ pub fn open(
     start: RecoveryOptions,
     visit: Visit<'_>,
 ) -> Result<(Wal, Clocks), OpenError> {
+    open_as(vfs, start, false, visit)
+}
+
+/// Like [`open`]. A replica also keeps the flushed segments that still exist, without reading them.
+pub(crate) fn open_as(
+    vfs: Arc<dyn Vfs>,
+    start: RecoveryOptions,
+    is_replica: bool,
+    visit: Visit<'_>,
+) -> Result<(Wal, Clocks), OpenError> {
     let RecoveryOptions { options, mut uuids, wall_ms, max_downtime_ms, oldest, checkpoint_lsn } =
         start;
     let space = vfs.space();
     let options = space.map_or(options, |space| options.on_disk_of(space.total));
-    let mut chain = Chain::find(vfs.as_ref(), (oldest, checkpoint_lsn))?;
+    let mut chain = Chain::find(vfs.as_ref(), (oldest, checkpoint_lsn), is_replica)?;
     let sizes = PoolOptions {
         file_bytes: options.segment_bytes,
         spare: options.preallocated_segments,
@@ -160,6 +176,7 @@ pub fn open(
         clock_ms: clocks.engine_ms,
         wall_ms: clocks.wall_ms,
         oldest: newest.header.oldest.max(oldest),
+        is_replicated: newest.header.is_replicated,
     };
     let copied = CopiedGroups::build(&tail, &header)?;
     // The previous process may have crashed before it synced the directory. The newest segment's
@@ -181,6 +198,7 @@ pub fn open(
     truncate_closed(&chain.segments, &current);
     let end = FIRST_GROUP + copied.bytes.len() as u64;
     let parts = (vfs, pool, options, uuids);
+    chain.segments.append(&mut chain.flushed);
     Ok((wal(parts, &chain.segments, current, (end, last_lsn)), clocks))
 }
 
@@ -217,6 +235,7 @@ fn first_header(uuid: [u8; 16], clocks: Clocks) -> SegmentHeader {
         clock_ms: clocks.engine_ms,
         wall_ms: clocks.wall_ms,
         oldest: 1,
+        is_replicated: false,
     }
 }
 
@@ -247,6 +266,8 @@ fn wal(
         uuids,
         segments,
         pool,
+        is_replicated: current.header.is_replicated,
+        retained_from: u64::MAX,
         current,
         oldest: 0,
         position,
@@ -259,6 +280,8 @@ fn wal(
 /// The needed segments in order, with their links validated.
 struct Chain {
     segments: Vec<Arc<Segment>>,
+    /// The older segments of a replica.
+    flushed: Vec<Arc<Segment>>,
     durable_lsn: u64,
     leftovers: Vec<String>,
     /// Files of the pool.
@@ -266,7 +289,11 @@ struct Chain {
 }
 
 impl Chain {
-    fn find(vfs: &dyn Vfs, (needed, proven): (u64, u64)) -> Result<Self, OpenError> {
+    fn find(
+        vfs: &dyn Vfs,
+        (needed, proven): (u64, u64),
+        is_replica: bool,
+    ) -> Result<Self, OpenError> {
         let names = vfs.list("").map_err(|source| OpenError::Io {
             what: "listing the data directory".into(),
             source,
@@ -290,15 +317,23 @@ impl Chain {
         }
         found.sort_by_key(|(segment, _)| segment.header.sequence);
         let newest = found.last().map(|(segment, _)| segment.header);
+        let is_installing = names.iter().any(|name| name.starts_with(segment::INSTALL_PREFIX));
+        if !is_replica && (is_installing || newest.is_some_and(|header| header.is_replicated)) {
+            return Err(OpenError::Replicated);
+        }
         if needed > newest.map_or(0, |header| header.sequence) || newest.is_none() && proven > 0 {
             let reason = "the newest segments are missing".into();
             return Err(OpenError::Corrupt { segment: needed, position: 0, reason });
         }
         let oldest = newest.map_or(0, |header| header.oldest).max(needed);
         let mut segments: Vec<Arc<Segment>> = Vec::new();
+        let mut flushed = Vec::new();
         for (segment, name) in found {
             if segment.header.sequence < oldest {
-                leftovers.push(name.clone());
+                match is_replica && *name == segment::name(segment.header.sequence) {
+                    true => flushed.push(segment),
+                    false => leftovers.push(name.clone()),
+                }
                 continue;
             }
             let header = &segment.header;
@@ -321,7 +356,7 @@ impl Chain {
         let durable_lsn = segments.iter().map(|segment| segment.header.durable_lsn).max();
         let durable_lsn = durable_lsn.unwrap_or_default().max(proven);
         let free = names.into_iter().filter(|name| name.ends_with(".free")).collect();
-        Ok(Self { segments, durable_lsn, leftovers, free })
+        Ok(Self { segments, flushed, durable_lsn, leftovers, free })
     }
 }
 

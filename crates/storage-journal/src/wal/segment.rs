@@ -34,8 +34,10 @@ pub const FIRST_GROUP: u64 = 8192;
 const COPY_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RMQSEGMT";
 const FORMAT: u16 = 1;
-/// Features that a reader must know. None exist yet.
-const INCOMPAT_KNOWN: u32 = 0;
+/// The feature flag of a WAL that is the log of a replica.
+const INCOMPAT_REPLICATED: u32 = 1 << 1;
+/// Features that a reader must know.
+const INCOMPAT_KNOWN: u32 = INCOMPAT_REPLICATED;
 /// Features that a writer, but not a reader, must know; none exist yet.
 const RO_COMPAT_KNOWN: u32 = 0;
 
@@ -60,6 +62,8 @@ pub struct SegmentHeader {
     pub wall_ms: i64,
     /// Segments below this sequence are not needed any more.
     pub oldest: u64,
+    /// `true` if the WAL is the log of a replica, which a single node must not change.
+    pub is_replicated: bool,
 }
 
 /// The reason why a segment header is invalid.
@@ -95,6 +99,8 @@ impl SegmentHeader {
         let mut copy = vec![0; COPY_BYTES];
         put(&mut copy, 0, MAGIC);
         put(&mut copy, 8, &FORMAT.to_le_bytes());
+        let incompat = if self.is_replicated { INCOMPAT_REPLICATED } else { 0 };
+        put(&mut copy, 20, &incompat.to_le_bytes());
         put(&mut copy, 24, &self.uuid);
         put(&mut copy, 40, &self.sequence.to_le_bytes());
         put(&mut copy, 48, &self.previous_uuid);
@@ -160,6 +166,7 @@ impl SegmentHeader {
             clock_ms: number(88).cast_signed(),
             wall_ms: number(96).cast_signed(),
             oldest: number(104),
+            is_replicated: u32_at(copy, 20).unwrap_or_default() & INCOMPAT_REPLICATED != 0,
         })
     }
 }
@@ -276,6 +283,23 @@ pub(crate) fn parse_name(name: &str) -> Option<u64> {
     name.strip_suffix(".seg")?.parse().ok()
 }
 
+/// The prefix of the files that mark an unfinished installation of a snapshot.
+pub(crate) const INSTALL_PREFIX: &str = "install.";
+
+/// Returns `true` if a readable segment or an unfinished installation shows that the directory
+/// belongs to a replica.
+pub(crate) fn is_replicated(vfs: &dyn Vfs) -> io::Result<bool> {
+    let is_flagged = |name: &str| {
+        let bytes =
+            vfs.open(name).and_then(|file| vfs::read_damaged(file.as_ref(), 0, FIRST_GROUP));
+        bytes.is_ok_and(|bytes| SegmentHeader::decode(&bytes).is_ok_and(|it| it.is_replicated))
+    };
+    let is_evidence = |name: &String| {
+        name.starts_with(INSTALL_PREFIX) || parse_name(name).is_some() && is_flagged(name)
+    };
+    Ok(vfs.list("")?.iter().any(is_evidence))
+}
+
 /// Returns the temporary name under which a segment is written.
 pub(crate) fn name_unfinished(sequence: u64) -> String {
     format!("{sequence:020}.new")
@@ -333,6 +357,7 @@ mod tests {
             clock_ms: -6,
             wall_ms: 7,
             oldest: 1,
+            is_replicated: true,
         }
     }
 

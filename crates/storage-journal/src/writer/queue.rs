@@ -162,7 +162,7 @@ impl std::fmt::Debug for Queues {
 }
 
 /// The next action of the writer thread.
-enum NextAction {
+pub(crate) enum NextAction {
     Commit(WriteGroup),
     /// The background fsync has returned.
     CompleteSync,
@@ -173,13 +173,13 @@ enum NextAction {
 
 /// The parameters of one wait for work.
 #[derive(Clone, Copy, Debug)]
-struct WaitOptions {
+pub(crate) struct WaitOptions {
     /// The longest time to wait, or `None` to wait indefinitely.
-    timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// `true` if an fsync is in progress.
-    in_flight: bool,
+    pub(crate) in_flight: bool,
     /// The longest group-commit delay.
-    linger: Option<Duration>,
+    pub(crate) linger: Option<Duration>,
 }
 
 impl WriteQueue {
@@ -289,7 +289,21 @@ impl WriteQueue {
         }
     }
 
-    fn next(&self, wait: WaitOptions, finished: FinishedWrites) -> NextAction {
+    /// Releases the queue capacity of completed writes.
+    pub(crate) fn release(&self, finished: FinishedWrites) {
+        let mut queues = self.queues();
+        queues.finish(finished);
+        self.publish_queue_size(&queues);
+    }
+
+    /// Takes the next group without any delay, for a leader without threads.
+    pub(crate) fn take_now(&self) -> Option<WriteGroup> {
+        let mut queues = self.queues();
+        (!queues.is_empty()).then(|| queues.take(false))
+    }
+
+    /// Releases the capacity of the finished writes, and waits for the next action.
+    pub(crate) fn next(&self, wait: WaitOptions, finished: FinishedWrites) -> NextAction {
         let deadline = wait.timeout.map(|timeout| Instant::now() + timeout);
         let mut queues = self.queues();
         queues.finish(finished);

@@ -1,12 +1,33 @@
 //! Applies recovered WAL groups to the state.
 
+use std::sync::Arc;
+
 use storage::state::State;
 use storage::state::mutation::{BatchMeta, Mutation};
 
-use crate::format::entry;
 use crate::format::frame::{FrameKind, padded};
-use crate::wal::BatchLocation;
-use crate::wal::recovery::RecoveredGroup;
+use crate::format::{entry, raft};
+use crate::fs::vfs::Vfs;
+use crate::wal::recovery::{self, OpenError, RecoveredGroup, RecoveryOptions};
+use crate::wal::{BatchLocation, Clocks, Wal};
+
+/// Recovers the WAL and replays it on top of the checkpointed state.
+pub(crate) type RecoverWal<'a> = &'a mut dyn FnMut(
+    Arc<dyn Vfs>,
+    RecoveryOptions,
+    &mut State<BatchLocation>,
+) -> Result<(Wal, Clocks), OpenError>;
+
+/// The [`RecoverWal`] of a single node.
+pub(crate) fn recover(
+    vfs: Arc<dyn Vfs>,
+    start: RecoveryOptions,
+    state: &mut State<BatchLocation>,
+) -> Result<(Wal, Clocks), OpenError> {
+    let recovered = recovery::open(vfs, start, &mut |group| replay(state, &group))?;
+    state.finish_replay();
+    Ok(recovered)
+}
 
 /// Applies one recovered group.
 pub(crate) fn replay(
@@ -38,6 +59,8 @@ pub(crate) fn replay(
                     entry::mutations(frame).map_err(|error| error.to_string())?;
                 mutations.iter().for_each(|mutation| state.apply(mutation));
             }
+            // The node was configured for a cluster, but has never received an entry.
+            FrameKind::Raft if raft::is_metadata(frame) => {}
             FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
                 return Err(format!(
                     "frames of kind {:?} require a newer server version",

@@ -81,6 +81,11 @@ impl Syncer {
         self.slot.requested.notify_one();
     }
 
+    /// Returns `true` if [`Self::wait`] would not wait for another thread.
+    pub(crate) fn is_done(&self) -> bool {
+        self.thread.is_none() || matches!(*self.slot.state(), SlotState::Done(_))
+    }
+
     /// Waits for the fsync that was started and returns its result.
     pub(crate) fn wait(&mut self) -> SyncResult {
         let threaded = self.thread.is_some();

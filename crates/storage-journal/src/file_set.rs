@@ -1,0 +1,251 @@
+//! A consistent copy of a running data directory, for snapshots and backups.
+//!
+//! A [`FileSet`] consists of the files of the last manifest edit and of the WAL from there to a
+//! fixed group. Maintenance continues meanwhile. It defers the removal of pinned data files and
+//! state tables, and a pinned segment is never recycled, because the set holds its open file.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use crate::files::{FileId, data_file, state_table};
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::manifest::{self, ManifestState};
+use crate::read_state::ReadState;
+use crate::wal::segment::{self, FIRST_GROUP, Segment};
+use crate::wal::{Segments, recovery};
+
+/// Creates file sets, and removes the files that neither the manifest nor a set needs.
+#[derive(Debug)]
+pub(crate) struct FilePins {
+    vfs: Arc<dyn Vfs>,
+    read_state: Arc<ReadState>,
+    segments: Segments,
+    /// The last group with a record of a replica, whose state does not track single groups.
+    pub(crate) replicated_lsn: AtomicU64,
+    state: Mutex<PinState>,
+}
+
+#[derive(Debug, Default)]
+struct PinState {
+    /// The content of the manifest, or `None` before the first checkpoint.
+    current: Option<Arc<ManifestState>>,
+    /// The content of each set that exists.
+    pinned: Vec<Arc<ManifestState>>,
+    /// The files that only sets still need.
+    obsolete: Vec<String>,
+    /// `true` after a snapshot has replaced the directory, whose names now refer to other files.
+    is_replaced: bool,
+}
+
+impl PinState {
+    fn is_pinned(&self, name: &str) -> bool {
+        let data_file = data_file::parse_name(name).map(|(id, _)| id);
+        let table = name.strip_suffix(".state").and_then(FileId::parse);
+        self.pinned.iter().any(|content| {
+            data_file.is_some_and(|id| content.data_files.contains_key(&id))
+                || content.state.iter().any(|file| Some(file.id) == table)
+        })
+    }
+}
+
+impl FilePins {
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, read_state: Arc<ReadState>, segments: Segments) -> Self {
+        Self { vfs, read_state, segments, replicated_lsn: 0.into(), state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, PinState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a manifest edit. This must precede the removal of files and the release of segments.
+    pub(crate) fn publish(&self, content: &ManifestState) {
+        self.state().current = Some(Arc::new(content.clone()));
+    }
+
+    /// Removes a file that the manifest does not list, as soon as no set needs it.
+    pub(crate) fn remove(&self, name: String) {
+        let mut state = self.state();
+        if state.is_pinned(&name) {
+            return state.obsolete.push(name);
+        }
+        drop(state);
+        self.remove_now(&name);
+    }
+
+    fn remove_now(&self, name: &str) {
+        if let Err(error) = vfs::remove_if_there(self.vfs.as_ref(), name) {
+            tracing::warn!(%error, name, "failed to remove an obsolete file");
+        }
+    }
+
+    /// Makes all sets unreadable, because their files are about to be replaced.
+    pub(crate) fn invalidate(&self) {
+        let mut state = self.state();
+        state.is_replaced = true;
+        state.obsolete.clear();
+    }
+
+    /// Pins the files that contain every applied group.
+    pub(crate) fn pin(self: &Arc<Self>) -> FileSet {
+        // While the lock is held, no manifest edit can release a segment.
+        let mut state = self.state();
+        let content = state.current.clone();
+        state.pinned.extend(content.clone());
+        let applied = self.read_state.state().applied();
+        let lsn = applied.max(self.replicated_lsn.load(Ordering::Acquire));
+        let (oldest, newest) = self.segments.range().unwrap_or_default();
+        let oldest = content.as_ref().map_or(oldest, |content| content.wal_oldest.max(oldest));
+        let segments = (oldest..=newest).filter_map(|sequence| self.segments.get(sequence));
+        let segments = segments.filter(|segment| segment.header.first_lsn <= lsn + 1).collect();
+        FileSet { pins: self.clone(), content, segments, lsn }
+    }
+}
+
+/// The files of a data directory at one point in time. They stay readable until this is dropped.
+#[derive(Debug)]
+pub struct FileSet {
+    pins: Arc<FilePins>,
+    content: Option<Arc<ManifestState>>,
+    segments: Vec<Arc<Segment>>,
+    /// The last group of the copy.
+    lsn: u64,
+}
+
+/// One file of a [`FileSet`].
+#[derive(Clone, Debug)]
+pub struct PinnedFile {
+    /// The name in the data directory.
+    pub name: String,
+    /// The length of the copy in bytes, which can be less than that of the original.
+    pub length: u64,
+    /// `true` for a data file or a state table. In one directory, such a name always refers to the
+    /// same bytes.
+    pub is_immutable: bool,
+    /// `None` if the file is opened by its name.
+    source: Option<Source>,
+}
+
+#[derive(Clone, Debug)]
+enum Source {
+    File(Arc<dyn VfsFile>),
+    /// The segment is held as a whole, so that the pool does not recycle its file.
+    Segment(Arc<Segment>),
+    Generated(Bytes),
+}
+
+/// Reads one file of a [`FileSet`].
+#[derive(Debug)]
+pub struct PinnedReader {
+    source: Source,
+    length: u64,
+}
+
+impl FileSet {
+    /// Returns the LSN of the last group in the set.
+    pub fn lsn(&self) -> u64 {
+        self.lsn
+    }
+
+    /// Lists the files that form a complete data directory. It reads from the disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a file is missing or unreadable, or if the directory has been replaced.
+    pub fn files(&self) -> io::Result<Vec<PinnedFile>> {
+        let mut files = Vec::new();
+        if let Some(content) = &self.content {
+            let data = content.data_files.iter();
+            let data = data.flat_map(|(id, meta)| data_file::names(*id, meta.kind));
+            for name in data.chain(content.state.iter().map(|file| state_table::name(file.id))) {
+                let length = self.open_by_name(&name)?.length()?;
+                files.push(PinnedFile { name, length, is_immutable: true, source: None });
+            }
+        }
+        let mut add = |name, length, source| {
+            files.push(PinnedFile { name, length, is_immutable: false, source: Some(source) });
+        };
+        for (index, segment) in self.segments.iter().enumerate() {
+            let length = match self.segments.get(index + 1) {
+                Some(next) => next.header.previous_end.max(FIRST_GROUP),
+                None => end_of(segment, self.lsn)?,
+            };
+            add(segment::name(segment.header.sequence), length, Source::Segment(segment.clone()));
+        }
+        for (name, bytes) in self.content.iter().flat_map(|content| manifest::image(content)) {
+            add(name, bytes.len() as u64, Source::Generated(bytes.into()));
+        }
+        Ok(files)
+    }
+
+    /// Opens a file of [`Self::files`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file cannot be opened, or if the directory has been replaced.
+    pub fn open(&self, file: &PinnedFile) -> io::Result<PinnedReader> {
+        let source = match &file.source {
+            Some(source) => source.clone(),
+            None => Source::File(self.open_by_name(&file.name)?),
+        };
+        Ok(PinnedReader { source, length: file.length })
+    }
+
+    fn open_by_name(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
+        let file = self.pins.vfs.open(name);
+        if self.pins.state().is_replaced {
+            return Err(io::Error::other("a snapshot has replaced the data directory"));
+        }
+        file.map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
+    }
+}
+
+/// Returns the position after the group `lsn`, which is in this segment or directly before it.
+fn end_of(segment: &Segment, lsn: u64) -> io::Result<u64> {
+    let mut position = FIRST_GROUP;
+    for expected in segment.header.first_lsn..=lsn {
+        let header = recovery::probe(segment, position).map_err(io::Error::other)?;
+        let Some(header) = header.filter(|header| header.lsn == expected) else {
+            let name = segment::name(segment.header.sequence);
+            let reason = format!("{name} has no valid group at byte {position}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        };
+        position += header.padded();
+    }
+    Ok(position)
+}
+
+impl Drop for FileSet {
+    fn drop(&mut self) {
+        let Some(content) = &self.content else { return };
+        let mut state = self.pins.state();
+        if let Some(index) = state.pinned.iter().position(|other| Arc::ptr_eq(other, content)) {
+            state.pinned.swap_remove(index);
+        }
+        let obsolete = std::mem::take(&mut state.obsolete).into_iter();
+        let (pinned, unused): (Vec<_>, Vec<_>) = obsolete.partition(|name| state.is_pinned(name));
+        state.obsolete = pinned;
+        drop(state);
+        unused.iter().for_each(|name| self.pins.remove_now(name));
+    }
+}
+
+impl PinnedReader {
+    /// Reads up to `max_bytes` at a position. The result is empty at the end of the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error, or `UnexpectedEof` if the file has been truncated.
+    pub fn read(&self, position: u64, max_bytes: usize) -> io::Result<Bytes> {
+        let rest = usize::try_from(self.length.saturating_sub(position)).unwrap_or(usize::MAX);
+        let length = rest.min(max_bytes);
+        let bytes = match &self.source {
+            Source::File(file) => vfs::read_bytes(file.as_ref(), position, length)?,
+            Source::Segment(segment) => vfs::read_bytes(segment.file(), position, length)?,
+            Source::Generated(bytes) => bytes.slice(bytes.len() - rest..).slice(..length),
+        };
+        if bytes.len() == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+}

@@ -1,0 +1,200 @@
+//! RAFT frames, which make the WAL the log of a replica (ADR 65). The flags of a frame give its type.
+//!
+//! ```text
+//! 1 entry     [id][kind: u8] and
+//!             0 blank   1 membership: [bytes]   2 epoch
+//!             3 group:  [epoch: u64][sequence: u64][effective: u8][frames: u32]
+//!                       [clock_ms: i64][control: u8]
+//! 2 metadata  [bytes]
+//! 3 truncate  [index: u64]       the entries from this index on are removed
+//! 4 purge     [id]               the entries up to this one are no longer readable
+//! 5 commit    [index: u64]       the entries up to this index are committed
+//! id          [term: u64][leader: u64][index: u64]
+//! ```
+//!
+//! The DATA and META frames of a group entry follow its RAFT frame. Between nodes, the *content* of
+//! a group is a header and these frames, without checksums:
+//!
+//! ```text
+//!  0 [version: u8][control: u8][zeros]
+//!  8 [clock_ms: i64][zeros]
+//! 64 frames
+//! ```
+
+use bytes::{BufMut, Bytes};
+use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
+
+use crate::format::codec::{EntryError, FieldReader, put_length};
+use crate::format::frame::{self, Frame, FrameError, FrameKind};
+use crate::format::group::{self, GroupBuilder, HEADER_BYTES};
+
+const ENTRY: u8 = 1;
+const METADATA: u8 = 2;
+const TRUNCATE: u8 = 3;
+const PURGE: u8 = 4;
+const COMMIT: u8 = 5;
+const CONTENT_VERSION: u8 = 1;
+
+/// The header of a planned group's content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ContentHeader {
+    /// The clock of the shard when the group was planned.
+    pub(crate) clock_ms: i64,
+    /// `true` if the group only frees space.
+    pub(crate) is_control: bool,
+}
+
+impl ContentHeader {
+    pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
+        frame::put(&mut bytes, 0, &[CONTENT_VERSION, u8::from(self.is_control)]);
+        frame::put(&mut bytes, 8, &self.clock_ms.to_le_bytes());
+        bytes
+    }
+
+    pub(crate) fn decode(content: &[u8]) -> Result<Self, EntryError> {
+        let clock_ms = frame::u64_at(content, 8).unwrap_or_default().cast_signed();
+        let header = Self { clock_ms, is_control: content.get(1) == Some(&1) };
+        content.starts_with(&header.encode()).then_some(header).ok_or(EntryError("header"))
+    }
+}
+
+/// A change of the log other than an entry.
+#[derive(Clone, Debug)]
+pub(crate) enum Control {
+    Metadata(Bytes),
+    Truncate(u64),
+    Purge(EntryId),
+    Commit(u64),
+}
+
+/// One record of a WAL group.
+#[derive(Debug)]
+pub(crate) enum Record {
+    Entry {
+        entry: Entry,
+        /// `false` for a group that every replica skips.
+        is_effective: bool,
+        /// The position of the entry's DATA and META frames in the WAL group.
+        frames_at: usize,
+    },
+    Control(Control),
+}
+
+/// Returns `true` if a RAFT frame contains the identity and the vote of a node.
+pub(crate) fn is_metadata(frame: &Frame) -> bool {
+    frame.flags == METADATA
+}
+
+pub(crate) fn put_id(out: &mut Vec<u8>, id: EntryId) {
+    [id.term, id.leader, id.index].into_iter().for_each(|number| out.put_u64_le(number));
+}
+
+pub(crate) fn id(fields: &mut FieldReader) -> Result<EntryId, EntryError> {
+    Ok(EntryId { term: fields.u64()?, leader: fields.u64()?, index: fields.u64()? })
+}
+
+/// Appends the frame of a control record, whose metadata must have been limited.
+pub(crate) fn push_control(group: &mut GroupBuilder, control: &Control) {
+    let kind = match control {
+        Control::Metadata(_) => METADATA,
+        Control::Truncate(_) => TRUNCATE,
+        Control::Purge(_) => PURGE,
+        Control::Commit(_) => COMMIT,
+    };
+    let body = |out: &mut Vec<u8>| match control {
+        Control::Metadata(metadata) => out.put_slice(metadata),
+        Control::Truncate(index) | Control::Commit(index) => out.put_u64_le(*index),
+        Control::Purge(id) => put_id(out, *id),
+    };
+    group.push((FrameKind::Raft, kind, 1), |_| {}, body).expect("a control record is short");
+}
+
+/// Appends the frames of an entry whose content is valid. Returns the position of its DATA and META
+/// frames.
+pub(crate) fn push_entry(
+    group: &mut GroupBuilder,
+    entry: &Entry,
+    is_effective: bool,
+) -> Result<usize, FrameError> {
+    let mut frames: &[u8] = &[];
+    let body = |out: &mut Vec<u8>| {
+        put_id(out, entry.id);
+        match &entry.payload {
+            EntryPayload::Blank => out.put_u8(0),
+            EntryPayload::Membership(members) => {
+                out.put_u8(1);
+                out.put_slice(members);
+            }
+            EntryPayload::Epoch => out.put_u8(2),
+            EntryPayload::Group(planned) => {
+                let header = ContentHeader::decode(&planned.content).unwrap_or_default();
+                frames = planned.content.get(HEADER_BYTES..).unwrap_or_default();
+                out.put_u8(3);
+                out.put_u64_le(planned.epoch);
+                out.put_u64_le(planned.sequence);
+                out.put_u8(u8::from(is_effective));
+                put_length(out, group::frame_starts(frames).count());
+                out.put_i64_le(header.clock_ms);
+                out.put_u8(u8::from(header.is_control));
+            }
+        }
+    };
+    group.push((FrameKind::Raft, ENTRY, 1), |_| {}, body)?;
+    Ok(group.extend(frames))
+}
+
+/// Decodes the frames of a WAL group that a replica has written.
+pub(crate) fn records(frames: &[Frame]) -> Result<Vec<Record>, EntryError> {
+    let (mut records, mut rest) = (Vec::new(), frames);
+    while let Some(frame) = rest.split_off_first() {
+        let mut fields = FieldReader { rest: frame.body.clone(), field: "Raft record" };
+        records.push(match (frame.kind == FrameKind::Raft).then_some(frame.flags) {
+            Some(ENTRY) => {
+                let (entry, is_effective) = entry(fields, &mut rest)?;
+                let frames_at = frame.at + frame::padded(frame.length);
+                Record::Entry { entry, is_effective, frames_at }
+            }
+            Some(METADATA) => Record::Control(Control::Metadata(frame.body.to_vec().into())),
+            Some(TRUNCATE) => Record::Control(Control::Truncate(fields.u64()?)),
+            Some(PURGE) => Record::Control(Control::Purge(id(&mut fields)?)),
+            Some(COMMIT) => Record::Control(Control::Commit(fields.u64()?)),
+            Some(_) | None => return Err(EntryError("frame type")),
+        });
+    }
+    Ok(records)
+}
+
+/// Decodes an entry, and takes its frames from `following`.
+fn entry(mut fields: FieldReader, following: &mut &[Frame]) -> Result<(Entry, bool), EntryError> {
+    let id = id(&mut fields)?;
+    let mut is_effective = true;
+    let payload = match fields.u8()? {
+        0 => EntryPayload::Blank,
+        1 => EntryPayload::Membership(Bytes::copy_from_slice(&fields.rest)),
+        2 => EntryPayload::Epoch,
+        3 => {
+            let (epoch, sequence) = (fields.u64()?, fields.u64()?);
+            is_effective = fields.u8()? != 0;
+            let frames = following.split_off(..fields.u32()? as usize);
+            let header = ContentHeader { clock_ms: fields.i64()?, is_control: fields.u8()? != 0 };
+            let content = frames.and_then(|frames| content(header, frames));
+            let content = content.ok_or(EntryError("frames"))?;
+            EntryPayload::Group(PlannedGroup { epoch, sequence, content })
+        }
+        _ => return Err(EntryError("kind")),
+    };
+    Ok((Entry { id, payload }, is_effective))
+}
+
+/// Rebuilds the content of a group from its stored frames.
+fn content(header: ContentHeader, frames: &[Frame]) -> Option<Bytes> {
+    let length: usize = frames.iter().map(|frame| frame::padded(frame.length)).sum();
+    let mut out = Vec::with_capacity(HEADER_BYTES + length);
+    out.extend_from_slice(&header.encode());
+    for Frame { kind, flags, entries, body, .. } in frames {
+        frame::encode(&mut out, (*kind, *flags, *entries), |_| {}, |out| out.put_slice(body))
+            .ok()?;
+    }
+    Some(out.into())
+}

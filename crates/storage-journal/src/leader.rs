@@ -1,0 +1,350 @@
+//! The leader of one epoch, which plans commit groups and proposes them (ADR 65).
+//!
+//! ```text
+//!  submit -> write queue -> plan -> encode -> Proposer::propose
+//!  callbacks <- complete <- the replica applies the entry
+//! ```
+//!
+//! As on a single node, at most two groups are in flight, and the second is planned on top of the
+//! first. The leader never changes the state itself. Every write waits for a committed group, even
+//! if it has no effect, because its result reveals state.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use storage::replica::{PlannedGroup, Proposer};
+use storage::state::planner::{PendingState, PlanStep, Planner};
+use storage::{CommitCallback, Health, Op, SubmitError, WriteBatch, WriteMode};
+
+use crate::format::group::{GROUP_BYTES_MAX, GroupBuilder};
+use crate::format::raft::ContentHeader;
+use crate::metrics::{Metrics, QueueStats};
+use crate::options::Options;
+use crate::read_state::ReadState;
+use crate::status::WriterStatus;
+use crate::writer::encode::{self, EncodedStep};
+use crate::writer::in_flight::{FinishedWrites, WriteGroup, WriteResult};
+use crate::writer::queue::{NextAction, WaitOptions, WriteQueue};
+
+/// The maximum number of groups that are proposed and not yet completed.
+const IN_FLIGHT_MAX: usize = 2;
+/// The maximum size of a group's content, which leaves space for the records around it.
+const CONTENT_BYTES_MAX: usize = GROUP_BYTES_MAX - (1 << 20);
+/// The idle time after which an empty group is proposed, so that the log has a recent clock.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The start of an epoch.
+#[derive(Debug)]
+pub(crate) struct EpochStart {
+    pub(crate) epoch: u64,
+    /// The sequence number of the first group.
+    pub(crate) sequence: u64,
+    /// The clock of the shard minus the engine clock of this node.
+    pub(crate) clock_offset_ms: i64,
+    pub(crate) proposer: Arc<dyn Proposer>,
+    /// `true` while the disks of a quorum are full.
+    pub(crate) is_quorum_full: Arc<AtomicBool>,
+    /// `true` if the callers plan the groups, instead of a thread in [`Leader::run`].
+    pub(crate) is_inline: bool,
+}
+
+/// The write side of one epoch.
+#[derive(Debug)]
+pub(crate) struct Leader {
+    start: EpochStart,
+    read_state: Arc<ReadState>,
+    status: Arc<WriterStatus>,
+    queue: WriteQueue,
+    planner: Mutex<PlannerState>,
+    /// The sequence number after the last applied group. It changes only under the state's lock.
+    applied: AtomicU64,
+    flight: Mutex<Flight>,
+    flight_changed: Condvar,
+}
+
+#[derive(Debug)]
+struct PlannerState {
+    /// The sequence number of the next group.
+    sequence: u64,
+    /// The effects of the previous group.
+    pending: Option<PendingState>,
+}
+
+#[derive(Debug, Default)]
+struct Flight {
+    groups: VecDeque<ProposedGroup>,
+    /// The number of `groups`, and of the groups whose callbacks are running.
+    count: usize,
+    finished: FinishedWrites,
+    commit_delay: Option<Duration>,
+    is_resigned: bool,
+    /// `true` once the thread has completed all writes.
+    is_stopped: bool,
+}
+
+struct ProposedGroup {
+    sequence: u64,
+    /// The steps of the content, until the replica has taken them.
+    steps: Option<Vec<EncodedStep>>,
+    results: Vec<(WriteResult, CommitCallback)>,
+    /// The queue capacity and the number of requests that the group releases.
+    totals: FinishedWrites,
+    since: Option<Instant>,
+}
+
+impl std::fmt::Debug for ProposedGroup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ProposedGroup").field("sequence", &self.sequence).finish_non_exhaustive()
+    }
+}
+
+impl Leader {
+    pub(crate) fn new(
+        start: EpochStart,
+        options: Options,
+        read_state: Arc<ReadState>,
+        status: Arc<WriterStatus>,
+    ) -> Self {
+        Self {
+            queue: WriteQueue::new(options, status.clone(), read_state.clone()),
+            planner: Mutex::new(PlannerState { sequence: start.sequence, pending: None }),
+            applied: AtomicU64::new(start.sequence),
+            flight: Mutex::default(),
+            flight_changed: Condvar::new(),
+            start,
+            read_state,
+            status,
+        }
+    }
+
+    fn flight(&self) -> MutexGuard<'_, Flight> {
+        self.flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_while(&self, condition: impl FnMut(&mut Flight) -> bool) -> MutexGuard<'_, Flight> {
+        let waited = self.flight_changed.wait_while(self.flight(), condition);
+        waited.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.start.epoch
+    }
+
+    /// Returns the clock of the shard.
+    pub(crate) fn clock_ms(&self) -> i64 {
+        self.read_state.clocks().engine_ms.saturating_add(self.start.clock_offset_ms)
+    }
+
+    /// Returns the health of this node's disk, or `Full` if the disks of a quorum are full.
+    pub(crate) fn health(&self) -> Health {
+        match self.status.health_state.health() {
+            Health::Good if self.start.is_quorum_full.load(Ordering::Relaxed) => Health::Full,
+            health @ (Health::Good | Health::Full | Health::Poisoned) => health,
+        }
+    }
+
+    pub(crate) fn queued(&self) -> QueueStats {
+        self.queue.queued()
+    }
+
+    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
+        self.queue.submit(write, done);
+        self.plan_inline();
+    }
+
+    /// Plans groups until the leader is closed or has resigned, and all writes have completed.
+    pub(crate) fn run(&self) {
+        let mut planner = self.planner.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            let mut flight = self.wait_while(|flight| flight.count >= IN_FLIGHT_MAX);
+            let in_flight = flight.count > 0;
+            let linger = flight.commit_delay.filter(|_| !in_flight);
+            let finished = std::mem::take(&mut flight.finished);
+            drop(flight);
+            let wait = WaitOptions { timeout: Some(CLOCK_INTERVAL), in_flight, linger };
+            match self.queue.next(wait, finished) {
+                NextAction::Commit(mut batch) => {
+                    if self.admit(&mut batch) {
+                        self.propose(&mut planner, batch);
+                    }
+                }
+                NextAction::Idle => self.propose(&mut planner, WriteGroup::default()),
+                NextAction::CompleteSync => {}
+                NextAction::Close => break,
+            }
+        }
+        let finished = std::mem::take(&mut self.wait_while(|flight| flight.count > 0).finished);
+        self.queue.release(finished);
+        self.flight().is_stopped = true;
+        self.flight_changed.notify_all();
+    }
+
+    /// Plans the queued writes on the calling thread, if the leader has no thread.
+    fn plan_inline(&self) {
+        if !self.start.is_inline {
+            return;
+        }
+        let mut planner = self.planner.lock().unwrap_or_else(PoisonError::into_inner);
+        while self.flight().count < IN_FLIGHT_MAX
+            && let Some(mut batch) = self.queue.take_now()
+        {
+            if self.admit(&mut batch) {
+                self.propose(&mut planner, batch);
+            }
+        }
+        let finished = std::mem::take(&mut self.flight().finished);
+        self.queue.release(finished);
+    }
+
+    /// Rejects the data writes of a group if a disk is full. Returns `true` if writes remain.
+    fn admit(&self, batch: &mut WriteGroup) -> bool {
+        if self.health() == Health::Full && batch.has_data() {
+            for (_, done) in batch.writes.split_off(batch.controls) {
+                Metrics::count(&self.status.metrics.rejected_full);
+                done(Err(SubmitError::Full));
+            }
+            batch.requests = batch.controls;
+            self.flight().finished.data_bytes += std::mem::take(&mut batch.data_bytes);
+        }
+        !batch.writes.is_empty()
+    }
+
+    fn propose(&self, planner: &mut PlannerState, batch: WriteGroup) {
+        let header = ContentHeader { clock_ms: self.clock_ms(), is_control: !batch.has_data() };
+        let mut content = GroupBuilder::new();
+        content.reserve(batch.data_bytes + batch.control_bytes);
+        let (mut group, steps, pending) = self.plan(planner, batch, header.clock_ms);
+        let mut encoded = Vec::new();
+        let fits = encode::encode_steps(&mut content, steps, &mut encoded).is_ok()
+            && content.length() <= CONTENT_BYTES_MAX;
+        group.steps = Some(encoded);
+        let mut flight = self.flight();
+        flight.count += 1;
+        if flight.is_resigned || self.read_state.fatal_damage().is_some() {
+            drop(flight);
+            return self.finish(group, Some(&SubmitError::Poisoned));
+        }
+        if !fits {
+            drop(flight);
+            return self.finish(group, Some(&SubmitError::Bound("a commit group is too long")));
+        }
+        flight.groups.push_back(group);
+        drop(flight);
+        let (epoch, sequence) = (self.start.epoch, planner.sequence);
+        *planner = PlannerState { sequence: sequence + 1, pending: Some(pending) };
+        content.set_header(&header.encode());
+        self.start.proposer.propose(PlannedGroup {
+            epoch,
+            sequence,
+            content: content.take_bytes(),
+        });
+    }
+
+    /// Plans a group on top of the previous one, unless that one has been applied.
+    fn plan(
+        &self,
+        previous: &PlannerState,
+        batch: WriteGroup,
+        clock_ms: i64,
+    ) -> (ProposedGroup, Vec<PlanStep>, PendingState) {
+        let WriteGroup { writes, requests, data_bytes, control_bytes, since, .. } = batch;
+        let state = self.read_state.state();
+        let is_overlapped = self.applied.load(Ordering::Relaxed) < previous.sequence;
+        if is_overlapped {
+            Metrics::count(&self.status.metrics.overlapped);
+        }
+        let before = previous.pending.as_ref().filter(|_| is_overlapped);
+        let mut planner = Planner::after(&state, 0, clock_ms, before);
+        planner.expect(writes.iter().map(|(write, _)| write));
+        let plan = |(write, done)| (planner.submit(as_durable(write)), done);
+        let results = writes.into_iter().map(plan).collect();
+        let (plan, pending) = planner.finish_with_pending();
+        let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
+        let sequence = previous.sequence;
+        (ProposedGroup { sequence, steps: None, results, totals, since }, plan.steps, pending)
+    }
+
+    /// Takes the steps of a group that this leader has proposed, so that nobody has to decode them.
+    pub(crate) fn take_steps(&self, planned: &PlannedGroup) -> Option<Vec<EncodedStep>> {
+        let mut flight = self.flight();
+        let group = flight.groups.iter_mut().find(|group| group.sequence == planned.sequence);
+        group.filter(|_| planned.epoch == self.start.epoch)?.steps.take()
+    }
+
+    /// Records that the state contains a group. The caller holds the write lock of the state.
+    pub(crate) fn set_applied(&self, sequence: u64) {
+        self.applied.store(sequence + 1, Ordering::Relaxed);
+    }
+
+    /// Reports the results of an applied group.
+    pub(crate) fn complete(&self, sequence: u64, commit_delay: Option<Duration>) {
+        let mut flight = self.flight();
+        flight.commit_delay = commit_delay;
+        let is_next = flight.groups.front().is_some_and(|group| group.sequence == sequence);
+        let group = if is_next { flight.groups.pop_front() } else { None };
+        drop(flight);
+        if let Some(group) = group {
+            self.finish(group, None);
+        }
+        self.plan_inline();
+    }
+
+    /// Calls the callbacks of a group, and lets the next group be planned.
+    fn finish(&self, group: ProposedGroup, error: Option<&SubmitError>) {
+        let ProposedGroup { results, totals, since, .. } = group;
+        // Read this first, because a client may submit again before the last callback runs.
+        let waiting = self.status.waiting.load(Ordering::Relaxed);
+        for (planned, done) in results {
+            done(error.map_or(planned, |error| Err(error.clone())));
+        }
+        if let Some(since) = since {
+            self.status.metrics.group_writes.record(totals.completed as u64);
+            self.status.metrics.commits.record_time(since.elapsed());
+        }
+        let mut flight = self.flight();
+        flight.count -= 1;
+        let finished = &mut flight.finished;
+        if finished.completed == 0 {
+            finished.waiting = waiting;
+        }
+        finished.completed += totals.completed;
+        finished.data_bytes += totals.data_bytes;
+        finished.control_bytes += totals.control_bytes;
+        drop(flight);
+        self.flight_changed.notify_all();
+        self.queue.on_sync_complete();
+    }
+
+    /// Ends the epoch without waiting. The outcome of the proposed groups is unknown.
+    pub(crate) fn resign(&self) {
+        let mut flight = self.flight();
+        flight.is_resigned = true;
+        let groups = std::mem::take(&mut flight.groups);
+        drop(flight);
+        self.queue.close();
+        groups.into_iter().for_each(|group| self.finish(group, Some(&SubmitError::InDoubt)));
+        self.plan_inline();
+    }
+
+    /// Rejects further writes. With a thread, it waits until the earlier ones have completed.
+    pub(crate) fn close(&self) {
+        self.queue.close();
+        if !self.start.is_inline {
+            drop(self.wait_while(|flight| !flight.is_stopped));
+        }
+    }
+}
+
+/// Makes a write and the logs that it creates durable, because every replica must have the same
+/// records after a restart.
+fn as_durable(mut write: WriteBatch) -> WriteBatch {
+    write.mode = WriteMode::Durable;
+    for op in &mut write.ops {
+        if let Op::CreateLog { mode, .. } = op {
+            *mode = WriteMode::Durable;
+        }
+    }
+    write
+}

@@ -1,0 +1,270 @@
+//! The entries of a replica between their append and their application (ADR 65).
+//!
+//! The running replica and recovery change the state through the same [`RaftLog`], so both reach the
+//! same result. The position of the log is stored in rows of the state. Every checkpoint therefore
+//! contains the position that belongs to it, and the frames in released segments are not needed.
+
+pub(crate) mod replay;
+pub(crate) mod rows;
+pub(crate) mod spans;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use storage::WriteMode;
+use storage::batch::BatchHeader;
+use storage::replica::{Entry, EntryId, EntryPayload};
+use storage::state::State;
+use storage::state::mutation::{LogRow, Mutation, Payload};
+use storage::state::planner::PlanStep;
+
+use crate::format::codec::EntryError;
+use crate::format::entry;
+use crate::format::frame::{self, FrameKind};
+use crate::format::group::HEADER_BYTES;
+use crate::format::raft::ContentHeader;
+use crate::wal::BatchLocation;
+use crate::writer::encode::EncodedStep;
+
+/// The epoch and the sequence number that the next group must have to take effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NextGroup {
+    pub(crate) epoch: u64,
+    pub(crate) sequence: u64,
+}
+
+/// The last applied entry, and what follows from the entries up to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) applied: Option<EntryId>,
+    /// The WAL group that contains the applied entry.
+    pub(crate) lsn: u64,
+    /// `None` before the first epoch.
+    pub(crate) next_group: Option<NextGroup>,
+    /// The clock of the shard in the last group.
+    pub(crate) clock_ms: i64,
+    /// The engine clock of this node when it appended that group.
+    pub(crate) local_clock_ms: i64,
+}
+
+/// An entry with its decoded content.
+#[derive(Debug)]
+pub(crate) struct DecodedEntry {
+    pub(crate) entry: Entry,
+    /// `false` for a group that was planned on a state that does not exist.
+    pub(crate) is_effective: bool,
+    /// The header of a group's content.
+    pub(crate) header: Option<ContentHeader>,
+    /// The steps of a group, with their positions in the content.
+    pub(crate) steps: Vec<EncodedStep>,
+}
+
+impl DecodedEntry {
+    /// Validates and decodes an entry. The leader passes the steps that it has planned.
+    pub(crate) fn new(
+        entry: Entry,
+        is_effective: bool,
+        planned: Option<Vec<EncodedStep>>,
+    ) -> Result<Self, String> {
+        let EntryPayload::Group(group) = &entry.payload else {
+            return Ok(Self { entry, is_effective: true, header: None, steps: Vec::new() });
+        };
+        let invalid = |error: EntryError| {
+            let index = entry.id.index;
+            format!("entry {index} is invalid or requires a newer server version: {error}")
+        };
+        let header = ContentHeader::decode(&group.content).map_err(invalid)?;
+        let steps = planned.map_or_else(|| decode_steps(&group.content, header.clock_ms), Ok);
+        let steps = steps.map_err(invalid)?;
+        Ok(Self { entry, is_effective, header: Some(header), steps })
+    }
+
+    /// Decides whether an entry takes effect, advances `next` past it, and decodes it.
+    pub(crate) fn after(
+        next: &mut Option<NextGroup>,
+        entry: Entry,
+        planned: Option<Vec<EncodedStep>>,
+    ) -> Result<Self, String> {
+        let is_effective = match &entry.payload {
+            EntryPayload::Group(group) => {
+                *next == Some(NextGroup { epoch: group.epoch, sequence: group.sequence })
+            }
+            EntryPayload::Blank | EntryPayload::Membership(_) | EntryPayload::Epoch => true,
+        };
+        let decoded = Self::new(entry, is_effective, planned)?;
+        *next = decoded.next_group().or(*next);
+        Ok(decoded)
+    }
+
+    /// Returns the group that must follow, if this entry determines it.
+    pub(crate) fn next_group(&self) -> Option<NextGroup> {
+        match &self.entry.payload {
+            EntryPayload::Epoch => Some(NextGroup { epoch: self.entry.id.index, sequence: 0 }),
+            EntryPayload::Group(group) if self.is_effective => {
+                Some(NextGroup { epoch: group.epoch, sequence: group.sequence + 1 })
+            }
+            EntryPayload::Blank | EntryPayload::Membership(_) | EntryPayload::Group(_) => None,
+        }
+    }
+}
+
+fn decode_steps(content: &Bytes, clock_ms: i64) -> Result<Vec<EncodedStep>, EntryError> {
+    let (mut steps, mut start) = (Vec::new(), HEADER_BYTES);
+    while start < content.len() {
+        let frame = frame::decode_unsealed(content, start).ok();
+        let frame = frame.filter(|frame| frame.ext.is_empty()).ok_or(EntryError("frame"))?;
+        let length = frame::padded(frame.length);
+        let mut push = |step| steps.push(EncodedStep { step, start, length });
+        match frame.kind {
+            FrameKind::Data => {
+                let payload = entry::payload(&frame)?;
+                let header = BatchHeader::decode(&payload).map_err(|_| EntryError("batch"))?;
+                let meta = entry::batch(&frame, clock_ms)?;
+                if header.base != meta.base || header.last() != meta.last {
+                    return Err(EntryError("offsets"));
+                }
+                push(PlanStep::Batch { meta, payload: Payload::Client(payload), volatile: false });
+            }
+            FrameKind::Meta => {
+                entry::mutations(&frame)?.into_iter().map(PlanStep::Mutation).for_each(push);
+            }
+            FrameKind::Raft | FrameKind::Checkpoint | FrameKind::Seal => {
+                return Err(EntryError("frame type"));
+            }
+        }
+        start += length;
+    }
+    if start == content.len() { Ok(steps) } else { Err(EntryError("padding")) }
+}
+
+/// The place of an entry in the WAL.
+#[derive(Clone, Debug)]
+pub(crate) struct Placement {
+    pub(crate) segment: u64,
+    /// The bytes of the WAL group in the segment.
+    pub(crate) group: Range<u64>,
+    pub(crate) lsn: u64,
+    /// The position of the entry's DATA and META frames in the WAL group.
+    pub(crate) frames_at: usize,
+    /// The engine clock of this node when the group was written.
+    pub(crate) local_clock_ms: i64,
+}
+
+impl Placement {
+    fn locate(&self, step: &EncodedStep) -> BatchLocation {
+        let position = self.group.start + (self.frames_at + step.start - HEADER_BYTES) as u64;
+        BatchLocation::Disk {
+            segment: u32::try_from(self.segment).expect("fewer segments than 2^32"),
+            position: u32::try_from(position).expect("a segment is shorter than 4 GiB"),
+            length: u32::try_from(step.length).expect("a frame is at most 264 MiB"),
+        }
+    }
+}
+
+/// The state of a replica's log, and the entries that are written but not applied.
+#[derive(Debug, Default)]
+pub(crate) struct RaftLog {
+    pub(crate) position: Position,
+    pub(crate) membership: Option<(EntryId, Bytes)>,
+    pub(crate) metadata: Bytes,
+    pub(crate) purged: Option<EntryId>,
+    pub(crate) unapplied: VecDeque<(DecodedEntry, Placement)>,
+    /// `true` if entries were left out, so that no later group has the state that it needs.
+    has_gap: bool,
+}
+
+impl RaftLog {
+    /// Returns `true` if the entry with this index has been applied.
+    pub(crate) fn is_applied(&self, index: u64) -> bool {
+        self.position.applied.is_some_and(|applied| index <= applied.index)
+    }
+
+    /// Returns the group that takes effect after the last entry.
+    pub(crate) fn next_group(&self) -> Option<NextGroup> {
+        let unapplied = self.unapplied.iter().rev().find_map(|(entry, _)| entry.next_group());
+        unapplied.or(self.position.next_group)
+    }
+
+    /// Removes the entries from `index` on.
+    pub(crate) fn truncate(&mut self, index: u64) {
+        let kept = self.unapplied.partition_point(|(kept, _)| kept.entry.id.index < index);
+        self.unapplied.truncate(kept);
+    }
+
+    /// Takes the oldest unapplied entry, unless it is after `committed`.
+    pub(crate) fn take_committed(&mut self, committed: u64) -> Option<(DecodedEntry, Placement)> {
+        let (next, _) = self.unapplied.front()?;
+        if next.entry.id.index <= committed { self.unapplied.pop_front() } else { None }
+    }
+
+    /// Applies an entry of [`Self::take_committed`]. If the checkpoint already contains the entry,
+    /// this only restores the locations of its batches.
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut State<BatchLocation>,
+        decoded: &DecodedEntry,
+        placement: &Placement,
+    ) -> Result<(), String> {
+        let id = decoded.entry.id;
+        let is_known = self.is_applied(id.index);
+        match self.position.applied {
+            None => make_durable(state),
+            Some(applied) => self.has_gap |= id.index > applied.index + 1,
+        }
+        if self.has_gap && decoded.next_group().is_some() {
+            return Err(format!("entries before entry {} are missing", id.index));
+        }
+        for step in decoded.steps.iter().filter(|_| decoded.is_effective) {
+            match &step.step {
+                PlanStep::Mutation(_) if is_known => {}
+                PlanStep::Mutation(mutation) => state.apply(mutation),
+                PlanStep::Batch { meta, .. } if is_known => {
+                    state.restore_batch_location(meta, placement.locate(step));
+                }
+                PlanStep::Batch { meta, .. } => state.apply_batch(meta, placement.locate(step)),
+            }
+        }
+        if is_known {
+            return Ok(());
+        }
+        if let EntryPayload::Membership(members) = &decoded.entry.payload {
+            rows::put_membership(state, id, members);
+            self.membership = Some((id, members.clone()));
+        }
+        let position = &mut self.position;
+        if let Some(header) = decoded.header.filter(|_| decoded.is_effective) {
+            (position.clock_ms, position.local_clock_ms) =
+                (header.clock_ms, placement.local_clock_ms);
+        }
+        position.next_group = decoded.next_group().or(position.next_group);
+        (position.applied, position.lsn) = (Some(id), placement.lsn);
+        rows::put_position(state, position);
+        Ok(())
+    }
+
+    pub(crate) fn set_metadata(&mut self, state: &mut State<BatchLocation>, metadata: Bytes) {
+        rows::put_metadata(state, &metadata);
+        self.metadata = metadata;
+    }
+
+    /// Records that the applied entries up to `id` are no longer readable.
+    pub(crate) fn purge(&mut self, state: &mut State<BatchLocation>, id: EntryId) {
+        if self.purged.is_none_or(|purged| purged.index < id.index) {
+            rows::put_purged(state, id);
+            self.purged = Some(id);
+        }
+    }
+}
+
+/// Converts the state of a single node before the first entry is applied. The node has restarted
+/// since its last write, and from now on all logs are durable and need no offset lease.
+fn make_durable(state: &mut State<BatchLocation>) {
+    state.finish_replay();
+    for log in state.logs() {
+        if let Some(row) = state.row(log).filter(|it| it.mode != WriteMode::Durable || it.lease > 0)
+        {
+            state.apply(&Mutation::Log(LogRow { mode: WriteMode::Durable, lease: 0, ..row }));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The rows in which a replica stores its position. They belong to the node and are not replicated.
+//!
+//! ```text
+//! position    [present: u8][applied id][lsn: u64][present: u8][epoch: u64][sequence: u64]
+//!             [clock_ms: i64][local clock_ms: i64]
+//! membership  [id][bytes]
+//! metadata    [bytes]
+//! purged      [id]
+//! spans/<20-digit segment>   [n: u32]([first index: u64][next index: u64][start: u64][end: u64])*
+//! ```
+
+use bytes::{BufMut, Bytes};
+use storage::replica::EntryId;
+use storage::state::State;
+use storage::state::mutation::Mutation;
+
+use super::spans::Span;
+use super::{NextGroup, Position, RaftLog};
+use crate::format::codec::{EntryError, FieldReader, put_length};
+use crate::format::raft;
+use crate::wal::BatchLocation;
+
+/// The name of the table.
+pub(crate) const TABLE: &str = ".replica";
+const POSITION: &str = "position";
+const MEMBERSHIP: &str = "membership";
+const METADATA: &str = "metadata";
+const PURGED: &str = "purged";
+const SPANS: &str = "spans/";
+
+fn set(state: &mut State<BatchLocation>, key: impl Into<Bytes>, value: Option<Vec<u8>>) {
+    let (key, value) = (key.into(), value.map(Bytes::from));
+    state.apply(&Mutation::Row { table: TABLE.into(), key, value });
+}
+
+fn get(state: &State<BatchLocation>, key: &'static str) -> Option<FieldReader> {
+    state.get(TABLE, key.as_bytes()).map(|rest| FieldReader { rest, field: key })
+}
+
+pub(crate) fn encode_position(out: &mut Vec<u8>, position: &Position) {
+    out.put_u8(u8::from(position.applied.is_some()));
+    raft::put_id(out, position.applied.unwrap_or_default());
+    out.put_u64_le(position.lsn);
+    out.put_u8(u8::from(position.next_group.is_some()));
+    out.put_u64_le(position.next_group.map_or(0, |next| next.epoch));
+    out.put_u64_le(position.next_group.map_or(0, |next| next.sequence));
+    out.put_i64_le(position.clock_ms);
+    out.put_i64_le(position.local_clock_ms);
+}
+
+pub(crate) fn decode_position(fields: &mut FieldReader) -> Result<Position, EntryError> {
+    let applied = (fields.u8()? != 0).then_some(raft::id(fields)?);
+    let lsn = fields.u64()?;
+    let has_epoch = fields.u8()? != 0;
+    let next_group =
+        has_epoch.then_some(NextGroup { epoch: fields.u64()?, sequence: fields.u64()? });
+    Ok(Position {
+        applied,
+        lsn,
+        next_group,
+        clock_ms: fields.i64()?,
+        local_clock_ms: fields.i64()?,
+    })
+}
+
+/// Returns the position that belongs to a state.
+pub(crate) fn position(state: &State<BatchLocation>) -> Result<Position, EntryError> {
+    get(state, POSITION).map_or(Ok(Position::default()), |mut fields| decode_position(&mut fields))
+}
+
+/// Returns the log that belongs to a checkpoint.
+pub(super) fn load(state: &State<BatchLocation>) -> Result<RaftLog, EntryError> {
+    let membership = get(state, MEMBERSHIP)
+        .map(|mut fields| raft::id(&mut fields).map(|id| (id, fields.rest)))
+        .transpose()?;
+    Ok(RaftLog {
+        position: position(state)?,
+        membership,
+        metadata: get(state, METADATA).map(|fields| fields.rest).unwrap_or_default(),
+        purged: get(state, PURGED).map(|mut fields| raft::id(&mut fields)).transpose()?,
+        ..RaftLog::default()
+    })
+}
+
+pub(super) fn put_position(state: &mut State<BatchLocation>, position: &Position) {
+    let mut value = Vec::with_capacity(80);
+    encode_position(&mut value, position);
+    set(state, POSITION, Some(value));
+}
+
+pub(super) fn put_membership(state: &mut State<BatchLocation>, id: EntryId, members: &[u8]) {
+    let mut value = Vec::new();
+    raft::put_id(&mut value, id);
+    value.put_slice(members);
+    set(state, MEMBERSHIP, Some(value));
+}
+
+pub(super) fn put_metadata(state: &mut State<BatchLocation>, metadata: &[u8]) {
+    set(state, METADATA, Some(metadata.to_vec()));
+}
+
+pub(super) fn put_purged(state: &mut State<BatchLocation>, id: EntryId) {
+    let mut value = Vec::new();
+    raft::put_id(&mut value, id);
+    set(state, PURGED, Some(value));
+}
+
+/// Stores the spans of one segment, so that recovery need not read it after it has been flushed.
+pub(crate) fn put_spans(state: &mut State<BatchLocation>, spans: &[Span]) {
+    let Some(segment) = spans.first().map(|span| span.segment) else { return };
+    let mut value = Vec::new();
+    put_length(&mut value, spans.len());
+    for Span { indexes, bytes, .. } in spans {
+        for number in [indexes.start, indexes.end, bytes.start, bytes.end] {
+            value.put_u64_le(number);
+        }
+    }
+    set(state, format!("{SPANS}{segment:020}"), Some(value));
+}
+
+/// Returns the key, the segment and the value of the span rows of the segments below `end`.
+fn span_rows(state: &State<BatchLocation>, end: u64) -> Vec<(Bytes, u64, Bytes)> {
+    let parse = |(key, value): (Bytes, Bytes)| {
+        let segment: u64 = str::from_utf8(&key).ok()?.strip_prefix(SPANS)?.parse().ok()?;
+        (segment < end).then_some((key, segment, value))
+    };
+    state.scan(TABLE, SPANS.as_bytes(), usize::MAX).into_iter().map_while(parse).collect()
+}
+
+/// Returns the stored spans of the segments below `end`, in order.
+pub(super) fn spans(state: &State<BatchLocation>, end: u64) -> Result<Vec<Span>, EntryError> {
+    let mut spans = Vec::new();
+    for (_, segment, rest) in span_rows(state, end) {
+        spans.extend(FieldReader { rest, field: "spans" }.list(32, |fields| {
+            let indexes = fields.u64()?..fields.u64()?;
+            Ok(Span { indexes, segment, bytes: fields.u64()?..fields.u64()? })
+        })?);
+    }
+    Ok(spans)
+}
+
+/// Removes the stored spans of the segments below `end`.
+pub(crate) fn remove_spans(state: &mut State<BatchLocation>, end: u64) {
+    for (key, ..) in span_rows(state, end) {
+        set(state, key, None);
+    }
+}

@@ -1,0 +1,262 @@
+//! The [`Replica`] implementation, in which the WAL is the Raft log (ADR 65).
+//!
+//! ```text
+//!  view     the log as the callers see it, including operations that are only queued
+//!  shared   the view, the queue of operations and the current leader
+//!  worker   executes the operations in order: write, sync, apply
+//!  store    the open data directory, which a snapshot replaces
+//!  export   sends a snapshot
+//!  import   receives a snapshot
+//!  install  replaces the files of the directory atomically
+//!  digest   a hash of the logical state
+//! ```
+
+mod digest;
+mod export;
+mod import;
+mod install;
+mod shared;
+mod store;
+mod view;
+mod worker;
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use storage::replica::{
+    Entry, EntryId, Proposer, Replica, ReplicaCallback, ReplicaError, ReplicaHealth, ReplicaState,
+    SnapshotSink, SnapshotSource,
+};
+use storage::{Engine, EngineStats, Health, Metric};
+
+use self::shared::{Operation, Shared};
+use self::worker::{Executor, Worker};
+use crate::engine::{JournalEngine, lock_mutex};
+use crate::fs::vfs::Vfs;
+use crate::leader::{EpochStart, Leader};
+use crate::open::OpenError;
+use crate::options::{OnDamage, Options};
+
+/// The maximum size of a node's identity and vote.
+const METADATA_BYTES_MAX: usize = 1 << 10;
+
+/// One replica of a shard on the disk-based engine.
+#[derive(Debug)]
+pub struct JournalReplica {
+    shared: Arc<Shared>,
+    executor: Arc<Executor>,
+    thread: Mutex<Option<thread::JoinHandle<()>>>,
+}
+
+impl JournalReplica {
+    /// Locks and opens a data directory, and starts the background threads. The directory of a
+    /// single node opens with its data and an empty log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`]. A damaged directory is never repaired.
+    pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
+        let worker = Worker::open(vfs, Options { on_damage: OnDamage::Fail, ..options }, false)?;
+        let shared = worker.shared();
+        let thread = thread::Builder::new().name("wal-writer".into());
+        let thread = thread.spawn(move || worker.run()).map_err(OpenError::Thread)?;
+        let executor = Arc::new(Executor::new(shared.clone(), None));
+        Ok(Self { shared, executor, thread: Mutex::new(Some(thread)) })
+    }
+
+    /// Like [`Self::open`], but without threads: each call completes its operation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`].
+    pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
+        let options =
+            Options { on_damage: OnDamage::Fail, full_retry_interval: Duration::ZERO, ..options };
+        let worker = Worker::open(vfs, options, true)?;
+        let shared = worker.shared();
+        let executor = Arc::new(Executor::new(shared.clone(), Some(worker)));
+        Ok(Self { shared, executor, thread: Mutex::new(None) })
+    }
+
+    /// Runs one maintenance step and returns `true` if it did any work. Requires
+    /// [`Self::open_inline`].
+    pub fn maintain(&self) -> bool {
+        self.executor.run_inline(Worker::maintain).unwrap_or(false)
+    }
+
+    /// Runs the work that the threads would do after an idle period. Requires
+    /// [`Self::open_inline`].
+    pub fn idle(&self) {
+        self.executor.run_inline(Worker::idle);
+    }
+
+    /// Returns an engine that reads the applied state and rejects all writes. It does not follow
+    /// the installation of a snapshot.
+    pub fn reader(&self) -> Arc<JournalEngine> {
+        let parts = self.shared.lock().parts.clone();
+        Arc::new(JournalEngine::replicated(parts, None, self.shared.is_inline))
+    }
+
+    /// Returns the applied index, and a hash of the logical state that does not depend on the layout
+    /// of the files. It reads all records, and is meant for tests.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReplicaError`] if a record is unreadable.
+    pub fn digest(&self) -> Result<(Option<u64>, u64), ReplicaError> {
+        let read_state = self.shared.lock().parts.read_state.clone();
+        storage::allow_blocking(|| digest::digest(&read_state)).map_err(ReplicaError)
+    }
+}
+
+impl Replica for JournalReplica {
+    fn state(&self) -> ReplicaState {
+        self.shared.lock().view.state.clone()
+    }
+
+    fn health(&self) -> ReplicaHealth {
+        self.shared.health()
+    }
+
+    fn stats(&self) -> EngineStats {
+        let front = self.shared.lock();
+        let (parts, leader) = (front.parts.clone(), front.leader.clone());
+        let retained: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
+        drop(front);
+        let mut stats = JournalEngine::replicated(parts, leader, self.shared.is_inline).stats();
+        stats.metrics.push(Metric {
+            name: "retained_wal_bytes",
+            help: "Size of the flushed WAL segments that are kept for other replicas.",
+            value: retained as f64,
+        });
+        if self.shared.failure().is_some() {
+            stats.health = Health::Poisoned;
+        }
+        stats
+    }
+
+    fn save_metadata(&self, metadata: Bytes, done: ReplicaCallback) {
+        self.executor.submit(done, |view| {
+            if metadata.len() > METADATA_BYTES_MAX {
+                return Err(format!("metadata of {} bytes exceeds 1 KiB", metadata.len()));
+            }
+            view.state.metadata = metadata.clone();
+            Ok(|done| Operation::SaveMetadata(metadata, done))
+        });
+    }
+
+    fn append(&self, entries: Vec<Entry>, done: ReplicaCallback) {
+        self.executor.submit(done, |view| {
+            view.append(&entries)?;
+            Ok(|done| Operation::Append(entries, done))
+        });
+    }
+
+    fn truncate(&self, index: u64, done: ReplicaCallback) {
+        self.executor.submit(done, |view| {
+            view.truncate(index)?;
+            Ok(move |done| Operation::Truncate(index, done))
+        });
+    }
+
+    fn apply(&self, index: u64, done: ReplicaCallback) {
+        self.executor.submit(done, |view| {
+            view.commit(index)?;
+            Ok(move |done| Operation::Apply(index, done))
+        });
+    }
+
+    fn read(&self, indexes: Range<u64>, max_bytes: usize, done: ReplicaCallback<Vec<Entry>>) {
+        self.shared.read(indexes, max_bytes, done);
+    }
+
+    fn purgeable(&self, needed_from: u64) -> Option<u64> {
+        self.shared.purgeable(needed_from)
+    }
+
+    fn purge(&self, id: EntryId, done: ReplicaCallback) {
+        self.executor.submit(done, |view| {
+            view.purge(id);
+            Ok(move |done| Operation::Purge(id, done))
+        });
+    }
+
+    fn lead(&self, epoch: u64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine> {
+        self.resign();
+        let (shared, mut front) = (&self.shared, self.shared.lock());
+        let (parts, position) = (front.parts.clone(), front.view.position);
+        let is_usable = !front.is_closed && front.last_epoch.replace(epoch) != Some(epoch);
+        let next = position.next_group.filter(|next| is_usable && next.epoch == epoch);
+        let leader = next.and_then(|next| {
+            // The shard's clock has advanced like the local one since the last group was appended.
+            let local_ms = position.local_clock_ms.min(parts.read_state.clocks().engine_ms);
+            let start = EpochStart {
+                epoch,
+                sequence: next.sequence,
+                clock_offset_ms: position.clock_ms.saturating_sub(local_ms),
+                proposer,
+                is_quorum_full: shared.is_quorum_full.clone(),
+                is_inline: shared.is_inline,
+            };
+            let (read_state, status) = (parts.read_state.clone(), parts.status.clone());
+            start_leader(shared, Leader::new(start, shared.options, read_state, status))
+        });
+        front.leader.clone_from(&leader);
+        drop(front);
+        if shared.failure().is_some() {
+            self.resign();
+        }
+        Arc::new(JournalEngine::replicated(parts, leader, shared.is_inline))
+    }
+
+    fn resign(&self) {
+        self.shared.resign();
+    }
+
+    fn set_quorum_full(&self, is_full: bool) {
+        self.shared.is_quorum_full.store(is_full, Ordering::Relaxed);
+    }
+
+    fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {
+        self.executor.submit(done, |_| Ok(Operation::Export));
+    }
+
+    fn import(&self) -> Box<dyn SnapshotSink> {
+        Box::new(import::Sink::new(self.shared.clone(), self.executor.clone()))
+    }
+
+    fn close(&self) {
+        self.shared.lock().is_closed = true;
+        self.shared.wake();
+        self.executor.run_inline(Worker::close);
+        if lock_mutex(&self.thread).take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("WAL writer thread panicked");
+        }
+    }
+}
+
+/// Starts the thread of a leader, which ends with the epoch.
+fn start_leader(shared: &Shared, leader: Leader) -> Option<Arc<Leader>> {
+    let leader = Arc::new(leader);
+    if !shared.is_inline {
+        let planner = leader.clone();
+        let thread = thread::Builder::new().name("planner".into());
+        if let Err(error) = thread.spawn(move || planner.run()) {
+            shared.set_failure(format!("failed to start a storage thread: {error}"));
+            return None;
+        }
+    }
+    Some(leader)
+}
+
+impl Drop for JournalReplica {
+    fn drop(&mut self) {
+        if !self.shared.is_inline {
+            self.close();
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Sends a snapshot: a pinned set of files, as a sequence of chunks.
+//!
+//! ```text
+//! chunk   [crc: u32][body]     crc32c over the body, continued from the previous chunk
+//! first   [version: u8][position][last lsn: u64][clock_ms: i64][files: u32]
+//! others  [name: bytes][file length: u64][data]
+//! ```
+//!
+//! The files follow each other, and every file has at least one chunk. `clock_ms` is the engine
+//! clock of the sender, which the receiver continues.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+use storage::replica::{EntryId, ReplicaCallback, SnapshotSource};
+
+use super::shared::{Background, Shared};
+use super::store::Store;
+use crate::file_set::{FileSet, PinnedFile, PinnedReader};
+use crate::format::codec::{put_bytes, put_length};
+use crate::format::frame::put;
+use crate::fs::vfs;
+use crate::raft_log::{Position, rows};
+use crate::read_state::ReadState;
+
+/// The version of the encoding.
+pub(super) const VERSION: u8 = 1;
+/// The data in one chunk, which must not exceed 1 MiB with its header.
+const DATA_BYTES: usize = (1 << 20) - 4096;
+
+/// The [`SnapshotSource`] of the journal.
+#[derive(Debug)]
+pub(super) struct Source {
+    applied: Option<EntryId>,
+    membership: Option<(EntryId, Bytes)>,
+    export: Background<Export>,
+}
+
+impl Source {
+    /// Pins the applied state. The caller is the only one that changes it.
+    pub(super) fn new(shared: Arc<Shared>, store: &Store) -> Self {
+        let export = Export {
+            set: store.parts.pins.pin(),
+            position: store.log.position,
+            read_state: store.parts.read_state.clone(),
+            files: None,
+            reader: None,
+            crc: 0,
+        };
+        Self {
+            applied: store.log.position.applied,
+            membership: store.log.membership.clone(),
+            export: Background::new(shared, export),
+        }
+    }
+}
+
+impl SnapshotSource for Source {
+    fn applied(&self) -> Option<EntryId> {
+        self.applied
+    }
+
+    fn membership(&self) -> Option<(EntryId, Bytes)> {
+        self.membership.clone()
+    }
+
+    fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>) {
+        let next = |export: &mut Export| {
+            export.next_chunk().map_err(|error| {
+                if vfs::is_damage(&error) || error.kind() == io::ErrorKind::InvalidData {
+                    export.read_state.report_damage("a file", &error.to_string(), None);
+                }
+                format!("failed to read the snapshot: {error}")
+            })
+        };
+        self.export.run(next, done);
+    }
+}
+
+#[derive(Debug)]
+struct Export {
+    set: FileSet,
+    position: Position,
+    read_state: Arc<ReadState>,
+    /// The files that have not been sent completely, or `None` before the first chunk.
+    files: Option<VecDeque<PinnedFile>>,
+    /// The first of these files, and the position in it.
+    reader: Option<(PinnedReader, u64)>,
+    crc: u32,
+}
+
+impl Export {
+    fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        let mut chunk = vec![0; 4];
+        if let Some(files) = &mut self.files {
+            let Some(file) = files.front() else { return Ok(None) };
+            let (reader, position) = match self.reader.take() {
+                Some(reader) => reader,
+                None => (self.set.open(file)?, 0),
+            };
+            let data = reader.read(position, DATA_BYTES)?;
+            put_bytes(&mut chunk, file.name.as_bytes());
+            chunk.put_u64_le(file.length);
+            chunk.put_slice(&data);
+            let end = position + data.len() as u64;
+            if end < file.length {
+                self.reader = Some((reader, end));
+            } else {
+                files.pop_front();
+            }
+        } else {
+            let files = self.files.insert(self.set.files()?.into());
+            chunk.put_u8(VERSION);
+            rows::encode_position(&mut chunk, &self.position);
+            chunk.put_u64_le(self.set.lsn());
+            chunk.put_i64_le(self.read_state.clocks().engine_ms);
+            put_length(&mut chunk, files.len());
+        }
+        self.crc = crc32c::crc32c_append(self.crc, chunk.get(4..).unwrap_or_default());
+        put(&mut chunk, 0, &self.crc.to_le_bytes());
+        Ok(Some(chunk.into()))
+    }
+}

@@ -1,0 +1,104 @@
+//! Receives the chunks of a snapshot, whose encoding is described in [`super::export`].
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::replica::{ReplicaCallback, ReplicaError, SnapshotSink};
+
+use super::export::VERSION;
+use super::install::{CopyHeader, StagedCopy};
+use super::shared::{Background, Operation, Shared};
+use super::worker::Executor;
+use crate::format::codec::FieldReader;
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::raft_log::rows;
+
+/// The bytes of a file after which it is synced, so that dirty pages do not delay other syncs.
+const SYNC_BYTES: u64 = 32 << 20;
+
+/// The [`SnapshotSink`] of the journal.
+#[derive(Debug)]
+pub(super) struct Sink {
+    executor: Arc<Executor>,
+    import: Background<Import>,
+}
+
+impl Sink {
+    pub(super) fn new(shared: Arc<Shared>, executor: Arc<Executor>) -> Self {
+        let (vfs, id) = (shared.lock().parts.vfs.clone(), u128::from_le_bytes(shared.uuid()));
+        let import = Import { vfs, id, copy: None, missing_files: 0, file: None, crc: 0 };
+        Self { executor, import: Background::new(shared, import) }
+    }
+}
+
+impl SnapshotSink for Sink {
+    fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback) {
+        let failed = |error| format!("failed to receive the snapshot: {error}");
+        self.import.run(move |import| import.write(chunk).map_err(failed), done);
+    }
+
+    fn install(self: Box<Self>, done: ReplicaCallback) {
+        let complete = self.import.take().filter(|import| import.missing_files == 0);
+        let Some(copy) = complete.and_then(|import| import.copy) else {
+            return done(Err(ReplicaError("the snapshot is incomplete".to_owned())));
+        };
+        self.executor.submit(done, |view| {
+            let entries = view.restart_at(copy.header.position.applied);
+            Ok(|done| Operation::Install(copy, entries, done))
+        });
+    }
+}
+
+#[derive(Debug)]
+struct Import {
+    vfs: Arc<dyn Vfs>,
+    id: u128,
+    /// `None` before the first chunk.
+    copy: Option<StagedCopy>,
+    missing_files: u32,
+    /// The file that is being received, and its length so far.
+    file: Option<(Arc<dyn VfsFile>, u64)>,
+    crc: u32,
+}
+
+impl Import {
+    fn write(&mut self, chunk: Bytes) -> Result<(), Box<dyn std::error::Error>> {
+        let mut fields = FieldReader { rest: chunk, field: "snapshot chunk" };
+        let expected = fields.u32()?;
+        self.crc = crc32c::crc32c_append(self.crc, &fields.rest);
+        if self.crc != expected {
+            return Err("a chunk is corrupt or out of order".into());
+        }
+        let Some(copy) = &mut self.copy else {
+            if fields.u8()? != VERSION {
+                return Err("it requires a newer server version".into());
+            }
+            let position = rows::decode_position(&mut fields)?;
+            let header = CopyHeader { position, last_lsn: fields.u64()?, clock_ms: fields.i64()? };
+            self.missing_files = fields.u32()?;
+            self.copy = Some(StagedCopy::new(self.vfs.clone(), self.id, header));
+            return Ok(());
+        };
+        let (name, length) = (fields.bytes()?, fields.u64()?);
+        let (file, position) = match self.file.take() {
+            Some(file) => file,
+            None if self.missing_files == 0 => return Err("it has too many chunks".into()),
+            None => (copy.create(str::from_utf8(&name)?, length)?, 0),
+        };
+        let end = position + fields.rest.len() as u64;
+        if end > length {
+            return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
+        }
+        vfs::write_all(file.as_ref(), &fields.rest, position)?;
+        if end == length || end / SYNC_BYTES > position / SYNC_BYTES {
+            file.fdatasync()?;
+        }
+        if end < length {
+            self.file = Some((file, end));
+        } else {
+            self.missing_files -= 1;
+        }
+        Ok(())
+    }
+}

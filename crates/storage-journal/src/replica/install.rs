@@ -1,0 +1,191 @@
+//! Replaces the files of a data directory with those of a snapshot, atomically across crashes.
+//!
+//! ```text
+//!  write and sync the files as <name>.<id>.import
+//!  create install.<id>.clear     the commit point; the old files are removed
+//!  create install.<id>.move      the new files get their names
+//!  remove the markers
+//! ```
+//!
+//! The directory is synced between all steps. Every start completes an installation that has a
+//! marker, and removes the staged files of any other.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage::replica::Entry;
+
+use crate::files::{FileId, data_file};
+use crate::format::group::GroupBuilder;
+use crate::format::raft::{self, Control};
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::quarantine;
+use crate::raft_log::{DecodedEntry, Position};
+use crate::random::Uuid;
+use crate::wal::durable_mark;
+use crate::wal::segment::{self, FIRST_GROUP, INSTALL_PREFIX, SegmentHeader};
+
+const STAGED: &str = ".import";
+const CLEAR: &str = ".clear";
+const MOVE: &str = ".move";
+
+/// The position of a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CopyHeader {
+    pub(super) position: Position,
+    /// The last group in its WAL.
+    pub(super) last_lsn: u64,
+    /// The engine clock of the sender.
+    pub(super) clock_ms: i64,
+}
+
+/// The received files of a snapshot. Dropping it before [`Self::commit`] removes them.
+#[derive(Debug)]
+pub(super) struct StagedCopy {
+    pub(super) header: CopyHeader,
+    vfs: Arc<dyn Vfs>,
+    id: String,
+    /// The final names of the files.
+    names: Vec<String>,
+    /// The sequence number and the length of the newest segment.
+    newest_segment: Option<(u64, u64)>,
+}
+
+impl StagedCopy {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, id: u128, header: CopyHeader) -> Self {
+        Self { header, vfs, id: format!("{id:032x}"), names: Vec::new(), newest_segment: None }
+    }
+
+    fn staged_name(&self, name: &str) -> String {
+        format!("{name}.{}{STAGED}", self.id)
+    }
+
+    /// Creates a file that will have `length` bytes. The caller writes and syncs it.
+    pub(super) fn create(&mut self, name: &str, length: u64) -> io::Result<Arc<dyn VfsFile>> {
+        if !is_content(name) {
+            return Err(io::Error::other(format!("{name:?} is not a file of a data directory")));
+        }
+        let file = self.vfs.create(&self.staged_name(name))?;
+        self.names.push(name.to_owned());
+        let segment = segment::parse_name(name).map(|sequence| (sequence, length));
+        self.newest_segment = self.newest_segment.max(segment);
+        Ok(file)
+    }
+
+    /// Makes the copy the content of the directory, which [`complete`] then rearranges.
+    ///
+    /// A further segment turns the sender's log into that of this node: it drops the entries after
+    /// the snapshot, purges the others, and adds this node's metadata and `entries`.
+    pub(super) fn commit(
+        mut self,
+        (uuid, wall_ms): (Uuid, i64),
+        metadata: Bytes,
+        entries: Vec<Entry>,
+    ) -> io::Result<()> {
+        let CopyHeader { position, last_lsn, clock_ms } = self.header;
+        let newest = self.newest_segment.ok_or_else(|| io::Error::other("it has no WAL segment"));
+        let (sequence, previous_end) = newest?;
+        let file = self.vfs.open(&self.staged_name(&segment::name(sequence)))?;
+        let previous = vfs::read_bytes(file.as_ref(), 0, FIRST_GROUP as usize)?;
+        let previous = SegmentHeader::decode(&previous).map_err(io::Error::other)?;
+        let header = SegmentHeader {
+            uuid,
+            sequence: sequence + 1,
+            previous_uuid: previous.uuid,
+            previous_end,
+            first_lsn: last_lsn + 1,
+            durable_lsn: last_lsn + 1,
+            clock_ms,
+            wall_ms,
+            oldest: previous.oldest,
+            is_replicated: true,
+        };
+        let mut group = first_group(&position, metadata, entries).map_err(io::Error::other)?;
+        let file = self.create(&segment::name(header.sequence), 0)?;
+        segment::begin(
+            file.as_ref(),
+            &header,
+            group.seal(&uuid, last_lsn + 1, last_lsn, clock_ms),
+        )?;
+        self.vfs.fsync_dir("")?;
+        // The marker can exist even if its creation fails, and then the files are needed.
+        self.names.clear();
+        self.vfs.create(&format!("{INSTALL_PREFIX}{}{CLEAR}", self.id)).map(drop)
+    }
+}
+
+impl Drop for StagedCopy {
+    fn drop(&mut self) {
+        for name in &self.names {
+            if let Err(error) = vfs::remove_if_there(self.vfs.as_ref(), &self.staged_name(name)) {
+                tracing::warn!(%error, name, "failed to remove a file of a discarded snapshot");
+            }
+        }
+    }
+}
+
+fn first_group(
+    position: &Position,
+    metadata: Bytes,
+    entries: Vec<Entry>,
+) -> Result<GroupBuilder, String> {
+    let mut group = GroupBuilder::new();
+    if let Some(applied) = position.applied {
+        raft::push_control(&mut group, &Control::Commit(applied.index));
+        raft::push_control(&mut group, &Control::Purge(applied));
+    }
+    let next_index = position.applied.map_or(0, |applied| applied.index + 1);
+    raft::push_control(&mut group, &Control::Truncate(next_index));
+    raft::push_control(&mut group, &Control::Metadata(metadata));
+    let mut next_group = position.next_group;
+    for entry in entries {
+        let DecodedEntry { entry, is_effective, .. } =
+            DecodedEntry::after(&mut next_group, entry, None)?;
+        raft::push_entry(&mut group, &entry, is_effective).map_err(|error| error.to_string())?;
+    }
+    Ok(group)
+}
+
+/// Returns `true` for the name of a file that a snapshot can contain.
+fn is_content(name: &str) -> bool {
+    let is_numbered = |suffix: &&str| name.strip_suffix(*suffix).and_then(FileId::parse).is_some();
+    name == "CURRENT"
+        || data_file::parse_name(name).is_some()
+        || [".seg", ".state", ".manifest"].iter().any(is_numbered)
+}
+
+/// Completes a committed installation, and removes the staged files of all others.
+pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
+    let names = vfs.list("")?;
+    let marked = |step: &str| {
+        names.iter().find_map(|name| name.strip_prefix(INSTALL_PREFIX)?.strip_suffix(step))
+    };
+    if let Some(id) = marked(MOVE).or(marked(CLEAR)) {
+        let marker = |step| format!("{INSTALL_PREFIX}{id}{step}");
+        vfs.fsync_dir("")?;
+        if marked(MOVE).is_none() {
+            let is_old = |name: &&String| {
+                is_content(name.strip_suffix(".new").unwrap_or(name))
+                    || durable_mark::parse_name(name).is_some()
+                    || *name == quarantine::REPORT
+            };
+            names.iter().filter(is_old).try_for_each(|name| vfs.remove(name))?;
+            vfs.fsync_dir("")?;
+            vfs.create(&marker(MOVE))?;
+            vfs.fsync_dir("")?;
+        }
+        vfs::remove_if_there(vfs, &marker(CLEAR))?;
+        let suffix = format!(".{id}{STAGED}");
+        for staged in &names {
+            if let Some(name) = staged.strip_suffix(&suffix) {
+                vfs.rename(staged, name)?;
+            }
+        }
+        vfs.fsync_dir("")?;
+        vfs.remove(&marker(MOVE))?;
+        vfs.fsync_dir("")?;
+    }
+    let mut staged = names.iter().filter(|name| name.ends_with(STAGED));
+    staged.try_for_each(|name| vfs::remove_if_there(vfs, name))
+}

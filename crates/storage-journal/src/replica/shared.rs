@@ -1,0 +1,308 @@
+//! The state that the callers of a replica share with its worker.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use storage::Health;
+use storage::replica::{
+    Entry, EntryId, ReplicaCallback, ReplicaError, ReplicaHealth, SnapshotSource,
+};
+
+use super::install::StagedCopy;
+use super::view::{EntryRead, LogView};
+use crate::engine::{EngineParts, lock_mutex};
+use crate::leader::Leader;
+use crate::options::Options;
+use crate::raft_log::spans::SpanError;
+use crate::random::Random;
+use crate::wal::{Segments, segment};
+
+/// The maximum number of retained segments, each of which is an open file.
+const RETAINED_SEGMENTS_MAX: usize = 1024;
+/// The reason of a failure after a failed fsync.
+pub(super) const SYNC_FAILED: &str =
+    "failed to write or sync the WAL; check the disk and restart the server";
+/// The error of an operation after the replica has been closed.
+pub(super) const CLOSED: &str = "the replica is closed";
+
+/// An accepted operation.
+pub(super) enum Operation {
+    SaveMetadata(Bytes, ReplicaCallback),
+    Append(Vec<Entry>, ReplicaCallback),
+    Truncate(u64, ReplicaCallback),
+    Apply(u64, ReplicaCallback),
+    Purge(EntryId, ReplicaCallback),
+    Export(ReplicaCallback<Box<dyn SnapshotSource>>),
+    /// Installs a snapshot, followed by the entries that continue it.
+    Install(StagedCopy, Vec<Entry>, ReplicaCallback),
+}
+
+impl Operation {
+    pub(super) fn fail(self, error: ReplicaError) {
+        match self {
+            Self::SaveMetadata(_, done)
+            | Self::Append(_, done)
+            | Self::Truncate(_, done)
+            | Self::Apply(_, done)
+            | Self::Purge(_, done)
+            | Self::Install(_, _, done) => done(Err(error)),
+            Self::Export(done) => done(Err(error)),
+        }
+    }
+}
+
+impl std::fmt::Debug for Operation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Operation")
+    }
+}
+
+/// The part of the shared state that is behind the lock, which is never held during I/O.
+#[derive(Debug)]
+pub(super) struct Front {
+    pub(super) view: LogView,
+    pub(super) parts: EngineParts,
+    pub(super) segments: Segments,
+    pub(super) operations: VecDeque<Operation>,
+    pub(super) leader: Option<Arc<Leader>>,
+    /// The last epoch that this process has led.
+    pub(super) last_epoch: Option<u64>,
+    pub(super) is_closed: bool,
+    /// `true` if the worker has something to do other than an operation.
+    is_woken: bool,
+}
+
+impl Front {
+    /// Returns the last index and the size of each flushed segment that has readable entries.
+    pub(super) fn retained_segments(&self) -> Vec<(u64, u64)> {
+        let needed_from = self.parts.read_state.needed_from.load(Ordering::Acquire);
+        let flushed = self.view.spans.segment_ends().take_while(|span| span.segment < needed_from);
+        let size = |sequence| self.segments.get(sequence).map_or(0, |segment| segment.length());
+        flushed.map(|span| (span.indexes.end - 1, size(span.segment))).collect()
+    }
+}
+
+/// The shared state of a replica.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) options: Options,
+    pub(super) is_inline: bool,
+    pub(super) is_quorum_full: Arc<AtomicBool>,
+    /// The source of the ids of snapshots, and of the seeds for reopening the directory.
+    random: Mutex<Random>,
+    front: Mutex<Front>,
+    has_work: Condvar,
+    failure: OnceLock<String>,
+}
+
+impl Shared {
+    pub(super) fn new(
+        options: Options,
+        is_inline: bool,
+        view: LogView,
+        (parts, segments): (EngineParts, Segments),
+    ) -> Self {
+        let front = Front {
+            view,
+            parts,
+            segments,
+            operations: VecDeque::new(),
+            leader: None,
+            last_epoch: None,
+            is_closed: false,
+            is_woken: false,
+        };
+        Self {
+            options,
+            is_inline,
+            is_quorum_full: Arc::default(),
+            random: Mutex::new(Random::new(options.seed ^ 1 << 80)),
+            front: Mutex::new(front),
+            has_work: Condvar::new(),
+            failure: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Front> {
+        lock_mutex(&self.front)
+    }
+
+    pub(super) fn uuid(&self) -> [u8; 16] {
+        lock_mutex(&self.random).uuid()
+    }
+
+    /// Tells the worker that an operation has been queued.
+    pub(super) fn notify(&self) {
+        self.has_work.notify_one();
+    }
+
+    /// Makes the worker run once.
+    pub(super) fn wake(&self) {
+        self.lock().is_woken = true;
+        self.notify();
+    }
+
+    /// Waits until the worker has something to do. Returns `false` after the timeout.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        let is_idle = |front: &mut Front| front.operations.is_empty() && !front.is_woken;
+        let waited = self.has_work.wait_timeout_while(self.lock(), timeout, is_idle);
+        let (mut front, result) = waited.unwrap_or_else(PoisonError::into_inner);
+        front.is_woken = false;
+        !result.timed_out()
+    }
+
+    /// Runs work that can wait for the disk, on a reader thread if there are threads.
+    pub(super) fn spawn(&self, task: impl FnOnce() + Send + 'static) {
+        if self.is_inline {
+            return storage::allow_blocking(task);
+        }
+        let readers = self.lock().parts.readers.clone();
+        readers.submit(Box::new(task));
+    }
+
+    pub(super) fn leader(&self) -> Option<Arc<Leader>> {
+        self.lock().leader.clone()
+    }
+
+    pub(super) fn resign(&self) {
+        let leader = self.lock().leader.take();
+        if let Some(leader) = leader {
+            leader.resign();
+        }
+    }
+
+    /// Records the first failure. The worker then rejects all operations.
+    pub(super) fn set_failure(&self, reason: String) {
+        self.failure.get_or_init(|| {
+            tracing::error!("the replica has failed: {reason}");
+            reason
+        });
+    }
+
+    pub(super) fn failure(&self) -> Option<ReplicaError> {
+        match self.health() {
+            ReplicaHealth::Good | ReplicaHealth::Full => None,
+            ReplicaHealth::Failed(reason) => Some(ReplicaError(reason)),
+        }
+    }
+
+    pub(super) fn health(&self) -> ReplicaHealth {
+        let front = self.lock();
+        let health = front.parts.status.health_state.health();
+        let damage = front.parts.read_state.fatal_damage().map(str::to_owned);
+        drop(front);
+        let poisoned = (health == Health::Poisoned).then(|| SYNC_FAILED.to_owned());
+        if let Some(reason) = damage.or(poisoned) {
+            self.set_failure(reason);
+        }
+        match self.failure.get() {
+            Some(reason) => ReplicaHealth::Failed(reason.clone()),
+            None if health == Health::Full => ReplicaHealth::Full,
+            None => ReplicaHealth::Good,
+        }
+    }
+
+    /// Returns the last index of the newest retained segment that is unneeded or beyond the limits.
+    pub(super) fn purgeable(&self, needed_from: u64) -> Option<u64> {
+        let front = self.lock();
+        let is_full = front.parts.status.health_state.health() == Health::Full;
+        let limit = if is_full { 0 } else { self.options.retained_wal_bytes };
+        let segments = front.retained_segments();
+        let mut total: u64 = segments.iter().map(|(_, bytes)| bytes).sum();
+        let mut purgeable = None;
+        for (position, (last, bytes)) in segments.iter().enumerate() {
+            let is_excess = total > limit || segments.len() - position > RETAINED_SEGMENTS_MAX;
+            if *last >= needed_from && !is_excess {
+                break;
+            }
+            (purgeable, total) = (Some(*last), total - bytes);
+        }
+        purgeable.filter(|index| front.view.state.purged.is_none_or(|it| it.index < *index))
+    }
+
+    /// Reads entries, at once if they are in memory.
+    pub(super) fn read(
+        self: &Arc<Self>,
+        indexes: Range<u64>,
+        max_bytes: usize,
+        done: ReplicaCallback<Vec<Entry>>,
+    ) {
+        let mut read = EntryRead::new(indexes, max_bytes);
+        let is_complete = self.lock().view.read(&mut read).is_none();
+        if is_complete {
+            return done(Ok(read.entries));
+        }
+        let shared = self.clone();
+        self.spawn(move || done(shared.read_from_disk(read)));
+    }
+
+    fn read_from_disk(&self, mut read: EntryRead) -> Result<Vec<Entry>, ReplicaError> {
+        loop {
+            let front = self.lock();
+            let Some(span) = front.view.read(&mut read) else { return Ok(read.entries) };
+            let (file, read_state) = (front.segments.get(span.segment), &front.parts.read_state);
+            let (name, read_state) = (segment::name(span.segment), read_state.clone());
+            drop(front);
+            let file = file.ok_or_else(|| ReplicaError(format!("{name} has been released")))?;
+            match span.read(&file).or_else(|_| span.read(&file)) {
+                Ok(entries) => read.extend(entries.into_iter()),
+                Err(SpanError::Io(error)) => {
+                    return Err(ReplicaError(format!("failed to read {name}: {error}")));
+                }
+                Err(SpanError::Damaged(reason)) => {
+                    read_state.report_damage(&name, &reason, None);
+                    return Err(self.failure().unwrap_or(ReplicaError(reason)));
+                }
+            }
+        }
+    }
+}
+
+/// A value that only tasks of [`Shared::spawn`] use. It is also dropped by one, because that can
+/// remove files.
+#[derive(Debug)]
+pub(super) struct Background<T: Send + 'static> {
+    shared: Arc<Shared>,
+    value: Arc<Mutex<Option<T>>>,
+}
+
+impl<T: Send + 'static> Background<T> {
+    pub(super) fn new(shared: Arc<Shared>, value: T) -> Self {
+        Self { shared, value: Arc::new(Mutex::new(Some(value))) }
+    }
+
+    /// Runs a task on the value. After an error the value is dropped, and later tasks fail.
+    pub(super) fn run<R: 'static>(
+        &self,
+        task: impl FnOnce(&mut T) -> Result<R, String> + Send + 'static,
+        done: ReplicaCallback<R>,
+    ) {
+        let value = self.value.clone();
+        self.shared.spawn(move || {
+            let mut value = lock_mutex(&value);
+            let ended = || Err("the transfer of the snapshot has already ended".to_owned());
+            let result = value.as_mut().map_or_else(ended, task);
+            if result.is_err() {
+                *value = None;
+            }
+            drop(value);
+            done(result.map_err(ReplicaError));
+        });
+    }
+
+    /// Takes the value. No task may be in progress.
+    pub(super) fn take(&self) -> Option<T> {
+        lock_mutex(&self.value).take()
+    }
+}
+
+impl<T: Send + 'static> Drop for Background<T> {
+    fn drop(&mut self) {
+        let value = self.value.clone();
+        self.shared.spawn(move || drop(lock_mutex(&value).take()));
+    }
+}

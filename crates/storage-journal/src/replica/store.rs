@@ -1,0 +1,229 @@
+//! The open data directory of a replica, with its maintenance.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread;
+
+use storage::SubmitError;
+use storage::replica::{ReplicaCallback, ReplicaError};
+use storage::state::State;
+
+use super::install;
+use super::shared::SYNC_FAILED;
+use crate::engine::{EngineParts, MAINTENANCE_INTERVAL, lock_mutex};
+use crate::format::group::GroupBuilder;
+use crate::fs::vfs::Vfs;
+use crate::maintenance::Maintenance;
+use crate::open::{self, OpenError};
+use crate::options::Options;
+use crate::raft_log::replay::LogReplay;
+use crate::raft_log::spans::{Span, SpanIndex};
+use crate::raft_log::{RaftLog, rows};
+use crate::wal::preallocator::SegmentPreallocator;
+use crate::wal::{BatchLocation, GroupPosition, Segments, recovery, segment};
+use crate::writer::WalWriter;
+
+/// The writer, the log and the maintenance of a data directory.
+#[derive(Debug)]
+pub(super) struct Store {
+    pub(super) writer: WalWriter,
+    pub(super) log: RaftLog,
+    pub(super) parts: EngineParts,
+    progress: Arc<SyncProgress>,
+    /// `None` while a thread runs the maintenance.
+    maintenance: Option<Maintenance>,
+    threads: Option<(thread::JoinHandle<()>, SegmentPreallocator)>,
+    /// The segments below this one have only applied entries, and their spans are in the state.
+    settled_below: u64,
+}
+
+/// Tells maintenance how far the WAL is durable.
+#[derive(Debug)]
+struct SyncProgress {
+    /// `None` if the WAL will not be synced again.
+    durable_lsn: Mutex<Option<u64>>,
+    changed: Condvar,
+}
+
+impl SyncProgress {
+    fn set(&self, lsn: Option<u64>) {
+        let mut durable = lock_mutex(&self.durable_lsn);
+        *durable = durable.and(lsn);
+        self.changed.notify_all();
+    }
+
+    /// Waits until every record in the state is durable. The worker syncs them without a request.
+    fn barrier(&self, parts: &EngineParts) -> bool {
+        let written = parts.pins.replicated_lsn.load(Ordering::Acquire);
+        let is_behind = |durable: &mut Option<u64>| durable.is_some_and(|lsn| lsn < written);
+        let waited = self.changed.wait_while(lock_mutex(&self.durable_lsn), is_behind);
+        let is_durable = waited.unwrap_or_else(PoisonError::into_inner).is_some();
+        is_durable && parts.read_state.fatal_damage().is_none()
+    }
+}
+
+impl Store {
+    /// Completes an interrupted installation and recovers the directory, whose lock the caller holds.
+    pub(super) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: &Options,
+    ) -> Result<(Self, SpanIndex), OpenError> {
+        install::complete(vfs.as_ref()).map_err(OpenError::NotWritable)?;
+        let mut replay = LogReplay::default();
+        let recovered = open::recover(vfs.clone(), options, &mut |vfs, mut start, state| {
+            let failed = |reason| recovery::OpenError::Replay { lsn: 0, reason };
+            replay = LogReplay::new(state, start.oldest).map_err(failed)?;
+            start.checkpoint_lsn = start.checkpoint_lsn.max(replay.log.position.lsn);
+            let wal =
+                recovery::open_as(vfs, start, true, &mut |group| replay.replay(state, &group));
+            wal.and_then(|wal| replay.finish(state).map(|()| wal).map_err(failed))
+        });
+        let (writer, read_state, maintenance) =
+            recovered.map_err(|error| match error.is_corruption() {
+                true => OpenError::DamagedReplica(error.to_string()),
+                false => error,
+            })?;
+        let LogReplay { log, spans } = replay;
+        check_complete(&log, &spans, &writer.segments()).map_err(OpenError::DamagedReplica)?;
+        read_state.set_replica();
+        let (lsn, pins) = (writer.wal().written_lsn(), maintenance.pins());
+        pins.replicated_lsn.store(lsn, Ordering::Release);
+        let (status, pool) = (writer.status(), writer.pool());
+        let mut store = Self {
+            settled_below: read_state.needed_from.load(Ordering::Relaxed),
+            parts: EngineParts { read_state, status, pool, readers: Arc::default(), vfs, pins },
+            progress: Arc::new(SyncProgress {
+                durable_lsn: Mutex::new(Some(lsn)),
+                changed: Condvar::new(),
+            }),
+            maintenance: Some(maintenance),
+            threads: None,
+            writer,
+            log,
+        };
+        let first = store.first_unapplied_segment();
+        store.writer.retain_from(spans.iter().next().map_or(first, |span| span.segment));
+        store.writer.release_segments();
+        Ok((store, spans))
+    }
+
+    /// Starts the threads for maintenance and preallocation.
+    pub(super) fn start_threads(&mut self) -> Result<(), OpenError> {
+        let Some(mut maintenance) = self.maintenance.take() else { return Ok(()) };
+        let preallocator = SegmentPreallocator::start(self.writer.pool());
+        let preallocator = preallocator.map_err(OpenError::Thread)?;
+        let (parts, progress) = (self.parts.clone(), self.progress.clone());
+        let maintain = move || {
+            let signal = &parts.read_state.maintenance_signal;
+            while signal.wait(MAINTENANCE_INTERVAL) {
+                while !signal.is_stopped() && step(&mut maintenance, &progress, &parts) {}
+            }
+        };
+        let thread = thread::Builder::new().name("maintenance".into());
+        self.threads = Some((thread.spawn(maintain).map_err(OpenError::Thread)?, preallocator));
+        Ok(())
+    }
+
+    /// Runs one step of maintenance if it has no thread. Returns `true` if it did any work.
+    pub(super) fn maintain(&mut self) -> bool {
+        let Some(maintenance) = &mut self.maintenance else { return false };
+        step(maintenance, &self.progress, &self.parts)
+    }
+
+    /// Returns `true` if the state contains any log, row or cursor.
+    pub(super) fn has_data(&self) -> bool {
+        let state: &State<BatchLocation> = &self.parts.read_state.state();
+        let has_rows = |(table, rows): &(String, usize)| *rows > 0 && table != rows::TABLE;
+        state.tables().iter().any(has_rows) || !state.logs().is_empty()
+    }
+
+    /// Writes a group, which the caller must sync soon.
+    pub(super) fn write(
+        &mut self,
+        group: &mut GroupBuilder,
+        is_control: bool,
+    ) -> Result<GroupPosition, SubmitError> {
+        let placed = self.writer.write_frames(group, is_control)?;
+        self.parts.pins.replicated_lsn.store(placed.lsn, Ordering::Release);
+        Ok(placed)
+    }
+
+    /// Syncs the written groups and then calls the callbacks.
+    pub(super) fn sync(&mut self, in_background: bool, callbacks: Vec<ReplicaCallback>) {
+        let (progress, lsn) = (self.progress.clone(), self.writer.wal().written_lsn());
+        self.writer.sync_frames(in_background, move |is_synced| {
+            progress.set(is_synced.then_some(lsn));
+            let result = if is_synced { Ok(()) } else { Err(ReplicaError(SYNC_FAILED.to_owned())) };
+            callbacks.into_iter().for_each(|done| done(result.clone()));
+        });
+    }
+
+    pub(super) fn first_unapplied_segment(&self) -> u64 {
+        self.log.unapplied.front().map_or(self.writer.wal().segment(), |(_, place)| place.segment)
+    }
+
+    /// Returns the segments that have no unapplied entries any more, and must be settled.
+    pub(super) fn unsettled_segments(&self) -> std::ops::Range<u64> {
+        self.settled_below..self.first_unapplied_segment()
+    }
+
+    /// Stores the spans of [`Self::unsettled_segments`], and lets maintenance flush these segments.
+    pub(super) fn settle(&mut self, spans: &[Span]) {
+        self.settled_below = self.first_unapplied_segment();
+        let next = self.writer.segments().get(self.settled_below);
+        let mut state = self.parts.read_state.state_mut();
+        for of_segment in spans.chunk_by(|one, other| one.segment == other.segment) {
+            rows::put_spans(&mut state, of_segment);
+        }
+        state.begin(next.map_or(0, |next| next.header.first_lsn - 1));
+        drop(state);
+        self.parts.read_state.maintenance_signal.notify();
+    }
+
+    /// Ends maintenance. No further checkpoint is written.
+    pub(super) fn stop(&mut self) {
+        self.parts.read_state.maintenance_signal.stop();
+        self.progress.set(None);
+        self.maintenance = None;
+        if let Some((maintenance, mut preallocator)) = self.threads.take() {
+            if maintenance.join().is_err() {
+                tracing::error!("storage maintenance thread panicked");
+            }
+            preallocator.stop();
+        }
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn step(maintenance: &mut Maintenance, progress: &SyncProgress, parts: &EngineParts) -> bool {
+    parts.read_state.fatal_damage().is_none() && maintenance.step(&|| progress.barrier(parts))
+}
+
+/// Checks that every entry after the purged one exists.
+fn check_complete(log: &RaftLog, spans: &SpanIndex, segments: &Segments) -> Result<(), String> {
+    let missing = |index| Err(format!("entry {index} of the replicated log is missing"));
+    let mut next = log.purged.map(|purged| purged.index + 1);
+    for span in spans.iter() {
+        if segments.get(span.segment).is_none() {
+            return Err(format!("{} is missing or corrupt", segment::name(span.segment)));
+        }
+        if let Some(index) = next.replace(span.indexes.end).filter(|it| *it < span.indexes.start) {
+            return missing(index);
+        }
+    }
+    if next != log.position.applied.map(|applied| applied.index + 1) {
+        return missing(next.unwrap_or_default());
+    }
+    for (unapplied, _) in &log.unapplied {
+        let index = unapplied.entry.id.index;
+        if let Some(expected) = next.replace(index + 1).filter(|expected| *expected != index) {
+            return missing(expected);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! The log as the callers of a replica see it. An operation changes the view when it is accepted.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use storage::replica::{Entry, EntryId, EntryPayload, ReplicaState};
+
+use crate::raft_log::spans::{Span, SpanIndex};
+use crate::raft_log::{Position, RaftLog};
+
+/// The memory of a cached entry without its payload.
+const ENTRY_BYTES: usize = 128;
+
+/// The state of the log, and its readable entries.
+#[derive(Debug)]
+pub(super) struct LogView {
+    pub(super) state: ReplicaState,
+    pub(super) position: Position,
+    /// The places of the applied entries.
+    pub(super) spans: SpanIndex,
+    /// The highest index that a caller has asked to apply.
+    committed: Option<u64>,
+    /// All entries that are not applied, and the newest applied ones.
+    cache: VecDeque<Entry>,
+    cache_bytes: usize,
+    cache_limit: usize,
+}
+
+/// A read of entries that is in progress.
+#[derive(Debug)]
+pub(super) struct EntryRead {
+    /// The indexes that have not been read yet.
+    rest: Range<u64>,
+    remaining_bytes: usize,
+    pub(super) entries: Vec<Entry>,
+}
+
+impl EntryRead {
+    pub(super) fn new(indexes: Range<u64>, max_bytes: usize) -> Self {
+        Self { rest: indexes, remaining_bytes: max_bytes.max(1), entries: Vec::new() }
+    }
+
+    /// Adds the entries that are wanted from an ascending sequence.
+    pub(super) fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
+        let from = self.rest.start;
+        for entry in entries.skip_while(|entry| entry.id.index < from) {
+            if entry.id.index >= self.rest.end || self.remaining_bytes == 0 {
+                return;
+            }
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(size_of_entry(&entry));
+            self.rest.start = entry.id.index + 1;
+            self.entries.push(entry);
+        }
+    }
+}
+
+fn size_of_entry(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Blank | EntryPayload::Epoch => ENTRY_BYTES,
+        EntryPayload::Membership(members) => ENTRY_BYTES + members.len(),
+        EntryPayload::Group(group) => ENTRY_BYTES + group.content.len(),
+    }
+}
+
+fn later(one: Option<EntryId>, other: Option<EntryId>) -> Option<EntryId> {
+    one.into_iter().chain(other).max_by_key(|id| id.index)
+}
+
+impl LogView {
+    /// Creates the view of a recovered log.
+    pub(super) fn new(log: &RaftLog, spans: SpanIndex, has_data: bool, cache_limit: usize) -> Self {
+        let cache: VecDeque<_> = log.unapplied.iter().map(|(it, _)| it.entry.clone()).collect();
+        let state = ReplicaState {
+            metadata: log.metadata.clone(),
+            purged: log.purged,
+            last: cache.back().map(|entry| entry.id).or(log.position.applied),
+            applied: log.position.applied,
+            membership: log.membership.clone(),
+            has_data,
+        };
+        Self {
+            committed: state.applied.map(|applied| applied.index),
+            state,
+            position: log.position,
+            spans,
+            cache_bytes: cache.iter().map(size_of_entry).sum(),
+            cache,
+            cache_limit,
+        }
+    }
+
+    pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
+        let mut last = self.state.last;
+        for Entry { id, .. } in entries {
+            if let Some(last) = last.replace(*id).filter(|last| last.index >= id.index) {
+                return Err(format!("failed to append entry {} after {}", id.index, last.index));
+            }
+        }
+        self.state.last = last;
+        self.cache_bytes += entries.iter().map(size_of_entry).sum::<usize>();
+        self.cache.extend(entries.iter().cloned());
+        Ok(())
+    }
+
+    pub(super) fn truncate(&mut self, index: u64) -> Result<(), String> {
+        if self.committed.is_some_and(|committed| index <= committed) {
+            return Err(format!("failed to truncate the log at entry {index}: it is committed"));
+        }
+        self.uncache(self.cache.partition_point(|entry| entry.id.index < index)..self.cache.len());
+        let before_cache = later(self.state.applied, self.state.purged);
+        self.state.last = self.cache.back().map(|entry| entry.id).or(before_cache);
+        Ok(())
+    }
+
+    pub(super) fn commit(&mut self, index: u64) -> Result<(), String> {
+        if self.state.last.is_none_or(|last| last.index < index) {
+            return Err(format!("failed to apply entry {index}: it is not in the log"));
+        }
+        self.committed = self.committed.max(Some(index));
+        Ok(())
+    }
+
+    pub(super) fn purge(&mut self, id: EntryId) {
+        self.uncache(0..self.cache.partition_point(|entry| entry.id.index <= id.index));
+        self.state.purged = later(Some(id), self.state.purged);
+        self.state.last = later(self.state.purged, self.state.last);
+    }
+
+    /// Restarts the log at the last entry of a snapshot. Returns the later entries if they continue
+    /// the snapshot, because this replica may have acknowledged them.
+    pub(super) fn restart_at(&mut self, applied: Option<EntryId>) -> Vec<Entry> {
+        let is_continued = |id: &EntryId| {
+            self.state.purged == Some(*id) || self.cache.iter().any(|entry| entry.id == *id)
+        };
+        let index = applied.map(|id| id.index);
+        match applied.filter(|id| self.committed <= index && is_continued(id)) {
+            Some(id) => self.purge(id),
+            None => {
+                self.uncache(0..self.cache.len());
+                (self.state.purged, self.state.last) = (applied, applied);
+            }
+        }
+        self.committed = index;
+        self.cache.iter().cloned().collect()
+    }
+
+    /// Takes over the applied position of the log.
+    pub(super) fn set_applied(&mut self, log: &RaftLog) {
+        self.position = log.position;
+        self.state.applied = log.position.applied;
+        self.state.membership.clone_from(&log.membership);
+        while self.cache_bytes > self.cache_limit
+            && self.cache.front().is_some_and(|entry| log.is_applied(entry.id.index))
+        {
+            self.uncache(0..1);
+        }
+    }
+
+    fn uncache(&mut self, positions: Range<usize>) {
+        self.cache_bytes -= self.cache.drain(positions).map(|it| size_of_entry(&it)).sum::<usize>();
+    }
+
+    /// Continues a read from memory. Returns the span that must be read from the disk next, or
+    /// `None` if the read is complete.
+    pub(super) fn read(&self, read: &mut EntryRead) -> Option<Span> {
+        if let Some(purged) = self.state.purged.filter(|purged| purged.index >= read.rest.start) {
+            if !read.entries.is_empty() {
+                return None;
+            }
+            read.rest.start = purged.index.saturating_add(1);
+        }
+        let (from, cached) = (read.rest.start, self.cache.front().map(|entry| entry.id.index));
+        let end = cached.map_or(read.rest.end, |cached| cached.min(read.rest.end));
+        if let Some(span) = self.spans.find(from).filter(|span| span.indexes.start.max(from) < end)
+        {
+            return (read.remaining_bytes > 0).then(|| span.clone());
+        }
+        let first = self.cache.partition_point(|entry| entry.id.index < from);
+        read.extend(self.cache.range(first..).cloned());
+        None
+    }
+}

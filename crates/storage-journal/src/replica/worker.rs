@@ -1,0 +1,514 @@
+//! Executes the operations of a replica.
+//!
+//! One round takes all queued operations, writes their entries as one WAL group, syncs it and applies
+//! what is committed. A leader with a second group in flight syncs in the background, so that the
+//! first group is applied meanwhile.
+//!
+//! On a full disk, entries wait in memory. Votes, purges and the application of earlier entries
+//! overtake them, because the last two are what frees space.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, TryLockError};
+use std::time::{Duration, Instant};
+
+use storage::SubmitError;
+use storage::replica::{Entry, EntryId, EntryPayload, ReplicaCallback, ReplicaError};
+use storage::state::planner::PlanStep;
+
+use super::export::Source;
+use super::install::StagedCopy;
+use super::shared::{CLOSED, Operation, SYNC_FAILED, Shared};
+use super::store::Store;
+use super::view::LogView;
+use crate::engine::lock_mutex;
+use crate::format::group::{ALIGN, GroupBuilder};
+use crate::format::raft::{self, Control};
+use crate::fs::vfs::{Lock, Vfs};
+use crate::open::{self, OpenError};
+use crate::options::Options;
+use crate::raft_log::{DecodedEntry, NextGroup, Placement, rows};
+use crate::writer::syncer::Syncer;
+
+/// The size in bytes beyond which a WAL group takes no further entry.
+const GROUP_BYTES: usize = 4 << 20;
+/// The capacity in bytes that the group buffer keeps between writes.
+const BUFFER_BYTES: usize = 2 << 20;
+/// How long a failed worker sleeps between two rounds.
+const FAILED_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Accepts operations, and runs the worker if it has no thread.
+#[derive(Debug)]
+pub(super) struct Executor {
+    shared: Arc<Shared>,
+    inline: Option<Mutex<Worker>>,
+}
+
+impl Executor {
+    pub(super) fn new(shared: Arc<Shared>, inline: Option<Worker>) -> Self {
+        Self { shared, inline: inline.map(Mutex::new) }
+    }
+
+    /// Applies an operation to the view and queues it, both under one lock.
+    pub(super) fn submit<T, F: FnOnce(ReplicaCallback<T>) -> Operation>(
+        &self,
+        done: ReplicaCallback<T>,
+        accept: impl FnOnce(&mut LogView) -> Result<F, String>,
+    ) {
+        let mut front = self.shared.lock();
+        match if front.is_closed { Err(CLOSED.to_owned()) } else { accept(&mut front.view) } {
+            Ok(operation) => front.operations.push_back(operation(done)),
+            Err(reason) => {
+                drop(front);
+                return done(Err(ReplicaError(reason)));
+            }
+        }
+        drop(front);
+        self.shared.notify();
+        self.drain();
+    }
+
+    /// Runs the queued operations of an inline worker. If a callback submits an operation, the call
+    /// that is already running the worker executes it.
+    fn drain(&self) {
+        let Some(worker) = &self.inline else { return };
+        while !self.shared.lock().operations.is_empty() {
+            let mut worker = match worker.try_lock() {
+                Ok(worker) => worker,
+                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+                Err(TryLockError::WouldBlock) => return,
+            };
+            storage::allow_blocking(|| worker.round());
+        }
+    }
+
+    /// Runs `work` on an inline worker.
+    pub(super) fn run_inline<R>(&self, work: impl FnOnce(&mut Worker) -> R) -> Option<R> {
+        let worker = self.inline.as_ref()?;
+        let result = storage::allow_blocking(|| work(&mut lock_mutex(worker)));
+        self.drain();
+        Some(result)
+    }
+}
+
+/// The only writer of a replica's WAL and state.
+pub(super) struct Worker {
+    shared: Arc<Shared>,
+    store: Store,
+    /// The operations that have not been executed. The first one waits for disk space.
+    backlog: VecDeque<Operation>,
+    /// The entries that are accepted but not written.
+    unwritten: VecDeque<DecodedEntry>,
+    /// The group that takes effect after the last accepted entry.
+    next_group: Option<NextGroup>,
+    /// The appends that wait for the write of `unwritten`.
+    appends: Vec<ReplicaCallback>,
+    /// The committed indexes that wait to be applied, ascending.
+    applies: VecDeque<(u64, ReplicaCallback)>,
+    group: GroupBuilder,
+    /// `None` after the replica is closed.
+    lock: Option<Box<dyn Lock>>,
+}
+
+impl std::fmt::Debug for Worker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Worker").field("backlog", &self.backlog.len()).finish_non_exhaustive()
+    }
+}
+
+/// Returns `None` if a write must be repeated because the disk is full.
+fn unless_full<T>(written: Result<T, SubmitError>) -> Result<Option<T>, String> {
+    match written {
+        Ok(written) => Ok(Some(written)),
+        Err(SubmitError::Full) => Ok(None),
+        Err(SubmitError::Bound(reason)) => Err(format!("failed to append an entry: {reason}")),
+        Err(_) => Err(SYNC_FAILED.to_owned()),
+    }
+}
+
+impl Worker {
+    pub(super) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: Options,
+        is_inline: bool,
+    ) -> Result<Self, OpenError> {
+        let lock = open::lock(vfs.as_ref())?;
+        let (store, spans) = Store::open(vfs, &options)?;
+        let view = LogView::new(&store.log, spans, store.has_data(), options.tail_cache_bytes);
+        let directory = (store.parts.clone(), store.writer.segments());
+        let mut worker = Self {
+            shared: Arc::new(Shared::new(options, is_inline, view, directory)),
+            next_group: store.log.next_group(),
+            store,
+            backlog: VecDeque::new(),
+            unwritten: VecDeque::new(),
+            appends: Vec::new(),
+            applies: VecDeque::new(),
+            group: GroupBuilder::new(),
+            lock: Some(lock),
+        };
+        worker.start_store()?;
+        Ok(worker)
+    }
+
+    fn start_store(&mut self) -> Result<(), OpenError> {
+        self.settle();
+        if self.shared.is_inline {
+            return Ok(());
+        }
+        let shared = self.shared.clone();
+        self.store.writer.set_syncer(Syncer::threaded(Arc::new(move || shared.wake())));
+        self.store.start_threads()
+    }
+
+    pub(super) fn shared(&self) -> Arc<Shared> {
+        self.shared.clone()
+    }
+
+    /// Runs rounds until the replica is closed.
+    pub(super) fn run(mut self) {
+        while !self.shared.lock().is_closed {
+            let is_failed = self.shared.failure().is_some();
+            let timeout = self.store.writer.next_timeout(Instant::now()).filter(|_| !is_failed);
+            let has_work = self.shared.wait(timeout.unwrap_or(FAILED_INTERVAL));
+            if timeout.is_some_and(|timeout| timeout.is_zero() || !has_work) {
+                self.store.writer.tick(Instant::now());
+            }
+            self.round();
+        }
+        self.close();
+    }
+
+    /// Runs one step of maintenance, for a replica without threads.
+    pub(super) fn maintain(&mut self) -> bool {
+        let has_worked = self.store.maintain();
+        self.run_timers(|store| store.writer.maintain_pool());
+        has_worked
+    }
+
+    /// Runs the timers of an idle replica without threads.
+    pub(super) fn idle(&mut self) {
+        self.run_timers(|store| store.writer.tick_all());
+    }
+
+    fn run_timers(&mut self, timers: impl FnOnce(&mut Store)) {
+        if self.lock.is_some() && self.shared.failure().is_none() {
+            self.store.writer.release_segments();
+            timers(&mut self.store);
+            self.store.writer.retry_if_full();
+        }
+        self.round();
+    }
+
+    /// Executes the queued operations, as far as the disk has space for them.
+    fn round(&mut self) {
+        let mut queued = std::mem::take(&mut self.shared.lock().operations);
+        self.backlog.append(&mut queued);
+        if self.lock.is_none() {
+            return self.fail_all(&ReplicaError(CLOSED.to_owned()));
+        }
+        if self.shared.failure().is_none()
+            && let Err(reason) = self.execute_all()
+        {
+            self.shared.set_failure(reason);
+        }
+        if let Some(error) = self.shared.failure() {
+            self.fail_all(&error);
+            self.store.stop();
+        } else if self.shared.is_inline {
+            self.store.writer.maintain_pool();
+        }
+    }
+
+    fn fail_all(&mut self, error: &ReplicaError) {
+        self.shared.resign();
+        self.store.writer.await_sync();
+        self.unwritten.clear();
+        let applies = self.applies.drain(..).map(|(_, done)| done);
+        self.appends.drain(..).chain(applies).for_each(|done| done(Err(error.clone())));
+        self.backlog.drain(..).for_each(|operation| operation.fail(error.clone()));
+    }
+
+    /// Completes the accepted operations and releases the directory.
+    pub(super) fn close(&mut self) {
+        self.round();
+        self.fail_all(&ReplicaError(CLOSED.to_owned()));
+        self.store.stop();
+        if self.lock.is_some() && self.shared.failure().is_none() {
+            self.store.writer.close_replica();
+        }
+        self.lock = None;
+    }
+
+    fn execute_all(&mut self) -> Result<(), String> {
+        self.store.writer.poll_sync();
+        while let Some(operation) = self.backlog.pop_front() {
+            if !self.execute(operation)? {
+                break;
+            }
+        }
+        self.write_and_apply()?;
+        self.store.writer.mark_segment();
+        Ok(())
+    }
+
+    /// Executes an operation. Returns `false` if it has been put back, because the disk is full.
+    /// After an error, its callback is among those that [`Self::fail_all`] calls.
+    fn execute(&mut self, operation: Operation) -> Result<bool, String> {
+        let result = match operation {
+            Operation::Append(entries, done) => {
+                self.appends.push(done);
+                return self.accept(entries).map(|()| true);
+            }
+            Operation::Apply(index, done) => {
+                self.applies.push_back((index, done));
+                return Ok(true);
+            }
+            Operation::Install(copy, entries, done) => {
+                let installed = self.install(copy, entries);
+                self.appends.push(done);
+                return installed.map(|()| true);
+            }
+            Operation::SaveMetadata(ref metadata, _) => self.save_metadata(metadata),
+            Operation::Truncate(index, _) => self.truncate(index),
+            Operation::Purge(id, _) => self.purge(id),
+            Operation::Export(_) => self.write_and_apply().map(|()| true),
+        };
+        match operation {
+            operation if result != Ok(true) => self.backlog.push_front(operation),
+            Operation::Export(done) => {
+                done(Ok(Box::new(Source::new(self.shared.clone(), &self.store))));
+            }
+            Operation::SaveMetadata(_, done)
+            | Operation::Append(_, done)
+            | Operation::Truncate(_, done)
+            | Operation::Apply(_, done)
+            | Operation::Purge(_, done)
+            | Operation::Install(_, _, done) => done(Ok(())),
+        }
+        result
+    }
+
+    /// Validates entries, and decides which groups take effect.
+    fn accept(&mut self, entries: Vec<Entry>) -> Result<(), String> {
+        let leader = self.shared.leader();
+        for entry in entries {
+            let planned = match (&entry.payload, &leader) {
+                (EntryPayload::Group(group), Some(leader)) => leader.take_steps(group),
+                (_, _) => None,
+            };
+            self.unwritten.push_back(DecodedEntry::after(&mut self.next_group, entry, planned)?);
+        }
+        Ok(())
+    }
+
+    fn write_and_apply(&mut self) -> Result<(), String> {
+        let is_overlapped = !self.store.log.unapplied.is_empty() && self.shared.leader().is_some();
+        let unwritten = self.unwritten.len();
+        while !self.unwritten.is_empty() && self.write_entries()? {}
+        let appends =
+            if self.unwritten.is_empty() { std::mem::take(&mut self.appends) } else { Vec::new() };
+        if self.unwritten.len() < unwritten || !appends.is_empty() {
+            self.store.sync(is_overlapped, appends);
+        }
+        self.apply_committed()?;
+        if self.shared.is_inline {
+            self.store.writer.await_sync();
+        }
+        self.settle();
+        Ok(())
+    }
+
+    /// Writes the next entries as one WAL group. Returns `false` if the disk is full.
+    fn write_entries(&mut self) -> Result<bool, String> {
+        if unless_full(self.store.writer.mark_replicated())?.is_none() {
+            return Ok(false);
+        }
+        self.group.clear(BUFFER_BYTES);
+        self.store.writer.push_commit_index(&mut self.group);
+        let (mut positions, mut is_control) = (Vec::new(), true);
+        for next in &self.unwritten {
+            let mark = self.group.mark();
+            let pushed = raft::push_entry(&mut self.group, &next.entry, next.is_effective);
+            let frames_at =
+                pushed.map_err(|error| format!("failed to append an entry: {error}"))?;
+            if self.group.length() > GROUP_BYTES && !positions.is_empty() {
+                self.group.rewind(mark);
+                break;
+            }
+            positions.push(frames_at);
+            is_control &= next.header.is_none_or(|header| header.is_control);
+        }
+        let Some(placed) = unless_full(self.store.write(&mut self.group, is_control))? else {
+            return Ok(false);
+        };
+        let end = placed.position + (self.group.length() as u64).next_multiple_of(ALIGN);
+        self.group.clear(BUFFER_BYTES);
+        let local_clock_ms = self.store.parts.read_state.clocks().engine_ms;
+        for (entry, frames_at) in self.unwritten.drain(..positions.len()).zip(positions) {
+            let (segment, group, lsn) = (placed.segment, placed.position..end, placed.lsn);
+            let placement = Placement { segment, group, lsn, frames_at, local_clock_ms };
+            self.store.log.unapplied.push_back((entry, placement));
+        }
+        Ok(true)
+    }
+
+    /// Applies the written entries that are committed, and completes the operations that asked for it.
+    fn apply_committed(&mut self) -> Result<(), String> {
+        while let Some(committed) = self.applies.front().map(|(index, _)| *index) {
+            while let Some((entry, placement)) = self.store.log.take_committed(committed) {
+                self.apply_entry(&entry, &placement)?;
+            }
+            if self.unwritten.front().is_some_and(|next| next.entry.id.index <= committed) {
+                break;
+            }
+            if let Some((_, done)) = self.applies.pop_front() {
+                done(Ok(()));
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_entry(&mut self, decoded: &DecodedEntry, placement: &Placement) -> Result<(), String> {
+        let Store { log, writer, parts, .. } = &mut self.store;
+        let own = match (&decoded.entry.payload, self.shared.leader()) {
+            (EntryPayload::Group(group), Some(leader))
+                if decoded.is_effective && group.epoch == leader.epoch() =>
+            {
+                Some((group, leader))
+            }
+            (_, _) => None,
+        };
+        if let Some((group, _)) = &own {
+            // Only a leader has readers. They find a batch in the cache as soon as it is visible.
+            parts.read_state.cache_batches(decoded.steps.iter().filter_map(|step| {
+                let PlanStep::Batch { meta, .. } = &step.step else { return None };
+                Some((meta.log, meta.base, step.payload_in(&group.content)?))
+            }));
+        }
+        let mut state = parts.read_state.state_mut();
+        log.apply(&mut state, decoded, placement)?;
+        if let Some((group, leader)) = &own {
+            leader.set_applied(group.sequence);
+        }
+        drop(state);
+        let index = decoded.entry.id.index;
+        writer.set_commit_index(index);
+        let mut front = self.shared.lock();
+        front.view.spans.push(index, placement);
+        front.view.state.has_data |= decoded.is_effective && !decoded.steps.is_empty();
+        front.view.set_applied(log);
+        drop(front);
+        if let Some((group, leader)) = own {
+            leader.complete(group.sequence, writer.leader_commit_delay());
+        }
+        Ok(())
+    }
+
+    /// Lets maintenance flush the segments whose entries are all applied.
+    fn settle(&mut self) {
+        let segments = self.store.unsettled_segments();
+        if !segments.is_empty() {
+            let spans = self.shared.lock().view.spans.in_segments(segments);
+            self.store.settle(&spans);
+        }
+    }
+
+    /// Writes and syncs a control record. Returns `false` if the disk is full.
+    fn write_control(&mut self, control: &Control) -> Result<bool, String> {
+        self.group.clear(BUFFER_BYTES);
+        self.store.writer.push_commit_index(&mut self.group);
+        raft::push_control(&mut self.group, control);
+        if unless_full(self.store.write(&mut self.group, true))?.is_none() {
+            return Ok(false);
+        }
+        self.store.writer.await_sync();
+        self.store.sync(false, Vec::new());
+        if self.store.writer.is_poisoned() { Err(SYNC_FAILED.to_owned()) } else { Ok(true) }
+    }
+
+    fn save_metadata(&mut self, metadata: &bytes::Bytes) -> Result<bool, String> {
+        self.write_and_apply()?;
+        let is_written = self.write_control(&Control::Metadata(metadata.clone()))?;
+        if is_written {
+            let Store { log, parts, .. } = &mut self.store;
+            log.set_metadata(&mut parts.read_state.state_mut(), metadata.clone());
+        }
+        Ok(is_written)
+    }
+
+    fn truncate(&mut self, index: u64) -> Result<bool, String> {
+        self.write_and_apply()?;
+        let last = self.store.log.unapplied.back().map(|(last, _)| last.entry.id.index);
+        if last >= Some(index) && !self.write_control(&Control::Truncate(index))? {
+            return Ok(false);
+        }
+        self.store.log.truncate(index);
+        self.unwritten.retain(|kept| kept.entry.id.index < index);
+        let unwritten = self.unwritten.iter().rev().find_map(DecodedEntry::next_group);
+        self.next_group = unwritten.or(self.store.log.next_group());
+        Ok(true)
+    }
+
+    /// Purges durably up to `id`, but not beyond the applied entry: until a snapshot has replaced
+    /// the later entries, a restart needs them.
+    fn purge(&mut self, id: EntryId) -> Result<bool, String> {
+        self.write_and_apply()?;
+        let log = &self.store.log;
+        let id = if log.is_applied(id.index) { Some(id) } else { log.position.applied };
+        let Some(id) = id.filter(|id| log.purged.is_none_or(|purged| purged.index < id.index))
+        else {
+            return Ok(true);
+        };
+        if !self.write_control(&Control::Purge(id))? {
+            return Ok(false);
+        }
+        let mut front = self.shared.lock();
+        front.view.spans.purge(id.index);
+        let first = front.view.spans.iter().next().map(|span| span.segment);
+        drop(front);
+        let retained_from = first.unwrap_or(self.store.first_unapplied_segment());
+        let Store { log, writer, parts, .. } = &mut self.store;
+        let mut state = parts.read_state.state_mut();
+        log.purge(&mut state, id);
+        rows::remove_spans(&mut state, retained_from);
+        drop(state);
+        writer.retain_from(retained_from);
+        writer.release_segments();
+        Ok(true)
+    }
+
+    /// Replaces the directory with a snapshot and the entries that continue it, and opens it again.
+    fn install(&mut self, copy: StagedCopy, entries: Vec<Entry>) -> Result<(), String> {
+        self.shared.resign();
+        self.write_and_apply()?;
+        self.store.writer.await_sync();
+        self.store.stop();
+        let (parts, metadata) = (self.store.parts.clone(), self.store.log.metadata.clone());
+        parts.pins.invalidate();
+        let failed = |error: &dyn std::fmt::Display| {
+            format!("failed to install a snapshot: {error}; check the disk and restart the server")
+        };
+        let link = (self.shared.uuid(), parts.read_state.clocks().wall_ms);
+        copy.commit(link, metadata, entries).map_err(|error| failed(&error))?;
+        let options =
+            Options { seed: u128::from_le_bytes(self.shared.uuid()), ..self.shared.options };
+        let (store, spans) = Store::open(parts.vfs, &options).map_err(|error| failed(&error))?;
+        self.store = store;
+        self.store.parts.readers = parts.readers;
+        self.unwritten.clear();
+        self.next_group = self.store.log.next_group();
+        let has_data = self.store.has_data();
+        let mut front = self.shared.lock();
+        let replaced = (
+            std::mem::replace(&mut front.parts, self.store.parts.clone()),
+            std::mem::replace(&mut front.segments, self.store.writer.segments()),
+        );
+        (front.view.spans, front.view.state.has_data) = (spans, has_data);
+        front.view.set_applied(&self.store.log);
+        drop(front);
+        drop(replaced);
+        // The snapshot contains what these operations were waiting for.
+        self.applies.drain(..).for_each(|(_, done)| done(Ok(())));
+        self.start_store().map_err(|error| failed(&error))
+    }
+}
