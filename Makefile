@@ -26,7 +26,7 @@ FUZZ_SECONDS ?= 60
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
 FULL_STEPS := lint-full interop-auth interop-jvm build interop-release natsgo crash-test embeddings site fuzz packages edge
 
-.PHONY: help run test test-full fmt release-check bench console screenshots toolchain clients
+.PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
@@ -42,6 +42,9 @@ run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 		'  .venv/bin/python scripts/listen.py factory.line1.temp   # NATS, AMQP and Kafka' \
 		'' 'docs/start.md continues from there.' ''
 	@exec bin/robust-server $(RUN_ARGS)
+
+cluster: build ## build and start three nodes on 127.0.0.1 to 127.0.0.3, with their data in data/cluster
+	@exec scripts/cluster.sh
 
 build: toolchain console ## build the release binaries into ./bin
 	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli

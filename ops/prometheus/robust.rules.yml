@@ -171,3 +171,35 @@ groups:
         annotations:
           summary: "Many {{ $labels.protocol }} requests fail with permission denied"
           runbook_url: docs/operations/runbook.md#robustdenials
+      - alert: RobustQuorumLost
+        expr: robust_alarm{alarm="quorum_lost"} == 1
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no leader and serves no clients"
+          runbook_url: docs/operations/runbook.md#robustquorumlost
+      - alert: RobustNodeOffline
+        expr: robust_alarm{alarm="node_offline"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node of the cluster is offline"
+          runbook_url: docs/operations/runbook.md#robustnodeoffline
+      - alert: RobustReplicaLag
+        expr: robust_alarm{alarm="replica_lag"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replica does not keep up with the leader"
+          runbook_url: docs/operations/runbook.md#robustreplicalag
+      - alert: RobustReplicaFault
+        expr: robust_alarm{alarm="replica_fault"} == 1
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A replica has a full or failed disk, or was not admitted"
+          runbook_url: docs/operations/runbook.md#robustreplicafault

@@ -168,3 +168,36 @@ def test_schema_rejects_invalid_value(value):
     done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", f"--set={value}")
     assert done.returncode != 0
     assert "schema" in done.stderr
+
+
+def cluster(*values):
+    """Returns the resources of a cluster with these values, by kind and name."""
+    options = (f"--set={value}" for value in ("cluster.enabled=true", *values))
+    done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", *options)
+    assert done.returncode == 0, done.stderr
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
+
+
+@pytest.mark.parametrize("values", [(), (*ALL_OPTIONS, "cluster.brokers.autoscaling.enabled=true")], ids=["few", "all"])
+def test_cluster_resources_are_valid(values):
+    documents = cluster(*values)
+    assert {("StatefulSet", "mq-storage"), ("Deployment", "mq-broker"), ("Job", "mq-init")} <= documents.keys()
+    assert ("StatefulSet", "mq") not in documents
+    assert (("HorizontalPodAutoscaler", "mq-broker") in documents) == bool(values)
+    for (kind, _), document in documents.items():
+        if kind != "ServiceMonitor":
+            kubernetes_validate.validate(document, KUBERNETES, strict=True)
+
+
+@pytest.mark.parametrize("workload", [("StatefulSet", "mq-storage"), ("Deployment", "mq-broker")])
+def test_server_accepts_the_settings_of_a_cluster_node(workload):
+    documents = cluster()
+    (container,) = documents[workload]["spec"]["template"]["spec"]["containers"]
+    variables = {"ROBUST_SERVER_NODE_NAME": "pod", "POD_IP": "10.0.0.1", "ROBUST_SERVER_CLUSTER_SECRET": "s" * 32}
+    for variable in filter(lambda one: "value" in one, container["env"]):
+        variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], variable["value"])
+    done = subprocess.run([binary(), "config", "check"], env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+    has_disk = "data" in [mount["name"] for mount in container["volumeMounts"]]
+    assert has_disk == (workload[0] == "StatefulSet")
+    assert documents["Service", "mq"]["spec"]["selector"]["app.kubernetes.io/component"] == "broker"

@@ -92,6 +92,7 @@ export const VIEWS: Record<string, View> = {
   permissions: { url: "/permissions?user=gateway&kind=subject&action=publish&name=factory/line1/oven" },
   tenants: { url: "/tenants" },
   quotas: { url: "/quotas" },
+  cluster: { url: "/cluster" },
   links: { url: "/links" },
   sites: { url: "/sites" },
   bans: { url: "/bans" },

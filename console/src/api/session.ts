@@ -8,6 +8,7 @@ export type Area =
   | "alarms"
   | "audit"
   | "bans"
+  | "cluster"
   | "config"
   | "connections"
   | "connectors"

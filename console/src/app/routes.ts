@@ -12,6 +12,7 @@ import {
   type LucideIcon,
   MapPin,
   MessagesSquare,
+  Network,
   Pin,
   Radar,
   ScrollText,
@@ -57,6 +58,7 @@ import { StreamDetail } from "@/pages/streams/StreamDetail";
 import { Streams } from "@/pages/streams/Streams";
 import { Alarms } from "@/pages/system/Alarms";
 import { Audit } from "@/pages/system/Audit";
+import { Cluster } from "@/pages/system/Cluster";
 import { ConfigHistory } from "@/pages/system/ConfigHistory";
 import { Damage } from "@/pages/system/Damage";
 import { Settings } from "@/pages/system/Settings";
@@ -160,6 +162,12 @@ export const SECTIONS: Section[] = [
       { path: "/agent-tools", text: t.agentTools, page: Tools },
       { path: "/agent-runs", text: t.agentRuns, page: Runs, detail: RunDetail },
     ],
+  },
+  {
+    group: "administration",
+    icon: Network,
+    title: t.cluster.title,
+    routes: [{ path: "/cluster", text: t.cluster, page: Cluster, area: "cluster" }],
   },
   {
     group: "administration",

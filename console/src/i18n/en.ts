@@ -766,6 +766,23 @@ export const en = {
     rollBackConsequence:
       "This change and all later changes are undone. The history records the rollback as a new change.",
   },
+  cluster: {
+    title: "Cluster",
+    description: "The nodes, their roles and their replication lag.",
+    empty: { title: "This server is a single node", hint: "The cluster.listen setting makes it a cluster node." },
+    unavailable: "The cluster has no leader, so it serves no clients. The list shows the last known state.",
+    node: "Node",
+    leader: "Leader",
+    roles: "Roles",
+    replica: "Replica",
+    replicas: { voter: "Voter", learner: "Learner" },
+    lag: "Lag (entries)",
+    version: "Version",
+    term: "Term",
+    committed: "Committed entries",
+    answeredBy: "Reported by",
+    states: { online: "Online", behind: "Behind", draining: "Draining", fault: "Fault", offline: "Offline" },
+  },
   links: {
     title: "Links",
     description: "The links to leaf nodes and hubs.",

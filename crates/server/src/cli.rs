@@ -2,6 +2,8 @@
 
 mod healthcheck;
 mod init;
+#[cfg(feature = "cluster")]
+mod init_cluster;
 #[cfg(feature = "inspect")]
 mod storage;
 
@@ -45,6 +47,9 @@ enum Command {
     },
     /// Create the first user, `admin`, with all permissions; the server must be stopped.
     Init(init::InitArgs),
+    /// Found a cluster on a running node, and create its first user; it can be repeated.
+    #[cfg(feature = "cluster")]
+    InitCluster(init_cluster::InitClusterArgs),
     /// Check or show the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -143,6 +148,8 @@ pub fn run() -> ExitCode {
             .map_err(one_line)
             .and_then(|(loaded, _)| healthcheck::run(&loaded, ready)),
         Command::Init(args) => init::run(args, &sections),
+        #[cfg(feature = "cluster")]
+        Command::InitCluster(args) => init_cluster::run(&args),
         Command::Config(ConfigCommand::Check(args)) => check_config(args, &sections),
         Command::Config(ConfigCommand::Show(args)) => {
             args.load(&sections).map_err(one_line).and_then(|(loaded, _)| {

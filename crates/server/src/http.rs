@@ -6,6 +6,8 @@
 //!
 //! ```text
 //! api             the admin API under /api/v1
+//! front           a cluster node: answers some requests, and forwards the others to the leader
+//! forwarded       the leader: serves the requests that the nodes forward
 //! console         the files of the web console; small builds omit it
 //! login_sessions  the login sessions of browsers
 //! metrics         the Prometheus endpoint
@@ -17,6 +19,10 @@
 mod api;
 #[cfg(feature = "console")]
 mod console;
+#[cfg(feature = "cluster")]
+mod forwarded;
+#[cfg(feature = "cluster")]
+mod front;
 mod health;
 mod listener;
 mod login_sessions;
@@ -50,6 +56,10 @@ use crate::registry::services::RunningServices;
 use crate::reload::ConfigManager;
 #[cfg(feature = "openapi")]
 pub use api::openapi;
+#[cfg(feature = "cluster")]
+pub(crate) use forwarded::KernelRuntime;
+#[cfg(feature = "cluster")]
+pub(crate) use front::ClusterFront;
 use listener::{DroppedConnections, LimitedListener, Peer};
 use login_sessions::LoginSessions;
 use metrics::Registries;
@@ -142,7 +152,10 @@ pub struct NodeServices {
 pub struct ServerStatus {
     version: &'static str,
     stage: AtomicU8,
+    /// In a cluster, it is set only in the status of a kernel.
     services: OnceLock<Services>,
+    #[cfg(feature = "cluster")]
+    cluster: OnceLock<Arc<ClusterFront>>,
     /// The start time in milliseconds since the Unix epoch.
     started_ms: i64,
     logins: LoginSessions,
@@ -167,6 +180,8 @@ impl ServerStatus {
             version,
             stage,
             services,
+            #[cfg(feature = "cluster")]
+            cluster: OnceLock::new(),
             started_ms,
             logins,
             cursors: api::CursorTable::default(),
@@ -191,13 +206,42 @@ impl ServerStatus {
         self.services.get()
     }
 
+    /// Returns the components that outlive a kernel, or `None` while the server is starting.
+    fn node(&self) -> Option<&NodeServices> {
+        #[cfg(feature = "cluster")]
+        if let Some(front) = self.cluster.get() {
+            return Some(&front.services);
+        }
+        self.services.get().map(|services| &*services.node)
+    }
+
+    /// Makes the server a cluster node. Only the first call has an effect.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn set_cluster(&self, front: Arc<ClusterFront>) {
+        self.cluster.get_or_init(|| front);
+    }
+
+    /// Creates the status for the handlers of one kernel of this cluster node.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn for_kernel(&self, budget: &Arc<MemoryBudget>) -> Arc<Self> {
+        let fresh =
+            Arc::into_inner(Self::new(self.version, budget)).expect("the status is not shared yet");
+        Arc::new(Self {
+            stage: AtomicU8::new(Stage::Ready as u8),
+            cluster: self.cluster.clone(),
+            started_ms: self.started_ms,
+            dropped: self.dropped.clone(),
+            ..fresh
+        })
+    }
+
     /// Sets the lifecycle stage.
     pub fn set_stage(&self, stage: Stage) {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
     /// Returns `true` if clients are served, even if publishing is blocked.
-    fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
     }
 
@@ -207,6 +251,10 @@ impl ServerStatus {
             stage if stage == Stage::Ready as u8 => {}
             stage if stage == Stage::Draining as u8 => return Err("draining"),
             _ => return Err("starting"),
+        }
+        #[cfg(feature = "cluster")]
+        if let Some(front) = self.cluster.get() {
+            return front.readiness();
         }
         match self.services.get() {
             Some(services) => services.broker.blocked_reason().map_or(Ok(()), Err),
@@ -240,7 +288,9 @@ pub fn serve(
         }
     }
     let handle = runtime.handle().clone();
-    let router = router(status);
+    let router = router(status.clone());
+    #[cfg(feature = "cluster")]
+    let router = router.layer(axum::middleware::from_fn_with_state(status, front::forward));
     std::thread::Builder::new().name("http".to_owned()).spawn(move || {
         let _scope = storage::NonBlocking::enter();
         runtime.block_on(async move {
@@ -270,6 +320,7 @@ fn router(status: Arc<ServerStatus>) -> Router {
     Router::new()
         .route("/health/live", get(health::live))
         .route("/health/ready", get(health::ready))
+        .route("/health/available", get(health::available))
         .route("/health/startup", get(health::startup))
         .route("/metrics", get(serve_metrics).layer(Extension(registries)))
         .merge(api::router(status.responses.clone()))
@@ -288,6 +339,12 @@ async fn serve_metrics(
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
         return error.into_response();
     }
+    // The leader of a cluster adds the metrics of its kernel.
+    #[cfg(feature = "cluster")]
+    let (registries, status) = match status.cluster.get().and_then(|front| front.kernel_status()) {
+        Some(kernel) => (Arc::new(Registries::new(&kernel)), kernel),
+        None => (registries, status),
+    };
     #[cfg(feature = "pipelines")]
     for monitor in status.services().map(|all| all.running.task_monitors()).unwrap_or_default() {
         monitor.measure().await;

@@ -8,14 +8,14 @@ use driver::{Counters, ProtocolTotals};
 use crate::config::NodeConfig;
 
 /// The interval at which the workers continue and signals are checked.
-const TICK: Duration = Duration::from_millis(20);
+pub(crate) const TICK: Duration = Duration::from_millis(20);
 
 /// The longest average time between two disconnects.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The times at which clients are disconnected.
 #[derive(Debug)]
-struct Schedule {
+pub(crate) struct Schedule {
     grace_period: Duration,
     /// The time from the first to the last disconnect.
     spread: Duration,
@@ -27,8 +27,17 @@ impl Schedule {
         Self { grace_period, spread: duration.saturating_sub(grace_period).min(longest) }
     }
 
+    /// Returns the configured schedule for the connections that are open now.
+    pub(crate) fn of(config: &NodeConfig, counters: &Counters) -> Self {
+        Self::new(
+            Duration::from_millis(config.lame_duck_grace_period.0),
+            Duration::from_millis(config.lame_duck_duration.0),
+            counters.protocols.iter().map(ProtocolTotals::open).sum(),
+        )
+    }
+
     /// Returns the fraction of the clients that are disconnected after this time.
-    fn fraction(&self, elapsed: Duration) -> f64 {
+    pub(crate) fn fraction(&self, elapsed: Duration) -> f64 {
         match elapsed.checked_sub(self.grace_period) {
             None => 0.0,
             Some(since) if since >= self.spread => 1.0,
@@ -47,11 +56,7 @@ pub(crate) fn run(
 ) {
     let open = || counters.protocols.iter().map(ProtocolTotals::open).sum::<u64>();
     let (began, connections) = (Instant::now(), open());
-    let schedule = Schedule::new(
-        Duration::from_millis(config.lame_duck_grace_period.0),
-        Duration::from_millis(config.lame_duck_duration.0),
-        connections,
-    );
+    let schedule = Schedule::of(config, counters);
     tracing::info!(connections, "entering lame duck mode; new connections are refused");
     loop {
         let fraction = schedule.fraction(began.elapsed());

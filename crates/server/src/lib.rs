@@ -9,6 +9,7 @@
 //!  lame_duck   disconnects the clients gradually before a shutdown
 //!  http        health probes, metrics and the admin API
 //!  reload      changes the configuration of a running server
+//!  cluster     what the nodes of a cluster tell each other, and what is derived from it
 //!  auth        authenticates clients
 //!  monitor     the health monitor and its alarms
 //!  net         listening sockets, TLS and QUIC
@@ -22,6 +23,8 @@
 
 pub mod auth;
 pub mod cli;
+#[cfg(feature = "cluster")]
+mod cluster;
 pub mod config;
 pub mod http;
 mod lame_duck;

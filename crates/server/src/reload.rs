@@ -159,7 +159,9 @@ impl ConfigManager {
             Some(stored) => ConfigHistory::parse(&stored)?,
             None => {
                 let own = self.lock().history.clone();
-                store(engine, &own)?;
+                if own != ConfigHistory::default() {
+                    store(engine, &own)?;
+                }
                 own
             }
         };

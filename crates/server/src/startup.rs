@@ -6,8 +6,15 @@
 //!  SIGUSR2   not ready -> refuse connections -> disconnect clients gradually -> shutdown
 //!  shutdown  not ready -> notify clients and close connections -> close engine
 //! ```
+//!
+//! A cluster node (`cluster_node`) starts its workers without a kernel, and opens one whenever it is
+//! the leader (`leader`).
 
+#[cfg(feature = "cluster")]
+mod cluster_node;
 mod kernel;
+#[cfg(feature = "cluster")]
+mod leader;
 
 use std::ffi::c_long;
 use std::io;
@@ -76,6 +83,9 @@ pub enum StartError {
         /// The setting that would allow anonymous clients.
         alternative: &'static str,
     },
+    /// The node cannot take part in a cluster. Contains the reason.
+    #[error("{0}")]
+    Cluster(String),
     /// A system call failed.
     #[error("{context}: {error}")]
     System {
@@ -142,6 +152,10 @@ pub fn run(
         began,
         purge_delay_ms,
     };
+    #[cfg(feature = "cluster")]
+    if loaded.config.cluster.is_enabled() {
+        return cluster_node::run(&process, bound, &mut signals);
+    }
     run_single_node(&process, bound, &mut signals)
 }
 
@@ -325,7 +339,11 @@ fn listen(bound: BoundSockets) -> Result<(Vec<Listener>, BoundSockets), BindErro
 fn log_startup(loaded: &LoadedConfig) {
     let configured = &loaded.config.data_dir;
     let data_dir = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
-    tracing::info!("starting robust-server {VERSION}, data directory {}", data_dir.display());
+    if loaded.config.cluster.has_storage() {
+        tracing::info!("starting robust-server {VERSION}, data directory {}", data_dir.display());
+    } else {
+        tracing::info!("starting robust-server {VERSION} as a broker node without storage");
+    }
     if loaded.config.storage.engine == EngineKind::Memory {
         tracing::info!("storage.engine is \"memory\": messages and users are lost at shutdown");
     }

@@ -6,6 +6,25 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Runs a cluster (a preview) instead of a single node. Choose this at installation: an upgrade does not move the data.
+cluster:
+  enabled: false
+  # The nodes that store the data and vote. Before you lower this, remove the last ones with `robust-ctl cluster remove`.
+  replicas: 3
+  port: 7400
+  # A Secret with at least 32 random characters under the key `secret`. Empty = generate one.
+  existingSecret: ""
+  # The nodes that serve clients. They have no volume.
+  brokers:
+    replicas: 2
+    # Empty = the same as `resources`.
+    resources: {}
+    autoscaling:
+      enabled: false
+      minReplicas: 2
+      maxReplicas: 10
+      targetCPUUtilizationPercentage: 70
+
 # Ports of the service. 0 = the protocol is off.
 ports:
   mqtt: 1883
@@ -19,7 +38,7 @@ service:
   annotations: {}
 
 # The host:port advertised to Kafka clients. Empty = the address that the client connected to, which is
-# correct inside the Kubernetes cluster.
+# correct inside the Kubernetes cluster. In a cluster, all brokers advertise it, and any of them can answer there.
 advertise: ""
 
 # A Secret with the password of the user admin under the key `password`. Empty = generate one. Tools that
@@ -69,7 +88,8 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 
-# Prevents a node drain from evicting the only pod. An administrator must then delete the pod first.
+# Prevents a node drain from evicting the only pod. An administrator must then delete the pod first. A cluster always
+# has budgets, which allow one storage node and one broker to be evicted at a time.
 podDisruptionBudget:
   enabled: false
 

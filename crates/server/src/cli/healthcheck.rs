@@ -18,7 +18,7 @@ pub(super) fn run(loaded: &LoadedConfig, ready: bool) -> Result<(), String> {
             .to_owned();
     for address in addresses {
         let address = reachable(*address);
-        match http_get(address, path) {
+        match http_request(address, &format!("GET {path} HTTP/1.1\r\n"), "") {
             Ok((200, _)) => return Ok(()),
             Ok((_, body)) => return Err(body),
             Err(error) => failed = format!("http://{address}{path}: {error}"),
@@ -37,11 +37,21 @@ fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-fn http_get(address: SocketAddr, path: &str) -> std::io::Result<(u16, String)> {
+/// Sends a request and returns the status and the body. `head` is the request line and any further
+/// header lines.
+pub(super) fn http_request(
+    address: SocketAddr,
+    head: &str,
+    body: &str,
+) -> std::io::Result<(u16, String)> {
     let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_write_timeout(Some(TIMEOUT))?;
-    write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+    let length = body.len();
+    write!(
+        socket,
+        "{head}Host: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+    )?;
     let mut response = String::new();
     socket.take(64 * 1024).read_to_string(&mut response)?;
     let status = response.split(' ').nth(1).and_then(|status| status.parse().ok());

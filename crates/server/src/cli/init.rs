@@ -27,14 +27,15 @@ pub(super) struct InitArgs {
     config: ConfigArgs,
     #[command(flatten)]
     password: PasswordSource,
-    /// Succeed without changes if a user already exists or the storage engine is `memory`.
+    /// Succeed without changes if a user already exists, the storage engine is `memory` or the
+    /// server is a cluster node.
     #[arg(long)]
     if_needed: bool,
 }
 
 /// The source of the password. Without one, a password is generated.
 #[derive(Debug, Args)]
-struct PasswordSource {
+pub(super) struct PasswordSource {
     /// Read the password from standard input instead of generating one.
     #[arg(long, conflicts_with = "password_file")]
     password_stdin: bool,
@@ -46,9 +47,16 @@ struct PasswordSource {
 pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.load(sections).map_err(one_line)?;
     let config = &loaded.config;
-    if config.storage.engine == EngineKind::Memory {
-        let message =
-            "storage.engine is \"memory\", which does not persist users; no user was created";
+    let obstacle = if config.cluster.is_enabled() {
+        Some(
+            "this is a cluster node, so no user was created; run `robust-ctl setup` after `robust-ctl cluster init`",
+        )
+    } else if config.storage.engine == EngineKind::Memory {
+        Some("storage.engine is \"memory\", which does not persist users; no user was created")
+    } else {
+        None
+    };
+    if let Some(message) = obstacle {
         return if args.if_needed {
             print(&format!("{message}\n"))
         } else {
@@ -87,7 +95,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
 }
 
 impl PasswordSource {
-    fn read(&self) -> Result<Option<String>, String> {
+    pub(super) fn read(&self) -> Result<Option<String>, String> {
         let mut text = String::new();
         let mut read =
             |source: &mut dyn Read| source.take(PASSWORD_MAX + 2).read_to_string(&mut text);

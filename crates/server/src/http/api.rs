@@ -3,6 +3,7 @@
 //! ```text
 //! routes           the handlers, one module per resource
 //! context          authenticates a request and gives access to the broker
+//! cluster_access   authorizes the requests that a cluster node answers without a kernel
 //! browser          the session cookie, CSRF protection and response headers
 //! extract          extractors for bodies and query strings
 //! pagination       pages of lists
@@ -25,6 +26,8 @@
 
 mod audit_hook;
 mod browser;
+#[cfg(feature = "cluster")]
+pub(super) mod cluster_access;
 mod context;
 mod cursors;
 mod encoding;
@@ -98,6 +101,10 @@ pub(super) async fn authorize_metrics(
     parts: &mut Parts,
     status: &Arc<ServerStatus>,
 ) -> ApiResult<()> {
+    #[cfg(feature = "cluster")]
+    if let (Some(front), None) = (status.cluster.get(), status.services.get()) {
+        return cluster_access::authorize_read(front, parts, "metrics").await;
+    }
     let Some(services) = status.services.get() else { return Ok(()) };
     let is_local = context::is_local_request(parts);
     let auth_required =

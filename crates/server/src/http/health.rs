@@ -29,9 +29,18 @@ pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
 }
 
 impl ServerStatus {
+    /// Returns `false` if this is a cluster node that does not reach a kernel, or is drained.
+    fn has_kernel(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        if let Some(front) = self.cluster.get() {
+            return front.availability().is_ok();
+        }
+        true
+    }
+
     /// Describes the stalled component, or returns `None` if all make progress.
     pub fn stall_reason(&self) -> Option<String> {
-        let services = self.services.get()?;
+        let services = self.node()?;
         stall_reason(services.counters.longest_stall(Instant::now()), services.monitor.stalled())
     }
 }
@@ -48,13 +57,26 @@ pub(super) async fn ready(State(status): State<Arc<ServerStatus>>) -> Response {
     match status.readiness() {
         Ok(()) => Json(json!({ "status": "ready" })).into_response(),
         // Consumers can still read and acknowledge.
-        Err(reason) if status.is_serving() => unavailable("publishing blocked", reason),
+        Err(reason) if status.is_serving() && status.has_kernel() => {
+            unavailable("publishing blocked", reason)
+        }
         Err(reason) => unavailable("not ready", reason),
     }
 }
 
+/// Like [`ready`], but also succeeds while publishing is blocked, so that a load balancer still
+/// sends consumers to the server.
+pub(super) async fn available(State(status): State<Arc<ServerStatus>>) -> Response {
+    match status.readiness() {
+        Err(reason) if !(status.is_serving() && status.has_kernel()) => {
+            unavailable("not ready", reason)
+        }
+        Ok(()) | Err(_) => Json(json!({ "status": "available" })).into_response(),
+    }
+}
+
 pub(super) async fn startup(State(status): State<Arc<ServerStatus>>) -> Response {
-    if status.services.get().is_some() {
+    if status.node().is_some() {
         return Json(json!({ "status": "started" })).into_response();
     }
     unavailable("not ready", "starting")

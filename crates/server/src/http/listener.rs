@@ -10,6 +10,9 @@
 //! Requests count against the memory budget. When they exceed their share, a connection with a large
 //! request is closed, preferably one that is stalled or idle.
 
+#[cfg(feature = "cluster")]
+pub(super) mod forwarded;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
@@ -118,7 +121,7 @@ struct SlotTable {
 }
 
 #[derive(Debug)]
-struct Slot<Socket = std::net::TcpStream> {
+struct Slot<Socket = Option<std::net::TcpStream>> {
     peer: IpAddr,
     /// The time of the last response or renewal, or of the connect.
     last_response: Instant,
@@ -127,8 +130,18 @@ struct Slot<Socket = std::net::TcpStream> {
     is_renewed: bool,
     /// The memory of the current request, or of the read buffer that earlier requests left.
     memory: PoolCharge,
-    /// A duplicate of the socket, with which the connection is evicted.
+    /// A duplicate of the socket, with which the connection is evicted. A forwarded connection has
+    /// none, and ends at its next read.
     socket: Socket,
+}
+
+impl Slot {
+    fn close(&self) {
+        if let Some(socket) = &self.socket {
+            // Shutdown fails only if the connection is already closed.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
 }
 
 impl ConnectionSlots {
@@ -164,8 +177,7 @@ impl ConnectionSlots {
         while !self.requests.has_room(0)
             && let Some(slot) = largest_request(slots).and_then(|number| slots.remove(&number))
         {
-            // Shutdown fails only if the connection is already closed.
-            let _ = slot.socket.shutdown(Shutdown::Both);
+            slot.close();
             let event = "closed: large requests use their whole share of memory.budget";
             self.report(&self.dropped.evicted, slot.peer, event);
         }
@@ -188,17 +200,25 @@ impl ConnectionSlots {
                 .ok_or_else(|| {
                     io::Error::other("all connections of this peer have requests in progress")
                 })?;
-            // Shutdown fails only if the connection is already closed.
-            let _ = slot.socket.shutdown(Shutdown::Both);
+            slot.close();
             evicted = Some(slot.peer);
         }
+        Ok((self.insert(&mut table, peer, Some(socket)), evicted))
+    }
+
+    fn insert(
+        self: &Arc<Self>,
+        table: &mut SlotTable,
+        peer: IpAddr,
+        socket: Option<std::net::TcpStream>,
+    ) -> SlotPermit {
         let number = table.next;
         table.next += 1;
         let (last_response, memory) = (Instant::now(), self.requests.charge(0));
         let slot =
             Slot { peer, last_response, phase: Phase::Idle, is_renewed: false, memory, socket };
         table.by_number.insert(number, slot);
-        Ok((SlotPermit { number, slots: self.clone() }, evicted))
+        SlotPermit { number, slots: self.clone() }
     }
 }
 
@@ -231,20 +251,20 @@ async fn track_request(
     request: Request,
 ) -> Request {
     slots.set_phase(peer.slot, Phase::Executing);
-    #[cfg(feature = "objects")]
+    #[cfg(any(feature = "objects", feature = "cluster"))]
     let request = RequestLimits { slots: slots.clone(), slot: peer.slot }.attach(request);
     request.map(|body| Body::new(TrackedBody { body, slots, slot: peer.slot, since: None }))
 }
 
 /// The byte and time limits of a request, as an extension of that request.
-#[cfg(feature = "objects")]
+#[cfg(any(feature = "objects", feature = "cluster"))]
 #[derive(Clone, Debug)]
 pub(super) struct RequestLimits {
     slots: Arc<ConnectionSlots>,
     slot: u64,
 }
 
-#[cfg(feature = "objects")]
+#[cfg(any(feature = "objects", feature = "cluster"))]
 impl RequestLimits {
     fn attach(self, mut request: Request) -> Request {
         request.extensions_mut().insert(self);
@@ -391,6 +411,8 @@ impl Listener for LimitedListener {
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
     pub(super) encrypted: bool,
+    /// Whether the cluster node that has forwarded the request has verified the cluster secret.
+    pub(super) has_cluster_secret: bool,
     /// The number of the connection's slot.
     pub(super) slot: u64,
 }
@@ -398,7 +420,12 @@ pub(super) struct Peer {
 impl Connected<IncomingStream<'_, LimitedListener>> for Peer {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         let encrypted = stream.io().stream.is_encrypted();
-        Self { address: *stream.remote_addr(), encrypted, slot: stream.io().permit.number }
+        Self {
+            address: *stream.remote_addr(),
+            encrypted,
+            has_cluster_secret: false,
+            slot: stream.io().permit.number,
+        }
     }
 }
 

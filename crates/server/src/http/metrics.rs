@@ -6,6 +6,8 @@
 
 #[cfg(feature = "mq9")]
 mod agents;
+#[cfg(feature = "cluster")]
+mod cluster;
 mod compat;
 mod encoder;
 #[cfg(feature = "agent-gateway")]
@@ -35,7 +37,7 @@ use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
 use storage::Health;
 
-use super::{ServerStatus, Services};
+use super::{NodeServices, ServerStatus, Services};
 use crate::monitor::AlarmKind;
 use crate::os::process;
 #[cfg(test)]
@@ -114,13 +116,21 @@ impl Collector for ServerCollector {
         let help = "HTTP connections that were rejected because no slot was available.";
         let rejected = status.dropped.rejected.load(Ordering::Relaxed);
         out.counter("http_connections_rejected_total", help, rejected)?;
-        let Some(services) = status.services() else { return Ok(()) };
-        certificates(out, services)?;
-        protocols(out, services)?;
-        topics(out, services)?;
+        let Some(node) = status.node() else { return Ok(()) };
+        #[cfg(feature = "cluster")]
+        if let Some(front) = status.cluster.get() {
+            cluster::encode(out, front)?;
+        }
+        certificates(out, node)?;
+        protocols(out, node)?;
+        topics(out, node)?;
         #[cfg(feature = "leafnode")]
         links::encode(out)?;
-        workers(out, services)?;
+        workers(out, node)?;
+        memory(out, node)?;
+        storage(out, node)?;
+        monitor(out, node)?;
+        let Some(services) = status.services() else { return Ok(()) };
         let tenants = services.tenants.overview(TOP_COUNT);
         broker(out, &tenants)?;
         queues(out, &tenants)?;
@@ -138,9 +148,7 @@ impl Collector for ServerCollector {
         agents::encode(out, &services.running.mq9)?;
         #[cfg(feature = "replication")]
         replication::encode(out, &services.running.replication)?;
-        memory(out, services)?;
-        storage(out, services)?;
-        monitor(out, services)
+        tenant_memory(out, services)
     }
 }
 
@@ -156,7 +164,7 @@ fn process_usage(out: &mut MetricsEncoder<'_>) -> fmt::Result {
     out.gauge("process_max_fds", "Limit of open file descriptors.", process::open_files_max())
 }
 
-fn certificates(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn certificates(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let help = "Earliest expiry of the certificates in a file, in seconds since the Unix epoch.";
     let mut family = out.gauges("certificate_expiry_seconds", help)?;
     for expiry in services.certificates.iter().flat_map(|store| store.expiries()) {
@@ -165,7 +173,7 @@ fn certificates(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Resul
     Ok(())
 }
 
-fn protocols(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn protocols(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let protocols = || services.protocols.iter().zip(&services.counters.protocols);
     let mut family = out.gauges("connections", "Open connections.")?;
     for (protocol, totals) in protocols() {
@@ -190,7 +198,7 @@ fn protocols(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     Ok(())
 }
 
-fn topics(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn topics(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let help = "Messages that match a configured topic filter: published (in), delivered (out), \
                 or dropped for slow consumers.";
     let mut family = out.counters("topic_messages_total", help)?;
@@ -207,7 +215,7 @@ fn topics(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     Ok(())
 }
 
-fn workers(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn workers(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let counters = &services.counters;
     let help = "Connections rejected because of a connection limit, overload or a banned address.";
     out.counter("connections_rejected_total", help, counters.rejected.load(Ordering::Relaxed))?;
@@ -334,7 +342,7 @@ fn lag_seconds(lag: &ConsumerLag) -> Option<f64> {
     Some(now.saturating_sub(Duration::from_millis(since)).as_secs_f64())
 }
 
-fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn memory(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let budget = &services.budget;
     out.gauge("memory_budget_bytes", "Size of the memory budget.", budget.limit())?;
     let mut family = out.gauges("memory_used_bytes", "Accounted memory usage, by class.")?;
@@ -343,6 +351,12 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     }
     let help = "Accounted memory of long-lived state, such as subscriptions, sessions and queues.";
     out.gauge("memory_long_lived_bytes", help, budget.long_lived_used())?;
+    let help = "Memory pressure level: 0 normal (below 70 %), 1 shrinking caches, 2 dropping \
+                non-persistent messages, 3 blocking publishes, 4 closing the largest connections.";
+    out.gauge("memory_level", help, budget.level() as u64)
+}
+
+fn tenant_memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     let tenants = services.tenants.memory_usage(TOP_COUNT);
     let help = "Accounted memory usage of the tenants that use the most.";
     let mut family = out.gauges("tenant_memory_used_bytes", help)?;
@@ -354,13 +368,11 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     for (tenant, memory) in &tenants {
         family.sample(&[("tenant", &**tenant)], memory.quota_bytes)?;
     }
-    let help = "Memory pressure level: 0 normal (below 70 %), 1 shrinking caches, 2 dropping \
-                non-persistent messages, 3 blocking publishes, 4 closing the largest connections.";
-    out.gauge("memory_level", help, budget.level() as u64)
+    Ok(())
 }
 
-fn storage(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
-    let stats = services.engine.stats();
+fn storage(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
+    let stats = services.storage.stats();
     out.counter("storage_commits_total", "Group commits written to the WAL.", stats.commits)?;
     out.counter("storage_syncs_total", "Completed fsyncs of the WAL.", stats.syncs)?;
     out.counter("storage_written_bytes_total", "Bytes written to the WAL.", stats.written_bytes)?;
@@ -387,7 +399,7 @@ fn storage(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
     Ok(())
 }
 
-fn monitor(out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
+fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
     let (exported, dropped) = services.tracer.as_ref().map_or((0, 0), |tracer| tracer.counts());
     let mut family = out.counters("trace_spans_total", "OpenTelemetry spans, by export result.")?;
     family.sample(&[("result", "exported")], exported)?;

@@ -18,6 +18,9 @@ pub(super) enum HttpStream {
     Plain(TcpStream),
     Handshake(Box<Accept<TcpStream>>),
     Tls(Box<TlsStream<TcpStream>>),
+    /// A connection that a cluster node has forwarded.
+    #[cfg(feature = "cluster")]
+    Forwarded(crate::cluster::messages::AdminStream),
     /// The TLS handshake failed.
     Failed,
 }
@@ -58,6 +61,8 @@ impl AsyncRead for HttpStream {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+            #[cfg(feature = "cluster")]
+            Self::Forwarded(stream) => Pin::new(stream).poll_read(context, buffer),
             Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
@@ -73,6 +78,8 @@ impl AsyncWrite for HttpStream {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
             Self::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
+            #[cfg(feature = "cluster")]
+            Self::Forwarded(stream) => Pin::new(stream).poll_write(context, bytes),
             Self::Handshake(_) | Self::Failed => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
     }
@@ -81,6 +88,8 @@ impl AsyncWrite for HttpStream {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
             Self::Tls(stream) => Pin::new(stream).poll_flush(context),
+            #[cfg(feature = "cluster")]
+            Self::Forwarded(stream) => Pin::new(stream).poll_flush(context),
             Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
@@ -89,6 +98,8 @@ impl AsyncWrite for HttpStream {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
+            #[cfg(feature = "cluster")]
+            Self::Forwarded(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
         }
     }

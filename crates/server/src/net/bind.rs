@@ -136,9 +136,14 @@ impl BoundSocket {
         self.transport
     }
 
+    /// Returns the address, or `None` for a Unix socket.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.socket.local_addr().ok()?.as_socket()
+    }
+
     /// Returns the port, or `None` for a Unix socket.
     pub fn port(&self) -> Option<u16> {
-        Some(self.socket.local_addr().ok()?.as_socket()?.port())
+        Some(self.address()?.port())
     }
 
     /// Starts to listen and logs the address. Tests and scripts parse that log line.

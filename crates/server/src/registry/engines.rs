@@ -44,23 +44,56 @@ fn wall_ms() -> i64 {
 }
 
 fn journal(data_dir: &Path, config: &StorageConfig) -> Result<JournalEngine, EngineOpenError> {
-    let open_error =
-        |reason: String| EngineOpenError { data_dir: data_dir.display().to_string(), reason };
-    let files = RealFs::open(data_dir).map_err(|error| {
-        open_error(format!(
-            "failed to create or open it: {error}; set data_dir to a writable directory"
-        ))
-    })?;
-    let options = journal_options(config).map_err(open_error)?;
-    JournalEngine::open(Arc::new(files), options).map_err(|error| {
-        open_error(match error.is_corruption() {
-            true => format!(
-                "{error}; restore a backup, or run `robust-server storage repair` to continue \
-                 without the damaged data"
-            ),
-            false => error.to_string(),
-        })
+    let (files, options) = journal_parts(data_dir, config)?;
+    JournalEngine::open(files, options).map_err(|error| {
+        let remedy = "restore a backup, or run `robust-server storage repair` to continue without \
+                      the damaged data";
+        open_error(
+            data_dir,
+            if error.is_corruption() { format!("{error}; {remedy}") } else { error.to_string() },
+        )
     })
+}
+
+/// Opens the replica of a cluster node.
+///
+/// # Errors
+///
+/// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
+#[cfg(feature = "cluster")]
+pub fn open_replica(
+    config: &Config,
+) -> Result<Arc<dyn storage::replica::Replica>, EngineOpenError> {
+    let (files, mut options) = journal_parts(&config.data_dir, &config.storage)?;
+    let of_disk = || crate::os::process::disk(&config.data_dir).map(|(_, size)| size / 10);
+    let retained = config.cluster.retained_log_bytes.0.map(|size| size.0).or_else(of_disk);
+    options.retained_wal_bytes = retained.unwrap_or(options.retained_wal_bytes);
+    let replica = storage_journal::JournalReplica::open(files, options).map_err(|error| {
+        let remedy = "move the directory away and start the node again, so that it copies the data \
+                      from the leader";
+        open_error(
+            &config.data_dir,
+            if error.is_corruption() { format!("{error}; {remedy}") } else { error.to_string() },
+        )
+    })?;
+    Ok(Arc::new(replica))
+}
+
+fn open_error(data_dir: &Path, reason: String) -> EngineOpenError {
+    EngineOpenError { data_dir: data_dir.display().to_string(), reason }
+}
+
+fn journal_parts(
+    data_dir: &Path,
+    config: &StorageConfig,
+) -> Result<(Arc<RealFs>, Options), EngineOpenError> {
+    let files = RealFs::open(data_dir).map_err(|error| {
+        let reason =
+            format!("failed to create or open it: {error}; set data_dir to a writable directory");
+        open_error(data_dir, reason)
+    })?;
+    let options = journal_options(config).map_err(|reason| open_error(data_dir, reason))?;
+    Ok((Arc::new(files), options))
 }
 
 /// Returns the options of the journal engine, with a new seed and the system clock.

@@ -103,6 +103,10 @@ pub fn monitored_subscription(status: broker::SubscriptionStatus) -> Option<Stri
     Some(subject.map_or(filter, |name| String::from_utf8_lossy(&name).into_owned()))
 }
 
+/// The protocol whose section has the keys for advertised addresses.
+#[cfg(feature = "cluster")]
+pub const ADVERTISED: &str = "kafka";
+
 /// The exchange of the MQTT topics that start with `$`.
 pub const SYS_EXCHANGE: &str = "mqtt";
 

@@ -101,6 +101,12 @@ impl Kernel {
     }
 }
 
+impl Drop for Kernel {
+    fn drop(&mut self) {
+        self.registry.stop();
+    }
+}
+
 /// Returns the settings of the default stream. A size that the operator has not chosen is reduced
 /// to a quarter of the disk, which leaves room for the WAL, merges and other streams.
 fn default_stream(loaded: &LoadedConfig) -> DefaultStream {

@@ -19,6 +19,151 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ .Values.admin.existingSecret | default (printf "%s-admin" (include "robustmq.name" .)) }}
 {{- end }}
 
+{{- /* The Secret that the nodes of a cluster share. */ -}}
+{{- define "robustmq.clusterSecret" -}}
+{{ .Values.cluster.existingSecret | default (printf "%s-cluster" (include "robustmq.name" .)) }}
+{{- end }}
+
+{{- /* The headless Service and the StatefulSet of the storage nodes. */ -}}
+{{- define "robustmq.storage" -}}
+{{ .Release.Name | trunc 44 | trimSuffix "-" }}-storage
+{{- end }}
+
+{{- /* The settings of a cluster node. `.component` is storage or broker. */ -}}
+{{- define "robustmq.clusterEnv" -}}
+{{- $storage := include "robustmq.storage" . }}
+{{- $domain := printf "%s.%s.svc:%d" $storage .Release.Namespace (int .Values.cluster.port) }}
+{{- $peers := list }}
+{{- range until (int .Values.cluster.replicas) }}
+{{- $peers = append $peers (printf "%s-%d.%s" $storage . $domain) }}
+{{- end -}}
+- name: ROBUST_SERVER_NODE_NAME
+  valueFrom:
+    fieldRef: { fieldPath: metadata.name }
+- name: POD_IP
+  valueFrom:
+    fieldRef: { fieldPath: status.podIP }
+- name: ROBUST_SERVER_CLUSTER_LISTEN
+  value: "0.0.0.0:{{ .Values.cluster.port }}"
+- name: ROBUST_SERVER_CLUSTER_PEERS
+  value: {{ join "," $peers | quote }}
+- name: ROBUST_SERVER_CLUSTER_SECRET
+  valueFrom:
+    secretKeyRef: { name: {{ include "robustmq.clusterSecret" . }}, key: secret }
+{{- if eq .component "storage" }}
+- name: ROBUST_SERVER_CLUSTER_ROLES
+  value: meta,engine
+- name: ROBUST_SERVER_CLUSTER_ADVERTISE
+  value: "$(ROBUST_SERVER_NODE_NAME).{{ $domain }}"
+{{- else }}
+- name: ROBUST_SERVER_CLUSTER_ROLES
+  value: broker
+- name: ROBUST_SERVER_CLUSTER_ADVERTISE
+  value: "$(POD_IP):{{ .Values.cluster.port }}"
+{{- end }}
+{{- end }}
+
+{{- /* The settings of every pod. */ -}}
+{{- define "robustmq.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: 60
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.affinity }}
+affinity: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* The pod template of a cluster node. `.component` is storage or broker. */ -}}
+{{- define "robustmq.node" -}}
+metadata:
+  labels: {{- include "robustmq.labels" . | nindent 4 }}
+    app.kubernetes.io/component: {{ .component }}
+  annotations:
+    checksum/config: {{ .Values.config | sha256sum }}
+    {{- with .Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  {{- include "robustmq.pod" . | nindent 2 }}
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {{- include "robustmq.selector" . | nindent 10 }}
+          app.kubernetes.io/component: {{ .component }}
+  containers:
+    - name: robust-server
+      args: [start, --config, /etc/robust/robust.toml]
+      ports:
+        - name: cluster
+          containerPort: {{ .Values.cluster.port }}
+        {{- range $name, $port := include "robustmq.ports" . | fromYaml }}
+        {{- if and $port (or (eq $.component "broker") (hasPrefix "http" $name)) }}
+        - name: {{ $name }}
+          containerPort: {{ $port }}
+        {{- end }}
+        {{- end }}
+      startupProbe:
+        httpGet: { path: /health/startup, port: http }
+        periodSeconds: 2
+        failureThreshold: 300
+      # The pod stays ready during a failover, and while the disks are full.
+      readinessProbe:
+        httpGet: { path: /health/available, port: http }
+        periodSeconds: 2
+        failureThreshold: 4
+      livenessProbe:
+        httpGet: { path: /health/live, port: http }
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      {{- include "robustmq.container" . | nindent 6 }}
+  volumes:
+    - name: config
+      configMap:
+        name: {{ include "robustmq.name" . }}
+    {{- with .Values.tls.secretName }}
+    - name: tls
+      secret:
+        secretName: {{ . }}
+    {{- end }}
+    {{- with .Values.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}
+
+{{- /* The volume claim of a node that stores data. */ -}}
+{{- define "robustmq.claim" -}}
+- metadata:
+    name: data
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with .Values.storage.className }}
+    storageClassName: {{ . | quote }}
+    {{- end }}
+    resources:
+      requests:
+        storage: {{ .Values.storage.size }}
+{{- end }}
+
 {{- /* All ports by their names; 0 = off. */ -}}
 {{- define "robustmq.ports" -}}
 {{- range $name, $port := .Values.ports }}
@@ -54,6 +199,9 @@ env:
   - name: ROBUST_SERVER_SECURITY_ALLOW_REMOTE_WITHOUT_AUTHENTICATION
     value: "true"
   {{- end }}
+  {{- if .component }}
+  {{- include "robustmq.clusterEnv" . | nindent 2 }}
+  {{- end }}
   {{- with .Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
@@ -62,10 +210,13 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities:
     drop: [ALL]
-resources: {{- toYaml .Values.resources | nindent 2 }}
+{{- $isBroker := eq (.component | default "") "broker" }}
+resources: {{- toYaml (and $isBroker .Values.cluster.brokers.resources | default .Values.resources) | nindent 2 }}
 volumeMounts:
+  {{- if not $isBroker }}
   - name: data
     mountPath: /data
+  {{- end }}
   - name: config
     mountPath: /etc/robust
     readOnly: true

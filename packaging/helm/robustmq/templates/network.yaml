@@ -9,6 +9,14 @@ spec:
     matchLabels: {{- include "robustmq.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
+    {{- if .Values.cluster.enabled }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "robustmq.selector" . | nindent 14 }}
+      ports:
+        - port: cluster
+        - port: http
+    {{- end }}
     - from:
         - namespaceSelector: {{- toYaml .Values.networkPolicy.namespaceSelector | nindent 12 }}
       ports:

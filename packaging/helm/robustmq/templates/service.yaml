@@ -8,9 +8,14 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if not .Values.cluster.enabled }}
   # The pod is not ready while its disk is full, but consumers and administrators must still reach it.
   publishNotReadyAddresses: true
+  {{- end }}
   selector: {{- include "robustmq.selector" . | nindent 4 }}
+    {{- if .Values.cluster.enabled }}
+    app.kubernetes.io/component: broker
+    {{- end }}
   ports:
     {{- range $name, $port := include "robustmq.ports" . | fromYaml }}
     {{- if $port }}

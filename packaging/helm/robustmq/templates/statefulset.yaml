@@ -1,10 +1,11 @@
+{{- if not .Values.cluster.enabled }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "robustmq.name" . }}
   labels: {{- include "robustmq.labels" . | nindent 4 }}
 spec:
-  # There is no clustering yet: more replicas would be independent servers.
+  # More replicas would be independent servers; see cluster.enabled.
   replicas: 1
   serviceName: {{ include "robustmq.name" . }}
   selector:
@@ -19,20 +20,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+      {{- include "robustmq.pod" . | nindent 6 }}
       {{- if not .Values.allowRemoteWithoutAuthentication }}
       initContainers:
         # Creates the first user if none exists. Without it, no client could authenticate.
@@ -84,23 +72,5 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ . | quote }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.storage.size }}
+  volumeClaimTemplates: {{- include "robustmq.claim" . | nindent 4 }}
+{{- end }}

@@ -43,6 +43,8 @@ const AREAS: &[&str] = &[
     "alarms",
     "audit",
     "bans",
+    #[cfg(feature = "cluster")]
+    "cluster",
     "config",
     "connections",
     #[cfg(feature = "connectors")]
@@ -417,7 +419,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
 }
 
 /// Rejects cross-origin requests, even if the browser attaches stored credentials.
-fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
+pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
     let Some(origin) = header(headers, &header::ORIGIN)? else { return Ok(()) };
     let host = header(headers, &header::HOST)?.unwrap_or_default();
     match origin.split_once("://") {
@@ -430,17 +432,18 @@ fn check_origin(headers: &HeaderMap) -> Result<(), HttpError> {
 }
 
 /// Returns the anonymous identity if no user exists, the request is local and its `Host` is a
-/// loopback name.
+/// loopback name. The cluster secret replaces the last two conditions.
 pub(super) fn anonymous_identity(
     services: &Services,
     peer: Peer,
     headers: &HeaderMap,
 ) -> Result<Identity, HttpError> {
-    if services.local_auth_required || services.has_users() || !is_local(peer, headers) {
+    let is_trusted = !services.local_auth_required && is_local(peer, headers);
+    if services.has_users() || !(is_trusted || peer.has_cluster_secret) {
         return Err(authentication_required());
     }
     let host = header(headers, &header::HOST)?.unwrap_or_default();
-    if !is_loopback_host(host) {
+    if !is_loopback_host(host) && !peer.has_cluster_secret {
         let text =
             format!("a request without credentials must use the host localhost, not {host:?}");
         return Err(HttpError::new(Code::Unauthenticated, text).hint(AUTH_HINT));
@@ -546,7 +549,7 @@ mod tests {
     fn request_through_local_proxy_is_not_local() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
-            Peer { address, encrypted: false, slot: 0 }
+            Peer { address, encrypted: false, has_cluster_secret: false, slot: 0 }
         };
         assert!(is_local(peer("127.0.0.1:5"), &HeaderMap::new()));
         assert!(!is_local(peer("10.0.0.1:5"), &HeaderMap::new()));

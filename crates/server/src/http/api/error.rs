@@ -23,6 +23,12 @@ impl HttpError {
         Self { body: Box::new(ApiError { code, message: message.into(), hint: None }), cause: None }
     }
 
+    /// Returns the body, to pass it to another node.
+    #[cfg(feature = "cluster")]
+    pub(super) fn into_body(self) -> ApiError {
+        *self.body
+    }
+
     /// Adds a hint on how to resolve the error.
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.body.hint = Some(hint.into());
@@ -99,6 +105,12 @@ impl IntoResponse for HttpError {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, how);
         }
         response
+    }
+}
+
+impl From<ApiError> for HttpError {
+    fn from(body: ApiError) -> Self {
+        Self { body: Box::new(body), cause: None }
     }
 }
 

@@ -7,6 +7,8 @@ mod audit;
 mod bans;
 #[cfg(feature = "objects")]
 mod buckets;
+#[cfg(feature = "cluster")]
+mod cluster;
 mod config;
 mod connections;
 #[cfg(feature = "connectors")]
@@ -63,6 +65,8 @@ use super::openapi_disabled::{Routes, routes};
 /// Returns the routes of all resources.
 pub(super) fn resources() -> Routes {
     let routes = Routes::new();
+    #[cfg(feature = "cluster")]
+    let routes = routes.merge(cluster::routes());
     #[cfg(feature = "mq9")]
     let routes = routes.merge(mailboxes::routes()).merge(agents::routes());
     #[cfg(feature = "profile")]

@@ -19,7 +19,10 @@ async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     Json(Version {
         name: "robust-server".to_owned(),
         version: status.version.to_owned(),
-        cluster_id: status.services.get().map(|services| services.cluster_id.clone()),
+        cluster_id: status
+            .node()
+            .map(|node| node.config.node().cluster_id.clone())
+            .filter(|id| !id.is_empty()),
     })
 }
 

@@ -1,0 +1,72 @@
+import { Network } from "lucide-react";
+import type { Schema } from "@/api/client";
+import { useGet } from "@/api/queries";
+import { t } from "@/i18n";
+import { format, NONE } from "@/lib/format";
+import { Badge, Badges } from "@/ui/Badge";
+import { backlogColumn, stateColumn } from "@/ui/columns";
+import { Card, Facts } from "@/ui/layout";
+import { EmptyState, Loaded, Notice } from "@/ui/states";
+import { type Column, Table } from "@/ui/Table";
+
+const text = t.cluster;
+
+type NodeState = keyof typeof text.states;
+type Row = Schema<"ClusterNode"> & { state: NodeState; error?: string | null };
+
+function stateOf({ online, fault, draining, replica, in_sync }: Schema<"ClusterNode">): NodeState {
+  if (!online) return "offline";
+  if (fault) return "fault";
+  if (draining) return "draining";
+  return replica === "none" || in_sync ? "online" : "behind";
+}
+
+const columns: Column<Row>[] = [
+  {
+    header: text.node,
+    cell: ({ name, leader }) => (
+      <span className="inline">
+        {name}
+        {leader && <Badge tone="good">{text.leader}</Badge>}
+      </span>
+    ),
+  },
+  { header: t.common.address, cell: ({ address }) => <code>{address}</code>, secondary: true },
+  { header: text.roles, cell: ({ roles }) => <Badges values={roles} /> },
+  { header: text.replica, cell: ({ replica }) => (replica === "none" ? NONE : text.replicas[replica]) },
+  stateColumn<NodeState>(text.states, {
+    online: "good",
+    behind: "warning",
+    draining: "warning",
+    fault: "bad",
+    offline: "bad",
+  }),
+  backlogColumn(text.lag, ({ replica, lag_entries }) => (replica === "none" ? null : lag_entries)),
+  { header: text.version, cell: ({ version }) => version, secondary: true },
+];
+
+function Nodes({ cluster }: { cluster: Schema<"Cluster"> }) {
+  if (!cluster.enabled) return <EmptyState icon={Network} {...text.empty} />;
+  const rows = cluster.nodes.map((node) => ({ ...node, state: stateOf(node), error: node.fault }));
+  return (
+    <>
+      {cluster.state !== "available" && <Notice tone="bad">{text.unavailable}</Notice>}
+      <Facts
+        variant="tiles"
+        facts={[
+          [text.leader, cluster.leader ?? NONE],
+          [text.term, format.number(cluster.term)],
+          [text.committed, format.number(cluster.commit_index)],
+          [text.answeredBy, cluster.node],
+        ]}
+      />
+      <Card>
+        <Table columns={columns} rows={rows} rowKey={({ name }) => name} />
+      </Card>
+    </>
+  );
+}
+
+export function Cluster() {
+  return <Loaded query={useGet("/cluster", {})}>{(cluster) => <Nodes cluster={cluster} />}</Loaded>;
+}

@@ -1,0 +1,267 @@
+//! The HTTP server of a cluster node. It answers the health probes, the metrics and `/api/v1/cluster`
+//! itself, so that they work without a quorum. All other requests go to the leader (ADR 67).
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use admin_api::CLUSTER_SECRET_HEADER;
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use cluster::{ClusterState, Purpose};
+use futures_util::StreamExt as _;
+use hyper_util::rt::TokioIo;
+use sha2::{Digest, Sha256};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::api::cluster_access::{self, Approvals};
+use super::listener::RequestLimits;
+use super::{NodeServices, ServerStatus};
+use crate::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
+
+/// The time for which a request waits for a leader. A failover takes less.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// The time within which a leader must accept a request.
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time without an announcement after which the leader counts as lost.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The buffer of a connection to this node's own kernel.
+const LOCAL_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The kernel that is open on this node.
+#[derive(Clone, Debug)]
+struct LocalKernel {
+    status: Arc<ServerStatus>,
+    streams: mpsc::Sender<AdminStream>,
+}
+
+/// The state with which a cluster node answers and forwards HTTP requests.
+pub(crate) struct ClusterFront {
+    pub(crate) node: cluster::Node,
+    pub(crate) links: driver::Links,
+    pub(crate) services: Arc<NodeServices>,
+    /// The last announcement, or `None` while no kernel is reachable.
+    pub(crate) announcement: watch::Sender<Option<Announcement>>,
+    pub(super) approvals: Approvals,
+    serves_clients: bool,
+    /// The digests of the accepted secrets.
+    secrets: Vec<[u8; 32]>,
+    kernel: Mutex<Option<LocalKernel>>,
+}
+
+impl std::fmt::Debug for ClusterFront {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClusterFront").field("node", &self.node.name()).finish_non_exhaustive()
+    }
+}
+
+impl ClusterFront {
+    /// Creates the front, and makes it receive the admin connections of the other nodes.
+    pub(crate) fn new(
+        (node, links): (cluster::Node, driver::Links),
+        services: Arc<NodeServices>,
+        secrets: &[String],
+        serves_clients: bool,
+    ) -> Arc<Self> {
+        let front = Arc::new(Self {
+            node,
+            links,
+            services,
+            announcement: watch::Sender::new(None),
+            approvals: Approvals::default(),
+            serves_clients,
+            secrets: secrets.iter().map(|secret| Sha256::digest(secret).into()).collect(),
+            kernel: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&front);
+        let accept = move |stream: cluster::PeerStream| {
+            if let Some(kernel) = weak.upgrade().and_then(|front| front.kernel().clone()) {
+                // The other node tries again when its connection is dropped.
+                let _ = kernel.streams.try_send(Box::new(stream));
+            }
+        };
+        front.node.set_handler(Purpose::Admin, Arc::new(accept));
+        front
+    }
+
+    fn kernel(&self) -> MutexGuard<'_, Option<LocalKernel>> {
+        self.kernel.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the status and the admin connections of this node's kernel, or `None` when it closes.
+    pub(crate) fn set_kernel(
+        &self,
+        kernel: Option<(Arc<ServerStatus>, mpsc::Sender<AdminStream>)>,
+    ) {
+        let kernel = kernel.map(|(status, streams)| LocalKernel { status, streams });
+        let previous = std::mem::replace(&mut *self.kernel(), kernel);
+        drop(previous);
+    }
+
+    /// Returns the status of this node's kernel, if it is the leader.
+    pub(super) fn kernel_status(&self) -> Option<Arc<ServerStatus>> {
+        self.kernel().as_ref().map(|kernel| kernel.status.clone())
+    }
+
+    /// Returns `true` if this is a cluster secret. Comparing digests reveals nothing about it.
+    pub(super) fn is_secret(&self, given: &[u8]) -> bool {
+        self.secrets.contains(&Sha256::digest(given).into())
+    }
+
+    /// Returns `Ok` if the node reaches a kernel and is not drained, and otherwise the reason.
+    pub(crate) fn availability(&self) -> Result<(), &'static str> {
+        if *self.node.draining().borrow() {
+            return Err("draining");
+        }
+        let has_settings = !self.services.config.node().topology.is_pending();
+        let has_links = !self.serves_clients || self.links.is_available();
+        if self.announcement.borrow().is_some() && has_settings && has_links {
+            return Ok(());
+        }
+        Err(match self.node.view().borrow().state {
+            ClusterState::Uninitialized => "the node belongs to no cluster yet",
+            ClusterState::Joining => "the node is joining the cluster",
+            ClusterState::NoLeader => "the cluster has no leader",
+            ClusterState::Available => "the leader is not reachable",
+        })
+    }
+
+    /// Like [`Self::availability`], but also fails while publishing is blocked.
+    pub(super) fn readiness(&self) -> Result<(), &'static str> {
+        self.availability()?;
+        match self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked) {
+            true => Err("the disks of the cluster or the memory of the leader are full"),
+            false => Ok(()),
+        }
+    }
+
+    /// Makes one attempt to have the leader accept a request. After an error, it has had no effect,
+    /// except that it may have been audited.
+    pub(super) async fn connect(&self, request: &AdminRequest) -> io::Result<AdminStream> {
+        let local = self.kernel().as_ref().map(|kernel| kernel.streams.clone());
+        let attempt = async {
+            let mut stream: AdminStream = match local {
+                Some(streams) => {
+                    let (ours, theirs) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+                    streams
+                        .try_send(Box::new(theirs))
+                        .map_err(|_| io::ErrorKind::ConnectionRefused)?;
+                    Box::new(ours)
+                }
+                None => Box::new(self.node.connect_to_leader(Purpose::Admin).await?),
+            };
+            send(&mut stream, request).await?;
+            receive::<bool>(&mut stream).await?;
+            Ok(stream)
+        };
+        timeout(ATTEMPT_TIMEOUT, attempt).await?
+    }
+
+    /// Like [`Self::connect`], but waits for the end of a failover.
+    pub(super) async fn connect_patiently(
+        &self,
+        request: &AdminRequest,
+    ) -> io::Result<AdminStream> {
+        let began = Instant::now();
+        loop {
+            let outcome = self.connect(request).await;
+            let is_new = matches!(self.node.view().borrow().state, ClusterState::Uninitialized);
+            if outcome.is_ok() || is_new || began.elapsed() >= LEADER_WAIT {
+                return outcome;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Receives the announcements of whichever node is the leader. Never returns.
+    pub(crate) async fn watch_leader(self: Arc<Self>) {
+        let mut view = self.node.view();
+        loop {
+            let leader = view.borrow().leader.clone();
+            if leader.is_some() {
+                let is_replaced = async { view.wait_for(|now| now.leader != leader).await.is_ok() };
+                tokio::select! {
+                    Err(error) = self.receive_announcements() => {
+                        tracing::debug!(%error, "no announcements from the leader; retrying");
+                    }
+                    _ = is_replaced => {}
+                }
+            }
+            self.announcement.send_if_modified(|last| last.take().is_some());
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn receive_announcements(&self) -> io::Result<()> {
+        let mut stream = self.connect(&AdminRequest::Watch).await?;
+        loop {
+            let announcement = timeout(WATCH_TIMEOUT, receive(&mut stream)).await??;
+            self.announcement.send_replace(Some(announcement));
+        }
+    }
+}
+
+/// Returns `true` if every node answers this path itself.
+fn is_answered_locally(path: &str) -> bool {
+    matches!(path, "/metrics" | "/api/v1/version" | "/api/v1/cluster")
+        || path.starts_with("/health/")
+        || path.starts_with("/api/v1/cluster/")
+}
+
+/// On a cluster node, forwards a request to the leader unless the node answers it itself.
+pub(super) async fn forward(
+    State(status): State<Arc<ServerStatus>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(front) = status.cluster.get().filter(|_| !is_answered_locally(request.uri().path()))
+    else {
+        return next.run(request).await;
+    };
+    let (mut parts, body) = request.into_parts();
+    let client = match cluster_access::client(front, &parts) {
+        Ok(client) => client,
+        Err(error) => return error.into_response(),
+    };
+    parts.headers.remove(CLUSTER_SECRET_HEADER);
+    let stream = match front.connect_patiently(&AdminRequest::Http(client)).await {
+        Ok(stream) => stream,
+        Err(error) => return cluster_access::no_leader(front, &error).into_response(),
+    };
+    // The leader limits the size and the duration of the body, because only it knows the route.
+    let body = match parts.extensions.get::<RequestLimits>().cloned() {
+        Some(limits) if !body.is_end_stream() => {
+            Body::from_stream(body.into_data_stream().inspect(move |_| limits.renew()))
+        }
+        Some(_) | None => body,
+    };
+    let is_safe = parts.method.is_safe();
+    let outcome = exchange(stream, Request::from_parts(parts, body)).await;
+    outcome.unwrap_or_else(|error| cluster_access::leader_lost(is_safe, &error).into_response())
+}
+
+/// Sends one request and returns its response, whose body is streamed. After an upgrade, a task
+/// relays the bytes in both directions.
+async fn exchange(stream: AdminStream, mut request: Request) -> hyper::Result<Response> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    let of_client = hyper::upgrade::on(&mut request);
+    let mut response = sender.send_request(request).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let of_leader = hyper::upgrade::on(&mut response);
+        tokio::spawn(async move {
+            let (Ok(client), Ok(leader)) = (of_client.await, of_leader.await) else { return };
+            let (mut client, mut leader) = (TokioIo::new(client), TokioIo::new(leader));
+            if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut leader).await {
+                tracing::debug!(%error, "forwarded WebSocket ended");
+            }
+        });
+    }
+    Ok(response.map(Body::new))
+}

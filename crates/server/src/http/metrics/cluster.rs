@@ -1,0 +1,88 @@
+//! The metrics of a cluster node.
+
+use std::fmt;
+
+use cluster::{ClusterState, ReplicaRole};
+
+use super::encoder::MetricsEncoder;
+use crate::http::ClusterFront;
+
+pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
+    let view = front.node.view().borrow().clone();
+    let has_leader = matches!(view.state, ClusterState::Available);
+    out.gauge("cluster_has_leader", "1 while this node knows a leader.", has_leader)?;
+    let is_leader = front.node.leadership().borrow().is_some();
+    out.gauge("cluster_is_leader", "1 while this node is the leader.", is_leader)?;
+    out.gauge("cluster_term", "The Raft term.", view.term)?;
+    out.gauge("cluster_commit_index", "Index of the last committed log entry.", view.commit_index)?;
+    let mut family =
+        out.gauges("cluster_node_online", "1 while the node reports to the leader.")?;
+    for node in &view.nodes {
+        family.sample(&[("node", &node.name)], node.is_online)?;
+    }
+    let help = "Committed log entries that the replica of the node lacks.";
+    let mut family = out.gauges("cluster_replica_lag_entries", help)?;
+    for node in view.nodes.iter().filter(|node| !matches!(node.replica, ReplicaRole::None)) {
+        family.sample(&[("node", &node.name)], node.lag_entries)?;
+    }
+    let (node, links) = (front.node.metrics(), front.links.stats());
+    let gauges = [
+        ("links", "Open links between the workers of broker nodes and the leader.", links.links),
+        (
+            "remote_connections",
+            "Clients of other nodes that this leader serves.",
+            links.remote_connections,
+        ),
+        (
+            "waiting_connections",
+            "Clients of this node that wait for a leader.",
+            links.waiting_connections,
+        ),
+    ];
+    for (name, help, value) in gauges {
+        out.gauge(&format!("cluster_{name}"), help, value)?;
+    }
+    let counters = [
+        ("leader_changes", "Leaders that this node has seen.", node.leader_changes),
+        (
+            "rejected_connections",
+            "Connections to the cluster port that were rejected.",
+            node.rejected_connections,
+        ),
+        ("snapshots_sent", "Full copies of the data that were sent.", node.snapshots_sent),
+        (
+            "snapshots_received",
+            "Full copies of the data that were received.",
+            node.snapshots_received,
+        ),
+        ("replication_sent_bytes", "Bytes sent for replication.", node.bytes_sent),
+        ("replication_received_bytes", "Bytes received for replication.", node.bytes_received),
+        ("links_lost", "Links that have ended.", links.links_lost),
+        ("link_sent_bytes", "Bytes sent on links.", links.bytes_sent),
+        ("link_received_bytes", "Bytes received on links.", links.bytes_received),
+        (
+            "link_messages_sent",
+            "Messages sent to broker nodes, once per link.",
+            links.messages_sent,
+        ),
+        (
+            "link_deliveries_sent",
+            "Deliveries of those messages to their receivers.",
+            links.deliveries_sent,
+        ),
+        (
+            "leadership_confirms",
+            "Rounds in which a quorum confirmed the leader for replies.",
+            links.confirms,
+        ),
+        (
+            "expired_connections",
+            "Clients that were disconnected while they waited for a leader.",
+            links.expired_connections,
+        ),
+    ];
+    for (name, help, value) in counters {
+        out.counter(&format!("cluster_{name}_total"), help, value)?;
+    }
+    Ok(())
+}
