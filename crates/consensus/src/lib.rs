@@ -35,6 +35,8 @@ mod shard;
 pub mod simulation;
 mod state_machine;
 mod status;
+#[cfg(test)]
+mod storage_suite;
 mod timing;
 mod transport;
 

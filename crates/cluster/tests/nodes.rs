@@ -1,0 +1,225 @@
+//! Nodes in one process, with real sockets and simulated disks.
+
+use std::net::TcpListener;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cluster::{
+    ClusterState, ClusterView, Node, NodeOptions, Operation, OperationError, ReplicaRole, Roles,
+    Timing,
+};
+use storage::replica::Replica;
+use storage::{Engine, Op, SubmitError, Table, WriteBatch, WriteMode};
+use storage_journal::sim::SimFs;
+use storage_journal::{JournalEngine, JournalReplica, Options};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+const SECRET: &str = "a secret with more than 32 characters";
+const OTHER_SECRET: &str = "another secret with more than 32 characters";
+const ALL: Roles = Roles { broker: true, meta: true, engine: true };
+const TABLE: Table = "rows";
+
+struct TestNode {
+    node: Node,
+    address: String,
+    replica: Option<Arc<JournalReplica>>,
+}
+
+impl Drop for TestNode {
+    fn drop(&mut self) {
+        self.node.shutdown();
+        self.replica.iter().for_each(|replica| replica.close());
+    }
+}
+
+fn journal_options() -> Options {
+    Options { segment_bytes: 1 << 20, ..Options::default() }
+}
+
+fn start_on(
+    disk: SimFs,
+    name: &str,
+    roles: Roles,
+    secrets: &[&str],
+    peers: &[&TestNode],
+) -> TestNode {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
+    let open = || JournalReplica::open(Arc::new(disk), journal_options()).expect("the disk opens");
+    let replica = (roles.meta || roles.engine).then(open).map(Arc::new);
+    let options = NodeOptions {
+        name: name.to_owned(),
+        listener,
+        advertise: address.clone(),
+        peers: peers.iter().map(|peer| peer.address.clone()).collect(),
+        secrets: secrets.iter().map(|secret| (*secret).to_owned()).collect(),
+        roles,
+        version: "1".to_owned(),
+        timing: Timing::default(),
+        endpoints: Vec::new(),
+        replica: replica.clone().map(|replica| replica as _),
+    };
+    TestNode { node: Node::start(options).expect("the node starts"), address, replica }
+}
+
+fn start(name: &str, roles: Roles, peers: &[&TestNode]) -> TestNode {
+    start_on(SimFs::new(1), name, roles, &[SECRET], peers)
+}
+
+fn put(engine: &dyn Engine, key: &'static str) -> Result<(), SubmitError> {
+    let put = Op::Put { table: TABLE, key: key.into(), value: Bytes::from_static(b"value") };
+    let (sender, result) = mpsc::channel();
+    let write = WriteBatch { ops: vec![put], mode: WriteMode::Durable };
+    engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+    result.recv_timeout(Duration::from_secs(20)).expect("the write completes").map(drop)
+}
+
+fn disk_with_row(key: &'static str) -> SimFs {
+    let disk = SimFs::new(1);
+    let engine = JournalEngine::open(Arc::new(disk.clone()), journal_options()).expect("it opens");
+    assert_eq!(put(&engine, key), Ok(()));
+    disk
+}
+
+impl TestNode {
+    async fn wait(&self, what: &str, condition: impl Fn(&ClusterView) -> bool) {
+        let (view, deadline) = (self.node.view(), Instant::now() + Duration::from_secs(30));
+        while !condition(&view.borrow()) {
+            assert!(Instant::now() < deadline, "timed out: {what}: {:#?}", *view.borrow());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn wait_for_voters(&self, names: &[&str]) {
+        self.wait("voters", |view| {
+            let replicas = view.nodes.iter().filter(|node| node.replica != ReplicaRole::None);
+            let ready = replicas.map(|node| (&*node.name, node.replica, node.is_in_sync));
+            ready.eq(names.iter().map(|name| (*name, ReplicaRole::Voter, true)))
+        })
+        .await;
+    }
+
+    async fn engine(&self) -> Arc<dyn Engine> {
+        self.wait("leading", |view| view.leader.as_deref() == Some(self.node.name())).await;
+        self.node.leadership().borrow().as_ref().expect("the node leads").engine()
+    }
+}
+
+async fn three_nodes(disk: SimFs) -> [TestNode; 3] {
+    let a = start_on(disk, "a", ALL, &[SECRET], &[]);
+    let (b, c) = (start("b", ALL, &[&a]), start("c", ALL, &[&a]));
+    assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
+    a.wait_for_voters(&["a", "b", "c"]).await;
+    [a, b, c]
+}
+
+fn transfer(to: &str) -> Operation {
+    Operation::TransferLeadership { node: Some(to.to_owned()) }
+}
+
+#[tokio::test]
+async fn data_of_a_single_node_reaches_the_next_leader() {
+    let [a, b, c] = three_nodes(disk_with_row("before")).await;
+    let first = a.engine().await;
+    assert_eq!(put(&*first, "after"), Ok(()));
+    assert_eq!(c.node.execute(transfer("b")).await, Ok(()));
+    let second = b.engine().await;
+    assert!(second.get(TABLE, b"before").is_some() && second.get(TABLE, b"after").is_some());
+    assert_eq!(put(&*first, "late"), Err(SubmitError::Poisoned));
+}
+
+#[tokio::test]
+async fn leader_without_quorum_confirms_and_commits_nothing() {
+    let [a, b, c] = three_nodes(SimFs::new(1)).await;
+    let leadership = a.node.leadership().borrow().clone().expect("the founder leads");
+    let confirm = || {
+        let (sender, result) = mpsc::channel();
+        leadership.confirm(Box::new(move |is_leader| sender.send(is_leader).unwrap_or_default()));
+        result.recv_timeout(Duration::from_secs(20))
+    };
+    drop(b);
+    assert_eq!((confirm(), put(&*leadership.engine(), "two")), (Ok(true), Ok(())));
+    drop(c);
+    assert!(put(&*leadership.engine(), "one").is_err());
+    assert_eq!(confirm(), Ok(false));
+    a.wait("no leader", |view| view.state == ClusterState::NoLeader).await;
+}
+
+#[tokio::test]
+async fn wiped_node_rejoins_under_a_new_id_and_cannot_found_a_cluster() {
+    let [a, b, c] = three_nodes(disk_with_row("before")).await;
+    let old_id = a.node.view().borrow().node("c").and_then(|node| node.id);
+    drop(c);
+    let c = start("c", ALL, &[&b]);
+    assert!(matches!(c.node.execute(Operation::Initialize).await, Err(OperationError::Refused(_))));
+    a.wait("new id", |view| view.node("c").is_some_and(|node| node.id != old_id)).await;
+    a.wait_for_voters(&["a", "b", "c"]).await;
+    assert_eq!(a.node.execute(transfer("c")).await, Ok(()));
+    assert!(c.engine().await.get(TABLE, b"before").is_some());
+}
+
+#[tokio::test]
+async fn removed_leader_hands_over_and_does_not_rejoin() {
+    let [a, b, _c] = three_nodes(SimFs::new(1)).await;
+    assert_eq!(b.node.execute(Operation::Remove { node: "a".to_owned() }).await, Ok(()));
+    b.wait_for_voters(&["b", "c"]).await;
+    let is_removed = |view: &ClusterView| {
+        view.node("a").is_some_and(|a| a.replica == ReplicaRole::None && a.fault.is_some())
+    };
+    a.wait("removed", is_removed).await;
+    let last_two = b.node.execute(Operation::Remove { node: "x".to_owned() }).await;
+    assert_eq!(last_two, Err(OperationError::NotFound("x".to_owned())));
+}
+
+#[tokio::test]
+async fn roles_decide_who_votes_and_leads() {
+    let none = Roles::default();
+    let meta = start("meta", Roles { meta: true, ..none }, &[]);
+    let engine = start("engine", Roles { engine: true, ..none }, &[&meta]);
+    let broker = start("broker", Roles { broker: true, ..none }, &[&engine]);
+    assert!(matches!(
+        engine.node.execute(Operation::Initialize).await,
+        Err(OperationError::Refused(_))
+    ));
+    assert_eq!(meta.node.execute(Operation::Initialize).await, Ok(()));
+    let _both = start("both", ALL, &[&meta]);
+    broker
+        .wait("roles", |view| {
+            let expected =
+                [ReplicaRole::Voter, ReplicaRole::None, ReplicaRole::Learner, ReplicaRole::Voter];
+            view.leader.as_deref() == Some("both")
+                && view.nodes.iter().map(|node| node.replica).eq(expected)
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn node_with_data_is_not_erased_by_joining() {
+    let a = start("a", ALL, &[]);
+    assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
+    let b = start_on(disk_with_row("own"), "b", ALL, &[SECRET], &[&a]);
+    a.wait("fault", |view| view.node("b").is_some_and(|b| b.fault.is_some())).await;
+    a.wait_for_voters(&["a"]).await;
+    assert!(
+        b.replica.as_ref().is_some_and(|replica| replica.reader().get(TABLE, b"own").is_some())
+    );
+}
+
+#[tokio::test]
+async fn only_nodes_with_an_accepted_secret_connect() {
+    let a = start_on(SimFs::new(1), "a", ALL, &[SECRET, OTHER_SECRET], &[]);
+    assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
+    let join = || Operation::Join { address: a.address.clone() };
+    let rotated = start_on(SimFs::new(1), "b", ALL, &[OTHER_SECRET, SECRET], &[]);
+    assert_eq!(rotated.node.execute(join()).await, Ok(()));
+
+    // This node trusts the cluster, but the cluster does not trust it.
+    let stranger = start_on(SimFs::new(1), "c", ALL, &[&"x".repeat(32), SECRET], &[]);
+    assert!(matches!(stranger.node.execute(join()).await, Err(OperationError::Refused(_))));
+    let mut plain = tokio::net::TcpStream::connect(&a.address).await.expect("the port is open");
+    plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("the request is sent");
+    let _ = plain.read_to_end(&mut Vec::new()).await;
+    a.wait("rejections", |_| a.node.metrics().rejected_connections == 2).await;
+    assert!(a.node.view().borrow().node("c").is_none());
+}
