@@ -133,6 +133,12 @@ pub struct Retention {
     pub max_pinned_bytes: Option<u64>,
     /// Maximum time in milliseconds for which a session or queue can pin an expired record.
     pub max_pinned_age_ms: Option<u64>,
+    /// Age in milliseconds from which records that are in the object tier leave the local disk.
+    /// `null` selects `tier.local_max_age`.
+    pub local_max_age_ms: Option<u64>,
+    /// Bytes of a partition that stay on the local disk once they are in the object tier. `null`
+    /// selects `tier.local_max_bytes`.
+    pub local_max_bytes: Option<u64>,
 }
 
 /// The desired state of a new stream.

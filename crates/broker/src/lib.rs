@@ -87,5 +87,5 @@ pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{SubjectPage, SubjectReader};
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::host::{BrokerHost, HostedDispatcher};
-pub use tenants::overview::{PerTenant, TenantMemory, TenantStats};
+pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

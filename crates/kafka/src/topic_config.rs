@@ -23,6 +23,9 @@ const IGNORED_CONFIGS: &[&str] = &[
     "segment.ms",
 ];
 
+/// A local retention limit that is never reached.
+const UNLIMITED: Option<u64> = Some(i64::MAX.unsigned_abs());
+
 const BOOLEAN: i8 = 1;
 const STRING: i8 = 2;
 const INT: i8 = 3;
@@ -81,6 +84,11 @@ fn fixed(
     ConfigEntry { read_only: true, ..entry }
 }
 
+/// Returns the value of a local retention limit (KIP-405), and whether it is set.
+fn local_limit(limit: Option<u64>) -> (String, bool) {
+    (limit.map_or_else(|| "-2".to_owned(), |limit| limit.to_string()), limit.is_some())
+}
+
 /// Returns the effective configs of a topic.
 pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEntry> {
     let retention = &stream.retention;
@@ -116,6 +124,22 @@ pub(crate) fn topic_configs(stream: &StreamStatus, node: &Node) -> Vec<ConfigEnt
             or(compaction.delete_retention_ms, DELETE_RETENTION_MS),
             "log.cleaner.delete.retention.ms",
             "How long a tombstone is retained after compaction, in milliseconds.",
+        ),
+        own(
+            "local.retention.bytes",
+            LONG,
+            local_limit(retention.local_max_bytes),
+            "log.local.retention.bytes",
+            "The bytes of a partition that stay on disk once they are in the object tier; -2 for \
+             the default of the server.",
+        ),
+        own(
+            "local.retention.ms",
+            LONG,
+            local_limit(retention.local_max_age_ms),
+            "log.local.retention.ms",
+            "The age from which records that are in the object tier leave the disk; -2 for the \
+             default of the server.",
         ),
         own(
             "max.compaction.lag.ms",
@@ -249,6 +273,11 @@ pub(crate) fn set(
     match name {
         "retention.ms" => retention.max_age_ms = limit()?,
         "retention.bytes" => retention.max_bytes = limit()?,
+        "local.retention.ms" | "local.retention.bytes" if value == "-2" => {
+            return reset(name, node, retention);
+        }
+        "local.retention.ms" => retention.local_max_age_ms = limit()?.or(UNLIMITED),
+        "local.retention.bytes" => retention.local_max_bytes = limit()?.or(UNLIMITED),
         "cleanup.policy" => retention.cleanup = cleanup(value)?,
         "delete.retention.ms" => retention.compaction.delete_retention_ms = number()?,
         "min.compaction.lag.ms" => retention.compaction.min_lag_ms = number()?,
@@ -300,6 +329,8 @@ pub(crate) fn reset(name: &str, node: &Node, retention: &mut Retention) -> Resul
     match name {
         "retention.ms" => retention.max_age_ms = None,
         "retention.bytes" => retention.max_bytes = None,
+        "local.retention.ms" => retention.local_max_age_ms = None,
+        "local.retention.bytes" => retention.local_max_bytes = None,
         "cleanup.policy" => retention.cleanup = Cleanup::default(),
         "delete.retention.ms" => retention.compaction.delete_retention_ms = None,
         "min.compaction.lag.ms" => retention.compaction.min_lag_ms = None,

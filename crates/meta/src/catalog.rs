@@ -717,6 +717,8 @@ fn write_retention(retention: &Retention) -> Bytes {
         .optional_number(retention.max_pinned_bytes)
         .optional_number(retention.max_pinned_age_ms)
         .optional_number(max_lag_ms)
+        .optional_number(retention.local_max_age_ms)
+        .optional_number(retention.local_max_bytes)
         .finish()
 }
 
@@ -755,6 +757,10 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
     // Older rows end here.
     if !row.is_done() {
         retention.compaction.max_lag_ms = row.optional_number()?;
+    }
+    if !row.is_done() {
+        retention.local_max_age_ms = row.optional_number()?;
+        retention.local_max_bytes = row.optional_number()?;
     }
     Ok(retention)
 }
@@ -914,6 +920,8 @@ mod tests {
             max_message_bytes: Some(8),
             max_pinned_bytes: Some(9),
             max_pinned_age_ms: Some(10),
+            local_max_age_ms: Some(12),
+            local_max_bytes: Some(13),
         };
         for retention in [retention, Retention::default()] {
             let mut written = stream(retention);

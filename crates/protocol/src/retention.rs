@@ -37,6 +37,12 @@ pub struct Retention {
     /// Maximum time for which one session or queue can pin an expired record. `None` means no
     /// limit.
     pub max_pinned_age_ms: Option<u64>,
+    /// The age in milliseconds from which records that are in the object tier leave the local
+    /// disk. `None` uses the node's default.
+    pub local_max_age_ms: Option<u64>,
+    /// The bytes of a partition that stay on the local disk once they are in the object tier.
+    /// `None` uses the node's default.
+    pub local_max_bytes: Option<u64>,
 }
 
 /// The point at which an append is acknowledged, which determines the data that a crash can lose.

@@ -388,6 +388,10 @@ pub struct StreamConfig {
     pub max_pinned_bytes: OptionalLimit<ByteSize>,
     /// Maximum time for which a record can stay pinned.
     pub max_pinned_age: OptionalLimit<ConfigDuration>,
+    /// Age from which records that are in the object tier leave the local disk.
+    pub local_max_age: OptionalLimit<ConfigDuration>,
+    /// Size of a partition that stays on the local disk once it is in the object tier.
+    pub local_max_bytes: OptionalLimit<ByteSize>,
     /// When writes are acknowledged.
     pub durability: Durability,
     /// The location of the declaration.
@@ -479,6 +483,8 @@ impl StreamConfig {
             max_message_bytes: OptionalLimit(None),
             max_pinned_bytes: OptionalLimit(None),
             max_pinned_age: OptionalLimit(None),
+            local_max_age: OptionalLimit(None),
+            local_max_bytes: OptionalLimit(None),
             durability: Durability::Durable,
             source,
             key_sources: Vec::new(),

@@ -172,6 +172,11 @@ impl JournalEngine {
         }
     }
 
+    /// Returns an uploader that commits through `engine`, or `None` without an object tier.
+    pub fn uploader(&self, engine: Arc<dyn Engine>) -> Option<crate::uploader::Uploader> {
+        crate::uploader::Uploader::new(self.read_state.clone(), engine)
+    }
+
     /// Quarantines a damaged data file that no read has found yet. Maintenance then rewrites it.
     pub(crate) fn report_damage(&self, file: &str, reason: &str) {
         self.read_state.report_damage(file, reason, None);
@@ -412,12 +417,17 @@ impl Engine for JournalEngine {
         self.read_state.state().index_memory(tenant)
     }
 
+    fn stored_bytes(&self) -> BTreeMap<u32, storage::StoredBytes> {
+        crate::read_state::stored_bytes(&self.read_state)
+    }
+
     fn stats(&self) -> EngineStats {
         let queued = self.queued();
         let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
         all.extend(self.read_state.fault_metrics());
         all.extend(self.readers.metrics());
+        all.extend(self.read_state.tier().into_iter().flat_map(|tier| tier.metrics()));
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));
         EngineStats {
             pending_bytes: (queued.data_bytes + queued.control_bytes) as u64,

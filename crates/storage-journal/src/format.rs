@@ -6,3 +6,4 @@ pub mod frame;
 pub mod group;
 pub(crate) mod raft;
 pub(crate) mod rows;
+pub mod tier_rows;

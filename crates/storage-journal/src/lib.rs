@@ -12,6 +12,7 @@
 //!  leader          plans and proposes the commit groups of one epoch
 //!  raft_log        the entries of a replica: their content, application, replay and index
 //!  repair          rebuilds a directory whose WAL, checkpoint or manifest is damaged
+//!  uploader        copies data files to the object tier, and deletes its objects
 //!  writer          the write queue and the group-commit thread
 //!  maintenance     flushes segments to data files, merges them and writes checkpoints
 //!  file_set        a consistent, pinned set of files for snapshots and backups
@@ -24,6 +25,8 @@
 //!  format          encoding of groups, frames, entries and rows
 //!  reader_pool     the threads that read for callers that must not block
 //!  fs              the file system interface and a simulated disk
+//!  tier            the settings, the cache and the status of the object tier
+//!  objects         the object store interface and a simulated store
 //! ```
 //!
 //! All disk access goes through [`vfs::Vfs`], so the whole engine can run on the simulated disk in
@@ -40,6 +43,7 @@ mod leader;
 mod maintenance;
 pub mod manifest;
 mod metrics;
+pub mod objects;
 mod offline_repair;
 mod open;
 mod options;
@@ -52,6 +56,8 @@ mod repair;
 mod replica;
 mod stats;
 mod status;
+pub mod tier;
+mod uploader;
 pub mod wal;
 mod write_throttle;
 mod writer;
@@ -65,3 +71,4 @@ pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use repair::RepairError;
 pub use replica::JournalReplica;
+pub use uploader::{Uploader, UploaderHandle};

@@ -15,8 +15,9 @@
 //! file](crate::wal::reserve), which is recreated before data writes resume. If a new file does not
 //! fit, only that file is discarded.
 
+mod eviction;
 pub(crate) mod flush;
-mod merge;
+pub(crate) mod merge;
 mod throttle;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use crate::files::data_file::{DataFileKind, WrittenFile};
 use crate::files::page_cache::PageCacheWindow;
 use crate::files::{FileId, data_file, state_table};
 use crate::fs::vfs::{self, Vfs};
+use crate::maintenance::eviction::Evictor;
 use crate::maintenance::merge::FileInfo;
 use crate::maintenance::throttle::CopyThrottle;
 use crate::manifest::checkpoint::Checkpoint;
@@ -49,6 +51,8 @@ use crate::wal::reserve::ReserveDemand;
 pub(crate) const DEDICATED_FILES_MAX: usize = 64;
 /// How long size-tiered merges are suspended after one failed on a full disk.
 const TIERS_RETRY: Duration = Duration::from_secs(60);
+/// With an object tier, a file above this fraction of the disk is not merged for size.
+const TIERED_FILE_SHARE: u64 = 512;
 /// A data file is rewritten when the percentage of live records falls below this value.
 const NEEDED_PERCENT_MIN: u64 = 50;
 
@@ -86,6 +90,7 @@ pub(crate) struct Maintenance {
     /// Files in which records may have died since the last check.
     touched: HashSet<FileId>,
     page_cache: PageCacheWindow,
+    evictor: Evictor,
     /// `true` if maintenance is disabled until the next restart.
     failed: bool,
     /// The earliest time for a retry after a failure.
@@ -169,6 +174,7 @@ impl Maintenance {
             logs: HashMap::new(),
             touched: HashSet::new(),
             page_cache: PageCacheWindow::default(),
+            evictor: Evictor::default(),
             failed: false,
             not_before: None,
             no_tiers_before: None,
@@ -265,6 +271,11 @@ impl Maintenance {
         if !std::mem::replace(&mut self.lengths_checked, true) {
             self.check_lengths();
         }
+        // Eviction comes first, because continuous flushes would otherwise fill the disk.
+        if self.evict() {
+            self.save(None, sync_barrier)?;
+            return Ok(true);
+        }
         if let Some(last) = self.last_segment_to_flush() {
             self.flush(last, sync_barrier)?;
             return Ok(true);
@@ -290,6 +301,18 @@ impl Maintenance {
         let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
         self.merge(&data_files, sync_barrier)?;
         Ok(true)
+    }
+
+    /// Evicts extents that are in the object tier. Returns `true` if there were any.
+    fn evict(&mut self) -> bool {
+        let (Some(tier), Some(manifest)) = (self.read_state.tier(), &self.manifest) else {
+            return false;
+        };
+        let is_full = self.status.health_state.health() == Health::Full;
+        let excess = if is_full { u64::MAX } else { eviction::excess(tier, self.vfs.space()) };
+        // An engine without threads must not depend on the time.
+        let is_paced = !self.options.retry.is_zero();
+        self.evictor.run((tier, &self.read_state), manifest.content(), excess, is_paced)
     }
 
     /// Quarantines the data files that are missing or do not have their recorded length.
@@ -599,6 +622,10 @@ impl Maintenance {
         let mut data_files = data_files;
         data_files.retain(|data_file| !self.unmergeable.contains(&data_file.id));
         self.optional = true;
+        if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
+            // Eviction removes whole extents, so they must stay small relative to the disk.
+            data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
+        }
         Ok(merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files)))
     }
 

@@ -188,6 +188,7 @@ pub(crate) fn recover(
     let (writer, read_state) =
         WalWriter::open(vfs.clone(), options, (state, data_files, quarantine), known, recover_wal)
             .map_err(from_recovery_error)?;
+    read_state.tier.get_or_init(|| options.tier);
     // Recovery has synced the directory, so obsolete manifests and unreferenced files can be
     // removed.
     let manifest = opening.map(manifest::PendingOpen::finish).transpose();

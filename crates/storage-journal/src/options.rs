@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::tier::ObjectTier;
+
 /// What a startup does if the WAL, the checkpoint or the manifest is damaged, or a file is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDamage {
@@ -56,6 +58,8 @@ pub struct Options {
     pub seed: u128,
     /// Returns the Unix time in milliseconds. The clock may be stepped while the journal is open.
     pub wall_clock: fn() -> i64,
+    /// The object tier, which lives as long as the process and serves one data directory.
+    pub tier: Option<&'static ObjectTier>,
 }
 
 impl Default for Options {
@@ -82,6 +86,7 @@ impl Default for Options {
             clock_grace_period: Duration::from_secs(3600),
             seed: 0,
             wall_clock: || 0,
+            tier: None,
         }
     }
 }

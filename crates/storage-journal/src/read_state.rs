@@ -1,5 +1,6 @@
 //! The state that readers share with the WAL writer: the index, the segments and the tail cache.
 
+mod evicted;
 mod log_reader;
 
 use std::collections::VecDeque;
@@ -16,10 +17,12 @@ use storage::state::State;
 use storage::state::memory_metric;
 use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
 
+pub(crate) use self::evicted::{object_extents, stored_bytes};
 pub(crate) use self::log_reader::LogReader;
 use crate::clock::Clock;
 use crate::files::cache::{CacheStats, DataFileCache};
 use crate::quarantine::Quarantine;
+use crate::tier::ObjectTier;
 use crate::wal::{BatchLocation, Clocks, Segments};
 use crate::write_throttle::WriteThrottle;
 
@@ -45,6 +48,8 @@ pub(crate) struct ReadState {
     is_replica: AtomicBool,
     /// The first damage that a replica has found.
     fatal_damage: OnceLock<String>,
+    /// The object tier. It is set when the directory is opened for writing.
+    pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
 }
 
 /// Wakes or stops a background thread.
@@ -168,6 +173,7 @@ impl ReadState {
             damaged_segment: AtomicU64::new(0),
             is_replica: AtomicBool::new(false),
             fatal_damage: OnceLock::new(),
+            tier: OnceLock::new(),
         }
     }
 
@@ -191,6 +197,11 @@ impl ReadState {
 
     pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, State<BatchLocation>> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the object tier, if one is configured.
+    pub(crate) fn tier(&self) -> Option<&'static ObjectTier> {
+        self.tier.get().copied().flatten()
     }
 
     /// Returns the number of full segments that have not been flushed.
@@ -225,12 +236,12 @@ impl ReadState {
     /// Returns a reader of a log that quarantines and skips damage. On a thread that must not
     /// block, it reports damage as not resident, so that a blocking read examines it.
     pub(crate) fn reader(&self, log: LogId) -> LogReader<'_> {
-        LogReader::new(self, storage::may_block().then_some(log))
+        LogReader::new(self, log, storage::may_block().then_some(log))
     }
 
-    /// Returns a reader that fails on damaged records.
+    /// Returns a reader that fails on damaged records. It reads only local files.
     pub(crate) fn strict_reader(&self) -> LogReader<'_> {
-        LogReader::new(self, None)
+        LogReader::new(self, LogId(0), None)
     }
 
     /// Quarantines damage, and wakes maintenance to save the report and to rewrite the file.

@@ -1,11 +1,14 @@
 //! The threads that run blocking reads for callers that must not wait for the disk (ADR 46).
 //!
 //! Threads start on demand and end when they are idle, so a server that reads only from memory has
-//! none. The queue has no limit of its own, because each caller limits its tasks.
+//! none. The queue has no limit of its own, because each caller limits its tasks. A thread that
+//! waits for the object store leaves the pool, so that it does not delay local reads.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -82,14 +85,36 @@ impl ReaderPool {
         ]
     }
 
-    fn run(&self) {
+    fn run(self: &Arc<Self>) {
+        let has_left = Rc::new(Cell::new(false));
         while let Some(task) = self.next_task() {
+            let (pool, flag) = (self.clone(), has_left.clone());
+            let task = || storage::on_remote_wait(move || flag.set(pool.leave()), task);
             // The requester would wait forever, so a panic ends the process, as on an I/O worker.
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
                 tracing::error!("reader thread panicked; aborting the server");
                 std::process::abort();
             }
+            if has_left.take() {
+                let mut state = self.lock();
+                if state.threads >= THREADS_MAX {
+                    return;
+                }
+                state.threads += 1;
+            }
         }
+    }
+
+    /// Stops counting the current thread, and replaces it if tasks are waiting. Returns `false` if
+    /// no replacement can be started.
+    fn leave(self: Arc<Self>) -> bool {
+        let mut state = self.lock();
+        if state.tasks.len() <= state.idle {
+            state.threads -= 1;
+            return true;
+        }
+        let pool = self.clone();
+        thread::Builder::new().name("reader".into()).spawn(move || pool.run()).is_ok()
     }
 
     /// Waits for a task. Returns `None` if the thread must end.

@@ -3,11 +3,12 @@
 //! A thread that serves clients enters a [`NonBlocking`] scope. Inside it, an engine answers a
 //! query from memory or fails with [`ReadError::NotResident`](crate::ReadError::NotResident).
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
 
 thread_local! {
     static MAY_BLOCK: Cell<bool> = const { Cell::new(true) };
+    static REMOTE_WAIT_HOOKS: RefCell<Vec<Box<dyn FnOnce()>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Returns `true` unless the current thread is inside a [`NonBlocking`] scope.
@@ -20,6 +21,24 @@ pub fn may_block() -> bool {
 pub fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
     let _restore = NonBlocking { before: MAY_BLOCK.replace(true), thread: PhantomData };
     work()
+}
+
+/// Runs `work`, and calls `hook` if it starts to wait for an object store. The hook passes the
+/// slot of a read on to other reads, so that they do not wait for the network too.
+pub fn on_remote_wait<T>(hook: impl FnOnce() + 'static, work: impl FnOnce() -> T) -> T {
+    let outer = REMOTE_WAIT_HOOKS.with_borrow_mut(|hooks| {
+        hooks.push(Box::new(hook));
+        hooks.len() - 1
+    });
+    let result = work();
+    let unused = REMOTE_WAIT_HOOKS.with_borrow_mut(|hooks| hooks.split_off(outer.min(hooks.len())));
+    drop(unused);
+    result
+}
+
+/// Calls the hooks of [`on_remote_wait`] that the current thread has not called yet.
+pub fn begin_remote_wait() {
+    REMOTE_WAIT_HOOKS.take().into_iter().for_each(|hook| hook());
 }
 
 /// A scope in which the current thread does not wait for the disk. It ends when the value is

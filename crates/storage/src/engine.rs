@@ -12,6 +12,7 @@
 //! the caller repeats it in a task of [`Engine::load`]. All other methods answer from memory.
 //! See `docs/internals/storage.md`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
@@ -205,6 +206,12 @@ pub struct RetentionPolicy {
     /// The time for which message ids ([`Append::dedup_id`]) are remembered, on the engine clock. 0
     /// disables deduplication.
     pub dedup_window_ms: u64,
+    /// The age from which records that are in the object tier leave the local disk, on the engine
+    /// clock. `None` selects the default of the tier.
+    pub local_max_age_ms: Option<u64>,
+    /// The size beyond which the oldest records that are in the object tier leave the local disk.
+    /// `None` selects the default of the tier.
+    pub local_max_bytes: Option<u64>,
 }
 
 impl RetentionPolicy {
@@ -535,6 +542,15 @@ pub struct IndexMemory {
     pub other: u64,
 }
 
+/// The size of a tenant's batches in each tier. A batch can be in both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredBytes {
+    /// Bytes on the local disk, or in memory.
+    pub local: u64,
+    /// Bytes in the object store.
+    pub object: u64,
+}
+
 /// Counters for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
@@ -822,6 +838,12 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Estimates the memory of one tenant's part of the index. Tenant 0 is the namespace without a
     /// prefix, and a [`crate::TenantEngine`] presents its own namespace as that. The call is cheap.
     fn index_memory(&self, tenant: u32) -> IndexMemory;
+
+    /// Returns the stored bytes of each tenant of the shared engine, by tenant number. This visits
+    /// all logs, so it is meant for periodic polling.
+    fn stored_bytes(&self) -> BTreeMap<u32, StoredBytes> {
+        BTreeMap::new()
+    }
 
     /// Waits for all submitted writes, syncs them and rejects further writes. Reads still work.
     fn close(&self);

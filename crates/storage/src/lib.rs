@@ -29,8 +29,9 @@ pub mod state;
 pub mod suite;
 mod tenant;
 
-pub use blocking::{NonBlocking, allow_blocking, may_block};
+pub use blocking::{NonBlocking, allow_blocking, begin_remote_wait, may_block, on_remote_wait};
 pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 pub use engine::*;
 pub use format::{batch, compression, record};
+pub use namespace::tenant_of_log;
 pub use tenant::TenantEngine;

@@ -187,6 +187,10 @@ impl Engine for MemoryEngine {
         self.state().index_memory(tenant)
     }
 
+    fn stored_bytes(&self) -> std::collections::BTreeMap<u32, crate::engine::StoredBytes> {
+        self.state().stored_bytes()
+    }
+
     fn close(&self) {
         self.committer.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
     }

@@ -8,8 +8,8 @@ pub(crate) const ROWS: Table = "parts";
 pub(crate) const LOG_BITS: u32 = 40;
 
 /// Returns the tenant that owns a log of the shared engine.
-pub(crate) fn tenant_of_log(LogId(log): LogId) -> u32 {
-    u32::try_from(log >> LOG_BITS).expect("24 bits remain")
+pub fn tenant_of_log(LogId(log): LogId) -> u32 {
+    (log >> LOG_BITS) as u32
 }
 
 /// Returns the tenant that owns a row of the shared engine.

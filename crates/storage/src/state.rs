@@ -12,6 +12,7 @@
 //! checkpoint_rows  the state as rows, for checkpoints
 //! flush            the operations for flushing and merging data files
 //! repair           the operations for removing lost records and rebuilding a damaged state
+//! tier             the operations for evicting extents that are in the object tier
 //! memory_usage     an estimate of the state's memory
 //! query            reads and searches
 //! ```
@@ -63,6 +64,7 @@ pub mod query;
 mod repair;
 mod retention;
 mod subjects;
+mod tier;
 mod wal_batches;
 
 /// The budget of producer states over all logs. Beyond it, each log keeps only a few.
@@ -695,7 +697,9 @@ impl<P: Location> State<P> {
 
     fn count_extent(&mut self, extent: &Extent) {
         self.usage.extents += 1;
-        *self.files.entry(extent.file).or_default() += 1;
+        if !extent.is_evicted() {
+            *self.files.entry(extent.file).or_default() += 1;
+        }
     }
 
     fn uncount_extent(&mut self, extent: &Extent) {

@@ -9,11 +9,15 @@
 //! The result of a load travels in its event, so nothing can evict it before the requester runs.
 //! A load counts against the limits and the memory budget until its event has been handled.
 //!
+//! A load that waits for the object store leaves the limits, which are for the local disk. The
+//! engine limits the number of such loads.
+//!
 //! Periodic work has no requester to continue. It uses a [`Lookup`], whose answer is kept for the
 //! next round.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hashbrown::HashMap;
@@ -63,16 +67,14 @@ struct Loads {
 pub(crate) struct LoadPermit {
     loader: Arc<Loader>,
     bytes: usize,
+    /// `true` while the load counts against the limits.
+    has_slot: Arc<AtomicBool>,
 }
 
 impl Drop for LoadPermit {
     fn drop(&mut self) {
-        let mut loads = lock(&self.loader.loads);
-        loads.running -= 1;
-        loads.running_bytes -= self.bytes;
-        drop(loads);
         self.loader.charge(self.bytes as u64, 0);
-        self.loader.start_waiting();
+        self.loader.release(&self.has_slot, self.bytes);
     }
 }
 
@@ -205,11 +207,24 @@ impl Loader {
 
     fn start(self: &Arc<Self>, bytes: usize, read: Read) {
         self.charge(ENTRY_BYTES, bytes as u64);
-        let permit = LoadPermit { loader: self.clone(), bytes };
+        let permit = LoadPermit { loader: self.clone(), bytes, has_slot: Arc::new(true.into()) };
         self.engine.load(Box::new(move || {
-            let loader = permit.loader.clone();
-            read(&*loader.engine, &loader.batches, permit);
+            let (loader, has_slot) = (permit.loader.clone(), permit.has_slot.clone());
+            let owner = loader.clone();
+            let release = move || owner.release(&has_slot, bytes);
+            storage::on_remote_wait(release, || read(&*loader.engine, &loader.batches, permit));
         }));
+    }
+
+    /// Passes the slot of a load on, unless that has been done.
+    fn release(self: &Arc<Self>, has_slot: &AtomicBool, bytes: usize) {
+        if has_slot.swap(false, Ordering::AcqRel) {
+            let mut loads = lock(&self.loads);
+            loads.running -= 1;
+            loads.running_bytes -= bytes;
+            drop(loads);
+            self.start_waiting();
+        }
     }
 
     fn start_waiting(self: &Arc<Self>) {

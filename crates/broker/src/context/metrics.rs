@@ -2,6 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
+use protocol::{Message, ReadOutcome};
+use storage::batch::BatchHeader;
+
 macro_rules! counters {
     ($($(#[doc = $help:literal])+ $name:ident),* $(,)?) => {
         /// A snapshot of the gauges, and of the counters since the server started.
@@ -67,6 +71,10 @@ counters! {
     bytes_in,
     /// Messages delivered to connections.
     deliveries,
+    /// Records in the batches that fetches have returned.
+    fetched_records,
+    /// Payload bytes delivered to connections, and bytes of the batches that fetches have returned.
+    bytes_out,
     /// Messages written to storage.
     stored,
     /// Publishes rejected.
@@ -129,6 +137,24 @@ counters! {
     delayed_fetches,
     /// Number of publishes waiting for disk space or memory, gauge.
     publishes_blocked,
+}
+
+impl Counters {
+    /// Counts the deliveries of one message.
+    pub(crate) fn add_deliveries(&self, message: &Message, receivers: usize) {
+        if receivers > 0 {
+            add(&self.deliveries, receivers);
+            add(&self.bytes_out, message.record.value.as_ref().map_or(0, Bytes::len) * receivers);
+        }
+    }
+
+    /// Counts the batches of a fetch's reply.
+    pub(crate) fn add_fetched(&self, outcomes: &[ReadOutcome]) {
+        for batch in outcomes.iter().flat_map(|outcome| &outcome.batches) {
+            add(&self.fetched_records, BatchHeader::decode(batch).map_or(0, |h| h.count as usize));
+            add(&self.bytes_out, batch.len());
+        }
+    }
 }
 
 pub(crate) fn add(counter: &AtomicU64, n: usize) {

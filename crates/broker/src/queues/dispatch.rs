@@ -256,6 +256,7 @@ impl Queues {
                 continue;
             }
             bytes += message.record.size();
+            cx.counters().add_deliveries(&message, 1);
             let tag = entry.tag(id);
             cx.sink().deliver(
                 conn,
@@ -270,7 +271,6 @@ impl Queues {
                     queued: true,
                 },
             );
-            add(&cx.counters().deliveries, 1);
             if no_ack {
                 self.acknowledge(id, &entry);
                 timers.flush_soon(cx);

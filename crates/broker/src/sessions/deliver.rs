@@ -11,7 +11,6 @@ use super::waiting::{LogPosition, flush_senders, release_waiting};
 use super::{Session, SessionEvent, Sessions};
 use crate::connections::ConnectionStates;
 use crate::context::ids::SessionId;
-use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::router::Route;
@@ -97,7 +96,7 @@ impl Sessions {
                 session.outstanding += 1;
                 let tag = DeliveryTag { source: log.0, offset };
                 cx.sink().deliver(owner, delivery(message, numbers, Some(tag), false));
-                add(&cx.counters().deliveries, 1);
+                cx.counters().add_deliveries(message, 1);
             } else if cursor.pending.len() < PENDING_MAX && cursor.pending_bytes < PENDING_BYTES {
                 cursor.next = offset + 1;
                 cursor.pending_bytes += message.record.size();
@@ -244,7 +243,7 @@ pub(super) fn deliver_record(
     session.outstanding += 1;
     let tag = DeliveryTag { source: log.0, offset };
     cx.sink().deliver(owner, delivery(&message, numbers, Some(tag), redelivered));
-    add(&cx.counters().deliveries, 1);
+    cx.counters().add_deliveries(&message, 1);
 }
 
 fn delivery(

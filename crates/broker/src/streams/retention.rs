@@ -81,6 +81,8 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         },
         interest_based: retention.interest_based,
         dedup_window_ms: stream.options.dedup_window_ms,
+        local_max_age_ms: retention.local_max_age_ms,
+        local_max_bytes: retention.local_max_bytes,
     }
 }
 

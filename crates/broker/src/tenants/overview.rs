@@ -50,6 +50,21 @@ pub struct TenantMemory {
     pub quota_bytes: u64,
 }
 
+/// The traffic and the stored data of one tenant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TenantUsage {
+    /// Messages received since the broker was opened.
+    pub messages_in: u64,
+    /// Payload bytes received since the broker was opened.
+    pub bytes_in: u64,
+    /// Messages delivered or fetched since the broker was opened.
+    pub messages_out: u64,
+    /// Payload bytes delivered or fetched since the broker was opened.
+    pub bytes_out: u64,
+    /// The size of the stored batches in each tier.
+    pub stored: storage::StoredBytes,
+}
+
 impl Tenants {
     /// Returns the statistics of all tenants. Each ranked list has at most `limit` entries.
     pub fn overview(&self, limit: usize) -> TenantStats {
@@ -119,6 +134,26 @@ impl Tenants {
         };
         let mut all = self.all().iter().map(of).collect();
         keep_largest(&mut all, limit, |memory: &TenantMemory| memory.used_bytes);
+        all
+    }
+
+    /// Returns the usage of all tenants, ordered by name.
+    pub fn usage(&self) -> Vec<PerTenant<TenantUsage>> {
+        let stored = self.engine.stored_bytes();
+        let of = |id: &TenantId, broker: &Arc<Broker>| {
+            let stats = broker.shared.counters.read();
+            let usage = TenantUsage {
+                messages_in: stats.messages_in,
+                bytes_in: stats.bytes_in,
+                messages_out: stats.deliveries + stats.fetched_records,
+                bytes_out: stats.bytes_out,
+                stored: stored.get(id).copied().unwrap_or_default(),
+            };
+            (broker.tenant().clone(), usage)
+        };
+        let mut all = vec![of(&0, self.first())];
+        all.extend(self.read_others().brokers.iter().map(|(id, broker)| of(id, broker)));
+        all.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         all
     }
 

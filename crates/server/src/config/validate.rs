@@ -434,6 +434,8 @@ fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)>
         max_message_bytes,
         max_pinned_bytes: stream.max_pinned_bytes.0.map(|size| size.0),
         max_pinned_age_ms: stream.max_pinned_age.0.map(|span| span.0),
+        local_max_age_ms: stream.local_max_age.0.map(|span| span.0),
+        local_max_bytes: stream.local_max_bytes.0.map(|size| size.0),
     })
 }
 

@@ -135,7 +135,12 @@ impl DataFileCache {
     /// Returns the queries on extents. With a `damage` sink they skip damage, and otherwise they
     /// fail on it.
     pub(crate) fn queries<'a>(&'a self, damage: Option<&'a dyn DamageSink>) -> ExtentQueries<'a> {
-        ExtentQueries { cache: self, damage }
+        ExtentQueries { cache: self, damage, object: None }
+    }
+
+    /// Returns the queries on the extents of an object. They fail on damage.
+    pub(crate) fn object_queries(&self, object: DataFile) -> ExtentQueries<'_> {
+        ExtentQueries { cache: self, damage: None, object: Some(Arc::new(object)) }
     }
 
     /// Returns the statistics of the index cache.
@@ -149,6 +154,8 @@ impl DataFileCache {
 pub(crate) struct ExtentQueries<'a> {
     cache: &'a DataFileCache,
     damage: Option<&'a dyn DamageSink>,
+    /// The object that is read instead of a local file.
+    object: Option<Arc<DataFile>>,
 }
 
 impl ExtentQueries<'_> {
@@ -159,7 +166,10 @@ impl ExtentQueries<'_> {
         query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
     ) -> Result<T, FetchError> {
         let open = || -> Result<_, DataFileError> {
-            let data_file = self.cache.open(FileId(extent.file), self.damage)?;
+            let data_file = match &self.object {
+                Some(object) => Some(object.clone()),
+                None => self.cache.open(FileId(extent.file), self.damage)?,
+            };
             let Some(data_file) = data_file else { return Ok(None) };
             Ok(Some((self.cache.index(&data_file, extent)?, data_file)))
         };

@@ -285,17 +285,26 @@ pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
     Ok(row)
 }
 
+/// The flag of a policy that is followed by `[local age: u64][local bytes: u64]`.
+const LOCAL_LIMITS: u8 = 2;
+
 pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
     out.put_u64_le(policy.max_bytes.unwrap_or(u64::MAX));
     out.put_u32_le(policy.max_per_subject.unwrap_or(0));
     out.put_u8(u8::from(policy.discard == DiscardPolicy::New));
-    out.put_u8(u8::from(policy.interest_based));
+    let local = [policy.local_max_age_ms, policy.local_max_bytes];
+    let has_local = local != [None, None];
+    out.put_u8(u8::from(policy.interest_based) | if has_local { LOCAL_LIMITS } else { 0 });
     out.put_u64_le(policy.dedup_window_ms);
+    for limit in local.into_iter().filter(|_| has_local) {
+        out.put_u64_le(limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1)));
+    }
 }
 
 pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryError> {
     let some = |limit: u64| (limit != u64::MAX).then_some(limit);
+    let flags;
     Ok(RetentionPolicy {
         max_records: some(fields.u64()?),
         max_bytes: some(fields.u64()?),
@@ -304,8 +313,13 @@ pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryE
             0 => DiscardPolicy::Old,
             _ => DiscardPolicy::New,
         },
-        interest_based: fields.u8()? != 0,
+        interest_based: {
+            flags = fields.u8()?;
+            flags & 1 != 0
+        },
         dedup_window_ms: fields.u64()?,
+        local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
+        local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
     })
 }
 
@@ -497,6 +511,8 @@ mod tests {
             discard: DiscardPolicy::New,
             interest_based: true,
             dedup_window_ms: 9,
+            local_max_age_ms: None,
+            local_max_bytes: Some(0),
         };
         let released = RefState { queue_offset: 4, deliveries: 2, not_before_ms: 8 };
         let written = [

@@ -216,7 +216,7 @@ impl Contents {
     fn verify_extents(&self, corruptions: &mut Vec<Corruption>) {
         let state = self.read_state.state();
         for log in state.logs() {
-            for extent in state.extents(log) {
+            for extent in state.extents(log).into_iter().filter(|extent| !extent.is_evicted()) {
                 let id = FileId(extent.file);
                 let data_file = self.data_file(id);
                 let directory =

@@ -85,7 +85,7 @@ pub(crate) fn log_of(read_state: &ReadState, data_file: &FileInfo) -> Option<Log
 }
 
 /// Reads the directory of a data file, and quarantines the file if the directory is damaged.
-fn directory(read_state: &ReadState, id: FileId) -> Result<Vec<ExtentMeta>, FetchError> {
+pub(crate) fn directory(read_state: &ReadState, id: FileId) -> Result<Vec<ExtentMeta>, FetchError> {
     read_state.data_files.directory(id, &read_state.strict_reader())
 }
 
@@ -220,27 +220,33 @@ fn copy(
         let Some(last) = batches.last() else { return Ok(()) };
         from = last.last + 1;
         for batch in &batches {
-            let needed = needed(read_state, log, batch);
-            let count = needed.iter().filter(|needed| **needed).count();
-            if count == 0 {
-                continue;
+            if let Some(bytes) = live_part(read_state, log, batch) {
+                take(batch, &bytes)?;
             }
-            let keeps_all = 2 * count >= needed.len();
-            let is_gone = |offset: Offset| {
-                let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
-                !needed.get(at).copied().unwrap_or(false)
-            };
-            // A batch that cannot be decoded is copied unchanged.
-            let thinned = match keeps_all {
-                true => None,
-                false => batch::without(&batch.bytes, is_gone).ok().flatten(),
-            };
-            take(batch, thinned.as_ref().unwrap_or(&batch.bytes))?;
         }
         if from > extent.last {
             return Ok(());
         }
     }
+}
+
+/// Returns the bytes that a copy of a batch stores, or `None` if it has no live record.
+pub(crate) fn live_part(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Option<Bytes> {
+    let needed = needed(read_state, log, batch);
+    let count = needed.iter().filter(|needed| **needed).count();
+    if count == 0 {
+        return None;
+    }
+    let is_gone = |offset: Offset| {
+        let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
+        !needed.get(at).copied().unwrap_or(false)
+    };
+    // A batch that cannot be decoded is copied unchanged.
+    let thinned = match 2 * count >= needed.len() {
+        true => None,
+        false => batch::without(&batch.bytes, is_gone).ok().flatten(),
+    };
+    Some(thinned.unwrap_or_else(|| batch.bytes.clone()))
 }
 
 /// Returns, for each offset of a batch, whether its record is live.

@@ -15,6 +15,7 @@ use storage::state::{DeletedOffsets, Extent, LocatedBatch};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
 
 use super::ReadState;
+use super::evicted::EvictedQueries;
 use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{DamageSink, DataFileError};
 use crate::format::{entry, frame};
@@ -49,6 +50,8 @@ impl FrameSpan {
 #[derive(Debug)]
 pub(crate) struct LogReader<'a> {
     read_state: &'a ReadState,
+    /// The queries on extents that are only in the object tier. They never skip damage.
+    pub(crate) evicted: EvictedQueries<'a>,
     /// The log whose damaged records are skipped. With `None`, damaged records are an error.
     log: Option<LogId>,
     skipped: RefCell<Vec<Range<Offset>>>,
@@ -59,9 +62,10 @@ pub(crate) struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    pub(super) fn new(read_state: &'a ReadState, log: Option<LogId>) -> Self {
+    pub(super) fn new(read_state: &'a ReadState, of: LogId, log: Option<LogId>) -> Self {
         Self {
             read_state,
+            evicted: EvictedQueries { read_state, log: of },
             log,
             skipped: RefCell::default(),
             span: RefCell::default(),
@@ -202,6 +206,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.read(extent, from, max_bytes);
+        }
         self.extents().read(extent, from, max_bytes)
     }
 
@@ -212,6 +219,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.next(extent, filter, from, hidden);
+        }
         self.extents().next(extent, filter, from, hidden)
     }
 
@@ -222,6 +232,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         before: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.last(extent, filter, before, hidden);
+        }
         self.extents().last(extent, filter, before, hidden)
     }
 
@@ -231,6 +244,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<Vec<Offset>, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.offsets(extent, search, hidden);
+        }
         self.extents().offsets(extent, search, hidden)
     }
 
@@ -240,6 +256,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<u64, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.count(extent, search, hidden);
+        }
         self.extents().count(extent, search, hidden)
     }
 
@@ -249,10 +268,16 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.at_or_after(extent, from, timestamp_ms);
+        }
         self.extents().at_or_after(extent, from, timestamp_ms)
     }
 
     fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError> {
+        if extent.is_evicted() {
+            return self.evicted.appended_since(extent, clock_ms);
+        }
         self.extents().appended_since(extent, clock_ms)
     }
 }

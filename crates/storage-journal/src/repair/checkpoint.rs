@@ -124,7 +124,9 @@ fn restore_logs(
     for log in rows.keys().filter_map(log_of).collect::<Vec<_>>() {
         // An outdated row can refer to files that have since been merged.
         with_log(rows, log, |value| {
-            value.extents.retain(|extent| files.contains_key(&FileId(extent.file)))
+            value
+                .extents
+                .retain(|extent| extent.is_evicted() || files.contains_key(&FileId(extent.file)))
         });
     }
     for (id, meta) in files.iter().rev() {

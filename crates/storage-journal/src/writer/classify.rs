@@ -8,6 +8,8 @@
 use bytes::Bytes;
 use storage::{Body, LogId, Op, WriteBatch, WriteMode};
 
+use crate::format::tier_rows;
+
 /// The estimated memory of a queued write, and of each of its operations, without their data.
 const WRITE_BYTES: usize = 256;
 const OP_BYTES: usize = 128;
@@ -48,7 +50,10 @@ impl WriteClass {
                 }
                 Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
                 Op::SetRetention { .. } => (0, false, true),
-                Op::Put { key, value, .. } => (key.len() + value.len(), false, true),
+                // The rows of the object tier permit evictions, so they too free space.
+                Op::Put { table, key, value } => {
+                    (key.len() + value.len(), tier_rows::is_tier_table(table), true)
+                }
                 Op::Remove { key, .. } => (key.len(), true, true),
                 Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => {
                     (16 * ranges.len(), true, true)

@@ -58,6 +58,14 @@ pub struct Extent {
 }
 
 impl Extent {
+    /// The value of [`Extent::file`] for an extent whose records are only in the object tier.
+    pub const EVICTED: u64 = u64::MAX;
+
+    /// Returns `true` if the records are only in the object tier.
+    pub fn is_evicted(&self) -> bool {
+        self.file == Self::EVICTED
+    }
+
     /// Estimates the bytes of the extent below `offset`.
     fn bytes_below(&self, offset: Offset) -> u64 {
         let span = u128::from(self.last - self.base) + 1;
@@ -592,7 +600,7 @@ impl<P: Location> Log<P> {
     }
 
     /// Returns `true` if any record in `base..=last` is visible or pinned.
-    fn is_needed(&self, base: Offset, last: Offset) -> bool {
+    pub(super) fn is_needed(&self, base: Offset, last: Offset) -> bool {
         let visible = !self.row.dropped && self.any_visible(base, last);
         visible
             || self.pinned_by_cursors_in(base, last) > 0

@@ -174,6 +174,7 @@ impl Generator {
             discard,
             interest_based,
             dedup_window_ms,
+            ..RetentionPolicy::default()
         }
     }
 

@@ -68,18 +68,18 @@ impl BrokerHandle {
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         let first = read_partitions(&self.broker, &items, max_bytes);
         if !first.needs_load && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
-            return cx.reply(reply_to, Reply::Read(first.outcomes));
+            return cx.reply(reply_to, read_reply(&self.broker, first));
         }
         let mut guard = self.broker.lock();
         // Without memory to wait, the fetch returns what there is and the client asks again.
         if guard.admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
             drop(guard);
             if !first.needs_load {
-                return cx.reply(reply_to, Reply::Read(first.outcomes));
+                return cx.reply(reply_to, read_reply(&self.broker, first));
             }
             let (broker, bytes) = (self.broker.clone(), reply_bytes(&items, max_bytes));
             return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
-                let reply = Reply::Read(read_partitions(&broker, &items, max_bytes).outcomes);
+                let reply = read_reply(&broker, read_partitions(&broker, &items, max_bytes));
                 EventKind::Reply { reply_to, reply }
             });
         }
@@ -157,7 +157,7 @@ impl BrokerHandle {
         }
         let Some(fetch) = fetches.take(id, timers) else { return false };
         drop(state);
-        cx.sink.reply(fetch.conn, fetch.request_id, Reply::Read(result.outcomes));
+        cx.sink.reply(fetch.conn, fetch.request_id, read_reply(&self.broker, result));
         false
     }
 
@@ -217,7 +217,7 @@ impl BrokerHandle {
             let items = fetch.items.into_iter().map(|(item, _)| item).collect();
             let items = self.sources(cx, conn, items);
             let result = read_partitions(&broker, &items, fetch.max_bytes);
-            cx.sink.reply(conn, fetch.request_id, Reply::Read(result.outcomes));
+            cx.sink.reply(conn, fetch.request_id, read_reply(&self.broker, result));
         }
         cx.permissions = None;
     }
@@ -295,6 +295,12 @@ impl BrokerState {
             }
         })
     }
+}
+
+/// Builds the reply of a fetch and counts its records.
+fn read_reply(broker: &Broker, result: FetchResult) -> Reply {
+    broker.shared.counters.add_fetched(&result.outcomes);
+    Reply::Read(result.outcomes)
 }
 
 /// Returns the approximate maximum size of a fetch's reply in bytes.

@@ -129,7 +129,7 @@ impl BrokerState {
             self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
         // All tenants share one engine, so these values are set and not added up.
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes);
-        budget.set(MemoryClass::TailCache, metric("tail_cache_bytes"));
+        budget.set(MemoryClass::TailCache, metric("tail_cache_bytes") + metric("tier_cache_bytes"));
         budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
         self.account_memory(cx);
         cx.shared.resources.measure_index(cx.engine());

@@ -508,7 +508,7 @@ impl Consumer {
             receiver.send(round.cx, message.clone(), true);
             round.last_worker = Some(receiver.conn.worker);
         }
-        add(&round.cx.counters().deliveries, receivers.len());
+        round.cx.counters().add_deliveries(&message, receivers.len());
     }
 
     fn send_status(

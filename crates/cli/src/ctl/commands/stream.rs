@@ -109,6 +109,12 @@ pub(crate) struct RetentionArgs {
     /// Maximum time for which a session or queue can pin an expired record.
     #[arg(long, value_name = "TIME", value_parser = time_limit)]
     max_pinned_age: Option<Value>,
+    /// Age from which records that are in the object tier leave the local disk.
+    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    local_max_age: Option<Value>,
+    /// Size of a partition that stays on the local disk once it is in the object tier.
+    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    local_max_bytes: Option<Value>,
 }
 
 impl RetentionArgs {
@@ -125,6 +131,8 @@ impl RetentionArgs {
             ("max_message_bytes", self.max_message_bytes.clone()),
             ("max_pinned_bytes", self.max_pinned_bytes.clone()),
             ("max_pinned_age_ms", self.max_pinned_age.clone()),
+            ("local_max_age_ms", self.local_max_age.clone()),
+            ("local_max_bytes", self.local_max_bytes.clone()),
         ];
         given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }

@@ -134,6 +134,24 @@ pub(in crate::config) const STREAM_KEYS: &[Key<StreamConfig>] = &[
     ),
     key!(
         StreamConfig,
+        OptionalLimit<ConfigDuration>,
+        "stream",
+        "local_max_age",
+        local_max_age,
+        "Age from which records that are in the object tier leave the local disk. `none` \
+             selects `tier.local_max_age`."
+    ),
+    key!(
+        StreamConfig,
+        OptionalLimit<ByteSize>,
+        "stream",
+        "local_max_bytes",
+        local_max_bytes,
+        "Size of each partition that stays on the local disk once it is in the object tier. \
+             `none` selects `tier.local_max_bytes`."
+    ),
+    key!(
+        StreamConfig,
         Durability,
         "stream",
         "durability",

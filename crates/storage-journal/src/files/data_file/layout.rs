@@ -25,6 +25,10 @@ pub(super) struct NamedFile {
 }
 
 impl NamedFile {
+    pub(super) fn new(name: String, file: Arc<dyn VfsFile>) -> Self {
+        Self { name, file }
+    }
+
     pub(super) fn open(vfs: &dyn Vfs, name: String) -> Result<Self, DataFileError> {
         // Opening a file can read its directory and its inode from the disk.
         let would_block = || Err(std::io::ErrorKind::WouldBlock.into());

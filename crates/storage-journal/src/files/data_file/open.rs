@@ -8,7 +8,7 @@ use super::{
     Corruption, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId, data_name,
     directory, index_name,
 };
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{Vfs, VfsFile};
 
 /// An open data file, shared between readers.
 #[derive(Debug)]
@@ -47,6 +47,12 @@ impl DataFile {
         let index_file = index_name(id, kind).map(|name| NamedFile::open(vfs.as_ref(), name));
         let separate_index = index_file.transpose()?;
         Ok(Self { id, kind, data, separate_index, footer: Footer::default(), has_footer: false })
+    }
+
+    /// Wraps a pack that is not in the data directory, as [`Self::open_unchecked`] opens one.
+    pub(crate) fn from_pack(id: FileId, name: String, file: Arc<dyn VfsFile>) -> Self {
+        let (kind, data) = (DataFileKind::Pack, NamedFile::new(name, file));
+        Self { id, kind, data, separate_index: None, footer: Footer::default(), has_footer: false }
     }
 
     /// Returns the file id.

@@ -63,11 +63,21 @@ impl DataFileWriter {
     pub fn create(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> io::Result<Self> {
         let data = vfs.create(&data_name(id, kind))?;
         let index_file = index_name(id, kind).map(|name| vfs.create(&name)).transpose()?;
+        Ok(Self::on_files(id, kind, data, index_file))
+    }
+
+    /// Starts a data file in empty files. Only a dedicated file has an `index_file`.
+    pub(crate) fn on_files(
+        id: FileId,
+        kind: DataFileKind,
+        data: Arc<dyn VfsFile>,
+        index_file: Option<Arc<dyn VfsFile>>,
+    ) -> Self {
         let buffer = match kind {
             DataFileKind::Pack => layout::header(id, kind).to_vec(),
             DataFileKind::Dedicated { .. } => Vec::new(),
         };
-        Ok(Self {
+        Self {
             id,
             kind,
             data,
@@ -79,7 +89,7 @@ impl DataFileWriter {
             index: Vec::new(),
             extents: Vec::new(),
             failed: false,
-        })
+        }
     }
 
     /// Appends a batch. Batches must be sorted by log and then by offset.

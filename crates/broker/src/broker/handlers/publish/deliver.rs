@@ -10,7 +10,6 @@ use storage::LogId;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
-use crate::context::metrics::add;
 use crate::context::random::next_random;
 use crate::pending::PendingPublish;
 use crate::request_context::RequestContext;
@@ -149,7 +148,7 @@ impl BrokerHandle {
         for group in &route.groups {
             if let Some(member) = self.next_member(cx, group, message) {
                 cx.sink.deliver(member.conn, live_delivery(message, Matched::One(member.number)));
-                add(&cx.shared.counters.deliveries, 1);
+                cx.shared.counters.add_deliveries(message, 1);
                 matched += 1;
             }
         }
@@ -189,7 +188,7 @@ impl BrokerHandle {
             }
             matched += 1;
         }
-        add(&cx.shared.counters.deliveries, matched as usize);
+        cx.shared.counters.add_deliveries(message, matched as usize);
         matched
     }
 

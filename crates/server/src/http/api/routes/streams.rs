@@ -313,6 +313,8 @@ fn retention(of: &protocol::Retention) -> Retention {
         max_message_bytes: of.max_message_bytes,
         max_pinned_bytes: of.max_pinned_bytes,
         max_pinned_age_ms: of.max_pinned_age_ms,
+        local_max_age_ms: of.local_max_age_ms,
+        local_max_bytes: of.local_max_bytes,
     }
 }
 
@@ -338,5 +340,7 @@ fn to_broker_retention(retention: &Retention) -> protocol::Retention {
         max_message_bytes: retention.max_message_bytes,
         max_pinned_bytes: retention.max_pinned_bytes,
         max_pinned_age_ms: retention.max_pinned_age_ms,
+        local_max_age_ms: retention.local_max_age_ms,
+        local_max_bytes: retention.local_max_bytes,
     }
 }

@@ -1,0 +1,238 @@
+//! The rows that describe the object tier. They are ordinary table rows, so they are replicated.
+//!
+//! ```text
+//! table         key                    value, after [version: u8 = 1]
+//! tier          "epoch"                [namespace: u128][epoch: u32]
+//! tier.objects  [object: u64]          [length: u64][delete at: i64][rewritten: u8]
+//!                                      [n: u32]([log: u64][last: u64])*
+//! tier.extents  [log: u64][last: u64]  [base: u64][object: u64][object length: u64]
+//!                                      [section: u64, u32][bytes: u32][max timestamp: i64]
+//!                                      [newest append: i64][oldest append: i64][live records: u64]
+//! ```
+//!
+//! Integers in keys are big-endian, and those in values little-endian. An object is a
+//! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.pack`. The
+//! extents of a log in objects do not overlap.
+
+use bytes::{Buf, BufMut, Bytes};
+use storage::state::Extent;
+use storage::{Engine, LogId, Offset, Op, Table};
+
+use crate::format::codec::{EntryError, FieldReader, put_length};
+use crate::objects::ObjectInfo;
+
+pub(crate) const EPOCH: Table = "tier";
+pub(crate) const EPOCH_KEY: &[u8] = b"epoch";
+pub(crate) const OBJECTS: Table = "tier.objects";
+pub(crate) const EXTENTS: Table = "tier.extents";
+
+const VERSION: u8 = 1;
+/// The bit that distinguishes the id of an object from the id of a local file.
+const OBJECT_BIT: u64 = 1 << 63;
+
+/// A row of the object tier is invalid, or a newer version has written it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a row of the object tier is corrupt or requires a newer server version")]
+pub struct TierRowError;
+
+impl From<EntryError> for TierRowError {
+    fn from(_: EntryError) -> Self {
+        Self
+    }
+}
+
+/// Returns `true` for the tables of this module.
+pub(crate) fn is_tier_table(table: &str) -> bool {
+    matches!(table, EPOCH | OBJECTS | EXTENTS)
+}
+
+fn fields(value: Bytes) -> Result<FieldReader, TierRowError> {
+    let mut fields = FieldReader { rest: value, field: "tier row" };
+    if fields.u8()? == VERSION { Ok(fields) } else { Err(TierRowError) }
+}
+
+/// The directory of the objects, and the number of the uploader that may add to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TierEpoch {
+    /// The random name of the directory, which no other cluster or restored copy shares.
+    pub namespace: u128,
+    /// A number that each uploader increments, with a committed write, before its first upload.
+    pub epoch: u32,
+}
+
+impl TierEpoch {
+    /// Reads the row. Returns `None` if nothing has ever been uploaded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TierRowError`] if the row cannot be decoded.
+    pub fn of(engine: &dyn Engine) -> Result<Option<Self>, TierRowError> {
+        engine.get(EPOCH, EPOCH_KEY).map(Self::decode).transpose()
+    }
+
+    pub(crate) fn decode(value: Bytes) -> Result<Self, TierRowError> {
+        let mut fields = fields(value)?;
+        Ok(Self { namespace: fields.u128()?, epoch: fields.u32()? })
+    }
+
+    /// Returns the operation that stores the row.
+    pub fn put(&self) -> Op {
+        let mut value = vec![VERSION];
+        value.put_u128_le(self.namespace);
+        value.put_u32_le(self.epoch);
+        Op::Put { table: EPOCH, key: Bytes::from_static(EPOCH_KEY), value: value.into() }
+    }
+
+    /// Returns the directory of the objects. There is only shard 0.
+    pub(crate) fn directory(&self) -> String {
+        format!("{:032x}/0", self.namespace)
+    }
+
+    /// Returns the id of the object with a number in this epoch.
+    pub(crate) fn object_id(&self, number: u32) -> u64 {
+        OBJECT_BIT | u64::from(self.epoch) << 32 | u64::from(number)
+    }
+
+    /// Returns the name and the length of an object of any epoch.
+    pub fn object(&self, id: u64, length: u64) -> ObjectInfo {
+        let name = format!("{}/{:010}-{:010}.pack", self.directory(), epoch_of(id), id as u32);
+        ObjectInfo { name, length }
+    }
+
+    /// Returns the id of the object with a name, or `None` if no uploader creates this name.
+    pub(crate) fn parse_name(&self, name: &str) -> Option<u64> {
+        let (epoch, number) = name.rsplit_once('/')?.1.strip_suffix(".pack")?.split_once('-')?;
+        let id = Self { epoch: epoch.parse().ok()?, ..*self }.object_id(number.parse().ok()?);
+        (self.object(id, 0).name == name).then_some(id)
+    }
+}
+
+/// Returns the epoch in which an object was uploaded.
+pub(crate) fn epoch_of(object: u64) -> u32 {
+    ((object & !OBJECT_BIT) >> 32) as u32
+}
+
+/// An object that has been committed and not deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectRow {
+    /// The id, which is also the file id of the pack. Later objects have higher ids.
+    pub id: u64,
+    /// The length in bytes.
+    pub length: u64,
+    /// The engine time from which the object can be deleted, or `None` while extents refer to it.
+    pub delete_at_ms: Option<i64>,
+    /// `true` if the object replaces one with expired records.
+    pub(crate) is_rewritten: bool,
+    /// The log and the last offset of each extent.
+    pub(crate) extents: Vec<(LogId, Offset)>,
+}
+
+impl ObjectRow {
+    /// Reads all rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TierRowError`] if a row cannot be decoded.
+    pub fn all(engine: &dyn Engine) -> Result<Vec<Self>, TierRowError> {
+        let mut all: Vec<Self> = Vec::new();
+        loop {
+            let page = Self::page(engine, all.last().map_or(0, |last| last.id + 1), 1_000)?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page.into_iter().map(|row| Self { extents: Vec::new(), ..row }));
+        }
+    }
+
+    /// Reads up to `limit` rows, starting at the id `from`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TierRowError`] if a row cannot be decoded.
+    pub fn page(engine: &dyn Engine, from: u64, limit: usize) -> Result<Vec<Self>, TierRowError> {
+        engine.scan(OBJECTS, &from.to_be_bytes(), limit).into_iter().map(Self::decode).collect()
+    }
+
+    pub(crate) fn decode((mut key, value): (Bytes, Bytes)) -> Result<Self, TierRowError> {
+        let mut fields = fields(value)?;
+        Ok(Self {
+            id: key.try_get_u64().map_err(|_| TierRowError)?,
+            length: fields.u64()?,
+            delete_at_ms: Some(fields.i64()?).filter(|at| *at != i64::MAX),
+            is_rewritten: fields.u8()? != 0,
+            extents: fields.list(16, |fields| Ok((LogId(fields.u64()?), fields.u64()?)))?,
+        })
+    }
+
+    pub(crate) fn put(&self) -> Op {
+        let mut value = vec![VERSION];
+        value.put_u64_le(self.length);
+        value.put_i64_le(self.delete_at_ms.unwrap_or(i64::MAX));
+        value.put_u8(self.is_rewritten.into());
+        put_length(&mut value, self.extents.len());
+        for (log, last) in &self.extents {
+            value.put_u64_le(log.0);
+            value.put_u64_le(*last);
+        }
+        Op::Put { table: OBJECTS, key: self.key(), value: value.into() }
+    }
+
+    pub(crate) fn key(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.id.to_be_bytes())
+    }
+}
+
+/// The batches of one log in one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ObjectExtent {
+    pub(crate) log: LogId,
+    /// The offsets and the position. Its `file` is the id of the object.
+    pub(crate) extent: Extent,
+    pub(crate) object_length: u64,
+    pub(crate) oldest_appended_ms: i64,
+    /// The number of live records at the time of the upload.
+    pub(crate) live_records: u64,
+}
+
+/// Returns the key of the extent that ends at `last`. A scan from it finds the first extent that
+/// ends at or after `last`.
+pub(crate) fn extent_key(log: LogId, last: Offset) -> [u8; 16] {
+    (u128::from(log.0) << 64 | u128::from(last)).to_be_bytes()
+}
+
+impl ObjectExtent {
+    pub(crate) fn decode((mut key, value): (Bytes, Bytes)) -> Result<Self, TierRowError> {
+        let key = key.try_get_u128().map_err(|_| TierRowError)?;
+        let mut fields = fields(value)?;
+        let (base, file, object_length) = (fields.u64()?, fields.u64()?, fields.u64()?);
+        let extent = Extent {
+            base,
+            last: key as u64,
+            file,
+            section: (fields.u64()?, fields.u32()?),
+            bytes: fields.u32()?,
+            max_timestamp_ms: fields.i64()?,
+            appended_ms: fields.i64()?,
+        };
+        let (oldest_appended_ms, live_records) = (fields.i64()?, fields.u64()?);
+        let log = LogId((key >> 64) as u64);
+        Ok(Self { log, extent, object_length, oldest_appended_ms, live_records })
+    }
+
+    pub(crate) fn put(&self) -> Op {
+        let Extent { base, last, file, section, bytes, max_timestamp_ms, appended_ms } =
+            self.extent;
+        let mut value = vec![VERSION];
+        for number in [base, file, self.object_length, section.0] {
+            value.put_u64_le(number);
+        }
+        value.put_u32_le(section.1);
+        value.put_u32_le(bytes);
+        for time in [max_timestamp_ms, appended_ms, self.oldest_appended_ms] {
+            value.put_i64_le(time);
+        }
+        value.put_u64_le(self.live_records);
+        let key = Bytes::copy_from_slice(&extent_key(self.log, last));
+        Op::Put { table: EXTENTS, key, value: value.into() }
+    }
+}

@@ -1,0 +1,208 @@
+//! Evicts the extents that are in the object tier, and finds those that are not uploaded yet.
+//!
+//! Every replica evicts on its own, by the local retention of each log and by the usage of its
+//! disk. The checkpoint that follows makes an eviction durable and deletes the unused files.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
+use storage::state::{Extent, State};
+use storage::{LogId, Offset};
+
+use crate::files::FileId;
+use crate::format::tier_rows::{self, ObjectRow};
+use crate::fs::vfs::DiskSpace;
+use crate::maintenance::merge;
+use crate::manifest::ManifestState;
+use crate::read_state::{ReadState, object_extents};
+use crate::tier::{ObjectTier, PendingRange};
+use crate::wal::BatchLocation;
+
+/// A pass that takes longer than this is followed by a pause of [`PAUSE_FACTOR`] times its length.
+const SHORT_PASS: Duration = Duration::from_millis(5);
+const PAUSE_FACTOR: u32 = 10;
+
+/// Returns the number of bytes by which the usage of a disk exceeds the limit of the tier.
+pub(super) fn excess(tier: &ObjectTier, space: Option<DiskSpace>) -> u64 {
+    let Some(DiskSpace { total, available, .. }) = space else { return 0 };
+    total.saturating_sub(available).saturating_sub(total / 100 * tier.options.max_disk_percent)
+}
+
+/// What a pass has found.
+#[derive(Debug, Default)]
+struct Findings {
+    /// The uploaded extents that are beyond their local retention.
+    expired: Vec<(LogId, Extent)>,
+    /// The other uploaded extents.
+    retained: Vec<(LogId, Extent)>,
+    backlog: Vec<PendingRange>,
+    backlog_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Evictor {
+    /// The logs in each data file, which saves a visit of all logs.
+    logs: HashMap<FileId, Vec<LogId>>,
+    /// The lowest object id that has not been checked for a rewrite.
+    next_object: u64,
+    not_before: Option<Instant>,
+}
+
+impl Evictor {
+    /// Evicts what is beyond its local retention, and then the oldest extents until `excess` bytes
+    /// are gone. Returns `true` if it has evicted anything.
+    pub(super) fn run(
+        &mut self,
+        (tier, read_state): (&ObjectTier, &ReadState),
+        manifest: &ManifestState,
+        excess: u64,
+        is_paced: bool,
+    ) -> bool {
+        let began = Instant::now();
+        if is_paced && self.not_before.is_some_and(|time| began < time) {
+            return false;
+        }
+        self.resize_rewritten(read_state);
+        let (mut findings, clock_ms) = (Findings::default(), read_state.clocks().engine_ms);
+        for log in self.local_logs(read_state, manifest) {
+            examine(&read_state.state(), (tier, clock_ms), log, &mut findings);
+        }
+        let Findings { mut expired, retained, backlog, backlog_bytes } = findings;
+        tier.set_backlog(backlog, backlog_bytes);
+        let size = |extents: &[(LogId, Extent)]| -> u64 {
+            extents.iter().map(|(_, extent)| u64::from(extent.bytes)).sum()
+        };
+        let excess = excess.saturating_sub(size(&expired));
+        expired.extend(oldest_files(retained, excess));
+        expired.sort_unstable_by_key(|(log, extent)| (*log, extent.base));
+        for (log, extent) in &expired {
+            read_state.state_mut().evict(*log, extent);
+        }
+        tier.evicted_bytes.fetch_add(size(&expired), Ordering::Relaxed);
+        let took = began.elapsed();
+        self.not_before = (took > SHORT_PASS && excess == 0).then(|| began + took * PAUSE_FACTOR);
+        !expired.is_empty()
+    }
+
+    /// Returns the logs that can have an extent in a data file.
+    fn local_logs(&mut self, read_state: &ReadState, manifest: &ManifestState) -> BTreeSet<LogId> {
+        self.logs.retain(|id, _| manifest.data_files.contains_key(id));
+        for id in manifest.data_files.keys() {
+            if !self.logs.contains_key(id)
+                && let Ok(directory) = merge::directory(read_state, *id)
+            {
+                self.logs.insert(*id, directory.iter().map(|meta| meta.log).collect());
+            }
+        }
+        self.logs.values().flatten().copied().collect()
+    }
+
+    /// Reduces the sizes of the evicted extents whose objects were rewritten, as a merge would.
+    fn resize_rewritten(&mut self, read_state: &ReadState) {
+        let from = self.next_object.to_be_bytes();
+        let rows = read_state.state().scan(tier_rows::OBJECTS, &from, 1_000);
+        let mut logs = BTreeSet::new();
+        for row in rows.into_iter().flat_map(ObjectRow::decode) {
+            self.next_object = row.id + 1;
+            logs.extend(row.extents.iter().filter(|_| row.is_rewritten).map(|(log, _)| *log));
+        }
+        for log in logs {
+            let extents = read_state.state().extents(log);
+            for extent in extents.into_iter().filter(Extent::is_evicted) {
+                let bytes = bytes_in_objects(&read_state.state(), log, &extent);
+                if bytes >= extent.bytes - extent.bytes / 8 {
+                    continue;
+                }
+                let mut state = read_state.state_mut();
+                if state.extent_in(log, extent.file, extent.base) == Some(extent) {
+                    state.remove_extent(log, &extent);
+                    state.add_extent(log, Extent { bytes, ..extent });
+                }
+            }
+        }
+    }
+}
+
+/// Sorts the local extents of a log into the findings.
+fn examine(
+    state: &State<BatchLocation>,
+    (tier, clock_ms): (&ObjectTier, i64),
+    log: LogId,
+    findings: &mut Findings,
+) {
+    let policy = state.retention(log).unwrap_or_default();
+    let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
+    let max_bytes = policy.local_max_bytes.or(tier.options.local_max_bytes);
+    let mut newer_bytes = state.log_bytes(log);
+    for extent in state.extents(log) {
+        newer_bytes = newer_bytes.saturating_sub(extent.bytes.into());
+        if extent.is_evicted() {
+            continue;
+        }
+        if let Some(first) = first_missing(state, log, &extent) {
+            findings.backlog_bytes += u64::from(extent.bytes);
+            match findings.backlog.last_mut().filter(|range| range.log == log) {
+                Some(range) => range.offsets.end = extent.last + 1,
+                None => {
+                    findings.backlog.push(PendingRange { log, offsets: first..extent.last + 1 })
+                }
+            }
+            continue;
+        }
+        let age_ms = u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0);
+        let is_expired = max_age_ms.is_some_and(|max| age_ms >= max)
+            || max_bytes.is_some_and(|max| newer_bytes >= max);
+        let list = if is_expired { &mut findings.expired } else { &mut findings.retained };
+        list.push((log, extent));
+    }
+}
+
+/// Returns the offset from which an extent has live records that are in no object, if it has any.
+fn first_missing(state: &State<BatchLocation>, log: LogId, extent: &Extent) -> Option<Offset> {
+    let mut from = extent.base;
+    for found in object_extents(state, log, extent.base) {
+        let Ok(found) = found else { return Some(from) };
+        // Logs are uploaded in order, so the offsets between two objects had no live record.
+        if state.visible_in(log, from..found.extent.base.min(extent.last + 1)) > 0 {
+            return Some(from);
+        }
+        from = found.extent.last + 1;
+        if from > extent.last {
+            return None;
+        }
+    }
+    (state.live_in(log, from, extent.last) > 0).then_some(from)
+}
+
+/// Selects the extents of the oldest files, until they have `bytes` bytes. Only whole files free
+/// space.
+fn oldest_files(mut extents: Vec<(LogId, Extent)>, mut bytes: u64) -> Vec<(LogId, Extent)> {
+    if bytes == 0 {
+        return Vec::new();
+    }
+    extents.sort_unstable_by_key(|(_, extent)| extent.file);
+    let mut files: Vec<_> = extents.chunk_by(|(_, one), (_, next)| one.file == next.file).collect();
+    files.sort_by_cached_key(|file| file.iter().map(|(_, extent)| extent.appended_ms).max());
+    let mut selected = Vec::new();
+    for file in files {
+        if bytes == 0 {
+            break;
+        }
+        bytes = bytes.saturating_sub(file.iter().map(|(_, extent)| u64::from(extent.bytes)).sum());
+        selected.extend_from_slice(file);
+    }
+    selected
+}
+
+/// Estimates the bytes that the objects hold of an evicted extent.
+fn bytes_in_objects(state: &State<BatchLocation>, log: LogId, extent: &Extent) -> u32 {
+    let all = object_extents(state, log, extent.base).flatten().map(|found| found.extent);
+    let share = |part: Extent| {
+        let common = part.last.min(extent.last) - part.base.max(extent.base) + 1;
+        u128::from(part.bytes) * u128::from(common) / u128::from(part.last - part.base + 1)
+    };
+    let bytes: u128 = all.take_while(|part| part.base <= extent.last).map(share).sum();
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,90 @@
+//! The interface of an object store, which lets tests substitute a simulated one (ADR 69).
+//!
+//! The crate `storage-object` implements it for S3, GCS, Azure and directories. No method blocks:
+//! each calls its callback exactly once, on any thread, possibly before it returns.
+
+mod sim;
+
+use std::fmt::Debug;
+use std::ops::Range;
+use std::sync::mpsc;
+
+use bytes::Bytes;
+
+pub use self::sim::SimStore;
+
+/// The reason why a request to an object store has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ObjectError {
+    /// The store did not answer, or has reported a temporary failure. A write may have taken effect.
+    #[error("the object store is unavailable: {0}")]
+    Unavailable(String),
+    /// The store has rejected the credentials or the request.
+    #[error("the object store has denied access: {0}")]
+    Denied(String),
+    /// The object with this name does not exist.
+    #[error("object {0} is missing")]
+    NotFound(String),
+    /// The object exists, but its content cannot be verified or decrypted.
+    #[error("object {name} is unreadable: {reason}")]
+    Corrupt {
+        /// The name of the object.
+        name: String,
+        /// The problem.
+        reason: String,
+    },
+}
+
+/// Receives the result of a request.
+pub type ObjectCallback<T> = Box<dyn FnOnce(Result<T, ObjectError>) + Send>;
+
+/// The name and the length of an object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectInfo {
+    /// The full name, with `/` as the separator.
+    pub name: String,
+    /// The length of the content in bytes.
+    pub length: u64,
+}
+
+/// A store of immutable objects. It returns only content that it has verified.
+pub trait ObjectStore: Debug + Send + Sync {
+    /// Stores an object atomically and durably.
+    fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>);
+
+    /// Reads a range that lies within an object.
+    fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>);
+
+    /// Deletes an object. It is no error if the object does not exist.
+    fn delete(&self, name: &str, done: ObjectCallback<()>);
+
+    /// Lists the objects whose names continue `directory` with a `/`, in any order.
+    fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>);
+}
+
+/// A request whose result can be awaited.
+#[derive(Debug)]
+pub struct PendingRequest<T>(mpsc::Receiver<Result<T, ObjectError>>);
+
+impl<T: Send + 'static> PendingRequest<T> {
+    /// Starts a request by passing a callback to `request`.
+    pub fn start(request: impl FnOnce(ObjectCallback<T>)) -> Self {
+        let (sender, receiver) = mpsc::channel();
+        request(Box::new(move |result| drop(sender.send(result))));
+        Self(receiver)
+    }
+
+    /// Blocks until the request has completed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the request.
+    pub fn wait(self) -> Result<T, ObjectError> {
+        self.0.recv().unwrap_or_else(|_| Err(cancelled()))
+    }
+}
+
+/// Returns the error of a request whose callback was dropped.
+pub(crate) fn cancelled() -> ObjectError {
+    ObjectError::Unavailable("the request was cancelled".to_owned())
+}

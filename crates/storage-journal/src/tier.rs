@@ -1,0 +1,204 @@
+//! The object tier of a data directory: its settings, its cache and its status (ADR 69).
+//!
+//! ```text
+//!  leader        data files --upload--> objects --commit--> rows (format::tier_rows)
+//!  each replica  rows + local retention --evict--> extents without a file
+//!  reader        extent without a file --rows--> object --cache--> batches
+//! ```
+
+mod cache;
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use storage::{LogId, Metric, Offset};
+
+use self::cache::ChunkCache;
+use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
+
+/// The time for which a failed read counts as a fault, unless a later read succeeds.
+const READ_FAULT_DURATION: Duration = Duration::from_secs(300);
+
+/// The settings of the object tier. The server derives them from its `[tier]` section.
+#[derive(Clone, Copy, Debug)]
+pub struct TierOptions {
+    /// The age from which uploaded records leave the disk, unless their log has its own limit.
+    pub local_max_age_ms: Option<u64>,
+    /// The bytes of a log that stay on the disk, unless it has its own limit.
+    pub local_max_bytes: Option<u64>,
+    /// The usage of the disk above which the oldest uploaded records leave it in any case.
+    pub max_disk_percent: u64,
+    /// The size at which an object is complete.
+    pub object_bytes: u64,
+    /// The number of objects that are uploaded at the same time.
+    pub upload_concurrency: usize,
+    /// The size of the cache for objects.
+    pub cache_bytes: u64,
+    /// The time between the removal of an object's last reference and its deletion.
+    pub delete_delay: Duration,
+    /// The time after a failed request before it is repeated.
+    pub retry_interval: Duration,
+    /// The name of the directory in the store, if the data has none yet. It must be random.
+    pub new_namespace: u128,
+}
+
+impl Default for TierOptions {
+    fn default() -> Self {
+        Self {
+            local_max_age_ms: Some(86_400_000),
+            local_max_bytes: None,
+            max_disk_percent: 70,
+            object_bytes: 16 << 20,
+            upload_concurrency: 4,
+            cache_bytes: 64 << 20,
+            delete_delay: Duration::from_secs(3_600),
+            retry_interval: Duration::from_secs(1),
+            new_namespace: 0,
+        }
+    }
+}
+
+/// Offsets of a log that are in data files and not yet in the object tier.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingRange {
+    pub(crate) log: LogId,
+    pub(crate) offsets: Range<Offset>,
+}
+
+/// An object store with the cache and the status of one node.
+#[derive(Debug)]
+pub struct ObjectTier {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) options: TierOptions,
+    cache: ChunkCache,
+    /// The work for the uploader, in the order of the logs.
+    backlog: Mutex<Vec<PendingRange>>,
+    has_backlog: Condvar,
+    backlog_bytes: AtomicU64,
+    pub(crate) evicted_bytes: AtomicU64,
+    deletion_holds: AtomicUsize,
+    upload_fault: Mutex<Option<String>>,
+}
+
+/// Prevents the deletion of objects until it is dropped.
+#[derive(Debug)]
+pub struct DeletionHold<'a>(&'a ObjectTier);
+
+impl Drop for DeletionHold<'_> {
+    fn drop(&mut self) {
+        self.0.deletion_holds.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl ObjectTier {
+    /// Creates a tier. It starts no thread and sends no request.
+    pub fn new(store: Arc<dyn ObjectStore>, options: TierOptions) -> Self {
+        Self {
+            cache: ChunkCache::new(store.clone(), options.cache_bytes, options.retry_interval),
+            store,
+            options,
+            backlog: Mutex::default(),
+            has_backlog: Condvar::new(),
+            backlog_bytes: AtomicU64::new(0),
+            evicted_bytes: AtomicU64::new(0),
+            deletion_holds: AtomicUsize::new(0),
+            upload_fault: Mutex::default(),
+        }
+    }
+
+    /// Returns the object store.
+    pub fn store(&self) -> &Arc<dyn ObjectStore> {
+        &self.store
+    }
+
+    /// Suspends the deletion of objects, so that a backup can copy them.
+    pub fn hold_deletions(&self) -> DeletionHold<'_> {
+        self.deletion_holds.fetch_add(1, Ordering::AcqRel);
+        DeletionHold(self)
+    }
+
+    /// Returns the failure that an operator must know about, if there is one.
+    pub fn fault(&self) -> Option<String> {
+        let recent = |(_, at): &(ObjectError, Instant)| at.elapsed() < READ_FAULT_DURATION;
+        let read = self.cache.last_failure().filter(recent);
+        let read = read.map(|(error, _)| format!("failed to read records: {error}"));
+        lock(&self.upload_fault).clone().or(read)
+    }
+
+    /// Returns the size of the batches in data files that are not uploaded yet.
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the cache.
+    pub fn cached_bytes(&self) -> u64 {
+        self.cache.bytes()
+    }
+
+    /// Reads a range of an object through the cache. Returns `None` if the thread must not block
+    /// and the range is not cached.
+    pub(crate) fn read(
+        &self,
+        (id, object): (u64, &ObjectInfo),
+        range: Range<u64>,
+    ) -> Option<Result<Vec<u8>, ObjectError>> {
+        self.cache.read((id, object), range)
+    }
+
+    pub(crate) fn is_deletion_held(&self) -> bool {
+        self.deletion_holds.load(Ordering::Acquire) > 0
+    }
+
+    /// Replaces the failure of the uploader. Returns `true` if there was one.
+    pub(crate) fn set_upload_fault(&self, fault: Option<String>) -> bool {
+        std::mem::replace(&mut *lock(&self.upload_fault), fault).is_some()
+    }
+
+    /// Replaces the work for the uploader.
+    pub(crate) fn set_backlog(&self, ranges: Vec<PendingRange>, bytes: u64) {
+        self.backlog_bytes.store(bytes, Ordering::Relaxed);
+        let has_work = !ranges.is_empty();
+        *lock(&self.backlog) = ranges;
+        if has_work {
+            self.has_backlog.notify_all();
+        }
+    }
+
+    pub(crate) fn take_backlog(&self) -> Vec<PendingRange> {
+        std::mem::take(&mut *lock(&self.backlog))
+    }
+
+    /// Waits until there is work for the uploader, for at most `timeout`.
+    pub(crate) fn wait_for_backlog(&self, timeout: Duration) {
+        let backlog = lock(&self.backlog);
+        drop(self.has_backlog.wait_timeout_while(backlog, timeout, |ranges| ranges.is_empty()));
+    }
+
+    pub(crate) fn metrics(&self) -> [Metric; 4] {
+        let metric = |name, help, value: u64| Metric { name, help, value: value as f64 };
+        [
+            metric(
+                "tier_backlog_bytes",
+                "Size of the batches in data files that are not in the object tier yet.",
+                self.backlog_bytes(),
+            ),
+            metric(
+                "tier_evicted_bytes_total",
+                "Bytes that were removed from the disk because they are in the object tier.",
+                self.evicted_bytes.load(Ordering::Relaxed),
+            ),
+            metric("tier_cache_bytes", "Size of the cache for objects.", self.cached_bytes()),
+            metric(
+                "tier_waiting_reads",
+                "Number of reads that wait for the object store.",
+                self.cache.waiting() as u64,
+            ),
+        ]
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

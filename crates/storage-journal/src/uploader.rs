@@ -1,0 +1,295 @@
+//! Copies the records in data files to the object tier, and deletes objects (ADR 69).
+//!
+//! Only a leader or a single node runs an uploader. All its decisions are ordinary writes, so an
+//! uploader that has lost its leadership changes nothing but objects that no row refers to.
+//!
+//! ```text
+//!  start   list the objects -> commit a new epoch -> delete the orphans of older epochs
+//!  upload  build packs in memory -> put them under new names -> commit their rows
+//!  delete  commit the removal of an object's extents -> wait -> delete it -> remove its row
+//! ```
+//!
+//! After any failure the next step starts a new epoch, which cleans up what the failure has left.
+
+mod garbage;
+mod object;
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use storage::{Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
+
+use self::garbage::{GarbageScan, Verdict};
+use self::object::{BuiltObject, ObjectBuilder};
+use crate::format::tier_rows::{self, ObjectRow, TierEpoch, TierRowError, extent_key};
+use crate::objects::{ObjectError, PendingRequest};
+use crate::read_state::ReadState;
+use crate::tier::{ObjectTier, PendingRange};
+
+/// The longest time between two steps.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause after repeated failures, in retry intervals.
+const RETRY_INTERVALS_MAX: u32 = 5;
+/// The duration of an epoch. Its end removes the uploads of a former leader that arrived late.
+const EPOCH_MS: i64 = 86_400_000;
+/// The number of objects that are deleted at the same time.
+const DELETES_MAX: usize = 16;
+/// The maximum number of extents in one write, which must fit into the queue of control writes.
+const WRITE_EXTENTS_MAX: usize = 8_192;
+
+/// The reason why a step has failed. The next step repeats the work.
+#[derive(Debug, thiserror::Error)]
+enum UploadError {
+    #[error(transparent)]
+    Store(#[from] ObjectError),
+    #[error("failed to record the change: {0}")]
+    Commit(#[from] SubmitError),
+    #[error("failed to copy records: {0}")]
+    Copy(#[from] io::Error),
+    #[error(transparent)]
+    Row(#[from] TierRowError),
+    #[error(
+        "object {0} is newer than this data directory, so another server uses a copy of the \
+         directory, or it was replaced by an old copy; use `robust-server restore` for copies"
+    )]
+    Foreign(String),
+}
+
+/// The epoch of an uploader.
+#[derive(Clone, Copy, Debug)]
+struct CurrentEpoch {
+    row: TierEpoch,
+    began_ms: i64,
+}
+
+/// Maintains the objects of one journal.
+#[derive(Debug)]
+pub struct Uploader {
+    tier: &'static ObjectTier,
+    read_state: Arc<ReadState>,
+    engine: Arc<dyn Engine>,
+    epoch: Option<CurrentEpoch>,
+    /// The number of the last object of the epoch.
+    number: u32,
+    pending: VecDeque<PendingRange>,
+    garbage: GarbageScan,
+}
+
+/// The thread of an uploader. Dropping the handle ends it after its current step, without waiting.
+#[derive(Debug)]
+pub struct UploaderHandle(Arc<AtomicBool>);
+
+impl Drop for UploaderHandle {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
+impl Uploader {
+    /// Returns `None` without an object tier.
+    pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
+        let (tier, pending, garbage) =
+            (read_state.tier()?, VecDeque::new(), GarbageScan::default());
+        Some(Self { tier, read_state, engine, epoch: None, number: 0, pending, garbage })
+    }
+
+    /// Runs the uploader on a thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if the thread cannot be started.
+    pub fn spawn(mut self) -> io::Result<UploaderHandle> {
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let handle = UploaderHandle(is_stopped.clone());
+        thread::Builder::new().name("uploader".into()).spawn(move || {
+            let mut failures = 0;
+            while !is_stopped.load(Ordering::Acquire) {
+                let result = self.step();
+                failures = if result.is_ok() { 0 } else { RETRY_INTERVALS_MAX.min(failures + 1) };
+                match result {
+                    Ok(true) => {}
+                    Ok(false) => self.tier.wait_for_backlog(IDLE_INTERVAL),
+                    Err(_) => thread::sleep(self.tier.options.retry_interval * failures),
+                }
+            }
+            self.tier.set_upload_fault(None);
+        })?;
+        Ok(handle)
+    }
+
+    /// Uploads some objects and deletes some. Returns `true` if it did any work.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the failure, which is also the [fault](ObjectTier::fault) of the
+    /// tier until a step succeeds.
+    pub fn step(&mut self) -> Result<bool, String> {
+        if self.pending.is_empty() {
+            self.pending = self.tier.take_backlog().into();
+        }
+        let pending = self.pending.clone();
+        let result = self.try_step().map_err(|error| error.to_string());
+        let fault = result.as_ref().err().map(|error| format!("failed to update objects: {error}"));
+        match (self.tier.set_upload_fault(fault.clone()), fault) {
+            (false, Some(fault)) => tracing::warn!("{fault}; records stay on the disk meanwhile"),
+            (true, None) => tracing::info!("the object tier accepts uploads again"),
+            (false, None) | (true, Some(_)) => {}
+        }
+        if result.is_err() {
+            (self.epoch, self.pending) = (None, pending);
+        }
+        result
+    }
+
+    fn try_step(&mut self) -> Result<bool, UploadError> {
+        let now_ms = self.engine.clock_ms();
+        let epoch = match self.epoch.filter(|epoch| now_ms - epoch.began_ms < EPOCH_MS) {
+            Some(epoch) => epoch.row,
+            None => match TierEpoch::of(&*self.engine)? {
+                None if self.pending.is_empty() => return Ok(false),
+                previous => self.begin_epoch(previous, now_ms)?,
+            },
+        };
+        let has_uploaded = self.upload(epoch)?;
+        Ok(self.collect_garbage(epoch, now_ms)? || has_uploaded)
+    }
+
+    fn begin_epoch(
+        &mut self,
+        previous: Option<TierEpoch>,
+        now_ms: i64,
+    ) -> Result<TierEpoch, UploadError> {
+        let first = TierEpoch { namespace: self.tier.options.new_namespace, epoch: 0 };
+        let previous = previous.unwrap_or(first);
+        let (store, directory) = (&self.tier.store, previous.directory());
+        let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
+        let mut objects = Vec::new();
+        for object in listed {
+            let Some(id) = previous.parse_name(&object.name) else { continue };
+            if tier_rows::epoch_of(id) > previous.epoch {
+                return Err(UploadError::Foreign(object.name));
+            }
+            objects.push((id, object.name));
+        }
+        let row = TierEpoch { epoch: previous.epoch + 1, ..previous };
+        self.commit(vec![row.put()])?;
+        (self.epoch, self.number) = (Some(CurrentEpoch { row, began_ms: now_ms }), 0);
+        // No older uploader can commit any more. Damage can have removed rows, though.
+        if self.engine.damage().is_empty() {
+            objects
+                .retain(|(id, _)| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
+            self.delete(&objects.into_iter().map(|(_, name)| name).collect::<Vec<_>>())?;
+        }
+        Ok(row)
+    }
+
+    fn builder(&mut self, epoch: TierEpoch) -> ObjectBuilder {
+        self.number += 1;
+        ObjectBuilder::new(self.read_state.clone(), epoch.object_id(self.number))
+    }
+
+    fn put(&self, epoch: TierEpoch, object: &mut BuiltObject) -> PendingRequest<()> {
+        let name = epoch.object(object.row.id, object.row.length).name;
+        let content = std::mem::take(&mut object.content);
+        PendingRequest::start(|done| self.tier.store.put(&name, content, done))
+    }
+
+    /// Uploads the next pending records. Returns `true` if there were any.
+    fn upload(&mut self, epoch: TierEpoch) -> Result<bool, UploadError> {
+        let (options, mut uploads) = (self.tier.options, Vec::new());
+        while uploads.len() < options.upload_concurrency && !self.pending.is_empty() {
+            let mut builder = self.builder(epoch);
+            let mut logs = 0;
+            while logs < WRITE_EXTENTS_MAX
+                && let Some(range) = self.pending.front_mut()
+                && builder.copy_local(range, options.object_bytes)?
+            {
+                self.pending.pop_front();
+                logs += 1;
+            }
+            if let Some(mut object) = builder.finish(false)? {
+                uploads.push((self.put(epoch, &mut object), object));
+            }
+        }
+        let has_uploaded = !uploads.is_empty();
+        // The order matters: a log must have no gap below its last committed extent.
+        for (request, object) in uploads {
+            request.wait()?;
+            self.commit(object.ops().collect())?;
+            self.read_state.maintenance_signal.notify();
+        }
+        Ok(has_uploaded)
+    }
+
+    /// Examines the next objects. Returns `true` if it has changed any.
+    fn collect_garbage(&mut self, epoch: TierEpoch, now_ms: i64) -> Result<bool, UploadError> {
+        let delay_ms =
+            i64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(i64::MAX);
+        let engine = (&*self.engine, &*self.read_state);
+        let verdicts = self.garbage.next_page(engine, now_ms, delay_ms)?;
+        let delete_at_ms = now_ms.saturating_add(delay_ms).min(i64::MAX - 1);
+        let (mut ops, mut due, mut has_changed) = (Vec::new(), Vec::new(), false);
+        for (row, verdict) in verdicts {
+            match verdict {
+                Verdict::Delete if self.tier.is_deletion_held() => continue,
+                Verdict::Delete => due.push(row),
+                Verdict::Release => ops.extend(release(&row, delete_at_ms)),
+                Verdict::Rewrite(extents) => {
+                    let mut builder = self.builder(epoch);
+                    extents.iter().try_for_each(|extent| builder.copy_object(extent))?;
+                    let mut replacement: Vec<_> = release(&row, delete_at_ms).collect();
+                    if let Some(mut object) = builder.finish(true)? {
+                        self.put(epoch, &mut object).wait()?;
+                        replacement.extend(object.ops());
+                    }
+                    self.commit(replacement)?;
+                }
+            }
+            has_changed = true;
+            if ops.len() >= WRITE_EXTENTS_MAX {
+                self.commit(std::mem::take(&mut ops))?;
+            }
+        }
+        self.commit(ops)?;
+        self.delete(&due.iter().map(|row| epoch.object(row.id, 0).name).collect::<Vec<_>>())?;
+        let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
+        self.commit(due.iter().map(remove).collect())?;
+        Ok(has_changed)
+    }
+
+    fn delete(&self, names: &[String]) -> Result<(), ObjectError> {
+        for names in names.chunks(DELETES_MAX) {
+            let start =
+                |name: &String| PendingRequest::start(|done| self.tier.store.delete(name, done));
+            let requests: Vec<_> = names.iter().map(start).collect();
+            requests.into_iter().try_for_each(PendingRequest::wait)?;
+        }
+        Ok(())
+    }
+
+    /// Commits operations durably, unless there are none.
+    fn commit(&self, ops: Vec<Op>) -> Result<(), SubmitError> {
+        if ops.is_empty() {
+            return Ok(());
+        }
+        let (sender, receiver) = mpsc::channel();
+        let write = WriteBatch { ops, mode: WriteMode::Durable };
+        self.engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+        receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
+    }
+}
+
+/// Returns the operations that remove the extents of an object and schedule its deletion.
+fn release(row: &ObjectRow, delete_at_ms: i64) -> impl Iterator<Item = Op> {
+    let remove = |(log, last): &(LogId, Offset)| {
+        let key = Bytes::copy_from_slice(&extent_key(*log, *last));
+        Op::Remove { table: tier_rows::EXTENTS, key }
+    };
+    let released = ObjectRow { delete_at_ms: Some(delete_at_ms), extents: Vec::new(), ..*row };
+    row.extents.iter().map(remove).chain([released.put()])
+}

@@ -1,0 +1,110 @@
+//! Finds the objects that retention, compaction, purges and deletions have made obsolete.
+//!
+//! An object without live records is released at once. One with few is rewritten, but only after a
+//! delay, because the rest of its records often expires soon too.
+
+use hashbrown::HashMap;
+use storage::Engine;
+
+use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError, extent_key};
+use crate::read_state::ReadState;
+
+/// The number of objects, and the approximate number of their extents, that one step examines.
+const PAGE_OBJECTS: usize = 1_000;
+const PAGE_EXTENTS: usize = 50_000;
+/// The time between two pages, unless the deletion delay is shorter.
+const PAGE_INTERVAL_MS: i64 = 1_000;
+/// An object that is mostly live is rewritten after this multiple of the deletion delay.
+const MOSTLY_LIVE_DELAYS: i64 = 24;
+
+/// What must be done with an object.
+#[derive(Debug)]
+pub(super) enum Verdict {
+    /// The object has no live records, so its extents are removed.
+    Release,
+    /// The live records of these extents are copied to a new object.
+    Rewrite(Vec<ObjectExtent>),
+    /// The delay after the release has passed.
+    Delete,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct GarbageScan {
+    /// The id at which the next page starts.
+    from: u64,
+    last_page_ms: Option<i64>,
+    /// The time at which each object was first seen with expired records.
+    stale_since_ms: HashMap<u64, i64>,
+}
+
+impl GarbageScan {
+    /// Examines the next objects, if that is due. The result ends with the first rewrite, so that
+    /// uploads do not wait long.
+    pub(super) fn next_page(
+        &mut self,
+        (engine, read_state): (&dyn Engine, &ReadState),
+        now_ms: i64,
+        delay_ms: i64,
+    ) -> Result<Vec<(ObjectRow, Verdict)>, TierRowError> {
+        if self.last_page_ms.is_some_and(|last| now_ms - last < PAGE_INTERVAL_MS.min(delay_ms)) {
+            return Ok(Vec::new());
+        }
+        self.last_page_ms = Some(now_ms);
+        let (mut verdicts, mut extents) = (Vec::new(), 0);
+        for _ in 0..PAGE_OBJECTS {
+            let Some(row) = ObjectRow::page(engine, self.from, 1)?.pop() else {
+                self.from = 0;
+                break;
+            };
+            self.from = row.id + 1;
+            extents += row.extents.len();
+            let verdict = self.examine(read_state, &row, now_ms, delay_ms)?;
+            let is_rewrite = matches!(verdict, Some(Verdict::Rewrite(_)));
+            verdicts.extend(verdict.map(|verdict| (row, verdict)));
+            if is_rewrite {
+                self.last_page_ms = None;
+            }
+            if is_rewrite || extents >= PAGE_EXTENTS {
+                break;
+            }
+        }
+        Ok(verdicts)
+    }
+
+    fn examine(
+        &mut self,
+        read_state: &ReadState,
+        row: &ObjectRow,
+        now_ms: i64,
+        delay_ms: i64,
+    ) -> Result<Option<Verdict>, TierRowError> {
+        if let Some(at_ms) = row.delete_at_ms {
+            return Ok((now_ms >= at_ms).then_some(Verdict::Delete));
+        }
+        let (mut live_extents, mut bytes, mut live_bytes) = (Vec::new(), 0, 0);
+        for (log, last) in &row.extents {
+            let (state, key) = (read_state.state(), extent_key(*log, *last));
+            let value = state.get(tier_rows::EXTENTS, &key).ok_or(TierRowError)?;
+            let found = ObjectExtent::decode((key.to_vec().into(), value))?;
+            let live = state.live_in(*log, found.extent.base, *last);
+            let (size, held) = (u128::from(found.extent.bytes), found.live_records.max(1));
+            bytes += size;
+            live_bytes += size * u128::from(live.min(held)) / u128::from(held);
+            live_extents.extend((live > 0).then_some(found));
+        }
+        if live_bytes == bytes {
+            return Ok(None);
+        }
+        let since_ms = *self.stale_since_ms.entry(row.id).or_insert(now_ms);
+        let delays = if live_bytes * 2 < bytes { 1 } else { MOSTLY_LIVE_DELAYS };
+        let verdict = if live_extents.is_empty() {
+            Verdict::Release
+        } else if now_ms - since_ms >= delay_ms.saturating_mul(delays) {
+            Verdict::Rewrite(live_extents)
+        } else {
+            return Ok(None);
+        };
+        self.stale_since_ms.remove(&row.id);
+        Ok(Some(verdict))
+    }
+}

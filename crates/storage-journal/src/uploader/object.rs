@@ -1,0 +1,192 @@
+//! Builds an object in memory from the live records of data files or of another object.
+//!
+//! No local file is written, so uploads also work on a full disk.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use storage::state::query::FetchError;
+use storage::{LogId, Op};
+
+use crate::files::FileId;
+use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
+use crate::format::tier_rows::{ObjectExtent, ObjectRow};
+use crate::fs::vfs::VfsFile;
+use crate::maintenance::{flush, merge};
+use crate::read_state::{ReadState, object_extents};
+use crate::tier::PendingRange;
+
+/// The number of bytes per read.
+const READ_BYTES: usize = 1 << 20;
+/// The maximum number of lookups after merges have moved an extent.
+const MOVES_MAX: u32 = 20;
+
+/// A file in memory that is written from start to end.
+#[derive(Debug, Default)]
+struct MemoryFile(Mutex<Vec<u8>>);
+
+impl MemoryFile {
+    fn content(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl VfsFile for MemoryFile {
+    fn pread(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
+        let mut content = self.content();
+        if position != content.len() as u64 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        content.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn fdatasync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.content().len() as u64)
+    }
+}
+
+/// An object and the rows that describe it.
+#[derive(Debug)]
+pub(super) struct BuiltObject {
+    pub(super) content: Bytes,
+    pub(super) row: ObjectRow,
+    extents: Vec<ObjectExtent>,
+}
+
+impl BuiltObject {
+    /// Returns the operations that store the rows.
+    pub(super) fn ops(&self) -> impl Iterator<Item = Op> {
+        self.extents.iter().map(ObjectExtent::put).chain([self.row.put()])
+    }
+}
+
+/// An object under construction. Logs must be added in ascending order.
+#[derive(Debug)]
+pub(super) struct ObjectBuilder {
+    read_state: Arc<ReadState>,
+    id: FileId,
+    file: Arc<MemoryFile>,
+    writer: DataFileWriter,
+}
+
+fn failed(error: FetchError) -> io::Error {
+    match error {
+        FetchError::Failed(error) => io::Error::other(error),
+        FetchError::Moved | FetchError::Lost => io::Error::other("the data file was removed"),
+    }
+}
+
+impl ObjectBuilder {
+    pub(super) fn new(read_state: Arc<ReadState>, id: u64) -> Self {
+        let (id, file) = (FileId(id), Arc::<MemoryFile>::default());
+        let writer = DataFileWriter::on_files(id, DataFileKind::Pack, file.clone(), None);
+        Self { read_state, id, file, writer }
+    }
+
+    /// Copies records from data files and advances `range`, until the object has `max_bytes`.
+    /// Returns `true` if the range is complete.
+    pub(super) fn copy_local(
+        &mut self,
+        range: &mut PendingRange,
+        max_bytes: u64,
+    ) -> io::Result<bool> {
+        let (read_state, PendingRange { log, offsets }) = (self.read_state.clone(), range);
+        // Uploads can have been committed since the range was determined.
+        for found in object_extents(&read_state.state(), *log, offsets.start) {
+            offsets.start = found.map_err(io::Error::other)?.extent.last + 1;
+        }
+        let mut moves = 0;
+        while !offsets.is_empty() {
+            let extent = read_state.state().extent_from(*log, offsets.start);
+            let Some(extent) = extent.filter(|extent| extent.base < offsets.end) else { break };
+            let reader = read_state.reader(*log);
+            let read = match extent.is_evicted() {
+                true => Ok(Vec::new()),
+                false => reader.extents().read_batches(&extent, offsets.start, READ_BYTES),
+            };
+            // Other replicas can have these records, and would evict them because of the object.
+            if reader.into_skipped().next().is_some() {
+                return Err(io::Error::other("a data file is damaged"));
+            }
+            let batches = match read {
+                Err(FetchError::Moved) if moves < MOVES_MAX => {
+                    moves += 1;
+                    continue;
+                }
+                read => read.map_err(failed)?,
+            };
+            if batches.is_empty() {
+                offsets.start = extent.last + 1;
+            }
+            for batch in &batches {
+                if self.writer.bytes() >= max_bytes {
+                    return Ok(false);
+                }
+                self.push(*log, batch)?;
+                offsets.start = batch.last + 1;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Copies the records of an extent in another object.
+    pub(super) fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
+        let read_state = self.read_state.clone();
+        let queries = read_state.reader(found.log).evicted.open(found).map_err(failed)?;
+        let mut from = found.extent.base;
+        loop {
+            let batches = queries.read_batches(&found.extent, from, READ_BYTES).map_err(failed)?;
+            let Some(last) = batches.last() else { return Ok(()) };
+            from = last.last + 1;
+            batches.iter().try_for_each(|batch| self.push(found.log, batch))?;
+        }
+    }
+
+    fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
+        let Some(bytes) = merge::live_part(&self.read_state, log, batch) else { return Ok(()) };
+        self.writer.push(Entry {
+            log,
+            base: batch.base,
+            last: batch.last,
+            max_timestamp_ms: batch.max_timestamp_ms,
+            appended_ms: batch.appended_ms,
+            subjects: &batch.subjects,
+            bytes: &bytes,
+        })
+    }
+
+    /// Completes the object. Returns `None` if it has no records.
+    pub(super) fn finish(self, is_rewritten: bool) -> io::Result<Option<BuiltObject>> {
+        let Self { read_state, id, file, writer } = self;
+        let directory = writer.finish()?;
+        if directory.is_empty() {
+            return Ok(None);
+        }
+        let content = Bytes::from(std::mem::take(&mut *file.content()));
+        let length = content.len() as u64;
+        let extents = directory.iter().map(|meta| ObjectExtent {
+            log: meta.log,
+            extent: flush::extent_of(id, meta),
+            object_length: length,
+            oldest_appended_ms: meta.oldest_appended_ms,
+            live_records: read_state.state().live_in(meta.log, meta.base, meta.last),
+        });
+        let keys = directory.iter().map(|meta| (meta.log, meta.last)).collect();
+        let row = ObjectRow { id: id.0, length, delete_at_ms: None, is_rewritten, extents: keys };
+        Ok(Some(BuiltObject { content, row, extents: extents.collect() }))
+    }
+}

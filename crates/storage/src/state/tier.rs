@@ -1,0 +1,79 @@
+//! The state operations that a disk engine needs for its object tier (ADR 69).
+//!
+//! An evicted extent stays in the index without a file, so that offsets, counts and sizes do not
+//! depend on the tier that holds the records.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::{Extent, Location, State};
+use crate::engine::{LogId, Offset, StoredBytes};
+use crate::namespace::tenant_of_log;
+
+/// Adjacent evicted extents are joined up to this size, which keeps the index short.
+const JOINED_BYTES_MAX: u32 = 64 << 20;
+
+impl<P: Location> State<P> {
+    /// Returns the first extent of a log that ends at or after `from`.
+    pub fn extent_from(&self, id: LogId, from: Offset) -> Option<Extent> {
+        self.logs.get(id)?.extent_from(from)
+    }
+
+    /// Detaches an extent from its data file. It has no effect if the extent is not in the index.
+    pub fn evict(&mut self, id: LogId, extent: &Extent) {
+        if self.extent_in(id, extent.file, extent.base) != Some(*extent) {
+            return;
+        }
+        let mut evicted = Extent { file: Extent::EVICTED, section: (0, 0), ..*extent };
+        let previous = self.logs.get(id).and_then(|log| log.index.extent_below(extent.base));
+        self.remove_extent(id, extent);
+        if let Some(previous) = previous
+            && previous.is_evicted()
+            && previous.last + 1 == extent.base
+            && previous.bytes.saturating_add(extent.bytes) <= JOINED_BYTES_MAX
+        {
+            self.remove_extent(id, &previous);
+            evicted.base = previous.base;
+            evicted.bytes += previous.bytes;
+            evicted.max_timestamp_ms = evicted.max_timestamp_ms.max(previous.max_timestamp_ms);
+            evicted.appended_ms = evicted.appended_ms.max(previous.appended_ms);
+        }
+        self.add_extent(id, evicted);
+    }
+
+    /// Returns the number of visible records in a range.
+    pub fn visible_in(&self, id: LogId, range: Range<Offset>) -> u64 {
+        let Some(log) = self.logs.get(id).filter(|log| !log.row.dropped) else { return 0 };
+        let range = range.start.max(log.row.first)..range.end;
+        if range.is_empty() { 0 } else { log.live_in(&range) }
+    }
+
+    /// Estimates the visible or pinned records in `base..=last`, which need not be the range of an
+    /// extent. The result is 0 only if there are none.
+    pub fn live_in(&self, id: LogId, base: Offset, last: Offset) -> u64 {
+        let Some(log) = self.logs.get(id) else { return 0 };
+        if !log.is_needed(base, last) {
+            return 0;
+        }
+        let referenced = log.referenced_offsets(base, last).take(100_000).count() as u64;
+        let visible = self.visible_in(id, base..last.saturating_add(1));
+        visible.max(log.pinned_by_cursors_in(base, last)).max(referenced)
+    }
+
+    /// Returns the size of all batches of a log, in any tier.
+    pub fn log_bytes(&self, id: LogId) -> u64 {
+        self.logs.get(id).map_or(0, |log| log.bytes)
+    }
+
+    /// Returns the local bytes of each tenant. See [`crate::Engine::stored_bytes`].
+    pub fn stored_bytes(&self) -> BTreeMap<u32, StoredBytes> {
+        let mut tenants = BTreeMap::<u32, StoredBytes>::new();
+        for log in self.logs.iter().filter(|log| log.bytes > 0) {
+            let evicted = log.extents().filter(Extent::is_evicted);
+            let evicted: u64 = evicted.map(|extent| u64::from(extent.bytes)).sum();
+            let stored = tenants.entry(tenant_of_log(log.row.log)).or_default();
+            stored.local += log.bytes.saturating_sub(evicted);
+        }
+        tenants
+    }
+}
