@@ -9,8 +9,8 @@ pub struct Alarm {
     /// The sequence number of the alarm.
     pub number: u64,
     /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
-    /// `storage_damage`, `clock`, `certificate` or `open_files`, and in a cluster `quorum_lost`,
-    /// `node_offline`, `replica_lag` or `replica_fault`.
+    /// `storage_damage`, `object_tier`, `clock`, `certificate` or `open_files`, and in a cluster
+    /// `quorum_lost`, `node_offline`, `replica_lag` or `replica_fault`.
     pub kind: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,

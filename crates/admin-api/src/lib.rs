@@ -31,6 +31,7 @@
 //! agent       AI agents, tools, tasks and pipeline runs
 //! site        the sites of edge synchronization
 //! storage     storage engine statistics
+//! backup      backups
 //! task        pipelines and connectors
 //! ```
 
@@ -38,6 +39,7 @@ mod access;
 mod agent;
 mod alarm;
 mod audit;
+mod backup;
 mod cluster;
 mod config;
 mod connection;
@@ -74,6 +76,7 @@ pub use agent::{
 };
 pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};
+pub use backup::{Backup, BackupOperation, BackupOperationState, NewBackup};
 pub use cluster::{
     CLUSTER_SECRET_HEADER, Cluster, ClusterJoin, ClusterNode, ClusterReplace, ClusterReplica,
     ClusterState, ClusterTransfer,
@@ -105,7 +108,7 @@ pub use queue::{
 };
 pub use quota::{Quota, QuotaLimits};
 pub use site::{DroppedRange, Site, SiteState};
-pub use storage::{Damage, Storage};
+pub use storage::{Damage, ObjectTier, Storage, TenantUsage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
     Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec,

@@ -12,6 +12,9 @@ pub struct Storage {
     pub health: String,
     /// Total size of the files on disk, in bytes.
     pub disk_bytes: u64,
+    /// The object tier; `null` if none is configured.
+    #[serde(default)]
+    pub tier: Option<ObjectTier>,
     /// Bytes queued for writing.
     pub pending_bytes: u64,
     /// Bytes written to the WAL since startup.
@@ -24,6 +27,41 @@ pub struct Storage {
     pub memory_budget_bytes: u64,
     /// Accounted memory in bytes, by category.
     pub memory_used_bytes: BTreeMap<String, u64>,
+}
+
+/// The status of the object tier.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ObjectTier {
+    /// The URL of the store.
+    pub url: String,
+    /// The id of the key that encrypts new objects; `null` if they are not encrypted.
+    pub key_id: Option<String>,
+    /// Bytes in data files that are not uploaded yet.
+    pub backlog_bytes: u64,
+    /// Size of the cache for objects, in bytes.
+    pub cache_bytes: u64,
+    /// The current failure; `null` if there is none.
+    pub fault: Option<String>,
+}
+
+/// The traffic and the stored data of a tenant. The traffic is counted since the server started,
+/// or since the last change of the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TenantUsage {
+    /// The name of the tenant; empty for the default tenant.
+    pub tenant: String,
+    /// Messages received.
+    pub messages_in: u64,
+    /// Payload bytes received. A Kafka batch counts with its encoded size.
+    pub bytes_in: u64,
+    /// Messages delivered or fetched.
+    pub messages_out: u64,
+    /// Payload bytes delivered. A Kafka batch counts with its encoded size.
+    pub bytes_out: u64,
+    /// Bytes of records on the local disk, on one replica.
+    pub local_bytes: u64,
+    /// Bytes of records in the object tier. Recent records are in both tiers.
+    pub object_bytes: u64,
 }
 
 /// Damage that the storage engine has found and quarantined.

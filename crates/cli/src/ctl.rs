@@ -115,6 +115,9 @@ enum RemoteCommand {
     Config(config::ConfigCommand),
     /// Show storage and memory statistics.
     Storage,
+    /// Create, list, verify and delete backups. `robust-server restore` restores one.
+    #[command(subcommand, visible_alias = "backups")]
+    Backup(commands::backup::BackupCommand),
     /// List and clear the damage that storage has quarantined.
     #[command(subcommand)]
     Damage(storage::DamageCommand),
@@ -277,6 +280,7 @@ impl RemoteCommand {
             Self::Alarms(alarms) => alarms.run(cx),
             Self::Config(command) => command.run(cx),
             Self::Storage => cx.show(&Resource::new(["storage"])),
+            Self::Backup(command) => command.run(cx),
             Self::Damage(command) => command.run(cx),
             Self::Clock(command) => command.run(cx),
             Self::Stream(command) => command.run(cx),

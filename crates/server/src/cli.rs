@@ -4,6 +4,8 @@ mod healthcheck;
 mod init;
 #[cfg(feature = "cluster")]
 mod init_cluster;
+#[cfg(feature = "object-storage")]
+mod restore;
 #[cfg(feature = "inspect")]
 mod storage;
 
@@ -50,6 +52,9 @@ enum Command {
     /// Found a cluster on a running node, and create its first user; it can be repeated.
     #[cfg(feature = "cluster")]
     InitCluster(init_cluster::InitClusterArgs),
+    /// Restore a backup from backup.url into an empty data directory.
+    #[cfg(feature = "object-storage")]
+    Restore(restore::RestoreArgs),
     /// Check or show the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -150,6 +155,8 @@ pub fn run() -> ExitCode {
         Command::Init(args) => init::run(args, &sections),
         #[cfg(feature = "cluster")]
         Command::InitCluster(args) => init_cluster::run(&args),
+        #[cfg(feature = "object-storage")]
+        Command::Restore(args) => restore::run(args, &sections),
         Command::Config(ConfigCommand::Check(args)) => check_config(args, &sections),
         Command::Config(ConfigCommand::Show(args)) => {
             args.load(&sections).map_err(one_line).and_then(|(loaded, _)| {

@@ -60,6 +60,8 @@ pub use sections::listeners::{
 };
 #[cfg(feature = "mq9")]
 pub use sections::mq9::Mq9Config;
+#[cfg(feature = "object-storage")]
+pub use sections::object_storage::{ObjectStoreConfig, TierConfig};
 pub use sections::pipeline::PipelineConfig;
 pub use sections::quota::{AuditConfig, PortRates, QuotaConfig};
 pub use sections::security::{Anonymous, CertificateUser, PortTenants, SecurityConfig};
@@ -106,6 +108,15 @@ pub struct Config {
     pub limits: LimitsConfig,
     /// `[storage]`.
     pub storage: StorageConfig,
+    /// `[tier]`.
+    #[cfg(feature = "object-storage")]
+    pub tier: TierConfig,
+    /// `backup.url`; empty if there are no backups.
+    #[cfg(feature = "object-storage")]
+    pub backup_url: String,
+    /// `[object_store]`.
+    #[cfg(feature = "object-storage")]
+    pub object_store: ObjectStoreConfig,
     /// `http.listen`.
     pub http: Addresses,
     /// The listeners of each protocol, in registry order.
@@ -422,6 +433,12 @@ impl Config {
                 max_subscriptions: 100_000,
             },
             storage: StorageConfig::default(),
+            #[cfg(feature = "object-storage")]
+            tier: TierConfig::default(),
+            #[cfg(feature = "object-storage")]
+            backup_url: String::new(),
+            #[cfg(feature = "object-storage")]
+            object_store: ObjectStoreConfig::default(),
             http: loopback_addresses(8088),
             listen: sections.iter().map(|section| default_listeners(section.port)).collect(),
             http_tls: Addresses::default(),

@@ -198,6 +198,8 @@ fn poll(
     });
     samples.extend(kernel.as_ref().map(|of| damage.sample(of.engine.damage(), &of.tenants)));
     samples.push(clock_sample(kernel.and_then(|kernel| kernel.engine.clock_fault())));
+    #[cfg(feature = "object-storage")]
+    samples.extend(crate::registry::object_storage::tier().map(|tier| tier_sample(tier.fault())));
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = sources.certificates.iter().flat_map(|store| store.expiries());
@@ -237,6 +239,13 @@ fn memory_sample(budget: &MemoryBudget) -> AlarmSample {
     let load = used as f64 / (limit as f64 * MEMORY);
     let message = format!("{} MiB of the {} MiB memory budget are in use", used >> 20, limit >> 20);
     AlarmSample { kind: AlarmKind::Memory, load, message }
+}
+
+#[cfg(feature = "object-storage")]
+fn tier_sample(fault: Option<String>) -> AlarmSample {
+    let load = if fault.is_some() { 2.0 } else { 0.0 };
+    let message = fault.unwrap_or_else(|| "the object tier works".to_owned());
+    AlarmSample { kind: AlarmKind::ObjectTier, load, message }
 }
 
 fn clock_sample(fault: Option<ClockFault>) -> AlarmSample {

@@ -5,6 +5,8 @@ mod agents;
 pub mod engines;
 #[cfg(feature = "leafnode")]
 pub mod links;
+#[cfg(feature = "object-storage")]
+pub mod object_storage;
 pub mod protocols;
 #[cfg(feature = "replication")]
 pub mod replication;

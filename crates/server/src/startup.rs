@@ -63,6 +63,10 @@ pub enum StartError {
     /// The storage engine cannot be opened.
     #[error(transparent)]
     Engine(#[from] engines::EngineOpenError),
+    /// An object store is misconfigured.
+    #[cfg(feature = "object-storage")]
+    #[error(transparent)]
+    ObjectStorage(#[from] crate::registry::object_storage::ObjectStorageError),
     /// The broker's state cannot be recovered.
     #[error(transparent)]
     Broker(broker::OpenError),
@@ -128,6 +132,8 @@ pub fn run(
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
+    #[cfg(feature = "object-storage")]
+    crate::registry::object_storage::open(&loaded.config)?;
     let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();
     #[cfg(feature = "leafnode")]
     crate::links::configure(&loaded.config);

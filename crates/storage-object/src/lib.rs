@@ -1,1 +1,14 @@
-//! The object tier and backups on S3, GCS, Azure or a directory.
+//! Object stores for the journal's object tier, and backups to them (ADR 69, 70).
+//!
+//! ```text
+//!  backup    incremental backups of a data directory, their verification and their restore
+//!  store     S3, GCS, Azure and directories, through the `object_store` crate
+//!  envelope  the checksums or the authenticated encryption of each block of an object
+//! ```
+
+pub mod backup;
+mod envelope;
+mod store;
+
+pub use envelope::Keys;
+pub use store::{RemoteStore, RequestCounters, StoreOptions};

@@ -673,7 +673,7 @@ pub struct ClockFault {
 }
 
 /// A storage engine. All methods may be called from any thread.
-pub trait Engine: Send + Sync + fmt::Debug {
+pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// Submits a write. The callback receives the result.
     fn submit(&self, write: WriteBatch, done: CommitCallback);
 

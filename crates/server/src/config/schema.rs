@@ -478,6 +478,8 @@ pub(super) const SECTION_KEYS: &[&[Key<Config>]] = &[
     super::sections::leafnode::KEYS,
     #[cfg(feature = "replication")]
     super::sections::sync::KEYS,
+    #[cfg(feature = "object-storage")]
+    super::sections::object_storage::KEYS,
     quota::KEYS,
     tracing::KEYS,
 ];

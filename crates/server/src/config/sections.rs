@@ -11,6 +11,8 @@ pub(super) mod leafnode;
 pub(super) mod listeners;
 #[cfg(feature = "mq9")]
 pub(super) mod mq9;
+#[cfg(feature = "object-storage")]
+pub(super) mod object_storage;
 pub(super) mod pipeline;
 pub(super) mod protocols;
 pub(super) mod quota;

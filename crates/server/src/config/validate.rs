@@ -72,6 +72,8 @@ impl LoadedConfig {
         self.check_message_size()?;
         self.check_tls(sections)?;
         self.check_transport()?;
+        #[cfg(feature = "object-storage")]
+        self.check_object_storage()?;
         #[cfg(feature = "pipelines")]
         super::pipeline_plans(config)?;
         #[cfg(feature = "connectors")]

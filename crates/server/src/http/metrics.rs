@@ -16,12 +16,15 @@ mod gateway;
 mod links;
 #[cfg(feature = "mq9")]
 mod mailboxes;
+#[cfg(feature = "object-storage")]
+mod object_storage;
 #[cfg(feature = "objects")]
 mod objects;
 #[cfg(feature = "replication")]
 mod replication;
 #[cfg(feature = "pipelines")]
 mod tasks;
+mod usage;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -110,6 +113,8 @@ impl Collector for ServerCollector {
         let help = "1 if the server serves clients and accepts publishes.";
         out.gauge("ready", help, status.readiness().is_ok())?;
         process_usage(out)?;
+        #[cfg(feature = "object-storage")]
+        object_storage::encode(out)?;
         let help = "HTTP connections that were closed to free a slot for a new connection.";
         let evicted = status.dropped.evicted.load(Ordering::Relaxed);
         out.counter("http_connections_evicted_total", help, evicted)?;
@@ -148,6 +153,7 @@ impl Collector for ServerCollector {
         agents::encode(out, &services.running.mq9)?;
         #[cfg(feature = "replication")]
         replication::encode(out, &services.running.replication)?;
+        usage::encode(out, services)?;
         tenant_memory(out, services)
     }
 }

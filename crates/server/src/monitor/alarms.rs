@@ -36,6 +36,8 @@ pub enum AlarmKind {
     StorageDamage,
     /// The system clock is implausible.
     Clock,
+    /// An upload to the object tier or a read from it has failed.
+    ObjectTier,
     /// The cluster has no leader that this node can reach.
     QuorumLost,
     /// A node of the cluster does not report to the leader.
@@ -48,7 +50,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 13] = [
+    pub const ALL: [(Self, &'static str); 14] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -58,6 +60,7 @@ impl AlarmKind {
         (Self::Backlog, "backlog"),
         (Self::StorageDamage, "storage_damage"),
         (Self::Clock, "clock"),
+        (Self::ObjectTier, "object_tier"),
         (Self::QuorumLost, "quorum_lost"),
         (Self::NodeOffline, "node_offline"),
         (Self::ReplicaLag, "replica_lag"),

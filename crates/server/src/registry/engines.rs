@@ -100,7 +100,13 @@ fn journal_parts(
 pub(crate) fn journal_options(config: &StorageConfig) -> Result<Options, String> {
     let mut seed = [0; 16];
     getrandom::fill(&mut seed).map_err(|error| format!("failed to get random bytes: {error}"))?;
-    Ok(Options { seed: u128::from_be_bytes(seed), wall_clock: wall_ms, ..options(config) })
+    Ok(Options {
+        seed: u128::from_be_bytes(seed),
+        wall_clock: wall_ms,
+        #[cfg(feature = "object-storage")]
+        tier: super::object_storage::tier(),
+        ..options(config)
+    })
 }
 
 /// Converts `[storage]` to the options of the journal engine.

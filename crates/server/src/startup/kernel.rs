@@ -75,6 +75,8 @@ impl Kernel {
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
         let (config, context) = (&process.loaded.config, running.context.clone());
+        #[cfg(feature = "object-storage")]
+        crate::registry::object_storage::start_uploader(&self.engine, &context)?;
         #[cfg(feature = "leafnode")]
         crate::links::connect(config, &context, &process.protocols, workers)?;
         #[cfg(not(feature = "leafnode"))]

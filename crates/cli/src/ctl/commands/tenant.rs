@@ -6,7 +6,7 @@ use ureq::http::Method;
 use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::error::CliError;
 use crate::ctl::http::Resource;
-use crate::ctl::output::table::{Column, text};
+use crate::ctl::output::table::{Column, bytes, count, text};
 
 /// Subcommands of `tenant`. `robust-ctl user set --tenant` assigns users to tenants.
 #[derive(Clone, Debug, Subcommand)]
@@ -20,6 +20,8 @@ pub(crate) enum TenantCommand {
         /// The tenant name.
         name: String,
     },
+    /// List the traffic and the stored bytes of all tenants, including the default tenant.
+    Usage(ListArgs),
     /// Create a tenant if it does not exist.
     #[command(visible_alias = "add")]
     Create {
@@ -36,12 +38,23 @@ pub(crate) enum TenantCommand {
 
 const TENANTS: &[Column] = &[text("name")];
 
+const USAGE: &[Column] = &[
+    text("tenant"),
+    count("messages_in"),
+    bytes("bytes_in"),
+    count("messages_out"),
+    bytes("bytes_out"),
+    bytes("local_bytes"),
+    bytes("object_bytes"),
+];
+
 impl TenantCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["tenants", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
+            Self::Usage(part) => cx.list(&Resource::new(["usage"]), part, USAGE),
             Self::Show { name } => {
                 cx.show_item(&Resource::new(["tenants"]), "tenant", text("name"), name)
             }

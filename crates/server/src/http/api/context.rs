@@ -42,6 +42,8 @@ const TENANT: HeaderName = HeaderName::from_static("tenant");
 const AREAS: &[&str] = &[
     "alarms",
     "audit",
+    #[cfg(feature = "object-storage")]
+    "backups",
     "bans",
     #[cfg(feature = "cluster")]
     "cluster",

@@ -4,6 +4,8 @@
 mod agents;
 mod alarms;
 mod audit;
+#[cfg(feature = "object-storage")]
+mod backups;
 mod bans;
 #[cfg(feature = "objects")]
 mod buckets;
@@ -48,6 +50,7 @@ mod subscriptions;
 mod tenants;
 mod tokens;
 mod trace;
+mod usage;
 mod users;
 
 #[cfg(feature = "objects")]
@@ -67,6 +70,8 @@ pub(super) fn resources() -> Routes {
     let routes = Routes::new();
     #[cfg(feature = "cluster")]
     let routes = routes.merge(cluster::routes());
+    #[cfg(feature = "object-storage")]
+    let routes = routes.merge(backups::routes());
     #[cfg(feature = "mq9")]
     let routes = routes.merge(mailboxes::routes()).merge(agents::routes());
     #[cfg(feature = "profile")]
@@ -101,6 +106,7 @@ pub(super) fn resources() -> Routes {
         .merge(events::routes())
         .merge(trace::routes())
         .merge(tenants::routes())
+        .merge(usage::routes())
         .merge(config::routes())
         .merge(records::routes())
         .merge(messages::routes())

@@ -29,6 +29,7 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     Ok(Json(Storage {
         health: health_name(&stats.health).to_owned(),
         disk_bytes: stats.disk_bytes,
+        tier: tier(),
         pending_bytes: stats.pending_bytes,
         written_bytes: stats.written_bytes,
         commits: stats.commits,
@@ -36,6 +37,24 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
         memory_budget_bytes: services.budget.limit(),
         memory_used_bytes: used.collect(),
     }))
+}
+
+/// Returns the status of the object tier, if one is configured.
+#[cfg(feature = "object-storage")]
+fn tier() -> Option<admin_api::ObjectTier> {
+    let (tier, store) = crate::registry::object_storage::configured()?.tier.as_ref()?;
+    Some(admin_api::ObjectTier {
+        url: store.url().to_owned(),
+        key_id: store.keys().current_id().map(|id| format!("{id:08x}")),
+        backlog_bytes: tier.backlog_bytes(),
+        cache_bytes: tier.cached_bytes(),
+        fault: tier.fault(),
+    })
+}
+
+#[cfg(not(feature = "object-storage"))]
+fn tier() -> Option<admin_api::ObjectTier> {
+    None
 }
 
 /// Returns the name of a state of the engine.

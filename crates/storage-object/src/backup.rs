@@ -1,0 +1,56 @@
+//! Online backups of a data directory and of its objects in the object tier (ADR 70).
+//!
+//! ```text
+//!  backups/manifests/<id>  the files and objects of one backup, as JSON; written last
+//!  backups/data/<name>     up to 16 MiB of a file, named by its content, or a copy of an object
+//! ```
+//!
+//! Backups share the data that they have in common, so each uploads only what is new and each is
+//! complete by itself. No backup refers to the store of the object tier.
+
+mod manifest;
+mod operations;
+mod repository;
+mod restore;
+
+use std::io;
+
+use storage::SubmitError;
+use storage_journal::format::tier_rows::TierRowError;
+use storage_journal::objects::ObjectError;
+
+pub use self::manifest::BackupSummary;
+pub use self::operations::{BackupRequest, Backups, OperationState, OperationStatus};
+pub use self::repository::Repository;
+pub use self::restore::{RESTORE_MARKER, restore};
+
+/// The reason why an operation on backups has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A request to a store has failed, or an object is missing or corrupt.
+    #[error(transparent)]
+    Store(#[from] ObjectError),
+    /// A file of the data directory cannot be read or written.
+    #[error("failed to access the data directory: {0}")]
+    Io(#[from] io::Error),
+    /// The engine has rejected a write.
+    #[error(transparent)]
+    Write(#[from] SubmitError),
+    /// The rows of the object tier are unreadable.
+    #[error(transparent)]
+    Row(#[from] TierRowError),
+    /// The backup with this id does not exist.
+    #[error("backup {0:?} not found")]
+    NotFound(String),
+    /// The operation is not possible. Contains the reason and the remedy.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Commits an operation durably.
+fn commit(engine: &dyn storage::Engine, op: storage::Op) -> Result<(), SubmitError> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let write = storage::WriteBatch { ops: vec![op], mode: storage::WriteMode::Durable };
+    engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+    receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
+}

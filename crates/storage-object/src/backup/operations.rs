@@ -1,0 +1,171 @@
+//! Runs one operation on backups at a time in the background, and keeps its outcome.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use storage_journal::JournalEngine;
+use storage_journal::tier::ObjectTier;
+
+use super::{BackupError, BackupSummary, Repository};
+
+/// An operation to run.
+#[derive(Debug)]
+pub enum BackupRequest {
+    /// Creates a backup.
+    Create {
+        /// The engine of a single node or of a leader.
+        journal: Arc<JournalEngine>,
+        /// `true` to upload also the data that earlier backups contain.
+        is_full: bool,
+    },
+    /// Reads the backup with this id and verifies its checksums.
+    Verify(String),
+    /// Deletes the backup with this id.
+    Delete(String),
+}
+
+/// The state of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OperationState {
+    /// The operation is in progress.
+    Running,
+    /// The operation is complete.
+    Succeeded,
+    /// The operation has failed. Contains the reason.
+    Failed(String),
+}
+
+/// The latest operation of this process.
+#[derive(Clone, Debug)]
+pub struct OperationStatus {
+    /// `create`, `verify` or `delete`.
+    pub kind: &'static str,
+    /// The id of the backup.
+    pub backup: String,
+    /// The Unix time of the start in milliseconds.
+    pub started_ms: i64,
+    /// The bytes that have been processed.
+    pub bytes: u64,
+    /// The state.
+    pub state: OperationState,
+}
+
+/// A repository and the operation that runs on it.
+#[derive(Debug)]
+pub struct Backups {
+    repository: Repository,
+    tier: Option<&'static ObjectTier>,
+    latest: Mutex<Option<OperationStatus>>,
+    progress: AtomicU64,
+    failures: AtomicU64,
+    last_success_ms: AtomicU64,
+}
+
+impl Backups {
+    /// Creates the service. It has a thread only while an operation runs.
+    pub fn new(repository: Repository, tier: Option<&'static ObjectTier>) -> Self {
+        let (latest, progress, failures, last_success_ms) = Default::default();
+        Self { repository, tier, latest, progress, failures, last_success_ms }
+    }
+
+    /// Returns the repository.
+    pub fn repository(&self) -> &Repository {
+        &self.repository
+    }
+
+    /// Returns the number of operations that have failed.
+    pub fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// Returns the Unix time in milliseconds of the last backup that this process has created, or 0.
+    pub fn last_success_ms(&self) -> u64 {
+        self.last_success_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the running operation, or else the last one.
+    pub fn status(&self) -> Option<OperationStatus> {
+        let latest = self.latest().clone();
+        latest.map(|status| OperationStatus {
+            bytes: self.progress.load(Ordering::Relaxed),
+            ..status
+        })
+    }
+
+    /// Starts an operation. `now_ms` is the Unix time in milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BackupError::Refused`] if an operation is running, or the I/O error if no thread
+    /// can be started.
+    pub fn start(
+        self: &Arc<Self>,
+        request: BackupRequest,
+        now_ms: i64,
+    ) -> Result<OperationStatus, BackupError> {
+        let mut latest = self.latest();
+        if let Some(running) = latest.as_ref().filter(|one| one.state == OperationState::Running) {
+            let OperationStatus { kind, backup, .. } = running;
+            let text =
+                format!("the operation {kind} of backup {backup} is running; retry after it");
+            return Err(BackupError::Refused(text));
+        }
+        let (kind, backup) = match &request {
+            BackupRequest::Create { .. } => ("create", backup_id(now_ms)),
+            BackupRequest::Verify(id) => ("verify", id.clone()),
+            BackupRequest::Delete(id) => ("delete", id.clone()),
+        };
+        let state = OperationState::Running;
+        let status = OperationStatus { kind, backup, started_ms: now_ms, bytes: 0, state };
+        let (backups, started) = (self.clone(), status.clone());
+        self.progress.store(0, Ordering::Relaxed);
+        let thread = std::thread::Builder::new().name("backup".to_owned());
+        thread.spawn(move || backups.run(request, started))?;
+        *latest = Some(status.clone());
+        Ok(status)
+    }
+
+    fn run(&self, request: BackupRequest, mut status: OperationStatus) {
+        let (repository, progress) = (&self.repository, &self.progress);
+        let OperationStatus { kind, backup, started_ms, .. } = &status;
+        let result = match request {
+            BackupRequest::Create { journal, is_full } => {
+                let summary = BackupSummary {
+                    id: backup.clone(),
+                    created_ms: *started_ms,
+                    ..Default::default()
+                };
+                let created = repository.create((&journal, self.tier), summary, is_full, progress);
+                created.inspect(|()| {
+                    self.last_success_ms.store(started_ms.unsigned_abs(), Ordering::Relaxed);
+                })
+            }
+            BackupRequest::Verify(id) => repository.verify(&id, progress),
+            BackupRequest::Delete(id) => repository.delete(&id, progress),
+        };
+        status.state = match result {
+            Ok(()) => {
+                tracing::info!("the operation {kind} of backup {backup} is complete");
+                OperationState::Succeeded
+            }
+            Err(error) => {
+                let text = format!("failed to {kind} backup {backup}: {error}");
+                tracing::error!("{text}");
+                self.failures.fetch_add(1, Ordering::Relaxed);
+                OperationState::Failed(text)
+            }
+        };
+        *self.latest() = Some(status);
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Option<OperationStatus>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns an id such as `20260102T030405678Z`.
+fn backup_id(now_ms: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
+    humantime::format_rfc3339_millis(time).to_string().replace(['-', ':', '.'], "")
+}

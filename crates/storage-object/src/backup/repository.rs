@@ -1,0 +1,266 @@
+//! Creates, lists, verifies and deletes the backups in one store. All methods block.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use storage::Op;
+use storage_journal::JournalEngine;
+use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
+use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
+use storage_journal::tier::ObjectTier;
+
+use super::manifest::{self, BackupSummary, FileEntry, Manifest, ObjectEntry, Part};
+use super::{BackupError, commit};
+use crate::RemoteStore;
+
+const MANIFESTS: &str = "backups/manifests";
+const DATA: &str = "backups/data";
+/// The size of the parts of a file.
+const PART_BYTES: usize = 16 << 20;
+/// The number of requests that are in progress at the same time.
+const REQUESTS_MAX: usize = 3;
+
+/// The backups in one store. Only one operation that writes may run at a time.
+#[derive(Debug)]
+pub struct Repository {
+    store: Arc<RemoteStore>,
+    /// The summaries of the manifests that have been read. Manifests never change.
+    summaries: Mutex<BTreeMap<String, BackupSummary>>,
+}
+
+pub(super) fn get(store: &dyn ObjectStore, object: &ObjectInfo) -> PendingRequest<Bytes> {
+    PendingRequest::start(|done| store.get(object, 0..object.length, done))
+}
+
+impl Repository {
+    /// Creates the repository. It sends no request.
+    pub fn new(store: Arc<RemoteStore>) -> Self {
+        Self { store, summaries: Mutex::default() }
+    }
+
+    /// Returns the store.
+    pub fn store(&self) -> &RemoteStore {
+        &self.store
+    }
+
+    /// Returns the id and the summary of each complete backup, oldest first. The summary is an
+    /// error if the manifest cannot be read.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the listing.
+    pub fn list(&self) -> Result<Vec<(String, Result<BackupSummary, BackupError>)>, ObjectError> {
+        let summaries = || self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
+        let summarize = |(id, object): (String, ObjectInfo)| {
+            let known = summaries().get(&id).cloned();
+            let summary = known.map_or_else(|| Ok(self.read_manifest(&object)?.summary), Ok);
+            summaries().extend(summary.as_ref().ok().map(|one| (id.clone(), one.clone())));
+            (id, summary)
+        };
+        let manifests = self.manifests()?;
+        summaries().retain(|id, _| manifests.contains_key(id));
+        Ok(manifests.into_iter().map(summarize).collect())
+    }
+
+    /// Returns the manifests by the id of their backup.
+    pub(super) fn manifests(&self) -> Result<BTreeMap<String, ObjectInfo>, ObjectError> {
+        let objects = PendingRequest::start(|done| self.store.list(MANIFESTS, done)).wait()?;
+        let id =
+            |object: &ObjectInfo| object.name.rsplit('/').next().unwrap_or_default().to_owned();
+        Ok(objects.into_iter().map(|object| (id(&object), object)).collect())
+    }
+
+    pub(super) fn manifest(&self, id: &str) -> Result<Manifest, BackupError> {
+        let object = self.manifests()?.remove(id);
+        self.read_manifest(&object.ok_or_else(|| BackupError::NotFound(id.to_owned()))?)
+    }
+
+    fn read_manifest(&self, object: &ObjectInfo) -> Result<Manifest, BackupError> {
+        let parsed = serde_json::from_slice::<Manifest>(&get(&*self.store, object).wait()?);
+        parsed.ok().filter(|manifest| manifest.version == manifest::VERSION).ok_or_else(|| {
+            let reason = "it is not a backup of this server version".to_owned();
+            ObjectError::Corrupt { name: object.name.clone(), reason }.into()
+        })
+    }
+
+    fn stored_parts(&self) -> Result<HashSet<(String, u64)>, ObjectError> {
+        let objects = PendingRequest::start(|done| self.store.list(DATA, done)).wait()?;
+        Ok(objects.into_iter().map(|object| (object.name, object.length)).collect())
+    }
+
+    /// Reads and verifies parts, and passes their content to `take` in order.
+    pub(super) fn read_parts<'a>(
+        &self,
+        parts: impl IntoIterator<Item = &'a Part>,
+        mut take: impl FnMut(Bytes) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut parts = parts.into_iter().map(|part| (part, get(&*self.store, &part.object())));
+        let mut requests: VecDeque<_> = parts.by_ref().take(REQUESTS_MAX).collect();
+        while let Some((part, request)) = requests.pop_front() {
+            let content = request.wait()?;
+            requests.extend(parts.next());
+            part.check(&content)?;
+            take(content)?;
+        }
+        Ok(())
+    }
+
+    /// Backs up everything that the journal has acknowledged, and reads the new data back. With
+    /// `is_full`, it also uploads the data that the store has already.
+    pub(super) fn create(
+        &self,
+        (journal, tier): (&JournalEngine, Option<&ObjectTier>),
+        summary: BackupSummary,
+        is_full: bool,
+        progress: &AtomicU64,
+    ) -> Result<(), BackupError> {
+        let stored = if is_full { HashSet::new() } else { self.stored_parts()? };
+        let mut upload =
+            Upload { store: &self.store, stored, requests: VecDeque::new(), new: Vec::new() };
+        // Only a current leader can commit, so the copy cannot be outdated.
+        commit(journal, Op::Remove { table: "backup", key: Bytes::new() })?;
+        let _hold = tier.map(ObjectTier::hold_deletions);
+        let released =
+            ObjectRow::all(journal)?.into_iter().filter(|row| row.delete_at_ms.is_some());
+        let released: HashSet<u64> = released.map(|row| row.id).collect();
+        let files = upload.files(journal, progress)?;
+        // The files can refer to every object that was not released before they were pinned.
+        let mut rows = ObjectRow::all(journal)?;
+        rows.retain(|row| !released.contains(&row.id));
+        let objects = match (TierEpoch::of(journal)?, tier) {
+            (Some(epoch), Some(tier)) => upload.objects((tier, epoch), &rows, progress)?,
+            (_, _) if rows.is_empty() => Vec::new(),
+            (_, _) => return Err(BackupError::Refused("the object tier is not configured".into())),
+        };
+        upload.wait_until(0)?;
+        self.read_parts(&upload.new, |_| Ok(()))?;
+        let summary = BackupSummary {
+            local_bytes: files.iter().flat_map(|file| &file.parts).map(|part| part.length).sum(),
+            object_bytes: rows.iter().map(|row| row.length).sum(),
+            uploaded_bytes: upload.new.iter().map(|part| part.length).sum(),
+            ..summary
+        };
+        self.finish(&Manifest { version: manifest::VERSION, summary, files, objects })
+    }
+
+    /// Writes the manifest, unless a deletion on another node has removed a part meanwhile.
+    fn finish(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let stored = self.stored_parts()?;
+        if let Some(part) = manifest.parts().find(|p| !stored.contains(&(p.name.clone(), p.length)))
+        {
+            return Err(ObjectError::NotFound(part.name.clone()).into());
+        }
+        let content = serde_json::to_vec(manifest).map_err(std::io::Error::other)?;
+        let name = format!("{MANIFESTS}/{}", manifest.summary.id);
+        Ok(PendingRequest::start(|done| self.store.put(&name, content.into(), done)).wait()?)
+    }
+
+    /// Reads all data of a backup and verifies its checksums.
+    pub(super) fn verify(&self, id: &str, progress: &AtomicU64) -> Result<(), BackupError> {
+        self.read_parts(self.manifest(id)?.parts(), |content| {
+            progress.fetch_add(content.len() as u64, Ordering::Relaxed);
+            Ok(())
+        })
+    }
+
+    /// Deletes a backup, and all data that no other backup needs.
+    pub(super) fn delete(&self, id: &str, progress: &AtomicU64) -> Result<(), BackupError> {
+        let delete = |name: &str| PendingRequest::start(|done| self.store.delete(name, done));
+        let mut unused: BTreeMap<_, _> = self.stored_parts()?.into_iter().collect();
+        let mut manifests = self.manifests()?;
+        let own = manifests.remove(id).ok_or_else(|| BackupError::NotFound(id.to_owned()))?;
+        delete(&own.name).wait()?;
+        for object in manifests.values() {
+            for part in self.read_manifest(object)?.parts() {
+                unused.remove(&part.name);
+            }
+        }
+        for (name, length) in unused {
+            delete(&name).wait()?;
+            progress.fetch_add(length, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// The uploads of one backup.
+struct Upload<'a> {
+    store: &'a RemoteStore,
+    /// The name and the length of each part that needs no upload.
+    stored: HashSet<(String, u64)>,
+    requests: VecDeque<PendingRequest<()>>,
+    new: Vec<Part>,
+}
+
+impl Upload<'_> {
+    fn files(
+        &mut self,
+        journal: &JournalEngine,
+        progress: &AtomicU64,
+    ) -> Result<Vec<FileEntry>, BackupError> {
+        let (set, mut files) = (journal.pin_files(), Vec::new());
+        for file in set.files()? {
+            let (reader, mut parts, mut position) = (set.open(&file)?, Vec::new(), 0);
+            while position < file.length {
+                let content = reader.read(position, PART_BYTES)?;
+                if content.is_empty() {
+                    return Err(BackupError::Refused(format!("file {} is truncated", file.name)));
+                }
+                let (length, sha256) = (content.len() as u64, manifest::sha256(&content));
+                let part = Part { name: self.name(&sha256), length, sha256: Some(sha256) };
+                self.put(&part, || Ok(content))?;
+                parts.push(part);
+                position += length;
+                progress.fetch_add(length, Ordering::Relaxed);
+            }
+            files.push(FileEntry { name: file.name.clone(), parts });
+        }
+        Ok(files)
+    }
+
+    fn objects(
+        &mut self,
+        (tier, epoch): (&ObjectTier, TierEpoch),
+        rows: &[ObjectRow],
+        progress: &AtomicU64,
+    ) -> Result<Vec<ObjectEntry>, BackupError> {
+        let mut objects = Vec::new();
+        for ObjectRow { id, length, .. } in rows {
+            let name = self.name(&format!("{:032x}-{id:016x}", epoch.namespace));
+            let part = Part { name, length: *length, sha256: None };
+            self.put(&part, || get(&**tier.store(), &epoch.object(*id, *length)).wait())?;
+            objects.push(ObjectEntry { id: *id, part });
+            progress.fetch_add(*length, Ordering::Relaxed);
+        }
+        Ok(objects)
+    }
+
+    fn name(&self, identity: &str) -> String {
+        format!("{DATA}/{}", self.store.keys().content_name(identity))
+    }
+
+    /// Starts the upload of a part, unless the store has it.
+    fn put(
+        &mut self,
+        part: &Part,
+        content: impl FnOnce() -> Result<Bytes, ObjectError>,
+    ) -> Result<(), ObjectError> {
+        if !self.stored.insert((part.name.clone(), part.length)) {
+            return Ok(());
+        }
+        let content = content()?;
+        self.wait_until(REQUESTS_MAX - 1)?;
+        let request = PendingRequest::start(|done| self.store.put(&part.name, content, done));
+        self.requests.push_back(request);
+        self.new.push(part.clone());
+        Ok(())
+    }
+
+    /// Waits until at most `count` uploads are in progress.
+    fn wait_until(&mut self, count: usize) -> Result<(), ObjectError> {
+        let excess = self.requests.len().saturating_sub(count);
+        self.requests.drain(..excess).try_for_each(PendingRequest::wait)
+    }
+}

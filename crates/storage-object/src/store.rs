@@ -1,0 +1,349 @@
+//! The [`ObjectStore`] of the journal on the `object_store` crate. Each store has one thread.
+
+use std::error::Error;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectStoreExt, RetryConfig};
+use storage_journal::objects::{
+    ObjectCallback, ObjectError, ObjectInfo, ObjectStore, PendingRequest,
+};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+use crate::envelope::{self, Keys};
+
+/// The time for which the client repeats a failed request. Callers retry too.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of characters of a store's response in an error message.
+const MESSAGE_CHARS_MAX: usize = 600;
+
+type Backend = Arc<dyn object_store::ObjectStore>;
+
+/// The settings of a store. Missing values come from the usual variables of the provider, such as
+/// `AWS_REGION`, or from the identity of the machine.
+#[derive(Clone, Default)]
+pub struct StoreOptions {
+    /// The URL of a service that is not the provider's own.
+    pub endpoint: Option<String>,
+    /// The region of an S3 bucket.
+    pub region: Option<String>,
+    /// The access key id for S3, or the account name for Azure.
+    pub access_key_id: Option<String>,
+    /// The secret key for S3, the account key for Azure, or the service account's JSON for GCS.
+    pub secret_access_key: Option<String>,
+    /// The maximum duration of a request.
+    pub request_timeout: Duration,
+    /// The encryption keys.
+    pub keys: Keys,
+}
+
+impl fmt::Debug for StoreOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StoreOptions")
+    }
+}
+
+/// The requests of a store since it was opened. A repeated attempt is not counted again.
+#[derive(Debug, Default)]
+pub struct RequestCounters {
+    /// Uploads.
+    pub put: AtomicU64,
+    /// Range reads.
+    pub get: AtomicU64,
+    /// Deletions.
+    pub delete: AtomicU64,
+    /// Listings, each of which can have several pages.
+    pub list: AtomicU64,
+    /// Requests that have failed.
+    pub failed: AtomicU64,
+    /// Bytes of successful uploads.
+    pub sent_bytes: AtomicU64,
+    /// Bytes of successful reads.
+    pub received_bytes: AtomicU64,
+}
+
+fn add(counter: &AtomicU64, count: usize) {
+    counter.fetch_add(count as u64, Ordering::Relaxed);
+}
+
+/// A prefix in a bucket, or a directory.
+pub struct RemoteStore {
+    url: String,
+    backend: Backend,
+    keys: Arc<Keys>,
+    counters: Arc<RequestCounters>,
+    runtime: Handle,
+    /// Dropping this ends the thread.
+    _stop: oneshot::Sender<()>,
+}
+
+impl fmt::Debug for RemoteStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("RemoteStore").field(&self.url).finish()
+    }
+}
+
+impl RemoteStore {
+    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`.
+    /// It sends no request.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the operator if the URL or the settings are invalid.
+    pub fn open(url: &str, options: &StoreOptions) -> Result<Self, String> {
+        let backend = backend(url, options).map_err(|error| describe(&*error))?;
+        let no_thread = |error| format!("failed to start the thread of the object store: {error}");
+        let runtime = Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
+        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let thread = std::thread::Builder::new().name("object-store".to_owned());
+        thread.spawn(move || runtime.block_on(stopped)).map_err(no_thread)?;
+        Ok(Self {
+            url: url.to_owned(),
+            backend,
+            keys: Arc::new(options.keys.clone()),
+            counters: Arc::default(),
+            runtime: handle,
+            _stop: stop,
+        })
+    }
+
+    /// Returns the URL of the store.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the counters.
+    pub fn counters(&self) -> &RequestCounters {
+        &self.counters
+    }
+
+    /// Returns the encryption keys.
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Writes, reads and deletes a small object whose name contains `unique`. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first request that fails.
+    pub fn probe(&self, unique: u128) -> Result<(), ObjectError> {
+        let object = ObjectInfo { name: format!("probe-{unique:032x}"), length: 1 };
+        PendingRequest::start(|done| self.put(&object.name, Bytes::from_static(b"?"), done))
+            .wait()?;
+        PendingRequest::start(|done| self.get(&object, 0..1, done)).wait()?;
+        PendingRequest::start(|done| self.delete(&object.name, done)).wait()
+    }
+
+    fn spawn<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = Result<T, ObjectError>> + Send + 'static,
+        done: ObjectCallback<T>,
+    ) {
+        let counters = self.counters.clone();
+        self.runtime.spawn(async move {
+            let result = request.await;
+            add(&counters.failed, result.is_err().into());
+            done(result);
+        });
+    }
+}
+
+impl ObjectStore for RemoteStore {
+    fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        add(&self.counters.put, 1);
+        // The caller's thread encrypts, so that reads do not wait for that.
+        let stored = self.keys.seal(name, &content);
+        let (backend, counters, name) =
+            (self.backend.clone(), self.counters.clone(), name.to_owned());
+        let request = async move {
+            let stored = stored.map_err(|reason| corrupt(&name, reason))?;
+            let length = stored.len();
+            match backend.put(&Path::from(name.as_str()), stored.into()).await {
+                Ok(_) => add(&counters.sent_bytes, length),
+                Err(error @ object_store::Error::NotFound { .. }) => {
+                    let reason = format!("the bucket does not exist: {}", describe(&error));
+                    return Err(ObjectError::Denied(reason));
+                }
+                Err(error) => return Err(convert(&name, &error)),
+            }
+            Ok(())
+        };
+        self.spawn(request, done);
+    }
+
+    fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
+        if range.is_empty() {
+            return done(Ok(Bytes::new()));
+        }
+        add(&self.counters.get, 1);
+        let (backend, counters) = (self.backend.clone(), self.counters.clone());
+        let (keys, object) = (self.keys.clone(), object.clone());
+        let request = async move {
+            let path = Path::from(object.name.as_str());
+            let stored =
+                backend.get_range(&path, envelope::stored_range(object.length, &range)).await;
+            let stored = stored.map_err(|error| convert(&object.name, &error))?;
+            add(&counters.received_bytes, stored.len());
+            let content = keys.open(&object, &range, &stored);
+            content.map(Bytes::from).map_err(|reason| corrupt(&object.name, reason))
+        };
+        self.spawn(request, done);
+    }
+
+    fn delete(&self, name: &str, done: ObjectCallback<()>) {
+        add(&self.counters.delete, 1);
+        let (backend, name) = (self.backend.clone(), name.to_owned());
+        let request = async move {
+            match backend.delete(&Path::from(name.as_str())).await {
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                Err(error) => Err(convert(&name, &error)),
+            }
+        };
+        self.spawn(request, done);
+    }
+
+    fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
+        add(&self.counters.list, 1);
+        let (backend, directory) = (self.backend.clone(), directory.to_owned());
+        let request = async move {
+            let objects = backend.list(Some(&Path::from(directory.as_str()))).map_ok(|meta| {
+                let length = envelope::content_length(meta.size);
+                ObjectInfo { name: meta.location.to_string(), length }
+            });
+            objects.try_collect::<Vec<_>>().await.map_err(|error| convert(&directory, &error))
+        };
+        self.spawn(request, done);
+    }
+}
+
+fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>> {
+    let invalid = || {
+        format!(
+            "invalid URL {url:?}: expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
+             az://CONTAINER/PREFIX or file:///PATH"
+        )
+    };
+    let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
+    let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+    if bucket.is_empty() != (scheme == "file") {
+        return Err(invalid().into());
+    }
+    let retry = RetryConfig { max_retries: 3, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
+    let StoreOptions { endpoint, region, access_key_id, secret_access_key, .. } = options;
+    let is_http = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+    let timeout = format!("{}ms", options.request_timeout.as_millis());
+    let client = [(ClientConfigKey::Timeout, timeout)];
+    let client =
+        client.into_iter().chain(is_http.then(|| (ClientConfigKey::AllowHttp, "true".into())));
+    let store: Backend = match scheme {
+        "file" => {
+            std::fs::create_dir_all(rest)?;
+            return Ok(Arc::new(LocalFileSystem::new_with_prefix(rest)?.with_fsync(true)));
+        }
+        "s3" => {
+            let own = [
+                (AmazonS3ConfigKey::Endpoint, endpoint),
+                (AmazonS3ConfigKey::Region, region),
+                (AmazonS3ConfigKey::AccessKeyId, access_key_id),
+                (AmazonS3ConfigKey::SecretAccessKey, secret_access_key),
+            ];
+            let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+            let settings = given(own).chain(client.map(|(k, v)| (AmazonS3ConfigKey::Client(k), v)));
+            Arc::new(
+                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
+            )
+        }
+        "gs" => {
+            let own = [
+                (GoogleConfigKey::BaseUrl, endpoint),
+                (GoogleConfigKey::ServiceAccountKey, secret_access_key),
+            ];
+            let builder =
+                GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry);
+            let settings = given(own).chain(client.map(|(k, v)| (GoogleConfigKey::Client(k), v)));
+            Arc::new(
+                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
+            )
+        }
+        "az" => {
+            let own = [
+                (AzureConfigKey::Endpoint, endpoint),
+                (AzureConfigKey::AccountName, access_key_id),
+                (AzureConfigKey::AccessKey, secret_access_key),
+            ];
+            let builder =
+                MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry);
+            let settings = given(own).chain(client.map(|(k, v)| (AzureConfigKey::Client(k), v)));
+            Arc::new(
+                settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
+            )
+        }
+        _ => return Err(invalid().into()),
+    };
+    Ok(Arc::new(PrefixStore::new(store, Path::parse(prefix)?)))
+}
+
+/// Returns the settings that have a value.
+fn given<K, const N: usize>(
+    settings: [(K, &Option<String>); N],
+) -> impl Iterator<Item = (K, String)> {
+    settings.into_iter().filter_map(|(key, value)| Some((key, value.clone()?)))
+}
+
+fn corrupt(name: &str, reason: String) -> ObjectError {
+    ObjectError::Corrupt { name: name.to_owned(), reason }
+}
+
+fn convert(name: &str, error: &object_store::Error) -> ObjectError {
+    use object_store::Error::{NotFound, PermissionDenied, Unauthenticated};
+    if matches!(error, NotFound { .. }) {
+        ObjectError::NotFound(name.to_owned())
+    } else if matches!(error, PermissionDenied { .. } | Unauthenticated { .. }) {
+        ObjectError::Denied(describe(error))
+    } else {
+        ObjectError::Unavailable(describe(error))
+    }
+}
+
+/// Returns an error and its root cause on one line.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let mut text = error.to_string();
+    let root = std::iter::successors(Some(error), |error| (*error).source()).last();
+    if let Some(root) = root.map(ToString::to_string).filter(|root| !text.contains(root)) {
+        text = format!("{text}: {root}");
+    }
+    text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MESSAGE_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_accepts_the_urls_of_all_providers() {
+        let options = StoreOptions {
+            access_key_id: Some("account".to_owned()),
+            request_timeout: Duration::from_secs(1),
+            ..StoreOptions::default()
+        };
+        for url in ["gs://bucket", "az://container/a/b/"] {
+            RemoteStore::open(url, &options).unwrap();
+        }
+        for url in ["bucket", "ftp://bucket", "s3:///prefix", "file://relative"] {
+            assert!(RemoteStore::open(url, &options).unwrap_err().contains("invalid URL"), "{url}");
+        }
+    }
+}
