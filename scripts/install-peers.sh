@@ -7,6 +7,7 @@
 #   nats-top, nats-exporter   the monitoring tools of NATS in bin, also from Go modules
 #   kafka, perftest           jars in peers/kafka and peers/perftest, from Maven Central
 #   mosquitto, rabbitmq       peers/conda, from conda-forge (needs micromamba, mamba or conda)
+#   seaweedfs                 peers/seaweedfs, an S3 server, also from conda-forge
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -36,19 +37,20 @@ from_maven() {
     stamp "$1" "$2"
 }
 
-# from_conda PACKAGE=VERSION... Debian's packages of these brokers are several releases old.
+# from_conda NAME PACKAGE=VERSION... Debian's packages of these brokers are several releases old.
 from_conda() {
-    local conda
-    if stamped conda <(echo "$@"); then return; fi
+    local conda name=$1
+    shift
+    if stamped "$name" <(echo "$@"); then return; fi
     conda=$(command -v micromamba mamba conda | head -n 1) || true
     if [ -z "$conda" ]; then
         say "cannot install $*: install micromamba, mamba or conda, and run this command again"
         return 1
     fi
     say "installing $*"
-    rm -rf "$CACHE/peers/conda"
-    "$conda" create -q -y -p "$CACHE/peers/conda" --override-channels -c conda-forge "$@" </dev/null >&2
-    stamp conda <(echo "$@")
+    rm -rf "$CACHE/peers/$name"
+    "$conda" create -q -y -p "$CACHE/peers/$name" --override-channels -c conda-forge "$@" </dev/null >&2
+    stamp "$name" <(echo "$@")
 }
 
 for name in "$@"; do
@@ -59,7 +61,8 @@ for name in "$@"; do
     nats-exporter) from_go prometheus-nats-exporter github.com/nats-io/prometheus-nats-exporter@v0.20.2 ;;
     kafka) from_maven kafka tests/interop/clients/java/pom.xml ;;
     perftest) from_maven perftest bench/perftest/pom.xml ;;
-    mosquitto | rabbitmq) from_conda mosquitto=2.0.20 rabbitmq-server=4.2.5 ;;
+    mosquitto | rabbitmq) from_conda conda mosquitto=2.0.20 rabbitmq-server=4.2.5 ;;
+    seaweedfs) from_conda seaweedfs seaweedfs=4.18 ;;
     *)
         say "unknown program $name: see the comment at the top of $0"
         exit 2

@@ -75,6 +75,14 @@ groups:
         annotations:
           summary: "Stored data on {{ $labels.instance }} is corrupt, truncated or missing"
           runbook_url: docs/operations/runbook.md#robuststoragedamage
+      - alert: RobustObjectTier
+        expr: robust_alarm{alarm="object_tier"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to the object tier or read from it"
+          runbook_url: docs/operations/runbook.md#robustobjecttier
       - alert: RobustClock
         expr: robust_alarm{alarm="clock"} == 1
         for: 0m

@@ -7,6 +7,7 @@ import { LOGIN_KEY } from "./queries";
 export type Area =
   | "alarms"
   | "audit"
+  | "backups"
   | "bans"
   | "cluster"
   | "config"

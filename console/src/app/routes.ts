@@ -6,6 +6,7 @@ import {
   Bot,
   Building2,
   Cable,
+  DatabaseBackup,
   Gauge,
   Layers,
   ListOrdered,
@@ -43,6 +44,7 @@ import { Groups } from "@/pages/groups/Groups";
 import { Bans } from "@/pages/limits/Bans";
 import { Quotas } from "@/pages/limits/Quotas";
 import { Tenants } from "@/pages/limits/Tenants";
+import { Usage } from "@/pages/limits/Usage";
 import { MailboxDetail } from "@/pages/mailboxes/MailboxDetail";
 import { Mailboxes } from "@/pages/mailboxes/Mailboxes";
 import { Explorer } from "@/pages/messages/Explorer";
@@ -58,6 +60,7 @@ import { StreamDetail } from "@/pages/streams/StreamDetail";
 import { Streams } from "@/pages/streams/Streams";
 import { Alarms } from "@/pages/system/Alarms";
 import { Audit } from "@/pages/system/Audit";
+import { Backups } from "@/pages/system/Backups";
 import { Cluster } from "@/pages/system/Cluster";
 import { ConfigHistory } from "@/pages/system/ConfigHistory";
 import { Damage } from "@/pages/system/Damage";
@@ -186,6 +189,7 @@ export const SECTIONS: Section[] = [
     title: t.navigation.limits,
     routes: [
       { path: "/tenants", text: t.tenants, page: Tenants, area: "tenants" },
+      { path: "/usage", text: t.usage, page: Usage, area: "tenants" },
       { path: "/quotas", text: t.quotas, page: Quotas, area: "quotas" },
       { path: "/bans", text: t.bans, page: Bans, area: "bans" },
     ],
@@ -198,6 +202,11 @@ export const SECTIONS: Section[] = [
       { path: "/config", text: t.settings, page: Settings, area: "config" },
       { path: "/config/history", text: t.history, page: ConfigHistory, area: "config" },
     ],
+  },
+  {
+    group: "administration",
+    icon: DatabaseBackup,
+    routes: [{ path: "/backups", text: t.backups, page: Backups, area: "backups" }],
   },
   {
     group: "administration",

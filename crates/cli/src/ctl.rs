@@ -38,8 +38,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use command_context::CommandContext;
 use commands::agent::AgentCommand;
 use commands::{
-    access, ban, cert, config, connection, context, debug, docs, doctor, group, login, mailbox,
-    message, queue, quota, record, server, storage, stream, subject, tenant, top,
+    access, backup, ban, cert, config, connection, context, debug, docs, doctor, group, login,
+    mailbox, message, queue, quota, record, server, storage, stream, subject, tenant, top,
 };
 use error::CliError;
 use http::Resource;
@@ -117,7 +117,7 @@ enum RemoteCommand {
     Storage,
     /// Create, list, verify and delete backups. `robust-server restore` restores one.
     #[command(subcommand, visible_alias = "backups")]
-    Backup(commands::backup::BackupCommand),
+    Backup(backup::BackupCommand),
     /// List and clear the damage that storage has quarantined.
     #[command(subcommand)]
     Damage(storage::DamageCommand),

@@ -102,7 +102,7 @@ fn wait_for(cx: &CommandContext, started: &Value) -> Result<Value, CliError> {
             );
         }
         if let Some(error) = now["error"].as_str() {
-            return Err(CliError::new(ErrorClass::Unavailable, error));
+            return Err(CliError::new(ErrorClass::Failed, error));
         }
         if now["state"] == "succeeded" {
             return Ok(now);

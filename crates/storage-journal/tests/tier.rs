@@ -1,0 +1,297 @@
+//! The object tier on a simulated disk and a simulated object store.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use model::filter::Filter;
+use model::subject::Subject;
+use storage::{
+    Append, Body, Engine, LogId, NonBlocking, Op, ReadError, ReadLimits, StoredRecord, SubmitError,
+    WriteBatch, WriteMode, batch, suite,
+};
+use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
+use storage_journal::objects::SimStore;
+use storage_journal::random::Random;
+use storage_journal::sim::{CrashModel, SimFs};
+use storage_journal::tier::{ObjectTier, TierOptions};
+use storage_journal::{JournalEngine, Options, Uploader};
+
+const LOGS: [LogId; 3] = [LogId(1), LogId(2), LogId(3)];
+const LOG: LogId = LOGS[0];
+const SUBJECTS: [&str; 3] = ["a", "b", "c"];
+const LIMITS: ReadLimits = ReadLimits { max_bytes: 10_000, include_pinned: false };
+const SEEDS: u64 = 24;
+
+/// A journal with an uploader. Objects are smaller than extents, so that their bounds differ.
+struct Node {
+    journal: Arc<JournalEngine>,
+    uploader: Uploader,
+}
+
+impl Node {
+    fn open(disk: &SimFs, store: &SimStore, seed: u64) -> Self {
+        let tier = TierOptions {
+            local_max_age_ms: Some(0),
+            object_bytes: 10_000,
+            upload_concurrency: 2,
+            cache_bytes: 1 << 20,
+            delete_delay: Duration::ZERO,
+            retry_interval: Duration::ZERO,
+            new_namespace: seed.into(),
+            ..TierOptions::default()
+        };
+        let options = Options {
+            seed: seed.into(),
+            segment_bytes: 64 << 10,
+            flush_threshold_segments: 2,
+            dedicated_file_min_bytes: 30_000,
+            flush_bytes_per_second: 0,
+            tier: Some(Box::leak(Box::new(ObjectTier::new(Arc::new(store.clone()), tier)))),
+            ..Options::default()
+        };
+        let journal =
+            Arc::new(JournalEngine::open_inline(Arc::new(disk.clone()), options).unwrap());
+        Self { uploader: journal.uploader(journal.clone()).unwrap(), journal }
+    }
+
+    fn create(disk: &SimFs, store: &SimStore) -> Self {
+        let node = Self::open(disk, store, 1);
+        let create = |log| Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
+        node.commit(LOGS.map(create).into()).unwrap();
+        node
+    }
+
+    fn commit(&self, ops: Vec<Op>) -> Result<(), SubmitError> {
+        suite::commit(&*self.journal, WriteBatch { ops, mode: WriteMode::Durable }).map(drop)
+    }
+
+    fn append(&self, log: LogId, count: u64) -> Result<(), SubmitError> {
+        let end = self.journal.bounds(log).unwrap().end;
+        self.commit((end..end + count).map(|offset| record(log, offset)).collect())
+    }
+
+    /// Runs maintenance and the uploader until neither has work.
+    fn settle(&mut self) {
+        let mut idle = 0;
+        while idle < 3 {
+            let has_worked = self.journal.maintain() | self.uploader.step().unwrap();
+            idle = if has_worked { 0 } else { idle + 1 };
+        }
+    }
+
+    fn fill(mut self) -> Self {
+        (0..100).for_each(|_| self.append(LOG, 10).unwrap());
+        self.settle();
+        self
+    }
+
+    /// Reads the visible offsets, and checks that each has its own value.
+    fn offsets(&self, log: LogId) -> Result<Vec<u64>, ReadError> {
+        let first = self.journal.bounds(log).unwrap().first;
+        let (mut from, mut offsets) = (first, Vec::new());
+        loop {
+            let batches = self.journal.read(log, from, LIMITS)?;
+            let Some(last) = batches.last() else { return Ok(offsets) };
+            from = last.last + 1;
+            for stored in &batches {
+                for found in batch::records(&stored.bytes).unwrap() {
+                    assert!(found.value.as_deref() == Some(&value(log, found.offset)[..]));
+                    offsets.extend((found.offset >= first).then_some(found.offset));
+                }
+            }
+        }
+    }
+
+    /// Asserts that the store has exactly the objects that the rows list.
+    fn assert_no_orphans(&self, store: &SimStore) {
+        let epoch = TierEpoch::of(&*self.journal).unwrap();
+        let rows = ObjectRow::all(&*self.journal).unwrap();
+        let listed = rows.iter().map(|row| epoch.unwrap().object(row.id, 0).name);
+        assert_eq!(store.objects().into_keys().collect::<Vec<_>>(), listed.collect::<Vec<_>>());
+    }
+}
+
+fn value(log: LogId, offset: u64) -> Vec<u8> {
+    (log.0 << 32 | offset).to_be_bytes().repeat(100)
+}
+
+fn tail(log: LogId, offset: u64) -> Bytes {
+    let mut tail = BytesMut::new();
+    batch::put_varint(&mut tail, -1);
+    batch::put_varint(&mut tail, 800);
+    tail.extend_from_slice(&value(log, offset));
+    batch::put_varint(&mut tail, 0);
+    tail.freeze()
+}
+
+fn subject(offset: u64) -> Subject {
+    Subject::from_canonical(SUBJECTS[(offset / 7 % 3) as usize].into()).unwrap()
+}
+
+fn record(log: LogId, offset: u64) -> Op {
+    let (subject, timestamp_ms) = (subject(offset), offset.cast_signed());
+    let body = Body::Record(StoredRecord { subject, timestamp_ms, tail: tail(log, offset) });
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
+}
+
+fn stored_bytes(store: &SimStore) -> usize {
+    store.objects().values().map(Bytes::len).sum()
+}
+
+/// Compares all queries with the expected offsets of a log.
+fn check_queries(node: &Node, log: LogId, expected: &[u64], random: &mut Random) {
+    assert_eq!(node.offsets(log).unwrap(), expected);
+    let (journal, bounds) = (&node.journal, node.journal.bounds(log).unwrap());
+    assert_eq!(bounds.records, expected.len() as u64);
+    for _ in 0..5 {
+        let from = random.below(bounds.end + 1);
+        let (range, wanted) = (from..from + random.below(200), subject(random.below(21)));
+        let filter = Filter::literal(&wanted);
+        let matching = || expected.iter().copied().filter(|offset| subject(*offset) == wanted);
+        let within: Vec<_> = matching().filter(|offset| range.contains(offset)).collect();
+        assert_eq!(journal.count(log, &filter, range.clone()), Ok(within.len() as u64));
+        let first_twenty = within.into_iter().take(20).collect();
+        assert_eq!(journal.offsets(log, &filter, range, 20), Ok(first_twenty));
+        assert_eq!(journal.next(log, &filter, from), Ok(matching().find(|at| *at >= from)));
+        assert_eq!(journal.last(log, &filter), Ok(matching().next_back()));
+        let later = expected.iter().find(|at| **at >= from).map(|at| (*at, at.cast_signed()));
+        assert_eq!(journal.seek(log, from.cast_signed()), Ok(later));
+    }
+}
+
+/// Applies one random write to the node and to the model. Returns the model before the write if
+/// its outcome is unknown.
+fn write(
+    node: &Node,
+    model: &mut BTreeMap<LogId, Vec<u64>>,
+    random: &mut Random,
+) -> Option<BTreeMap<LogId, Vec<u64>>> {
+    let (before, log) = (model.clone(), LOGS[random.below(5) as usize % 3]);
+    let (end, offsets) = (node.journal.bounds(log).unwrap().end, model.entry(log).or_default());
+    let result = match random.below(20) {
+        0 => {
+            let first = random.below(end / 2 + 1);
+            offsets.retain(|offset| *offset >= first);
+            node.commit(vec![Op::Trim { log, first }])
+        }
+        1 | 2 => {
+            let start = random.below(end + 1);
+            let range = start..end.min(start + random.below(60));
+            offsets.retain(|offset| !range.contains(offset));
+            node.commit(vec![Op::Delete { log, ranges: [range].into() }])
+        }
+        _ => {
+            let count = 1 + random.below(12);
+            offsets.extend(end..end + count);
+            node.append(log, count)
+        }
+    };
+    result.is_err().then_some(before)
+}
+
+#[test]
+fn tier_keeps_every_record_through_crashes_and_outages() {
+    let mut uploaded = 0;
+    for seed in 0..SEEDS {
+        let (mut disk, store) = (SimFs::new(seed), SimStore::default());
+        let (mut node, mut random) = (Node::create(&disk, &store), Random::new(seed.into()));
+        let mut model: BTreeMap<_, _> = LOGS.map(|log| (log, Vec::new())).into();
+        for round in 0..5 {
+            disk.die_after(50 + random.below(900));
+            let mut alternative = None;
+            while alternative.is_none() && !disk.is_dead() {
+                match random.below(20) {
+                    0 => store.fail_after(random.below(4), random.chance(50)),
+                    1 | 2 => store.recover(),
+                    3..=7 => drop(node.journal.maintain()),
+                    8..=11 => drop(node.uploader.step()),
+                    _ => alternative = write(&node, &mut model, &mut random),
+                }
+            }
+            drop(node);
+            store.recover();
+            disk = disk.crash(if random.chance(50) { CrashModel::Power } else { CrashModel::Kill });
+            node = Node::open(&disk, &store, 2 + round);
+            let found: BTreeMap<_, _> = LOGS.map(|log| (log, node.offsets(log).unwrap())).into();
+            assert!(found == model || Some(&found) == alternative.as_ref(), "seed {seed}");
+            model = found;
+        }
+        node.settle();
+        model.iter().for_each(|(log, offsets)| check_queries(&node, *log, offsets, &mut random));
+        node.assert_no_orphans(&store);
+        assert_eq!(node.journal.damage(), [], "seed {seed}");
+        uploaded += store.objects().len() as u64;
+        node.commit(LOGS.map(Op::DropLog).into()).unwrap();
+        node.settle();
+        assert_eq!(stored_bytes(&store), 0, "seed {seed}");
+    }
+    assert!(uploaded > 10 * SEEDS, "the histories have only {uploaded} objects");
+}
+
+#[test]
+fn evicted_records_are_not_resident_and_never_skipped() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let node = Node::create(&disk, &store).fill();
+    let stored = node.journal.stored_bytes()[&0];
+    assert!(stored.object > 600_000 && stored.local < 200_000, "{stored:?}");
+    let scope = NonBlocking::enter();
+    assert_eq!(node.offsets(LOG), Err(ReadError::NotResident));
+    drop(scope);
+    let (name, content) = store.objects().pop_first().unwrap();
+    store.set(&name, None);
+    assert!(matches!(node.offsets(LOG), Err(ReadError::Unreadable(text)) if text.contains(&name)));
+    store.set(&name, Some(content));
+    store.fail_after(0, false);
+    assert!(matches!(node.offsets(LOG), Err(ReadError::Unreadable(_))));
+    store.recover();
+    assert!(node.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+    assert_eq!(node.journal.damage(), []);
+}
+
+#[test]
+fn deleted_records_leave_the_objects_and_the_size_of_their_log() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let mut node = Node::create(&disk, &store).fill();
+    let before = (stored_bytes(&store), node.journal.bounds(LOG).unwrap().bytes);
+    let ranges = (0..100).map(|batch| batch * 10 + 1..batch * 10 + 10).collect();
+    node.commit(vec![Op::Delete { log: LOG, ranges }]).unwrap();
+    node.settle();
+    assert!(stored_bytes(&store) < before.0 / 4);
+    assert!(node.journal.bounds(LOG).unwrap().bytes < before.1 / 2);
+    assert!(node.offsets(LOG).unwrap().into_iter().eq((0..1_000).step_by(10)));
+    node.assert_no_orphans(&store);
+}
+
+#[test]
+fn full_disk_is_emptied_after_an_outage() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    disk.set_capacity(Some(6 << 20));
+    let mut node = Node::create(&disk, &store);
+    store.fail_after(0, false);
+    while node.append(LOG, 10).is_ok() {
+        while node.journal.maintain() {}
+        drop(node.uploader.step());
+    }
+    let end = node.journal.bounds(LOG).unwrap().end;
+    assert!(end > 3_000 && store.objects().is_empty(), "{end} records");
+    store.recover();
+    node.settle();
+    node.journal.idle();
+    node.append(LOG, 10).unwrap();
+    assert!(node.offsets(LOG).unwrap().into_iter().eq(0..end + 10));
+}
+
+#[test]
+fn outdated_copy_of_a_directory_deletes_no_newer_object() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store).fill());
+    let copy = disk.fork(2).crash(CrashModel::Kill);
+    let node = Node::open(&disk.crash(CrashModel::Kill), &store, 2).fill();
+    let objects = store.objects();
+    let error = Node::open(&copy, &store, 3).uploader.step().unwrap_err();
+    assert!(error.contains("newer than this data directory"), "{error}");
+    assert_eq!(store.objects(), objects);
+    assert_eq!(node.offsets(LOG).unwrap().len(), 2_000);
+}

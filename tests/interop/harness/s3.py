@@ -1,0 +1,136 @@
+"""A real S3 server for the object tier and backups: SeaweedFS, on ports that are reserved for it."""
+
+import http.client
+import json
+import os
+import signal
+import subprocess
+import uuid
+import xml.etree.ElementTree as ElementTree
+from pathlib import Path
+
+from .server import HOST, reserve_port
+from .waiting import wait_until
+
+ACCESS_KEY, SECRET_KEY = "robust", "correct-secret"
+BUCKET = "robust"
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def weed():
+    """Returns the path of the program, which is installed on first use."""
+    cache = Path(os.environ.get("ROBUSTMQ_CACHE") or Path.home() / ".cache/robustmq")
+    path = cache / "peers/seaweedfs/bin/weed"
+    if not path.exists():
+        subprocess.run([ROOT / "scripts/install-peers.sh", "seaweedfs"], check=True)
+    return path
+
+
+class S3:
+    """One process with a master, a volume server, a filer and the S3 gateway.
+
+    A signed request needs the right key. The tests themselves send anonymous requests, which are allowed too.
+    """
+
+    def __init__(self, directory, volume_mib=64):
+        self.directory = Path(directory)
+        actions = ["Admin", "Read", "Write", "List"]
+        credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
+        identities = [
+            {"name": "robust", "credentials": credentials, "actions": actions},
+            {"name": "anonymous", "actions": actions},
+        ]
+        (self.directory / "s3.json").write_text(json.dumps({"identities": identities}))
+        names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+        ports = {name: reserve_port() for name in names}
+        self.port, self.ports = ports["s3.port"], list(ports.values())
+        options = ports | {
+            "dir": self.directory,
+            "ip": HOST,
+            "ip.bind": HOST,
+            "master.volumeSizeLimitMB": volume_mib,
+            "master.electionTimeout": "1s",
+            "volume.max": 1000,
+            "volume.minFreeSpace": "100MiB",
+            "s3.config": self.directory / "s3.json",
+            "s3.port.iceberg": 0,
+        }
+        command = [weed(), "server", "-s3", *(f"-{name}={value}" for name, value in options.items())]
+        self.log = self.directory / "weed.log"
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                command, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        try:
+            wait_until(self._is_writable, "SeaweedFS stores an object", 90)
+        except BaseException:
+            self.close()
+            raise
+
+    def _is_writable(self):
+        assert self.process.poll() is None, self.log.read_text()[-3000:]
+        try:
+            self.request("PUT", "")
+            return self.request("PUT", "ready", b"x" * 100_000)[0] == 200
+        except OSError:
+            return False
+
+    def request(self, method, key, body=None):
+        connection = http.client.HTTPConnection(HOST, self.port, timeout=30)
+        try:
+            connection.request(method, f"/{BUCKET}/{key}", body)
+            response = connection.getresponse()
+            return response.status, response.read()
+        finally:
+            connection.close()
+
+    def keys(self, prefix):
+        """Returns the sorted keys of the first 1,000 objects below a prefix."""
+        status, body = self.request("GET", f"?list-type=2&prefix={prefix}/")
+        assert status == 200, body
+        return sorted(key.text for key in ElementTree.fromstring(body).findall(".//{*}Key"))
+
+    def get(self, key):
+        status, body = self.request("GET", key)
+        assert status == 200, body
+        return body
+
+    def put(self, key, body):
+        assert self.request("PUT", key, body)[0] == 200
+
+    def delete(self, key):
+        assert self.request("DELETE", key)[0] == 204
+
+    def pause(self):
+        """Begins an outage in which requests get no answer."""
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self):
+        self.process.send_signal(signal.SIGCONT)
+
+    def close(self):
+        self.process.kill()
+        self.process.wait(10)
+        for port in self.ports:
+            for socket in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                socket.unlink()
+
+    def settings(self):
+        """Returns the settings for a server that uses a new prefix."""
+        prefix = uuid.uuid4().hex[:10]
+        return prefix, {
+            "tier.url": f"s3://{BUCKET}/{prefix}/tier",
+            "backup.url": f"s3://{BUCKET}/{prefix}/safe",
+            "object_store.endpoint": f"http://{HOST}:{self.port}",
+            "object_store.access_key_id": ACCESS_KEY,
+            "object_store.secret_access_key": SECRET_KEY,
+        }
+
+
+def to_toml(settings):
+    """Renders settings with names such as `tier.url` as sections."""
+    sections = {}
+    for key, value in settings.items():
+        section, name = key.split(".")
+        sections.setdefault(section, []).append(f"{name} = {json.dumps(value)}\n")
+    return "".join(f"[{section}]\n{''.join(lines)}" for section, lines in sections.items())
