@@ -479,6 +479,7 @@ export const en = {
     description: "The open connections of all protocols.",
     search: "Search client IDs",
     empty: { title: "No connections", hint: "Connect a client through MQTT, Kafka, NATS or AMQP." },
+    node: "Node",
     age: "Connected",
     received: "Received",
     sent: "Sent",

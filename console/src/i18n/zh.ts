@@ -465,6 +465,7 @@ export const zh: typeof en = {
     description: "所有协议当前打开的连接。",
     search: "搜索客户端 ID",
     empty: { title: "没有连接", hint: "请通过 MQTT、Kafka、NATS 或 AMQP 连接客户端。" },
+    node: "节点",
     age: "连接时长",
     received: "已接收",
     sent: "已发送",

@@ -6,8 +6,10 @@ use utoipa::{IntoParams, ToSchema};
 /// A client connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Connection {
-    /// The connection id, valid until the server restarts.
+    /// The connection id, valid until the server restarts or the leader of its cluster changes.
     pub id: String,
+    /// The name of the node that the client is connected to.
+    pub node: String,
     /// The protocol.
     pub protocol: String,
     /// The tenant; empty for the default tenant.

@@ -83,7 +83,7 @@ impl std::ops::Add for LinkStats {
     }
 }
 
-/// What one worker has reported at the end of its last iteration.
+/// The state of one worker at the end of its last iteration.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerReport {
     /// The worker has a link to the leader or needs none.

@@ -23,9 +23,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The size of a chunk, and the size above which a reply is sent in chunks.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Maximum number of deliveries in one frame, and the approximate size of each.
-const RECEIVERS_MAX: usize = 1024;
-const RECEIVER_BYTES: usize = 32;
+/// The size at which a list of deliveries ends.
+const LIST_BYTES: usize = 32 << 10;
+
+/// The approximate size of a delivery in that list, and of each subscription that it names.
+const RECEIVER_BYTES: usize = 28;
+const SUBSCRIPTION_BYTES: usize = 4;
 
 /// Unsent bytes from which the publishers of transient messages are slowed down, and from which
 /// such messages are dropped.
@@ -62,6 +65,7 @@ pub(crate) struct Downlink {
     messages: SentMessages,
     /// The deliveries that follow the last frame.
     receivers: Vec<Receiver>,
+    receiver_bytes: usize,
     bulk: BulkStream,
     /// The time of the last poll.
     now: Instant,
@@ -91,6 +95,7 @@ impl Downlink {
             credit: 0,
             messages: SentMessages::default(),
             receivers: Vec::new(),
+            receiver_bytes: 0,
             bulk: BulkStream::default(),
             now,
             counts: (0, 0),
@@ -174,17 +179,20 @@ impl Downlink {
             }
         };
         self.counts.1 += 1;
-        if self.receivers.len() == RECEIVERS_MAX {
+        if self.receiver_bytes >= LIST_BYTES {
             self.write_receivers();
         }
+        let own_bytes = RECEIVER_BYTES + SUBSCRIPTION_BYTES * delivery.matched.as_slice().len();
+        self.receiver_bytes += own_bytes;
         self.receivers.push(Receiver::new(target, number, delivery));
-        Ok(bytes + RECEIVER_BYTES)
+        Ok(bytes + own_bytes)
     }
 
     fn write_receivers(&mut self) {
         if self.receivers.is_empty() {
             return;
         }
+        self.receiver_bytes = 0;
         let frame = ToBroker::Deliveries(std::mem::take(&mut self.receivers));
         self.channel.send(Target::LINK, &frame);
         if let ToBroker::Deliveries(mut receivers) = frame {

@@ -11,7 +11,7 @@ use crate::host::Output;
 
 /// The output of one worker's connections that waits for a confirmation.
 #[derive(Debug, Default)]
-pub struct Gate {
+pub struct QuorumGate {
     /// The number of rounds that have begun.
     started: u64,
     is_in_flight: bool,
@@ -19,7 +19,7 @@ pub struct Gate {
     current: Vec<HeldOutput>,
     /// The output that the next round releases.
     next: Vec<HeldOutput>,
-    connections: HashMap<ConnId, Held>,
+    connections: HashMap<ConnId, HeldConnection>,
     bytes: usize,
 }
 
@@ -31,21 +31,20 @@ struct HeldOutput {
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct HeldConnection {
     /// The round that releases the connection's last output.
     round: u64,
     bytes: usize,
 }
 
-impl Gate {
+impl QuorumGate {
     /// Returns the output if it can be sent now. Otherwise the gate keeps it, and the connection's
     /// later output waits behind it.
     #[inline]
     pub fn admit(&mut self, conn: ConnId, output: Output) -> Option<Output> {
         let needs_quorum = needs_quorum(&output);
         if !needs_quorum
-            && (self.held_bytes(conn) == 0
-                || matches!(output, Output::Notice(Notice::BrokerClosed)))
+            && (self.bytes_of(conn) == 0 || matches!(output, Output::Notice(Notice::BrokerClosed)))
         {
             return Some(output);
         }
@@ -65,13 +64,13 @@ impl Gate {
         queue.push(HeldOutput { conn, output, bytes });
     }
 
-    /// Returns `true` if [`Gate::begin_round`] would begin a round.
+    /// Returns `true` if [`QuorumGate::begin_round`] would begin a round.
     pub fn needs_round(&self) -> bool {
         !self.is_in_flight && !self.next.is_empty()
     }
 
     /// Returns the number of a new round, if output waits and no round is in flight. The caller must
-    /// then ask a quorum, and call [`Gate::release`] or [`Gate::discard`].
+    /// then ask a quorum, and call [`QuorumGate::release`] or [`QuorumGate::discard`].
     pub fn begin_round(&mut self) -> Option<u64> {
         self.needs_round().then(|| {
             self.current = std::mem::take(&mut self.next);
@@ -115,7 +114,7 @@ impl Gate {
 
     /// Returns the approximate memory of one connection's waiting output in bytes.
     #[inline]
-    pub fn held_bytes(&self, conn: ConnId) -> usize {
+    pub fn bytes_of(&self, conn: ConnId) -> usize {
         if self.bytes == 0 { 0 } else { self.connections.get(&conn).map_or(0, |held| held.bytes) }
     }
 
@@ -187,14 +186,14 @@ mod tests {
         Output::Reply(RequestId(id), Reply::Published(Published::default()))
     }
 
-    fn release(gate: &mut Gate, round: u64) -> Vec<u64> {
+    fn release(gate: &mut QuorumGate, round: u64) -> Vec<u64> {
         let id = |(_, output)| if let Output::Reply(id, _) = output { Some(id.0) } else { None };
         gate.release(round).filter_map(id).collect()
     }
 
     #[test]
     fn answer_waits_for_a_round_that_begins_after_it() {
-        let mut gate = Gate::default();
+        let mut gate = QuorumGate::default();
         assert!(gate.admit(conn(1), answer(1)).is_none());
         let first = gate.begin_round().unwrap();
         assert!(gate.admit(conn(2), answer(2)).is_none() && gate.begin_round().is_none());
@@ -206,7 +205,7 @@ mod tests {
 
     #[test]
     fn later_output_waits_only_behind_its_own_connection() {
-        let mut gate = Gate::default();
+        let mut gate = QuorumGate::default();
         gate.admit(conn(1), answer(1));
         let round = gate.begin_round().unwrap();
         assert!(gate.admit(conn(1), acknowledgement(2)).is_none());
@@ -217,7 +216,7 @@ mod tests {
 
     #[test]
     fn discarded_answer_is_never_released() {
-        let mut gate = Gate::default();
+        let mut gate = QuorumGate::default();
         gate.admit(conn(1), answer(1));
         let old = gate.begin_round().unwrap();
         assert_eq!(gate.discard(), [conn(1)]);

@@ -13,7 +13,7 @@ use crate::channel::LinkId;
 use crate::client::Client;
 use crate::downlink::Downlink;
 use crate::frame::ToBroker;
-use crate::gate::Gate;
+use crate::gate::QuorumGate;
 use crate::host::{Host, Output};
 
 /// The output in the gate above which the worker reads no more requests.
@@ -57,7 +57,7 @@ impl Leader {
         self.dispatcher.get()
     }
 
-    pub(crate) fn gate(&self) -> &Gate {
+    pub(crate) fn gate(&self) -> &QuorumGate {
         &self.connections.gate
     }
 

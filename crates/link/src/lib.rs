@@ -4,7 +4,7 @@
 //! ```text
 //!  broker node                          leader
 //!  session -> Gateway -> Uplink  ====>  Downlink -> Gateway -> HostedDispatcher
-//!                                <====  Downlink <- Gate <-----'
+//!                                <====  Downlink <- gate <-----'
 //! ```
 //!
 //! Each I/O worker has one [`Gateway`]. It passes the requests of the worker's connections to the
@@ -44,6 +44,6 @@ pub use channel::{ClosedLink, LinkId};
 pub use client::{Client, ConnectionDetails};
 pub use error::LinkError;
 pub use framing::FRAME_BYTES_MAX;
-pub use gate::Gate;
+pub use gate::QuorumGate;
 pub use gateway::{Gateway, GatewayStats};
 pub use host::{Activity, Host, Output};

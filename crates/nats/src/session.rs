@@ -421,6 +421,14 @@ impl NatsSession {
     /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
         // JetStream and mq9 calls can wait for long, so a PONG does not wait for them.
+        if !self.awaits_login()
+            && self.peer.node.topology.get().is_some()
+            && out.requests.iter().all(|(id, _)| id.is_some_and(is_api_call))
+        {
+            // In a cluster, the requests of earlier inputs can still be on their way to the leader.
+            // No subscription has this number, so the request only serves as a barrier.
+            out.send_oneway(Request::LimitSubscription { number: u32::MAX, remaining: 0 });
+        }
         let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
         if let Some((token @ None, request)) = last {
             let barrier = RequestId(self.next_token);

@@ -30,6 +30,7 @@ const columns: Column<Schema<"Connection">>[] = [
   },
   { header: t.common.user, cell: ({ user }) => format.user(user) },
   { header: t.common.address, cell: ({ address }) => <code>{address ?? NONE}</code> },
+  { header: text.node, secondary: true, cell: ({ node }) => node },
   {
     header: text.age,
     secondary: true,

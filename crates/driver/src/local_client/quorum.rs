@@ -1,6 +1,6 @@
 //! Makes the answers to the local clients of a cluster node wait for a quorum (ADR 66).
 
-use link::{Gate, Output};
+use link::{Output, QuorumGate};
 use protocol::{ConnId, Notice};
 use tokio::sync::oneshot;
 
@@ -10,7 +10,7 @@ use crate::link_state::Quorum;
 /// The gate of the local clients.
 #[derive(Debug, Default)]
 pub(super) struct LocalGate {
-    gate: Gate,
+    gate: QuorumGate,
     /// `None` while this node does not lead.
     quorum: Option<Quorum>,
 }
@@ -53,7 +53,7 @@ impl LocalSink {
 
     /// Passes output to a client now, or when a quorum has confirmed the leader.
     pub(super) fn send_gated(&mut self, conn: ConnId, output: Output) {
-        let held = self.gate.as_ref().map_or(0, |gate| gate.gate.held_bytes(conn));
+        let held = self.gate.as_ref().map_or(0, |gate| gate.gate.bytes_of(conn));
         if matches!(&output, Output::Delivery(delivery) if held > 0 && delivery.is_live())
             && let Some(client) = self.find(conn).filter(|client| held > client.max_bytes)
         {

@@ -10,7 +10,7 @@ use crate::channel::LinkId;
 use crate::downlink::{Downlink, Unsent};
 use crate::frame::ToBroker;
 use crate::framing::Target;
-use crate::gate::Gate;
+use crate::gate::QuorumGate;
 use crate::host::{Activity, Host, Output};
 
 /// The output of one connection in the gate above which the connection is throttled.
@@ -144,7 +144,7 @@ pub(super) struct Connections {
     /// `None` while this node does not lead.
     pub(super) epoch: Option<u64>,
     pub(super) slots: Slots,
-    pub(super) gate: Gate,
+    pub(super) gate: QuorumGate,
     pub(super) links: BTreeMap<LinkId, Downlink>,
     /// The remote connections whose requests can be executed, or which have closed.
     pub(super) ready: VecDeque<ConnId>,
@@ -170,13 +170,13 @@ impl Connections {
         }
         if self.gate.memory() > GATE_BYTES_MAX
             && output.transient().is_some()
-            && self.gate.held_bytes(conn) > 0
+            && self.gate.bytes_of(conn) > 0
         {
             return self.drop_transient(conn, &output, host);
         }
         match self.gate.admit(conn, output) {
             Some(output) => self.send_admitted(conn, output, host),
-            None if self.gate.held_bytes(conn) > HELD_BYTES_MAX => self.throttle(conn, host),
+            None if self.gate.bytes_of(conn) > HELD_BYTES_MAX => self.throttle(conn, host),
             None => {}
         }
     }
@@ -261,7 +261,7 @@ impl Connections {
         let on_link = |remote: &Remote| {
             self.links.get(&remote.link).is_some_and(|link| link.is_behind(&remote.unsent))
         };
-        self.gate.held_bytes(conn) > HELD_BYTES_MAX || remote.is_some_and(on_link)
+        self.gate.bytes_of(conn) > HELD_BYTES_MAX || remote.is_some_and(on_link)
     }
 
     /// Makes the requests of a connection run or wait, according to its state.

@@ -53,6 +53,19 @@ fn ping_is_answered_immediately_when_idle() {
 }
 
 #[test]
+fn pong_waits_for_the_publishes_of_earlier_reads_in_a_cluster() {
+    let barriers = [false, true].map(|is_clustered| {
+        let mut broker = TestBroker::new();
+        broker.is_clustered = is_clustered;
+        broker.send("a", b"PUB foo 1\r\n1\r\n");
+        broker.send("a", b"PING\r\n");
+        assert!(broker.take_output("a").ends_with("PONG\r\n"));
+        broker.replies
+    });
+    assert_eq!(barriers, [0, 1]);
+}
+
+#[test]
 fn first_pong_is_followed_by_info_for_protocol_1() {
     let mut broker = TestBroker::new();
     broker.run(

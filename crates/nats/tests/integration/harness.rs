@@ -46,6 +46,10 @@ pub(crate) struct TestBroker {
     pub(crate) reject_with: Option<RequestError>,
     /// Whether new connections must authenticate.
     pub(crate) auth_required: bool,
+    /// Whether new connections are on a node of a cluster.
+    pub(crate) is_clustered: bool,
+    /// The number of requests that had an id.
+    pub(crate) replies: usize,
     /// The published messages, in order.
     pub(crate) published: Vec<(Address, Record)>,
     /// The reply alias of messages from other protocols.
@@ -75,6 +79,8 @@ impl TestBroker {
             limits,
             reject_with: None,
             auth_required: false,
+            is_clustered: false,
+            replies: 0,
             published: Vec::new(),
             alias: None,
         }
@@ -127,6 +133,9 @@ impl TestBroker {
             limits: self.limits,
             ..Node::default()
         };
+        if self.is_clustered {
+            node.topology.set(protocol::Topology::default());
+        }
         let peer = Peer {
             remote: SocketAddr::from((Ipv4Addr::LOCALHOST, 50_000)),
             local: SocketAddr::from((Ipv4Addr::LOCALHOST, 4222)),
@@ -255,6 +264,7 @@ impl TestBroker {
         request: Request,
         events: &mut Vec<(ConnId, Event)>,
     ) {
+        self.replies += usize::from(token.is_some());
         let error = self.reject_with.clone();
         let reply = match request {
             Request::Subscribe(_) | Request::Publish(_) if error.is_some() => {

@@ -169,6 +169,7 @@ const CONNECTIONS: &[Column] = &[
     text("client"),
     text("address"),
     time("connected_at_ms"),
+    text("node").wide(),
     text("tenant").wide(),
     text("encrypted").wide(),
     bytes("received_bytes").wide(),

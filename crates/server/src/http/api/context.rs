@@ -90,6 +90,11 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         status: &Arc<ServerStatus>,
     ) -> Result<Self, HttpError> {
         let (services, peer) = admit(status, parts)?;
+        // Handlers read the brokers directly, and a deposed leader must not answer from them.
+        if !services.local_clients.confirm().await {
+            let text = "this node no longer leads the cluster; retry later";
+            return Err(HttpError::new(Code::Unavailable, text));
+        }
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
             None => websocket_token(&parts.headers)?,

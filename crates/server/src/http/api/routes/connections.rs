@@ -203,6 +203,10 @@ fn view(
     let protocol = services.protocols.get(usize::from(one.protocol)).copied();
     Connection {
         id: id_of(one.conn),
+        node: one
+            .node
+            .as_deref()
+            .map_or_else(|| services.config.node().name.clone(), str::to_owned),
         protocol: protocol.unwrap_or_default().to_owned(),
         tenant: tenant.to_string(),
         user: info.user,

@@ -1,0 +1,59 @@
+//! Fuzzes both ends of a link between nodes. The first byte selects the end and the size of a read.
+//!
+//! A gateway must not panic or allocate without bound, whatever the other node sends.
+
+#![no_main]
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use broker::{BrokerEvent, BrokerHost, ConnectionSink, TenantEventSender, TenantId};
+use libfuzzer_sys::fuzz_target;
+use link::{Client, Gateway, Host};
+use protocol::{ConnId, Delivery, Notice, Now, Reply, RequestId};
+use security::Quota;
+
+const CONN: ConnId = ConnId { worker: 0, slot: 0, generation: 0 };
+
+/// Discards events and output.
+struct Worker;
+
+impl TenantEventSender for Worker {
+    fn post(&self, _: u16, _: TenantId, _: BrokerEvent) {}
+}
+
+impl ConnectionSink for Worker {
+    fn deliver(&mut self, _: ConnId, _: Delivery) {}
+    fn reply(&mut self, _: ConnId, _: RequestId, _: Reply) {}
+    fn notice(&mut self, _: ConnId, _: Notice) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+}
+
+impl Host for Worker {
+    fn reserve(&mut self) -> ConnId {
+        CONN
+    }
+
+    fn release(&mut self, _: ConnId) {}
+}
+
+fuzz_target!(|data: &[u8]| {
+    let Some((&mode, stream)) = data.split_first() else { return };
+    let now = Now { instant: Instant::now(), unix_ms: 0 };
+    let dispatcher = BrokerHost::new(Arc::new(Worker), 1).dispatcher(0);
+    let mut gateway = Gateway::new(0, dispatcher, Arc::default());
+    let link = if mode & 1 == 0 {
+        gateway.dial(now, "leader")
+    } else {
+        gateway.set_epoch(Some(1));
+        gateway.accept(now, "broker")
+    };
+    let mut is_connected = false;
+    for bytes in stream.chunks(usize::from(mode / 2) + 1) {
+        gateway.receive(now, link, bytes, &mut Worker);
+        is_connected = is_connected
+            || gateway.connect(now, CONN, Client::new(([127, 0, 0, 1], 1).into(), 1883));
+        gateway.step(now, &mut Worker);
+        gateway.consume(link, gateway.output(link).len());
+    }
+});
