@@ -285,7 +285,16 @@ impl LinkSession {
         let Reply::LinkOpened(opened) = reply else { return Err(Close::Done) };
         let mut tenant = DefaultHasher::new();
         opened.tenant.hash(&mut tenant);
-        let instance = self.links.instance(self.peer.seed) ^ u128::from(tenant.finish());
+        // A loop can leave a cluster through one node and return through another.
+        let node = &self.peer.node;
+        let server = match node.topology.get() {
+            Some(_) => node
+                .cluster_id
+                .bytes()
+                .fold(0, |id: u128, byte| id.rotate_left(7) ^ u128::from(byte)),
+            None => self.links.instance(self.peer.seed),
+        };
+        let instance = server ^ u128::from(tenant.finish());
         self.loop_subject = format!("{LOOP_PREFIX}{instance:032X}").into();
         let link = Arc::new(Link {
             conn: self.peer.conn,
