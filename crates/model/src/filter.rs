@@ -19,7 +19,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::budget::heap_bytes;
 use crate::render::{self, RenderError};
-use crate::subject::{INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8};
+use crate::subject::{
+    INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8, is_inbox,
+    is_private,
+};
 
 /// The first tokens that a leading wildcard can match.
 ///
@@ -307,22 +310,28 @@ impl Filter {
     }
 
     /// Returns `true` if the subject's first token is within the scope of the leading wildcard.
-    fn is_in_scope(&self, subject: &Subject) -> bool {
+    fn is_in_scope(&self, subject: &[u8]) -> bool {
         match self.scope {
             WildcardScope::All => true,
-            WildcardScope::Public => !subject.is_private() && !subject.is_inbox(),
-            WildcardScope::Inboxes => !subject.is_private(),
+            WildcardScope::Public => !is_private(subject) && !is_inbox(subject),
+            WildcardScope::Inboxes => !is_private(subject),
         }
     }
 
     /// Returns `true` if the filter matches `subject`. Takes O(levels × tokens) time.
     #[must_use]
     pub fn matches(&self, subject: &Subject) -> bool {
+        self.matches_canonical(subject.as_bytes())
+    }
+
+    /// Like [`Filter::matches`], for the canonical form of a subject.
+    #[must_use]
+    pub fn matches_canonical(&self, subject: &[u8]) -> bool {
         if !self.is_in_scope(subject) {
             return false;
         }
         let mut levels = self.levels();
-        let mut tokens = subject.tokens();
+        let mut tokens = Tokens::of(subject);
         // The backtracking point: the levels after the last `#` and the tokens that it has not
         // consumed. Only the last `#` needs to be retried, because it can consume anything that an
         // earlier one could.

@@ -12,6 +12,7 @@
 //! limits    message and connection limits
 //! budget    memory accounting
 //! sharded   hash tables that grow in small steps
+//! packed    an ordered map with little overhead per entry
 //! sorted_set    a set with constant-time snapshots
 //! log_throttle  a rate limit for log lines
 //! ```
@@ -28,6 +29,7 @@ pub mod index;
 pub mod intern;
 pub mod limits;
 pub mod log_throttle;
+pub mod packed;
 pub mod record;
 pub mod render;
 pub mod sharded;

@@ -208,17 +208,24 @@ impl Subject {
     /// protocol.
     #[must_use]
     pub fn is_private(&self) -> bool {
-        self.0.first() == Some(&b'$')
+        is_private(&self.0)
     }
 
     /// Returns `true` if the first token is [`INBOX`], which marks a reply address.
     #[must_use]
     pub fn is_inbox(&self) -> bool {
-        match self.0.strip_prefix(INBOX) {
-            Some(rest) => matches!(rest.first(), None | Some(b'/')),
-            None => false,
-        }
+        is_inbox(&self.0)
     }
+}
+
+/// See [`Subject::is_private`].
+pub(crate) fn is_private(canonical: &[u8]) -> bool {
+    canonical.first() == Some(&b'$')
+}
+
+/// See [`Subject::is_inbox`].
+pub(crate) fn is_inbox(canonical: &[u8]) -> bool {
+    canonical.strip_prefix(INBOX).is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
 }
 
 /// Writes the canonical form.

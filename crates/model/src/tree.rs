@@ -1,5 +1,5 @@
-//! An ordered map keyed by subject that can be scanned by filter and in pages. Retained messages
-//! use it.
+//! An ordered map keyed by subject that can be scanned by filter and in pages, and the steps
+//! of that scan for other sorted collections.
 //!
 //! Keys are ordered by token: a subject is followed by its whole subtree and then by its next
 //! sibling. The matches of a filter therefore lie in ranges, and a scan seeks past the ranges that
@@ -19,7 +19,7 @@ use std::ops::Bound;
 use bytes::{BufMut, BytesMut};
 
 use crate::filter::{Filter, Level, WildcardScope};
-use crate::subject::{INBOX, Subject};
+use crate::subject::{INBOX, Subject, Tokens, is_inbox, is_private};
 
 /// The bytes of subject and filter that count as one more visit towards a scan limit.
 const VISIT_BYTES: usize = 512;
@@ -131,9 +131,8 @@ impl<'a, V> Iterator for Matching<'a, V> {
     fn next(&mut self) -> Option<Self::Item> {
         while !self.done && self.remaining > 0 {
             let found = self.step();
-            let bytes =
-                self.filter.text().len() + self.last.map_or(0, |last| last.as_bytes().len());
-            self.remaining = self.remaining.saturating_sub(1 + bytes / VISIT_BYTES);
+            let last = self.last.map_or(&[][..], Subject::as_bytes);
+            self.remaining = self.remaining.saturating_sub(visit_cost(&self.filter, last));
             if found.is_some() {
                 return found;
             }
@@ -163,7 +162,7 @@ impl<'a, V> Matching<'a, V> {
             return None;
         };
         self.last = Some(&key.0);
-        match scan_action(&self.filter, &key.0) {
+        match scan_action(&self.filter, key.0.as_bytes()) {
             ScanAction::Match => return Some((&key.0, value)),
             ScanAction::Next => {}
             ScanAction::Seek(to) => {
@@ -180,30 +179,38 @@ impl<'a, V> Matching<'a, V> {
 
 impl<V> std::iter::FusedIterator for Matching<'_, V> {}
 
+/// Returns how much the visit of a subject counts towards a scan limit.
+#[must_use]
+pub fn visit_cost(filter: &Filter, subject: &[u8]) -> usize {
+    1 + (filter.text().len() + subject.len()) / VISIT_BYTES
+}
+
 /// The action that a scan takes after visiting a subject.
-enum ScanAction {
+#[derive(Debug)]
+pub enum ScanAction {
     /// The subject matches.
     Match,
     /// The subject does not match, but the next one might.
     Next,
-    /// No subject before this seek key matches.
+    /// No subject before this seek key matches. A key that does not lie ahead must be ignored.
     Seek(Subject),
     /// No later subject matches.
     End,
 }
 
-fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
+/// Returns the action after visiting the subject with the canonical form `text`.
+#[must_use]
+pub fn scan_action(filter: &Filter, text: &[u8]) -> ScanAction {
     let scope = filter.scope();
-    if scope != WildcardScope::All && subject.is_private() {
+    if scope != WildcardScope::All && is_private(text) {
         // Skip all subjects that begin with `$`.
         return ScanAction::Seek(seek_key(b"%", b""));
     }
-    if scope == WildcardScope::Public && subject.is_inbox() {
+    if scope == WildcardScope::Public && is_inbox(text) {
         return skip_subtree(INBOX);
     }
-    let text = subject.as_bytes();
     let mut levels = filter.levels();
-    let mut tokens = subject.tokens();
+    let mut tokens = Tokens::of(text);
     // `taken` is the prefix consumed by the levels so far. `sibling` is the prefix up to the last
     // token that a wildcard consumed: the next candidate is a sibling of that token.
     let mut taken: Option<&[u8]> = None;
@@ -213,7 +220,7 @@ fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
         if level == Some(Level::Any) {
             return match levels.next() {
                 None => ScanAction::Match,
-                Some(_) if filter.matches(subject) => ScanAction::Match,
+                Some(_) if filter.matches_canonical(text) => ScanAction::Match,
                 Some(_) => ScanAction::Next,
             };
         }
@@ -242,7 +249,8 @@ fn scan_action(filter: &Filter, subject: &Subject) -> ScanAction {
 }
 
 /// Returns the seek key of the first subject that the filter can match.
-fn first_reachable(filter: &Filter) -> Subject {
+#[must_use]
+pub fn first_reachable(filter: &Filter) -> Subject {
     let mut prefix: Option<Subject> = None;
     for level in filter.levels() {
         match level {
@@ -350,7 +358,9 @@ impl PartialEq for dyn LookupKey + '_ {
 
 impl Eq for dyn LookupKey + '_ {}
 
-fn compare(ours: &[u8], theirs: &[u8]) -> Ordering {
+/// Compares two canonical forms or seek keys in the order of [`OrderedSubject`].
+#[must_use]
+pub fn compare(ours: &[u8], theirs: &[u8]) -> Ordering {
     // Neighboring keys share long prefixes, so skip the common prefix eight bytes at a time.
     let steps = ours.as_chunks::<8>().0.iter().zip(theirs.as_chunks::<8>().0);
     let same = 8 * steps.take_while(|(our, their)| our == their).count();

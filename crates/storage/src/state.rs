@@ -8,6 +8,8 @@
 //! log, log_table   the state of one log, and the table of all logs
 //! batch_index      a log's extents and WAL batches (wal_batches)
 //! subjects         a log's subject table
+//! references       queue references and their counts
+//! table            the rows of a table
 //! offset_set       bitmaps of deleted and unpinned offsets
 //! checkpoint_rows  the state as rows, for checkpoints
 //! flush            the operations for flushing and merging data files
@@ -24,17 +26,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use model::subject::Subject;
 
-use self::checkpoint_rows::refs_block;
 pub use self::checkpoint_rows::{LogValue, RowKey, RowValue};
 pub use self::flush::FlushCandidate;
-pub use self::log::{DeletedOffsets, Extent, LocatedBatch, StoredRef};
+pub use self::log::{DeletedOffsets, Extent, LocatedBatch};
 use self::log::{Log, Reader, RowStatus};
 use self::log_table::LogTable;
 pub use self::memory_usage::memory_metric;
@@ -42,6 +43,9 @@ use self::memory_usage::{EntryKind, MemoryUsage};
 use self::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
 use self::offset_set::block_of;
 use self::producers::ProducerState;
+use self::references::refs_block;
+pub use self::references::{References, StoredRef};
+use self::table::TableRows;
 use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
     WriteMode,
@@ -61,9 +65,11 @@ mod planned_subjects;
 pub mod planner;
 pub mod producers;
 pub mod query;
+mod references;
 mod repair;
 mod retention;
 mod subjects;
+mod table;
 mod tier;
 mod wal_batches;
 
@@ -94,10 +100,7 @@ impl Location for Bytes {
 #[derive(Debug)]
 pub struct State<P> {
     logs: LogTable<P>,
-    tables: BTreeMap<Box<str>, BTreeMap<Bytes, Row>>,
-    /// Table rows during checkpoint loading. They arrive sorted, and building each map in bulk is
-    /// faster than inserting them one by one.
-    loading: BTreeMap<Box<str>, Vec<(Bytes, Row)>>,
+    tables: BTreeMap<Box<str>, TableRows>,
     cursors: BTreeMap<(Bytes, LogId), CursorState>,
     /// The batches written to each WAL segment, including those that were freed since.
     segments: BTreeMap<u32, Vec<(LogId, Offset)>>,
@@ -115,13 +118,6 @@ pub struct State<P> {
     applied: u64,
     /// The LSN up to which the loaded checkpoint includes all effects.
     checkpoint_lsn: u64,
-}
-
-/// A row of a table.
-#[derive(Debug)]
-struct Row {
-    value: Bytes,
-    dirty: bool,
 }
 
 /// The keys of the rows changed since the last checkpoint. Rows with their own dirty flag are kept
@@ -174,7 +170,6 @@ impl<P: Location> State<P> {
         Self {
             logs: LogTable::new(),
             tables: BTreeMap::new(),
-            loading: BTreeMap::new(),
             cursors: BTreeMap::new(),
             segments: BTreeMap::new(),
             files: HashMap::new(),
@@ -194,9 +189,6 @@ impl<P: Location> State<P> {
         self.applied = known;
         for log in self.logs.iter_mut() {
             log.loaded();
-        }
-        for (table, rows) in std::mem::take(&mut self.loading) {
-            self.tables.insert(table, rows.into_iter().collect());
         }
     }
 
@@ -263,9 +255,7 @@ impl<P: Location> State<P> {
         let mut keys = Vec::new();
         for slot in slots {
             if let Some(slot) = log.subjects.get(slot) {
-                // Copy the bytes, because a clone would allocate a reference count that lives as
-                // long as the slot.
-                keys.push(RowKey::Subject(meta.log, slot.subject.detached()));
+                keys.push(RowKey::Subject(meta.log, slot.subject()));
             }
         }
         if let Some(producer) = &meta.producer {
@@ -339,14 +329,15 @@ impl<P: Location> State<P> {
             return;
         }
         let mut refs = std::mem::take(&mut self.log_mut(id).extra_mut().refs);
-        let before = refs.len();
+        let before = refs.bytes();
         let mut block = None;
         let log = self.logs.get_or_insert(meta.log);
+        let counts_before = log.extra().reference_bytes();
         for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
             let (log_id, offset) = (meta.log, meta.base + u64::from(index));
             let reference =
                 StoredRef { log: log_id, offset, priority, deliveries: 0, not_before_ms: 0 };
-            if refs.insert(queue_offset, reference).is_some() {
+            if !refs.insert(queue_offset, &reference) {
                 continue;
             }
             log.add_ref(offset);
@@ -355,19 +346,26 @@ impl<P: Location> State<P> {
                 self.dirty.add(RowKey::Refs(id, touched));
             }
         }
-        self.usage.adjust(id, EntryKind::Ref, before, refs.len());
+        self.usage.adjust(meta.log, EntryKind::Ref, counts_before, log.extra().reference_bytes());
+        self.usage.adjust(id, EntryKind::Ref, before, refs.bytes());
         self.log_mut(id).extra_mut().refs = refs;
     }
 
     fn load_ref(&mut self, queue: LogId, queue_offset: u64, reference: StoredRef) {
-        if !self.logs.contains(queue) {
-            return;
+        if self.change_refs(queue, |log| log.extra_mut().refs.insert(queue_offset, &reference))
+            == Some(true)
+        {
+            self.change_refs(reference.log, |log| log.add_ref(reference.offset));
         }
-        let new = self.log_mut(queue).extra_mut().refs.insert(queue_offset, reference).is_none();
-        self.usage.adjust(queue, EntryKind::Ref, 0, usize::from(new));
-        if let Some(log) = self.logs.get_mut(reference.log) {
-            log.add_ref(reference.offset);
-        }
+    }
+
+    /// Changes the references or reference counts of a log, if it exists.
+    fn change_refs<T>(&mut self, id: LogId, change: impl FnOnce(&mut Log<P>) -> T) -> Option<T> {
+        let log = self.logs.get_mut(id)?;
+        let before = log.extra().reference_bytes();
+        let result = change(log);
+        self.usage.adjust(id, EntryKind::Ref, before, log.extra().reference_bytes());
+        Some(result)
     }
 
     fn changed(&mut self, id: LogId) {
@@ -430,7 +428,10 @@ impl<P: Location> State<P> {
         let extra = log.extra_mut();
         if extra.policy.restarts_counting(policy) {
             extra.counted_from = next;
+            let before = log.subjects.heap_subjects();
             let counted = log.subjects.clear_newest();
+            let after = log.subjects.heap_subjects();
+            self.usage.adjust(id, EntryKind::Subject, before, after);
             self.dirty.extend(counted.into_iter().map(|subject| RowKey::Subject(id, subject)));
         }
         let extra = self.log_mut(id).extra_mut();
@@ -462,8 +463,8 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get_mut(id) else { return };
         log.clear_floors();
         let mut removed: Vec<_> =
-            log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject.into_owned())).collect();
-        let queue_offsets: Vec<_> = log.extra().refs.keys().copied().collect();
+            log.subjects.all().map(|slot| RowKey::Subject(id, slot.subject())).collect();
+        let queue_offsets: Vec<_> = log.extra().refs.iter_from(0).map(|(at, _)| at).collect();
         let producers =
             log.extra().producers.keys().map(|producer| RowKey::Producer(id, *producer));
         removed.extend(producers);
@@ -490,7 +491,7 @@ impl<P: Location> State<P> {
                 self.usage.adjust(id, EntryKind::Subject, log.subjects.heap_subjects(), 0);
                 self.usage.adjust(id, EntryKind::Producer, extra.producers.len(), 0);
                 self.usage.adjust(id, EntryKind::DedupId, extra.dedup.seen.len(), 0);
-                self.usage.adjust(id, EntryKind::Ref, extra.refs.len(), 0);
+                self.usage.adjust(id, EntryKind::Ref, extra.reference_bytes(), 0);
             }
         }
     }
@@ -610,67 +611,58 @@ impl<P: Location> State<P> {
 
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
         for queue_offset in queue_offsets {
-            let Some(log) = self.logs.get_mut(queue) else { return };
-            if log.extra().refs.is_empty() {
+            if self.logs.get(queue).is_none_or(|log| log.extra().refs.is_empty()) {
                 return;
             }
-            let Some(reference) = log.extra_mut().refs.remove(queue_offset) else { continue };
-            self.usage.adjust(queue, EntryKind::Ref, 1, 0);
+            let removed = self.change_refs(queue, |log| log.extra_mut().refs.remove(*queue_offset));
+            let Some((id, offset)) = removed.flatten() else { continue };
             self.dirty.add(RowKey::Refs(queue, refs_block(*queue_offset)));
-            let Some(log) = self.logs.get_mut(reference.log) else { continue };
-            if log.remove_ref(reference.offset) {
-                self.free(reference.log, (reference.offset, reference.offset + 1));
-                self.remove_if_dropped(reference.log);
+            if self.change_refs(id, |log| log.remove_ref(offset)) == Some(true) {
+                self.free(id, (offset, offset + 1));
+                self.remove_if_dropped(id);
             }
         }
     }
 
     fn apply_update_refs(&mut self, queue: LogId, states: &[RefState]) {
-        let Some(log) = self.logs.get_mut(queue) else { return };
-        for state in states {
-            if let Some(reference) = log.extra_mut().refs.get_mut(&state.queue_offset) {
-                reference.deliveries = state.deliveries;
-                reference.not_before_ms = state.not_before_ms;
-                self.dirty.add(RowKey::Refs(queue, refs_block(state.queue_offset)));
+        for RefState { queue_offset, deliveries, not_before_ms } in states.iter().copied() {
+            let state = (deliveries, not_before_ms);
+            let set = |log: &mut Log<P>| log.extra_mut().refs.set_state(queue_offset, state);
+            if self.change_refs(queue, set) == Some(true) {
+                self.dirty.add(RowKey::Refs(queue, refs_block(queue_offset)));
             }
         }
     }
 
-    fn apply_row(&mut self, table: &str, key: &Bytes, value: Option<&Bytes>) {
-        if !self.tables.contains_key(table) {
-            self.tables.insert(table.into(), BTreeMap::new());
-        }
-        let Some(rows) = self.tables.get_mut(table) else { return };
-        let clean = match value {
-            Some(value) => {
-                let row = Row { value: Bytes::copy_from_slice(value), dirty: true };
-                self.usage.add_row(table, key, value.len());
-                match rows.get_mut(key) {
-                    Some(existing) => {
-                        self.usage.remove_row(table, key, existing.value.len());
-                        !std::mem::replace(existing, row).dirty
-                    }
-                    None => rows.insert(Bytes::copy_from_slice(key), row).is_none(),
-                }
-            }
-            None => rows.remove(key).is_some_and(|row| {
-                self.usage.remove_row(table, key, row.value.len());
-                !row.dirty
-            }),
+    fn apply_row(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
+        let rows = self.table_mut(table);
+        let old = match value {
+            Some(value) => rows.put(key, value, true),
+            None => rows.remove(key),
         };
-        if clean {
+        if let Some(value) = value {
+            self.usage.add_row(table, key, value.len());
+        }
+        if let Some(old) = &old {
+            self.usage.remove_row(table, key, old.bytes);
+        }
+        if old.map_or(value.is_some(), |old| !old.was_dirty) {
             self.dirty.mark(RowKey::Row(Arc::from(table), Bytes::copy_from_slice(key)));
         }
     }
 
-    fn load_table_row(&mut self, table: &str, key: Bytes, value: Bytes) {
-        if !self.loading.contains_key(table) {
-            self.loading.insert(table.into(), Vec::new());
+    fn load_table_row(&mut self, table: &str, key: &[u8], value: &[u8]) {
+        if let Some(old) = self.table_mut(table).put(key, value, false) {
+            self.usage.remove_row(table, key, old.bytes);
         }
-        if let Some(rows) = self.loading.get_mut(table) {
-            self.usage.add_row(table, &key, value.len());
-            rows.push((key, Row { value, dirty: false }));
+        self.usage.add_row(table, key, value.len());
+    }
+
+    fn table_mut(&mut self, table: &str) -> &mut TableRows {
+        if !self.tables.contains_key(table) {
+            self.tables.insert(table.into(), TableRows::default());
         }
+        self.tables.get_mut(table).expect("the table was just inserted")
     }
 
     /// Returns the log, creating a placeholder if it does not exist yet.
@@ -733,10 +725,10 @@ impl<P: Location> State<P> {
         };
         for id in ids {
             let Some(log) = self.logs.get(id) else { continue };
-            let refs = log.extra().refs.iter();
+            let refs = log.extra().refs.iter_from(0);
             let removed = refs
                 .filter(|(_, reference)| lost(&self.logs, id) || lost(&self.logs, reference.log));
-            let queue_offsets: Vec<_> = removed.map(|(queue_offset, _)| *queue_offset).collect();
+            let queue_offsets: Vec<_> = removed.map(|(queue_offset, _)| queue_offset).collect();
             self.apply_settle(id, &queue_offsets);
             if let Some(log) = self.logs.get(id).filter(|log| log.row.mode == WriteMode::Memory) {
                 let row = LogRow { first: log.row.next, ..log.row() };
@@ -805,14 +797,13 @@ impl<P: Location> State<P> {
 
     /// See [`Engine::get`](crate::Engine::get).
     pub fn get(&self, table: &str, key: &[u8]) -> Option<Bytes> {
-        self.tables.get(table)?.get(key).map(|row| row.value.clone())
+        self.tables.get(table)?.get(key)
     }
 
     /// See [`Engine::scan`](crate::Engine::scan).
     pub fn scan(&self, table: &str, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
         let Some(rows) = self.tables.get(table) else { return Vec::new() };
-        let rows = rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).take(limit);
-        rows.map(|(key, row)| (key.clone(), row.value.clone())).collect()
+        rows.scan(from).take(limit).collect()
     }
 
     /// See [`Engine::cursors`](crate::Engine::cursors).
@@ -825,9 +816,9 @@ impl<P: Location> State<P> {
     /// See [`Engine::refs`](crate::Engine::refs).
     pub fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
         let Some(queue) = self.existing(queue) else { return Vec::new() };
-        let refs = queue.extra().refs.range(from..).take(limit);
+        let refs = queue.extra().refs.iter_from(from).take(limit);
         refs.map(|(queue_offset, reference)| Reference {
-            queue_offset: *queue_offset,
+            queue_offset,
             log: reference.log,
             offset: reference.offset,
             priority: reference.priority,

@@ -116,9 +116,9 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
             newest.iter().for_each(|offset| out.put_u64_le(*offset));
         }
         RowValue::Refs(refs) => {
-            put_length(&mut out, refs.len());
-            for (place, reference) in refs {
-                out.put_u64_le(*place);
+            put_length(&mut out, refs.iter_from(0).count());
+            for (place, reference) in refs.iter_from(0) {
+                out.put_u64_le(place);
                 out.put_u64_le(reference.log.0);
                 out.put_u64_le(reference.offset);
                 out.put_u8(reference.priority);
@@ -202,7 +202,7 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
                 let not_before_ms = fields.i64()?;
                 Ok((place, StoredRef { log, offset, priority, deliveries, not_before_ms }))
             })?;
-            (RowKey::Refs(log, block), RowValue::Refs(refs))
+            (RowKey::Refs(log, block), RowValue::Refs(refs.into_iter().collect()))
         }
         7 | 9 => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
@@ -302,7 +302,7 @@ mod tests {
                 RowKey::Subject(log, subject),
                 RowValue::Subject { first: 1, last: 6, newest: vec![5, 6] },
             ),
-            (RowKey::Refs(log, 2), RowValue::Refs(vec![(513, reference)])),
+            (RowKey::Refs(log, 2), RowValue::Refs([(513, reference)].into_iter().collect())),
             (RowKey::Deleted(log, 0), RowValue::Records(vec![0..10, 0xffff..0x1_0000])),
             (RowKey::DedupId(log, u128::MAX), RowValue::DedupId(4, 5)),
             (

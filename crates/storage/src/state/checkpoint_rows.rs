@@ -10,15 +10,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::subject::Subject;
 
-use super::log::{Extent, Log, RowStatus, StoredRef};
+use super::log::{Extent, Log, RowStatus};
 use super::memory_usage::EntryKind;
 use super::mutation::LogRow;
 use super::producers::ProducerState;
+use super::references::References;
 use super::{Location, State};
 use crate::engine::{CursorState, LogId, Offset, RetentionPolicy, WriteMode};
-
-/// The base-2 logarithm of the number of queue offsets per row.
-const REFS_SHIFT: u32 = 8;
 
 /// The key of a checkpoint row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -64,7 +62,7 @@ pub enum RowValue {
         newest: Vec<Offset>,
     },
     /// References with their queue offsets.
-    Refs(Vec<(u64, StoredRef)>),
+    Refs(References),
     /// The offsets of one block, in the representation of [`crate::ranges`].
     Records(Vec<Range<Offset>>),
     /// The offset of the record with a deduplication id, and the engine time of its append.
@@ -88,11 +86,6 @@ pub struct LogValue {
     pub bytes: u64,
     /// The extents in data files.
     pub extents: Vec<Extent>,
-}
-
-/// Returns the block that contains a queue offset.
-pub(super) fn refs_block(queue_offset: u64) -> u64 {
-    queue_offset >> REFS_SHIFT
 }
 
 impl<P: Location> State<P> {
@@ -165,10 +158,7 @@ impl<P: Location> State<P> {
             RowKey::Producer(log, id) => {
                 persistent(log)?.extra().producers.get(id).cloned().map(RowValue::Producer)
             }
-            RowKey::Row(table, key) => {
-                let row = self.tables.get(table.as_ref())?.get(key)?;
-                Some(RowValue::Row(row.value.clone()))
-            }
+            RowKey::Row(table, key) => self.tables.get(table.as_ref())?.get(key).map(RowValue::Row),
             RowKey::Subject(log, subject) => {
                 let subjects = &persistent(log)?.subjects;
                 let slot = subjects.get(subjects.find(subject)?)?;
@@ -176,15 +166,7 @@ impl<P: Location> State<P> {
                 Some(RowValue::Subject { first: slot.first, last: slot.last?, newest })
             }
             RowKey::Refs(queue, block) => {
-                let queue = persistent(queue)?;
-                let range = block << REFS_SHIFT..(block + 1) << REFS_SHIFT;
-                let refs: Vec<_> = queue
-                    .extra()
-                    .refs
-                    .range(range)
-                    .map(|(queue_offset, reference)| (*queue_offset, *reference))
-                    .collect();
-                (!refs.is_empty()).then_some(RowValue::Refs(refs))
+                persistent(queue)?.extra().refs.block(*block).map(RowValue::Refs)
             }
             RowKey::Deleted(log, block) => {
                 let ranges = persistent(log)?.extra().deleted.block(*block);
@@ -215,9 +197,8 @@ impl<P: Location> State<P> {
                 }
             }
             RowKey::Row(table, key) => {
-                let row = self.tables.get_mut(table.as_ref()).and_then(|rows| rows.get_mut(key));
-                if let Some(row) = row {
-                    row.dirty = false;
+                if let Some(rows) = self.tables.get_mut(table.as_ref()) {
+                    rows.mark_clean(key);
                 }
             }
             RowKey::Cursor(..)
@@ -242,7 +223,7 @@ impl<P: Location> State<P> {
                 self.usage.adjust(log, EntryKind::Producer, 0, usize::from(new));
             }
             (RowKey::Row(table, key), RowValue::Row(value)) => {
-                self.load_table_row(&table, key, value);
+                self.load_table_row(&table, &key, &value);
             }
             (RowKey::Subject(log, subject), RowValue::Subject { first, last, newest }) => {
                 let subjects = &mut self.log_mut(log).subjects;
@@ -252,7 +233,7 @@ impl<P: Location> State<P> {
                 self.usage.adjust(log, EntryKind::Subject, before, after);
             }
             (RowKey::Refs(queue, _), RowValue::Refs(refs)) => {
-                for (queue_offset, reference) in refs {
+                for (queue_offset, reference) in refs.iter_from(0) {
                     self.load_ref(queue, queue_offset, reference);
                 }
             }

@@ -131,7 +131,7 @@ impl<P: Location> Planner<'_, P> {
                 if index >= CONDITION_SUBJECTS_MAX {
                     return Err(SubmitError::Bound("a condition matches more than 4,096 subjects"));
                 }
-                visit(&slot.subject, slot.last);
+                visit(&slot.subject(), slot.last);
             }
         }
         if deleted > last {

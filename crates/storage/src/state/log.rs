@@ -25,6 +25,7 @@ use super::batch_index::{BatchIndex, BatchView};
 use super::mutation::{BatchMeta, LogRow};
 use super::offset_set::OffsetSet;
 use super::producers::ProducerState;
+use super::references::{ReferenceCounts, References};
 use super::subjects::{Column, SubjectTable};
 use super::wal_batches::WalBatch;
 use crate::engine::{Bounds, LogId, Offset, RetentionPolicy, Subjects, WriteMode};
@@ -173,9 +174,9 @@ impl Row {
 #[derive(Debug, Default)]
 pub(super) struct Extra {
     /// The unsettled references, if the log is a queue.
-    pub(super) refs: BTreeMap<u64, StoredRef>,
+    pub(super) refs: References,
     /// The number of queue references to each record of this log.
-    ref_counts: BTreeMap<Offset, u32>,
+    ref_counts: ReferenceCounts,
     pub(super) producers: HashMap<i64, ProducerState>,
     /// The floors of the log's cursors, with the number of cursors at each.
     floors: BTreeMap<Offset, u32>,
@@ -191,6 +192,11 @@ pub(super) struct Extra {
 }
 
 impl Extra {
+    /// Estimates the memory of the log's references, and of the counts of references to it.
+    pub(super) fn reference_bytes(&self) -> usize {
+        self.refs.bytes() + self.ref_counts.bytes()
+    }
+
     fn has_only_policy(&self) -> bool {
         // The pattern names every field, so that a new one cannot be lost by mistake.
         let Self {
@@ -219,21 +225,6 @@ impl Extra {
 
 /// The floor and name of a cursor, ordered by floor.
 pub(super) type Reader = (Offset, Bytes);
-
-/// A queue's reference to a record, as stored in the state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoredRef {
-    /// The log of the record.
-    pub log: LogId,
-    /// The offset of the record.
-    pub offset: Offset,
-    /// The priority level.
-    pub priority: u8,
-    /// The number of deliveries so far.
-    pub deliveries: u32,
-    /// The earliest time of the next delivery on the engine clock.
-    pub not_before_ms: i64,
-}
 
 /// The recent message ids of a log, for deduplication.
 #[derive(Debug, Default)]
@@ -604,7 +595,7 @@ impl<P: Location> Log<P> {
         let visible = !self.row.dropped && self.any_visible(base, last);
         visible
             || self.pinned_by_cursors_in(base, last) > 0
-            || self.extra().ref_counts.range(base..=last).next().is_some()
+            || self.extra().ref_counts.offsets(base, last).next().is_some()
     }
 
     /// Returns `true` if the record is visible or pinned.
@@ -642,19 +633,12 @@ impl<P: Location> Log<P> {
 
     /// Counts a new queue reference to a record.
     pub(super) fn add_ref(&mut self, offset: Offset) {
-        *self.extra_mut().ref_counts.entry(offset).or_default() += 1;
+        self.extra_mut().ref_counts.add(offset);
     }
 
     /// Removes a queue reference to a record. Returns `true` if it was the last one.
     pub(super) fn remove_ref(&mut self, offset: Offset) -> bool {
-        let Some(extra) = self.own_extra() else { return false };
-        let Some(count) = extra.ref_counts.get_mut(&offset) else { return false };
-        *count -= 1;
-        if *count == 0 {
-            extra.ref_counts.remove(&offset);
-            return true;
-        }
-        false
+        self.own_extra().is_some_and(|extra| extra.ref_counts.remove(offset))
     }
 
     /// Iterates over the offsets in `base..=last` that queues reference.
@@ -663,7 +647,7 @@ impl<P: Location> Log<P> {
         base: Offset,
         last: Offset,
     ) -> impl Iterator<Item = Offset> {
-        self.extra().ref_counts.range(base..=last).map(|(offset, _)| *offset)
+        self.extra().ref_counts.offsets(base, last)
     }
 
     /// Records a cursor's new floor. If the lowest floor advances, returns the range that cursors

@@ -3,6 +3,7 @@
 
 use hashbrown::HashMap;
 
+use super::table::INLINE_BYTES_MAX;
 use super::{Location, State};
 use crate::engine::{IndexMemory, LogId, Metric};
 use crate::namespace::{tenant_of_log, tenant_of_row};
@@ -12,20 +13,22 @@ use crate::namespace::{tenant_of_log, tenant_of_row};
 const LOG: u64 = 200;
 const EXTENT: u64 = 56;
 const CURSOR: u64 = 240;
-const ROW: u64 = 160;
-const REF: u64 = 100;
-const SUBJECT: u64 = 220;
+const ROW: u64 = 24;
+const LARGE_ROW: u64 = 160;
+const SUBJECT: u64 = 64;
 const PRODUCER: u64 = 360;
 const DEDUP_ID: u64 = 80;
 
-/// The bytes of a subject's name that count as one more subject. A log stores each name twice.
-pub(super) const SUBJECT_NAME_BYTES: usize = 96;
+/// The bytes of a subject's name that count as one more subject.
+pub(super) const SUBJECT_NAME_BYTES: usize = 32;
+/// The length above which a key is likely to be stored a second time, as the key of its page.
+const SHORT_KEY_BYTES: usize = 128;
 
 /// The kinds of entries that belong to a log.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum EntryKind {
     Cursor,
-    /// A queue reference.
+    /// A byte of queue references or reference counts.
     Ref,
     /// A subject on the heap. Inline subjects are not counted.
     Subject,
@@ -48,7 +51,7 @@ impl EntryCounts {
         IndexMemory {
             rows: self.row_bytes + cursors * CURSOR,
             subjects: subjects * SUBJECT,
-            other: refs * REF + producers * PRODUCER + dedup_ids * DEDUP_ID,
+            other: refs + producers * PRODUCER + dedup_ids * DEDUP_ID,
         }
     }
 }
@@ -83,13 +86,13 @@ impl MemoryUsage {
 
     /// Counts an added row whose value has `value` bytes.
     pub(super) fn add_row(&mut self, table: &str, key: &[u8], value: usize) {
-        let bytes = ROW + (key.len() + value) as u64;
+        let bytes = row_bytes(key.len(), value);
         self.update(tenant_of_row(table, key), |counts| counts.row_bytes += bytes);
     }
 
     /// Counts a removed row whose value had `value` bytes.
     pub(super) fn remove_row(&mut self, table: &str, key: &[u8], value: usize) {
-        let bytes = ROW + (key.len() + value) as u64;
+        let bytes = row_bytes(key.len(), value);
         self.update(tenant_of_row(table, key), |counts| counts.row_bytes -= bytes);
     }
 
@@ -103,6 +106,15 @@ impl MemoryUsage {
         if *counts == EntryCounts::default() {
             self.others.remove(&tenant);
         }
+    }
+}
+
+/// Estimates the memory of a table row with a key and a value of these sizes.
+fn row_bytes(key: usize, value: usize) -> u64 {
+    if value <= INLINE_BYTES_MAX && key <= SHORT_KEY_BYTES {
+        ROW + (key + value) as u64
+    } else {
+        LARGE_ROW + (2 * key + value) as u64
     }
 }
 
@@ -131,8 +143,8 @@ impl<P: Location> State<P> {
     pub(super) fn recount_usage(&self) -> MemoryUsage {
         let mut usage = MemoryUsage { extents: self.usage.extents, ..MemoryUsage::default() };
         for (table, rows) in &self.tables {
-            for (key, row) in rows {
-                usage.add_row(table, key, row.value.len());
+            for (key, value) in rows.scan(&[]) {
+                usage.add_row(table, &key, value.len());
             }
         }
         for (_, log) in self.cursors.keys() {
@@ -140,7 +152,7 @@ impl<P: Location> State<P> {
         }
         for (id, log) in self.logs.ids().filter_map(|id| Some((id, self.logs.get(id)?))) {
             let extra = log.extra();
-            usage.adjust(id, EntryKind::Ref, 0, extra.refs.len());
+            usage.adjust(id, EntryKind::Ref, 0, extra.reference_bytes());
             usage.adjust(id, EntryKind::Subject, 0, log.subjects.heap_subjects());
             usage.adjust(id, EntryKind::Producer, 0, extra.producers.len());
             usage.adjust(id, EntryKind::DedupId, 0, extra.dedup.seen.len());

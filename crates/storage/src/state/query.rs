@@ -382,7 +382,7 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 let first = found.row.first;
                 let matching = found.subjects.matching(filter, after.as_ref());
                 let visible = matching.filter(|(_, slot)| slot.last.is_some_and(|l| l >= first));
-                let subjects = visible.map(|(_, slot)| slot.subject.into_owned());
+                let subjects = visible.map(|(_, slot)| slot.subject());
                 subjects.take(limit - spans.len()).collect()
             };
             let Some(last) = page.last() else { break };
@@ -693,7 +693,7 @@ enum LastKnown {
 
 impl<P: Location> Log<P> {
     fn matches(&self, filter: &Filter, slot: u32) -> bool {
-        self.subjects.get(slot).is_some_and(|slot| filter.matches(&slot.subject))
+        self.subjects.get(slot).is_some_and(|slot| filter.matches_canonical(slot.name))
     }
 
     /// Iterates over the visible offsets in WAL batches, with their subject slots.

@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::checkpoint_rows::refs_block;
 use super::log::RowStatus;
 use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
@@ -48,9 +47,9 @@ impl<P: Location> State<P> {
             let (id, extra, dirty) = (log.row.log, log.extra(), &mut self.dirty);
             dirty.add(RowKey::Log(id));
             let subjects = log.subjects.all();
-            dirty.extend(subjects.map(|slot| RowKey::Subject(id, slot.subject.into_owned())));
+            dirty.extend(subjects.map(|slot| RowKey::Subject(id, slot.subject())));
             dirty.extend(extra.producers.keys().map(|producer| RowKey::Producer(id, *producer)));
-            dirty.extend(extra.refs.keys().map(|offset| RowKey::Refs(id, refs_block(*offset))));
+            dirty.extend(extra.refs.blocks().map(|block| RowKey::Refs(id, block)));
             dirty.extend(extra.dedup.seen.keys().map(|dedup| RowKey::DedupId(id, *dedup)));
             let deleted = extra.deleted.blocks(Offset::MAX).into_iter();
             dirty.extend(deleted.map(|block| RowKey::Deleted(id, block)));
@@ -61,7 +60,7 @@ impl<P: Location> State<P> {
         self.dirty.extend(cursors.map(|(name, log)| RowKey::Cursor(name.clone(), *log)));
         for (table, rows) in &self.tables {
             let table: Arc<str> = Arc::from(&**table);
-            self.dirty.extend(rows.keys().map(|key| RowKey::Row(table.clone(), key.clone())));
+            self.dirty.extend(rows.scan(&[]).map(|(key, _)| RowKey::Row(table.clone(), key)));
         }
     }
 

@@ -7,13 +7,14 @@
 //! A slot stores an upper bound on the subject's last visible offset. If that record was deleted, a
 //! query finds the previous one and corrects the slot. Trimming the log does not update the slots.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
-use model::tree::OrderedSubject;
+use model::tree::compare;
 
 use self::inline::InlineSubject;
 use self::map::SubjectMap;
@@ -21,8 +22,10 @@ use super::log::DeletedOffsets;
 use super::memory_usage::SUBJECT_NAME_BYTES;
 use crate::engine::{Offset, Subjects};
 
+mod entries;
 mod inline;
 mod map;
+mod order;
 
 /// The subject slots of the records of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,10 +72,10 @@ impl Repr {
         match self {
             Self::Empty => {}
             Self::Single { dirty, wal_records, first, end, name } => {
-                let slot = map.slot_for(&name.subject());
+                let slot = map.insert(name.as_bytes());
                 map.change(slot, |entry| {
-                    (entry.dirty, entry.wal_records) = (dirty, wal_records);
-                    (entry.first, entry.last) = (first, end.checked_sub(1));
+                    (entry.first, entry.end, entry.wal_records) = (first, end, wal_records);
+                    entry.set_dirty(dirty)
                 });
             }
             Self::Map(map) => return map,
@@ -84,13 +87,22 @@ impl Repr {
 /// A view of one subject's state.
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
-    pub(super) subject: Cow<'a, Subject>,
+    /// The canonical form of the subject.
+    pub(super) name: &'a [u8],
     /// A lower bound on the first visible offset.
     pub(super) first: Offset,
     /// An upper bound on the last visible offset, or `None` if there never was a record.
     pub(super) last: Option<Offset>,
     /// The newest offsets, oldest first, if the log has a per-subject limit.
     pub(super) newest: Option<&'a VecDeque<Offset>>,
+}
+
+impl Slot<'_> {
+    /// Returns a copy of the subject.
+    pub(super) fn subject(&self) -> Subject {
+        let name = Bytes::copy_from_slice(self.name);
+        Subject::from_canonical(name).expect("the name came from a valid subject")
+    }
 }
 
 impl SubjectTable {
@@ -101,7 +113,7 @@ impl SubjectTable {
             Repr::Single { name, .. } => {
                 usize::from(name.is_long()) + name.as_bytes().len() / SUBJECT_NAME_BYTES
             }
-            Repr::Map(map) => map.len() + map.long_names(),
+            Repr::Map(map) => map.weight(),
         }
     }
 
@@ -114,8 +126,7 @@ impl SubjectTable {
 
     fn single(&self) -> Option<Slot<'_>> {
         let Repr::Single { first, end, name, .. } = &self.0 else { return None };
-        let (subject, last) = (name.subject(), end.checked_sub(1));
-        Some(Slot { subject, first: *first, last, newest: None })
+        Some(Slot { name: name.as_bytes(), first: *first, last: end.checked_sub(1), newest: None })
     }
 
     fn map_mut(&mut self) -> &mut SubjectMap {
@@ -173,7 +184,7 @@ impl SubjectTable {
         match &self.0 {
             Repr::Empty => None,
             Repr::Single { name, .. } => (name.as_bytes() == subject.as_bytes()).then_some(0),
-            Repr::Map(map) => map.find(subject),
+            Repr::Map(map) => map.find(subject.as_bytes()),
         }
     }
 
@@ -187,7 +198,7 @@ impl SubjectTable {
             self.0 = Repr::Single { dirty: false, wal_records: 0, first: 0, end: 0, name };
             return 0;
         }
-        self.map_mut().slot_for(subject)
+        self.map_mut().insert(subject.as_bytes())
     }
 
     pub(super) fn get(&self, slot: u32) -> Option<Slot<'_>> {
@@ -206,10 +217,9 @@ impl SubjectTable {
             (*first, *end) = (ends.0, ends.1.saturating_add(1));
             return;
         }
-        self.map_mut().change(slot, |entry| {
-            (entry.first, entry.last) = (ends.0, Some(ends.1));
-            entry.newest = (!newest.is_empty()).then(|| Box::new(newest.into()));
-        });
+        let map = self.map_mut();
+        map.change(slot, |entry| (entry.first, entry.end) = (ends.0, ends.1.saturating_add(1)));
+        map.load_newest(slot, newest);
     }
 
     /// Clears the dirty flag of a slot.
@@ -217,7 +227,7 @@ impl SubjectTable {
         match &mut self.0 {
             Repr::Empty => {}
             Repr::Single { dirty, .. } => *dirty = false,
-            Repr::Map(map) => map.change(slot, |entry| entry.dirty = false),
+            Repr::Map(map) => map.change(slot, |entry| entry.set_dirty(false)),
         }
     }
 
@@ -230,7 +240,10 @@ impl SubjectTable {
                 *dirty = true;
             }
             Repr::Map(map) => {
-                map.change(slot, |entry| (entry.last, entry.dirty) = (last, true));
+                map.change(slot, |entry| {
+                    entry.end = last.map_or(0, |last| last.saturating_add(1));
+                    entry.set_dirty(true)
+                });
             }
         }
     }
@@ -297,11 +310,15 @@ impl SubjectTable {
 
     /// Resolves a column to its subjects.
     pub(super) fn subjects(&self, column: &Column) -> Subjects {
-        let name =
-            |slot: &u32| self.get(*slot).map_or(Subject::NONE, |slot| slot.subject.into_owned());
+        let name = |slot: &u32| self.get(*slot).map_or(Subject::NONE, |slot| slot.subject());
         match column {
             Column::One(slot) => Subjects::One(name(slot)),
-            Column::Each(slots) => Subjects::Each(slots.iter().map(name).collect::<Arc<[_]>>()),
+            Column::Each(slots) => {
+                // A batch usually repeats a few subjects, so each of them is copied once.
+                let mut copies = HashMap::new();
+                let copy = |slot| copies.entry(slot).or_insert_with(|| name(slot)).clone();
+                Subjects::Each(slots.iter().map(copy).collect::<Arc<[_]>>())
+            }
         }
     }
 
@@ -314,10 +331,9 @@ impl SubjectTable {
         if let Some(map) = self.map() {
             return map.matching(filter, after);
         }
-        let ordered = |subject: &Subject| OrderedSubject(subject.clone());
-        let is_after =
-            |slot: &Slot<'_>| after.is_none_or(|after| ordered(&slot.subject) > ordered(after));
-        let single = self.single().filter(|slot| is_after(slot) && filter.matches(&slot.subject));
+        let is_after = |name| after.is_none_or(|after| compare(name, after.as_bytes()).is_gt());
+        let single =
+            self.single().filter(|slot| is_after(slot.name) && filter.matches_canonical(slot.name));
         Box::new(single.into_iter().map(|slot| (0, slot)))
     }
 
@@ -416,7 +432,7 @@ mod tests {
     /// Returns the first and last offset of a subject.
     fn span_of(table: &SubjectTable, name: &'static str) -> Option<(Offset, Option<Offset>)> {
         let slot = table.get(table.find(&subject(name))?)?;
-        assert_eq!(*slot.subject, subject(name));
+        assert_eq!(slot.subject(), subject(name));
         Some((slot.first, slot.last))
     }
 
@@ -427,7 +443,7 @@ mod tests {
         assert!(table.add_record(0, 5, 0, &hidden), "the slot becomes dirty");
         assert!(!table.add_record(0, 6, 0, &hidden));
         assert!(matches!(table.0, Repr::Single { .. }) && table.heap_subjects() == 0);
-        for expected in [2, 2] {
+        for expected in [8, 8] {
             assert_eq!(span_of(&table, "a"), Some((5, Some(6))));
             let matching = |filter: &[u8]| {
                 let filter = Filter::mqtt(&filter.to_vec().into()).unwrap();

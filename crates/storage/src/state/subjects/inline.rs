@@ -1,8 +1,5 @@
 //! Compact storage for the subject of a log that has only one.
 
-use std::borrow::Cow;
-
-use bytes::Bytes;
 use model::subject::Subject;
 
 /// Maximum inline length, chosen so that an [`InlineSubject`] takes 24 bytes.
@@ -42,19 +39,6 @@ impl InlineSubject {
     pub(super) fn is_long(&self) -> bool {
         matches!(self.0, Repr::Long(_))
     }
-
-    /// Returns the subject, allocating a copy if it is stored inline.
-    pub(super) fn subject(&self) -> Cow<'_, Subject> {
-        match &self.0 {
-            Repr::Short { .. } => {
-                let name = Bytes::copy_from_slice(self.as_bytes());
-                Cow::Owned(
-                    Subject::from_canonical(name).expect("the bytes came from a valid subject"),
-                )
-            }
-            Repr::Long(subject) => Cow::Borrowed(subject),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -67,7 +51,6 @@ mod tests {
             let subject = Subject::from_canonical("x".repeat(length).into()).unwrap();
             let name = InlineSubject::of(&subject);
             assert_eq!(name.as_bytes(), subject.as_bytes());
-            assert_eq!(*name.subject(), subject);
         }
         assert_eq!(size_of::<InlineSubject>(), 24);
     }

@@ -1,184 +1,87 @@
 //! The subject table of a log with more than one subject.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
-use hashbrown::{DefaultHashBuilder, HashTable};
+use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::filter::Filter;
 use model::subject::Subject;
-use model::tree::SubjectTree;
 
 use super::Slot;
+use super::entries::{Entries, Entry};
+use super::order::SlotOrder;
 use crate::engine::Offset;
 use crate::state::log::DeletedOffsets;
 use crate::state::memory_usage::SUBJECT_NAME_BYTES;
 
-/// Maximum number of subjects that are searched linearly.
-const LINEAR_SUBJECTS_MAX: usize = 8;
+/// The number of subjects that need as much memory as an empty map, and as a short list of offsets.
+const MAP_WEIGHT: usize = 6;
+const NEWEST_WEIGHT: usize = 2;
 
 /// Maps subjects to reusable slot numbers and tracks the offsets of each subject.
 #[derive(Debug, Default)]
 pub(super) struct SubjectMap {
-    entries: Vec<Entry>,
-    /// Built only when there are more than [`LINEAR_SUBJECTS_MAX`] subjects.
-    by_name: Option<Box<ByName>>,
-    free: Vec<u32>,
+    entries: Entries,
+    in_order: SlotOrder,
+    /// Used for the lookup on every append, where the ordered list would be too slow.
+    by_hash: HashTable<u32>,
+    hasher: DefaultHashBuilder,
+    /// See [`Slot::newest`].
+    newest: HashMap<u32, VecDeque<Offset>>,
     /// The number of subjects after the last sweep.
     swept: usize,
     /// The sum of the name lengths, each divided by [`SUBJECT_NAME_BYTES`].
     long_names: usize,
 }
 
-/// Indexes from subject to slot.
-#[derive(Debug, Default)]
-struct ByName {
-    in_order: SubjectTree<u32>,
-    /// Used for the lookup on every append, where the ordered tree would be too slow.
-    by_hash: HashTable<u32>,
-    hasher: DefaultHashBuilder,
-}
-
-impl ByName {
-    fn get(&self, subject: &Subject, entries: &[Entry]) -> Option<u32> {
-        let subject = Some(subject);
-        let matches = |slot: &u32| subject_at(entries, *slot) == subject;
-        self.by_hash.find(self.hasher.hash_one(subject), matches).copied()
-    }
-
-    /// Indexes a slot whose entry already exists.
-    fn insert(&mut self, slot: u32, entries: &[Entry]) {
-        let Some(subject) = subject_at(entries, slot) else { return };
-        let hash = |slot: &u32| self.hasher.hash_one(subject_at(entries, *slot));
-        self.by_hash.insert_unique(hash(&slot), slot, hash);
-        self.in_order.insert(subject, slot);
-    }
-
-    fn remove(&mut self, slot: u32, subject: &Subject) {
-        self.in_order.remove(subject);
-        let hash = self.hasher.hash_one(Some(subject));
-        if let Ok(existing) = self.by_hash.find_entry(hash, |it| *it == slot) {
-            existing.remove();
-        }
-    }
-}
-
-fn subject_at(entries: &[Entry], slot: u32) -> Option<&Subject> {
-    entries.get(slot as usize).map(|entry| &entry.subject)
-}
-
-/// The state of one subject.
-#[derive(Debug)]
-pub(super) struct Entry {
-    subject: Subject,
-    /// See [`Slot::first`].
-    pub(super) first: Offset,
-    /// See [`Slot::last`].
-    pub(super) last: Option<Offset>,
-    /// The number of records in WAL batches that refer to this slot.
-    pub(super) wal_records: u32,
-    /// `true` if the row has changed since the last checkpoint.
-    pub(super) dirty: bool,
-    /// See [`Slot::newest`].
-    #[expect(
-        clippy::box_collection,
-        reason = "few entries have it, and the box keeps the others small"
-    )]
-    pub(super) newest: Option<Box<VecDeque<Offset>>>,
-}
-
-impl Entry {
-    fn of(subject: &Subject) -> Self {
-        let (subject, first, last, wal_records) = (subject.detached(), 0, None, 0);
-        Self { subject, first, last, wal_records, dirty: false, newest: None }
-    }
-
-    fn slot(&self) -> Slot<'_> {
-        let subject = Cow::Borrowed(&self.subject);
-        Slot { subject, first: self.first, last: self.last, newest: self.newest.as_deref() }
-    }
-
-    /// Returns `true` if no WAL batch refers to the subject and it has no visible record.
-    fn is_idle(&self, first: Offset) -> bool {
-        self.wal_records == 0 && self.last.is_none_or(|last| last < first)
-    }
-
-    fn clear(&mut self) -> Subject {
-        (self.last, self.newest, self.dirty) = (None, None, false);
-        std::mem::take(&mut self.subject)
-    }
-}
-
 impl SubjectMap {
-    pub(super) fn len(&self) -> usize {
-        self.entries.len() - self.free.len()
+    /// Returns the number of short subjects that need as much memory as the map.
+    pub(super) fn weight(&self) -> usize {
+        MAP_WEIGHT + self.by_hash.len() + self.long_names + NEWEST_WEIGHT * self.newest.len()
     }
 
-    /// Returns the number of further subjects that the long names count as.
-    pub(super) fn long_names(&self) -> usize {
-        self.long_names
-    }
-
-    /// Removes a slot from the indexes and makes it reusable.
-    fn free_slot(&mut self, slot: u32, subject: &Subject) {
-        if let Some(by_name) = &mut self.by_name {
-            by_name.remove(slot, subject);
+    /// Removes an occupied slot from the indexes and makes it reusable.
+    fn free_slot(&mut self, slot: u32) {
+        let name = self.entries.name(slot);
+        if let Ok(found) = self.by_hash.find_entry(self.hasher.hash_one(name), |it| *it == slot) {
+            found.remove();
         }
-        self.long_names -= subject.as_bytes().len() / SUBJECT_NAME_BYTES;
-        self.free.push(slot);
+        self.long_names -= name.len() / SUBJECT_NAME_BYTES;
+        self.in_order.remove(&self.entries, slot);
+        self.newest.remove(&slot);
+        self.entries.remove(slot);
     }
 
     /// See [`SubjectTable::find`](super::SubjectTable::find).
-    pub(super) fn find(&self, subject: &Subject) -> Option<u32> {
-        if let Some(by_name) = &self.by_name {
-            return by_name.get(subject, &self.entries);
-        }
-        self.occupied().find(|(entry, _)| entry.subject == *subject).map(|(_, slot)| slot)
+    pub(super) fn find(&self, name: &[u8]) -> Option<u32> {
+        let matches = |slot: &u32| self.entries.name(*slot) == name;
+        self.by_hash.find(self.hasher.hash_one(name), matches).copied()
     }
 
-    /// Returns the slot of a subject, creating it if necessary.
-    pub(super) fn slot_for(&mut self, subject: &Subject) -> u32 {
-        if let Some(slot) = self.find(subject) {
-            return slot;
-        }
-        self.long_names += subject.as_bytes().len() / SUBJECT_NAME_BYTES;
-        let entry = Entry::of(subject);
-        let slot = match self.free.pop() {
-            Some(slot) => {
-                if let Some(existing) = self.entries.get_mut(slot as usize) {
-                    *existing = entry;
-                }
-                slot
-            }
-            None => {
-                self.entries.push(entry);
-                u32::try_from(self.entries.len() - 1).expect("fewer subjects than 2^32")
-            }
-        };
-        match &mut self.by_name {
-            Some(by_name) => by_name.insert(slot, &self.entries),
-            None if self.entries.len() > LINEAR_SUBJECTS_MAX => {
-                let mut by_name = Box::<ByName>::default();
-                self.occupied().for_each(|(_, slot)| by_name.insert(slot, &self.entries));
-                self.by_name = Some(by_name);
-            }
-            None => {}
-        }
+    /// Adds a subject that the map does not contain, and returns its slot.
+    pub(super) fn insert(&mut self, name: &[u8]) -> u32 {
+        self.long_names += name.len() / SUBJECT_NAME_BYTES;
+        let slot = self.entries.insert(name);
+        let hash = |slot: &u32| self.hasher.hash_one(self.entries.name(*slot));
+        self.by_hash.insert_unique(hash(&slot), slot, hash);
+        self.in_order.insert(&self.entries, slot);
         slot
     }
 
-    /// Iterates over the occupied entries and their slots.
-    fn occupied(&self) -> impl Iterator<Item = (&Entry, u32)> {
-        self.entries.iter().zip(0_u32..).filter(|(_, slot)| !self.free.contains(slot))
-    }
-
     pub(super) fn get(&self, slot: u32) -> Option<Slot<'_>> {
-        self.entries.get(slot as usize).map(Entry::slot)
+        let (name, entry) = self.entries.get(slot)?;
+        let newest = self.newest.get(&slot);
+        Some(Slot { name, first: entry.first, last: entry.end.checked_sub(1), newest })
     }
 
-    pub(super) fn change(&mut self, slot: u32, change: impl FnOnce(&mut Entry)) {
-        if let Some(entry) = self.entries.get_mut(slot as usize) {
-            change(entry);
+    pub(super) fn change<T>(&mut self, slot: u32, change: impl FnOnce(&mut Entry) -> T) {
+        self.entries.get_mut(slot).map(change);
+    }
+
+    /// Restores the newest offsets of a slot.
+    pub(super) fn load_newest(&mut self, slot: u32, newest: Vec<Offset>) {
+        if !newest.is_empty() {
+            self.newest.insert(slot, newest.into());
         }
     }
 
@@ -190,14 +93,14 @@ impl SubjectMap {
         limit: u32,
         hidden: &DeletedOffsets,
     ) -> bool {
-        let Some(entry) = self.entries.get_mut(slot as usize) else { return false };
-        if entry.last.is_none() {
+        let Some(entry) = self.entries.get_mut(slot) else { return false };
+        if entry.end == 0 {
             entry.first = offset;
         }
         if limit > 1 {
             // A limit that was raised from 1 continues with the record that it has counted.
-            let last = entry.last;
-            let newest = entry.newest.get_or_insert_with(|| Box::new(last.into_iter().collect()));
+            let last = entry.end.checked_sub(1);
+            let newest = self.newest.entry(slot).or_insert_with(|| last.into_iter().collect());
             newest.push_back(offset);
             if newest.len() > limit as usize {
                 newest.retain(|offset| !hidden.hides(*offset));
@@ -206,35 +109,28 @@ impl SubjectMap {
                 newest.pop_front();
             }
         }
-        entry.last = entry.last.max(Some(offset));
-        !std::mem::replace(&mut entry.dirty, true)
+        entry.end = entry.end.max(offset.saturating_add(1));
+        !entry.set_dirty(true)
     }
 
     /// See [`SubjectTable::remove_if_idle`](super::SubjectTable::remove_if_idle).
     pub(super) fn remove_if_idle(&mut self, slot: u32, first: Offset) {
-        if self.free.contains(&slot) {
-            return;
-        }
-        let entry = self.entries.get_mut(slot as usize).filter(|entry| entry.is_idle(first));
-        if let Some(subject) = entry.map(Entry::clear) {
-            self.free_slot(slot, &subject);
+        if self.entries.get(slot).is_some_and(|(_, entry)| entry.is_idle(first)) {
+            self.free_slot(slot);
         }
     }
 
     /// See [`SubjectTable::sweep`](super::SubjectTable::sweep).
     pub(super) fn sweep(&mut self, first: Offset) -> Vec<Subject> {
-        if self.len() < 2 * self.swept + 64 {
+        if self.by_hash.len() < 2 * self.swept + 64 {
             return Vec::new();
         }
-        let free: hashbrown::HashSet<u32> = self.free.iter().copied().collect();
-        let entries = self.entries.iter_mut().zip(0_u32..);
-        let idle = entries.filter(|(entry, slot)| entry.is_idle(first) && !free.contains(slot));
-        let removed: Vec<_> = idle.map(|(entry, slot)| (slot, entry.clear())).collect();
-        for (slot, subject) in &removed {
-            self.free_slot(*slot, subject);
-        }
-        self.swept = self.len();
-        removed.into_iter().map(|(_, subject)| subject).collect()
+        let idle = self.entries.iter().filter(|(_, entry)| entry.is_idle(first));
+        let idle: Vec<u32> = idle.map(|(slot, _)| slot).collect();
+        let removed = idle.iter().filter_map(|slot| Some(self.get(*slot)?.subject())).collect();
+        idle.into_iter().for_each(|slot| self.free_slot(slot));
+        self.swept = self.by_hash.len();
+        removed
     }
 
     /// See [`SubjectTable::matching`](super::SubjectTable::matching).
@@ -243,26 +139,60 @@ impl SubjectMap {
         filter: &'a Filter,
         after: Option<&Subject>,
     ) -> Box<dyn Iterator<Item = (u32, Slot<'a>)> + 'a> {
-        if let Some(by_name) = &self.by_name {
-            let found = by_name.in_order.matching(filter, after);
-            return Box::new(found.filter_map(|(_, slot)| Some((*slot, self.get(*slot)?))));
-        }
-        let mut tree = SubjectTree::new();
-        for (entry, slot) in self.occupied() {
-            tree.insert(&entry.subject, slot);
-        }
-        let found: Vec<u32> = tree.matching(filter, after).map(|(_, slot)| *slot).collect();
-        Box::new(found.into_iter().filter_map(|slot| Some((slot, self.get(slot)?))))
+        let found = self.in_order.matching(&self.entries, filter, after);
+        Box::new(found.filter_map(|slot| Some((slot, self.get(slot)?))))
     }
 
     /// See [`SubjectTable::clear_newest`](super::SubjectTable::clear_newest).
     pub(super) fn clear_newest(&mut self) -> Vec<Subject> {
-        let counted = |entry: &mut Entry| entry.newest.take().map(|_| entry.subject.clone());
-        self.entries.iter_mut().filter_map(counted).collect()
+        let counted = std::mem::take(&mut self.newest).into_keys();
+        counted.filter_map(|slot| Some(self.get(slot)?.subject())).collect()
     }
 
-    /// Iterates over all slots, including free ones.
+    /// Iterates over all subjects.
     pub(super) fn all(&self) -> impl Iterator<Item = Slot<'_>> {
-        self.entries.iter().map(Entry::slot)
+        self.entries.iter().filter_map(|(slot, _)| self.get(slot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use model::tree::SubjectTree;
+
+    use super::*;
+    use crate::suite::Generator;
+
+    #[test]
+    fn subject_map_agrees_with_subject_tree() {
+        let mut random = Generator::new(3);
+        let (mut map, mut expected) = (SubjectMap::default(), SubjectTree::new());
+        for step in 0..30_000 {
+            let (line, number) = (random.below(40), random.below(60));
+            let name = format!("{line}{}", ["", "/", "-x/"][step % 3]) + &number.to_string();
+            let subject = Subject::from_canonical(name.into()).unwrap();
+            let slot = map.find(subject.as_bytes());
+            assert_eq!(slot.as_ref(), expected.get(&subject));
+            match slot {
+                None if step < 10_000 || step % 8 == 0 => {
+                    expected.insert(&subject, map.insert(subject.as_bytes()));
+                }
+                Some(slot) if step >= 10_000 => {
+                    map.remove_if_idle(slot, 0);
+                    expected.remove(&subject);
+                }
+                Some(_) | None => {}
+            }
+            if step % 500 == 0 {
+                for filter in ["#".to_owned(), format!("+/{number}"), format!("{line}/#")] {
+                    let filter = Filter::mqtt(&Bytes::from(filter)).unwrap();
+                    let after = Some(&subject).filter(|_| step % 1_000 == 0);
+                    let found = map.matching(&filter, after).map(|(at, slot)| (slot.subject(), at));
+                    assert!(
+                        found.eq(expected.matching(&filter, after).map(|(s, at)| (s.clone(), *at)))
+                    );
+                }
+            }
+        }
     }
 }

@@ -1,0 +1,146 @@
+//! The names and offsets of a log's subjects, by slot. A subject takes 25 bytes and its name.
+
+use model::packed::{put_varint, take_varint};
+
+use crate::engine::Offset;
+
+/// The number of slots that share a buffer of names. It bounds the time of growing or compacting
+/// one, and keeps positions below 2^28.
+const CHUNK_SLOTS: usize = 1024;
+/// The bit of [`Entry::name`] that is set if the row has changed since the last checkpoint.
+const DIRTY: u32 = 1 << 31;
+/// The value of [`Entry::name`] in a free slot.
+const FREE: u32 = u32::MAX;
+
+/// The state of one subject.
+#[derive(Debug, Default)]
+pub(in crate::state) struct Entry {
+    /// See [`Slot::first`](super::Slot::first).
+    pub(super) first: Offset,
+    /// The offset after the last record, or 0 if there never was one.
+    pub(super) end: Offset,
+    /// The number of records in WAL batches that refer to this slot.
+    pub(super) wal_records: u32,
+    /// The position of the name in its chunk, and [`DIRTY`].
+    name: u32,
+}
+
+impl Entry {
+    /// Sets whether the row has changed since the last checkpoint, and returns the previous value.
+    pub(super) fn set_dirty(&mut self, is_dirty: bool) -> bool {
+        let was_dirty = self.name & DIRTY != 0;
+        self.name = self.name & !DIRTY | if is_dirty { DIRTY } else { 0 };
+        was_dirty
+    }
+
+    /// Returns `true` if no WAL batch refers to the subject and it has no visible record.
+    pub(super) fn is_idle(&self, first: Offset) -> bool {
+        self.wal_records == 0 && self.end <= first
+    }
+}
+
+#[derive(Debug, Default)]
+struct Chunk {
+    entries: Vec<Entry>,
+    /// Each name follows its length.
+    names: Vec<u8>,
+    /// The approximate bytes of `names` that belong to freed slots.
+    unused: usize,
+}
+
+impl Chunk {
+    fn compact(&mut self) {
+        let mut names = Vec::new();
+        for entry in self.entries.iter_mut().filter(|entry| entry.name != FREE) {
+            entry.name = entry.name & DIRTY | push_name(&mut names, name_of(&self.names, entry));
+        }
+        names.shrink_to_fit();
+        (self.names, self.unused) = (names, 0);
+    }
+}
+
+fn push_name(names: &mut Vec<u8>, name: &[u8]) -> u32 {
+    let position = u32::try_from(names.len()).expect("a chunk has less than 256 MiB of names");
+    put_varint(names, name.len() as u64);
+    names.extend_from_slice(name);
+    position
+}
+
+fn name_of<'a>(names: &'a [u8], entry: &Entry) -> &'a [u8] {
+    let mut rest = &names[(entry.name & !DIRTY) as usize..];
+    let length = usize::try_from(take_varint(&mut rest)).expect("a name is at most 64 KiB");
+    &rest[..length]
+}
+
+/// Subjects in reusable slots.
+#[derive(Debug, Default)]
+pub(super) struct Entries {
+    chunks: Vec<Chunk>,
+    free: Vec<u32>,
+}
+
+impl Entries {
+    /// Returns the number of slots, including free ones.
+    fn slots(&self) -> usize {
+        self.chunks
+            .last()
+            .map_or(0, |last| (self.chunks.len() - 1) * CHUNK_SLOTS + last.entries.len())
+    }
+
+    /// Returns the name and the state of the subject in a slot.
+    pub(super) fn get(&self, slot: u32) -> Option<(&[u8], &Entry)> {
+        let chunk = self.chunks.get(slot as usize / CHUNK_SLOTS)?;
+        let entry = chunk.entries.get(slot as usize % CHUNK_SLOTS)?;
+        (entry.name != FREE).then(|| (name_of(&chunk.names, entry), entry))
+    }
+
+    /// Returns the name in a slot, which is empty if the slot is free.
+    pub(super) fn name(&self, slot: u32) -> &[u8] {
+        self.get(slot).map_or(&[], |(name, _)| name)
+    }
+
+    pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut Entry> {
+        let chunk = self.chunks.get_mut(slot as usize / CHUNK_SLOTS)?;
+        chunk.entries.get_mut(slot as usize % CHUNK_SLOTS).filter(|entry| entry.name != FREE)
+    }
+
+    /// Adds a subject without records, and returns its slot.
+    pub(super) fn insert(&mut self, name: &[u8]) -> u32 {
+        let next = u32::try_from(self.slots()).expect("fewer subjects than 2^32");
+        let slot = self.free.pop().unwrap_or(next);
+        let (number, index) = (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS);
+        if number == self.chunks.len() {
+            // Most logs never need a second chunk.
+            self.chunks.reserve_exact(usize::from(number == 0));
+            self.chunks.push(Chunk::default());
+        }
+        let chunk = &mut self.chunks[number];
+        let entry = Entry { name: push_name(&mut chunk.names, name), ..Entry::default() };
+        match chunk.entries.get_mut(index) {
+            Some(free) => *free = entry,
+            None => chunk.entries.push(entry),
+        }
+        if slot == next && index + 1 == CHUNK_SLOTS {
+            chunk.names = chunk.names.clone();
+        }
+        slot
+    }
+
+    /// Frees an occupied slot.
+    pub(super) fn remove(&mut self, slot: u32) {
+        let unused = 1 + self.name(slot).len();
+        let chunk = &mut self.chunks[slot as usize / CHUNK_SLOTS];
+        chunk.entries[slot as usize % CHUNK_SLOTS].name = FREE;
+        chunk.unused += unused;
+        if chunk.unused > chunk.names.len() / 2 {
+            chunk.compact();
+        }
+        self.free.push(slot);
+    }
+
+    /// Iterates over the occupied slots.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Entry)> {
+        let all = (0..).zip(self.chunks.iter().flat_map(|chunk| &chunk.entries));
+        all.filter(|(_, entry)| entry.name != FREE)
+    }
+}
