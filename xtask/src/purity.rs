@@ -47,10 +47,8 @@ const FORBIDDEN_DEPENDENCIES: &[&str] =
     &["getrandom", "libc", "mio", "quinn", "rand", "rustix", "socket2", "tokio", "ureq"];
 
 /// Exceptions: path prefix, permitted item, reason.
-const EXCEPTIONS: &[(&str, [&str; 2], &str)] = &[
-    ("crates/broker/src/retained/restore", ["std", "thread"], "loads in parallel at startup"),
-    ("crates/storage/src/suite", ["std", "thread"], "the conformance suite is test code"),
-];
+const EXCEPTIONS: &[(&str, [&str; 2], &str)] =
+    &[("crates/storage/src/suite", ["std", "thread"], "the conformance suite is test code")];
 
 /// Checks one file. `path` is relative to the repository.
 pub(crate) fn findings(path: &str, text: &str) -> Vec<String> {

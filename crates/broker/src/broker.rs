@@ -130,7 +130,7 @@ impl Broker {
             router: SharedRouter::new(),
             partitions: Arc::default(),
             scopes: ScopeChecker::default(),
-            retained: RetainedStore::new(budget.clone(), options.retained),
+            retained: RetainedStore::new(engine.clone(), budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
             loader: Loader::new(engine.clone(), batches.clone(), budget.clone()),
             batches,

@@ -21,6 +21,7 @@ pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
 mod load;
+mod ready;
 pub(crate) mod shutdown;
 
 use std::collections::BTreeMap;
@@ -191,6 +192,8 @@ pub(crate) struct Queues {
     entries: usize,
     /// The bytes of messages that durable queues cache, as of the last update.
     resident: usize,
+    /// The bytes that packing saves over ordinary entries, as of the last update.
+    saved_bytes: usize,
     /// The estimated memory of the queues without their messages, in bytes.
     declared_bytes: usize,
     /// The estimated memory of consumers and prefetch windows in bytes. Requests that change them
@@ -220,8 +223,9 @@ impl Queues {
         self.budget.share(TRANSIENT_SHARE, TRANSIENT_BYTES_MAX)
     }
 
-    /// Recomputes the bytes that durable queues cache.
+    /// Recomputes the bytes that durable queues cache, and those that packing saves.
     pub(crate) fn measure_memory(&mut self) {
+        self.saved_bytes = self.iter().map(|queue| queue.backlog.saved_bytes()).sum();
         let durable = self.map.iter().filter(|(id, _)| id.is_durable());
         self.resident = durable.map(|(_, queue)| queue.backlog.resident()).sum();
         self.account();
@@ -240,7 +244,8 @@ impl Queues {
     /// Estimates the memory of all queued messages in bytes.
     pub(crate) fn memory(&self) -> usize {
         let payloads = self.transient_bytes + self.resident + self.reorder_bytes;
-        payloads + self.entries * size_of::<QueueEntry>() + self.dead_letters.unrouted_memory()
+        let entries = (self.entries * size_of::<QueueEntry>()).saturating_sub(self.saved_bytes);
+        payloads + entries + self.dead_letters.unrouted_memory()
     }
 
     /// Estimates the long-lived memory of queues and their consumers in bytes.

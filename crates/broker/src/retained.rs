@@ -1,7 +1,8 @@
 //! Retained messages: the store, its recovery and the delivery to new subscriptions.
 
 pub(crate) mod delivery;
-pub(crate) mod restore;
+mod index;
+pub(crate) mod row;
 pub(crate) mod store;
 
 use protocol::ConnId;

@@ -21,7 +21,6 @@ use crate::context::tables::{
 use crate::event::TimerEvent;
 use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
-use crate::retained::restore::restore_retained;
 use crate::routing::groups::is_deleted_when_unused;
 use crate::routing::router::Router;
 use crate::routing::target::target_stream_of;
@@ -92,7 +91,7 @@ impl BrokerState {
         self.delete_unused_shared_queues(shared, now);
         self.restore_authorization(cx)?;
         self.restore_deadlines(cx);
-        restore_retained(&**engine, &shared.retained)?;
+        shared.retained.restore()?;
         self.coordinators.restore(&**engine);
         if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
             let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;

@@ -1,17 +1,35 @@
-//! A map for the common case of zero or one entry. It takes one word until the first insert.
+//! A map for the common case of zero or one entry, which then allocates no tree node.
 
 use std::collections::BTreeMap;
 
-/// A [`BTreeMap`] that is allocated on the first insert. Lookups and removals never allocate it.
+/// An ordered map that becomes a [`BTreeMap`] with its second entry.
 ///
 /// Values are boxed, because a `BTreeMap` node reserves space for eleven entries.
 #[derive(Debug)]
-#[expect(clippy::box_collection, reason = "an unboxed map takes three words even when it is empty")]
-pub(crate) struct LazyMap<K, V>(Option<Box<BTreeMap<K, Box<V>>>>);
+pub(crate) struct LazyMap<K, V>(Entries<K, V>);
+
+#[derive(Debug)]
+enum Entries<K, V> {
+    None,
+    One(Box<(K, V)>),
+    Many(Box<Tree<K, V>>),
+}
+
+type Tree<K, V> = BTreeMap<K, Box<V>>;
 
 impl<K, V> LazyMap<K, V> {
+    /// Returns the single entry, or the tree.
+    fn parts(&self) -> (Option<(&K, &V)>, Option<&Tree<K, V>>) {
+        match &self.0 {
+            Entries::None => (None, None),
+            Entries::One(one) => (Some((&one.0, &one.1)), None),
+            Entries::Many(many) => (None, Some(many)),
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |map| map.len())
+        let (one, many) = self.parts();
+        many.map_or(usize::from(one.is_some()), BTreeMap::len)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -20,17 +38,27 @@ impl<K, V> LazyMap<K, V> {
 
     /// Iterates over the entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.0.iter().flat_map(|map| map.iter()).map(|(key, value)| (key, value.as_ref()))
+        let (one, many) = self.parts();
+        one.into_iter().chain(many.into_iter().flatten().map(|(key, value)| (key, value.as_ref())))
     }
 
     /// Iterates mutably over the entries in key order.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
-        self.0.iter_mut().flat_map(|map| map.iter_mut()).map(|(key, value)| (key, value.as_mut()))
+        let (one, many) = match &mut self.0 {
+            Entries::None => (None, None),
+            Entries::One(one) => (Some((&one.0, &mut one.1)), None),
+            Entries::Many(many) => (None, Some(many.iter_mut())),
+        };
+        one.into_iter().chain(many.into_iter().flatten().map(|(key, value)| (key, value.as_mut())))
     }
 
     /// Removes all entries and returns them in key order.
     pub(crate) fn take_all(&mut self) -> Vec<(K, Box<V>)> {
-        self.0.take().into_iter().flat_map(|map| *map).collect()
+        match std::mem::replace(&mut self.0, Entries::None) {
+            Entries::None => Vec::new(),
+            Entries::One(one) => vec![(one.0, Box::new(one.1))],
+            Entries::Many(many) => many.into_iter().collect(),
+        }
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
@@ -38,33 +66,59 @@ impl<K, V> LazyMap<K, V> {
     }
 }
 
-impl<K: Ord, V> LazyMap<K, V> {
+impl<K: Copy + Ord, V> LazyMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let old = self.0.get_or_insert_default().insert(key, Box::new(value));
-        old.map(|old| *old)
+        if let Some(existing) = self.get_mut(&key) {
+            return Some(std::mem::replace(existing, value));
+        }
+        match &mut self.0 {
+            Entries::None => self.0 = Entries::One(Box::new((key, value))),
+            Entries::One(_) => {
+                let both = self.take_all().into_iter().chain([(key, Box::new(value))]);
+                self.0 = Entries::Many(Box::new(both.collect()));
+            }
+            Entries::Many(many) => drop(many.insert(key, Box::new(value))),
+        }
+        None
     }
 
     /// Returns the value of a key, inserting the closure's result if there is none.
     pub(crate) fn get_or_insert_with(&mut self, key: K, create: impl FnOnce() -> V) -> &mut V {
-        self.0.get_or_insert_default().entry(key).or_insert_with(|| Box::new(create()))
+        if !self.contains_key(&key) {
+            self.insert(key, create());
+        }
+        self.get_mut(&key).expect("the key was just inserted")
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.0.as_mut()?.get_mut(key).map(Box::as_mut)
+        match &mut self.0 {
+            Entries::None => None,
+            Entries::One(one) => (one.0 == *key).then_some(&mut one.1),
+            Entries::Many(many) => many.get_mut(key).map(Box::as_mut),
+        }
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        self.0.as_mut()?.remove(key).map(|value| *value)
+        match &mut self.0 {
+            Entries::Many(many) => many.remove(key).map(|value| *value),
+            Entries::One(one) if one.0 == *key => self.take_all().pop().map(|(_, value)| *value),
+            Entries::None | Entries::One(_) => None,
+        }
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        self.0.as_ref()?.get(key).map(Box::as_ref)
+        match self.parts() {
+            (Some((own, value)), _) => (own == key).then_some(value),
+            (None, many) => many?.get(key).map(Box::as_ref),
+        }
     }
 
     /// Iterates over the entries from a key on, in key order.
     pub(crate) fn iter_from(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
-        let entries = self.0.as_ref().map(|map| map.range(key..)).into_iter().flatten();
-        entries.map(|(key, value)| (key, value.as_ref()))
+        let (one, many) = self.parts();
+        let many = many.map(|map| map.range(key..)).into_iter().flatten();
+        let one = one.filter(|(own, _)| **own >= key).into_iter();
+        one.chain(many.map(|(key, value)| (key, value.as_ref())))
     }
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
@@ -74,7 +128,7 @@ impl<K: Ord, V> LazyMap<K, V> {
 
 impl<K, V> Default for LazyMap<K, V> {
     fn default() -> Self {
-        Self(None)
+        Self(Entries::None)
     }
 }
 
@@ -83,14 +137,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lazy_map_allocates_only_on_insert() {
+    fn lazy_map_allocates_a_tree_only_for_a_second_entry() {
         let mut map = LazyMap::default();
-        assert_eq!(map.remove(&1), None);
-        assert_eq!(map.get_mut(&1), None);
-        assert_eq!(map.iter_mut().count(), 0);
-        assert!(map.0.is_none() && map.is_empty());
-        map.get_or_insert_with(1, || 'a');
-        assert_eq!((map.insert(1, 'b'), map.get(&1)), (Some('a'), Some(&'b')));
-        assert_eq!(map.remove(&1), Some('b'));
+        assert_eq!((map.remove(&2), map.iter_mut().count()), (None, 0));
+        map.get_or_insert_with(2, || 'a');
+        assert_eq!((map.insert(2, 'b'), map.remove(&1)), (Some('a'), None));
+        assert!(matches!(map.0, Entries::One(_)) && map.iter_from(3).next().is_none());
+        map.insert(1, 'c');
+        assert_eq!(map.values().collect::<String>(), "cb");
+        assert_eq!((map.remove(&2), map.get(&1), map.len()), (Some('b'), Some(&'c'), 1));
     }
 }

@@ -90,9 +90,8 @@ impl Queues {
     ) -> u64 {
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
-        let removed = queue.backlog.take_all();
-        for entry in &removed {
-            self.acknowledge(id, entry);
+        for entry in queue.backlog.take_all() {
+            self.acknowledge(id, &entry);
         }
         self.purge_paged(cx, id);
         self.drop_unrouted(id);

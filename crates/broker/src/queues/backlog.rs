@@ -8,13 +8,14 @@
 //! delayed: requeued when the delay ends
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use protocol::Message;
 use storage::{LogId, RefState};
 
 use super::entry::QueueEntry;
+use super::ready::{ReadyList, WINDOW_ENTRIES};
 use crate::context::message::detached;
 use crate::routing::balance::BalanceKey;
 use crate::streams::single_records::{LoadedRecords, RecordId};
@@ -22,41 +23,41 @@ use crate::streams::single_records::{LoadedRecords, RecordId};
 /// Maximum bytes of stored messages that a queue also caches in memory.
 const RESIDENT_BYTES: usize = 1 << 20;
 /// Maximum number of entries that one batch read from a log fills.
-const FILL_MAX: usize = 1024;
+const FILL_MAX: usize = WINDOW_ENTRIES;
 
 /// The messages of one priority.
 #[derive(Debug, Default)]
 struct PriorityLevel {
-    ready: VecDeque<QueueEntry>,
+    ready: ReadyList,
     /// Requeued messages, which are delivered before the ready ones.
     returned: BTreeMap<u64, QueueEntry>,
 }
 
 impl PriorityLevel {
     fn is_empty(&self) -> bool {
-        self.ready.is_empty() && self.returned.is_empty()
+        self.ready.front.is_empty() && self.returned.is_empty()
     }
 
     fn head(&self) -> Option<&QueueEntry> {
-        self.returned.first_key_value().map(|(_, entry)| entry).or_else(|| self.ready.front())
+        self.returned.first_key_value().map(|(_, entry)| entry).or_else(|| self.ready.front.front())
     }
 
     fn head_mut(&mut self) -> Option<&mut QueueEntry> {
         match self.returned.first_entry() {
             Some(entry) => Some(entry.into_mut()),
-            None => self.ready.front_mut(),
+            None => self.ready.front.front_mut(),
         }
     }
 
     fn take(&mut self) -> Option<QueueEntry> {
         match self.returned.pop_first() {
             Some((_, entry)) => Some(entry),
-            None => self.ready.pop_front(),
+            None => self.ready.pop(),
         }
     }
 
     fn upcoming(&mut self) -> impl Iterator<Item = &mut QueueEntry> {
-        self.returned.values_mut().chain(self.ready.iter_mut())
+        self.returned.values_mut().chain(self.ready.front.iter_mut())
     }
 }
 
@@ -93,6 +94,11 @@ impl Backlog {
         self.resident
     }
 
+    /// Returns the bytes that packing saves over ordinary entries.
+    pub(super) fn saved_bytes(&self) -> usize {
+        self.levels().map(|level| level.ready.saved_bytes()).sum()
+    }
+
     /// Returns `true` if there are no ready or delayed messages.
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0 && self.delayed.is_empty()
@@ -103,7 +109,7 @@ impl Backlog {
         entry.order = self.next_order;
         self.next_order += 1;
         self.admit(&mut entry);
-        self.level(entry.priority).ready.push_back(entry);
+        self.level(entry.priority).ready.push(entry);
     }
 
     /// Requeues a message at its original position.
@@ -174,19 +180,21 @@ impl Backlog {
     }
 
     /// Takes all messages, including delayed ones.
-    pub(super) fn take_all(&mut self) -> Vec<QueueEntry> {
-        let mut all: Vec<QueueEntry> = std::iter::from_fn(|| self.take()).collect();
-        all.extend(std::mem::take(&mut self.delayed).into_values());
-        all
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = QueueEntry> + use<> {
+        let mut all =
+            std::mem::replace(self, Self { next_order: self.next_order, ..Self::default() });
+        let delayed = std::mem::take(&mut all.delayed).into_values();
+        std::iter::from_fn(move || all.take()).chain(delayed)
     }
 
     /// Takes all messages that satisfy a predicate, including delayed ones.
     pub(super) fn take_if(&mut self, matches: &dyn Fn(&QueueEntry) -> bool) -> Vec<QueueEntry> {
         let mut removed = Vec::new();
         for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
-            let (out, stay) = std::mem::take(&mut level.ready).into_iter().partition(matches);
-            level.ready = stay;
-            removed.extend(Vec::from(out));
+            let mut ready = std::mem::take(&mut level.ready);
+            while let Some(entry) = ready.pop() {
+                if matches(&entry) { removed.push(entry) } else { level.ready.push(entry) }
+            }
             let (out, stay) =
                 std::mem::take(&mut level.returned).into_iter().partition(|(_, i)| matches(i));
             level.returned = stay;
@@ -277,7 +285,8 @@ impl Backlog {
 
     /// Returns the records of the next `limit` messages that are not in memory.
     pub(super) fn unloaded(&self, limit: usize) -> Vec<RecordId> {
-        let entries = self.levels().flat_map(|level| level.returned.values().chain(&level.ready));
+        let entries =
+            self.levels().flat_map(|level| level.returned.values().chain(&level.ready.front));
         entries.take(limit).filter_map(QueueEntry::unloaded).collect()
     }
 

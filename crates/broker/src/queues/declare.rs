@@ -152,6 +152,7 @@ impl Queues {
         {
             queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
         }
+        self.saved_bytes += queue.backlog.saved_bytes();
         self.insert(id, queue);
     }
 

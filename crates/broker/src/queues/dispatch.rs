@@ -22,12 +22,16 @@ use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::routing::groups::is_shared_queue;
 use crate::streams::single_records::LoadResult;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
 /// a connection with a full socket can be paused.
 const DISPATCH_MAX: usize = 256;
 const DISPATCH_BYTES: usize = 256 * 1024;
+
+/// The memory of a durable queue's transient messages above which it stores further ones, in bytes.
+const SPILL_BYTES: usize = 8 << 20;
 
 /// A queue that accepts a message.
 #[derive(Clone, Copy, Debug)]
@@ -110,6 +114,20 @@ impl Queues {
             targets.accepted.push(QueueTarget { queue: *id, priority, store_all });
         }
         Ok(targets)
+    }
+
+    /// Makes the durable queues that are short of memory store a transient message (ADR 72). The
+    /// queues of shared subscriptions have limits of their own.
+    pub(crate) fn spill(&self, targets: &mut QueueTargets) {
+        // A queue can use the memory that is still free, so it spills well before that.
+        let limit = SPILL_BYTES.min(self.transient_max().saturating_sub(self.transient_bytes) / 2);
+        let is_short = |queue: &Queue| {
+            queue.transient_bytes >= limit && !is_shared_queue(&queue.declaration.name)
+        };
+        for target in targets.accepted.iter_mut().filter(|target| target.queue.is_durable()) {
+            target.store_all |= self.get(target.queue).is_some_and(is_short);
+            targets.must_store |= target.store_all;
+        }
     }
 
     /// Returns the durable queues that accept a batch. Full queues that reject publishes are left

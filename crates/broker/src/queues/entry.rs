@@ -19,6 +19,10 @@ const NEVER: i64 = i64::MAX;
 /// Estimated size of a message without its data.
 const MESSAGE_OVERHEAD: usize = 256;
 
+/// The fields of an entry as integers: order, queue offset, log, offset, expiry, size, balancing key,
+/// and the delivery count with the priority and the flags.
+pub(super) type EntryFields = [u64; 8];
+
 /// One message in a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueEntry {
@@ -102,6 +106,51 @@ impl QueueEntry {
             priority: reference.priority,
             redelivered: reference.deliveries > 0 || reference.queue_offset < uncounted_below,
             is_admitted: false,
+        }
+    }
+
+    /// Splits the entry into its fields and its message.
+    pub(super) fn into_parts(self) -> (EntryFields, Option<Arc<Message>>) {
+        // The pattern names every field, so that a new one cannot be lost by mistake.
+        let Self {
+            order,
+            queue_offset,
+            log,
+            offset,
+            expires_ms,
+            message,
+            bytes,
+            deliveries,
+            key,
+            priority,
+            redelivered,
+            is_admitted,
+        } = self;
+        let state = u64::from(deliveries) << 10
+            | u64::from(redelivered) << 9
+            | u64::from(is_admitted) << 8
+            | u64::from(priority);
+        let (expiry, key) = (expires_ms.cast_unsigned(), key.map_or(0, BalanceKey::get));
+        ([order, queue_offset, log, offset, expiry, bytes.into(), key.into(), state], message)
+    }
+
+    /// Reverses [`Self::into_parts`].
+    pub(super) fn from_parts(fields: EntryFields, message: Option<Arc<Message>>) -> Self {
+        let [order, queue_offset, log, offset, expiry, bytes, key, state] = fields;
+        let narrow = |field: u64| u32::try_from(field).unwrap_or(u32::MAX);
+        Self {
+            order,
+            queue_offset,
+            log,
+            offset,
+            expires_ms: expiry.cast_signed(),
+            message,
+            bytes: narrow(bytes),
+            deliveries: narrow(state >> 10),
+            key: BalanceKey::new(narrow(key)),
+            priority: state.to_le_bytes()[0],
+            redelivered: state >> 9 & 1 == 1,
+            is_admitted: state >> 8 & 1 == 1,
         }
     }
 

@@ -3,32 +3,35 @@
 //! Each retained message has a row that is written together with the message. Expiry can therefore
 //! remove a row only when no other write for the same subject is in flight, which the store tracks.
 //! Retained messages that the server publishes about itself have no row.
+//!
+//! The store keeps an index of the subjects and reads the messages from their rows. A message is
+//! *resident* in the store only while its row can differ: from the start of a write for its subject
+//! until the row is seen to store it (ADR 72).
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryClass, heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::{Exchange, Record};
 use model::subject::Subject;
-use model::tree::SubjectTree;
 use protocol::Message;
-use storage::Op;
+use storage::Engine;
 
-use crate::auth::authorizer::Authorizer;
-use crate::auth::principal::Principal;
-use crate::context::tables::table;
+use super::index::{IndexEntry, MessageSummary, SubjectIndex};
+use super::row::{RetainedMessage, RowDecoder, parse_key, retained_key, stores};
+use crate::context::tables::{OpenError, each_row, table};
 use crate::limits::memory::{Priority, available};
 use crate::routing::target::hash;
 
 /// Maximum share of the memory budget for retained messages, in percent.
 const BUDGET_SHARE: u64 = 25;
-/// Maximum number of subjects examined per page. The reader holds the broker lock, and few subjects
-/// may match.
-const SCAN_MAX: usize = 1024;
+/// The approximate memory of an index entry without its subject, in bytes.
+const ENTRY_BYTES: usize = 24;
 /// The bytes by which a retained message can grow while there is no memory for new ones.
 const GROWTH_BYTES: usize = 256;
 /// Maximum number of expired messages removed per tick.
@@ -56,6 +59,7 @@ impl Default for RetainedLimits {
 
 #[derive(Debug)]
 pub(crate) struct RetainedStore {
+    engine: Arc<dyn Engine>,
     limits: RetainedLimits,
     budget: Arc<MemoryAccount>,
     next_order: AtomicU64,
@@ -67,9 +71,14 @@ pub(crate) struct RetainedStore {
 
 impl RetainedStore {
     /// Creates an empty store that accounts its memory to `budget`.
-    pub(crate) fn new(budget: Arc<MemoryAccount>, limits: RetainedLimits) -> Self {
+    pub(crate) fn new(
+        engine: Arc<dyn Engine>,
+        budget: Arc<MemoryAccount>,
+        limits: RetainedLimits,
+    ) -> Self {
         let max_bytes = budget.share(BUDGET_SHARE, limits.max_bytes);
         Self {
+            engine,
             limits: RetainedLimits { max_bytes, ..limits },
             budget,
             next_order: AtomicU64::new(0),
@@ -80,6 +89,18 @@ impl RetainedStore {
 
     fn pending(&self) -> MutexGuard<'_, HashMap<u64, PendingWrites>> {
         self.pending.lock().expect("lock is not poisoned")
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, RetainedIndex> {
+        self.values.read().expect("lock is not poisoned")
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, RetainedIndex> {
+        self.values.write().expect("lock is not poisoned")
+    }
+
+    fn account(&self, values: &RetainedIndex) {
+        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
     }
 
     /// Returns `true` if the limits allow retaining a message. Writes in flight are not counted.
@@ -94,17 +115,19 @@ impl RetainedStore {
         if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {
             return true;
         }
-        let values = self.values.read().expect("lock is not poisoned");
-        let present = values.exchanges.get(exchange).and_then(|tree| tree.get(subject)?.counted());
+        let values = self.read();
+        let present = values.get(exchange, subject).and_then(counted);
         if is_clearing {
             return present.is_some() || has_memory(tombstone_memory(subject));
         }
-        let replaced = present.map_or(0, |message| retained_size(subject, &message.record));
-        let freed = present.map_or(0, |message| retained_memory(subject, &message.record));
-        // The row is a second copy. A message can always be replaced by one of about its size.
-        let grown = retained_memory(subject, record).saturating_sub(freed);
+        let (name, new) = (subject.as_bytes().len(), self.summary(record));
+        let replaced = present.map_or(0, |old| name + old.size);
+        let needed =
+            |message: MessageSummary| entry_memory(subject, &message) + name + message.memory;
+        // A write needs a second copy. A message can always be replaced by one of about its size.
+        let grown = needed(new).saturating_sub(present.map_or(0, needed));
         (present.is_some() || values.count < self.limits.max_messages)
-            && values.bytes - replaced + retained_size(subject, record) <= self.limits.max_bytes
+            && values.bytes - replaced + name + new.size <= self.limits.max_bytes
             && (has_memory(2 * grown) || (present.is_some() && self.can_grow(grown)))
     }
 
@@ -125,6 +148,7 @@ impl RetainedStore {
         delivering_worker: Option<u16>,
     ) -> (u64, Option<u16>) {
         let mut pending = self.pending();
+        self.keep_resident(exchange, subject);
         let all = pending.entry(subject_hash(exchange, subject)).or_default();
         let delivering_worker =
             delivering_worker.or_else(|| (all.hidden > 0).then_some(all.worker));
@@ -134,6 +158,32 @@ impl RetainedStore {
             all.worker = worker;
         }
         (self.next_order.fetch_add(1, Ordering::Relaxed) + 1, delivering_worker)
+    }
+
+    /// Makes the visible message of a subject resident, before a write changes its row.
+    fn keep_resident(&self, exchange: &Exchange, subject: &Subject) {
+        let (key, mut values) = (retained_key(exchange, subject), self.write());
+        if !values.resident.contains_key(&key)
+            && values.get(exchange, subject).is_some_and(|entry| entry.message.is_some())
+            && let Some(row) = self.engine.get(table::RETAINED, &key)
+        {
+            values.set_resident(key, Some(Resident::Row(row)));
+        }
+    }
+
+    /// Drops the resident message of a subject if its row stores it. No write may be in flight.
+    fn release_resident(&self, exchange: &Exchange, subject: &Subject) {
+        let (key, mut values) = (retained_key(exchange, subject), self.write());
+        let row = || self.engine.get(table::RETAINED, &key);
+        let is_stored = match values.resident.get(&key) {
+            Some(Resident::Row(kept)) => row().as_ref() == Some(kept),
+            Some(Resident::Message((message, _))) => row().is_some_and(|row| stores(row, message)),
+            Some(Resident::WithoutRow(_)) | None => false,
+        };
+        if is_stored {
+            values.set_resident(key, None);
+        }
+        self.account(&values);
     }
 
     /// Keeps a registered write in flight until its held message is visible. `end_write` must
@@ -151,33 +201,34 @@ impl RetainedStore {
             all.hidden -= u32::from(was_hidden);
             if all.count == 0 {
                 pending.remove(&key);
+                self.release_resident(exchange, subject);
             }
         }
     }
 
-    /// Returns the expiry time of a message, if it has one.
-    fn expiry_of(&self, record: &Record) -> Option<i64> {
+    fn summary(&self, record: &Record) -> MessageSummary {
         let own = record.properties.as_ref().and_then(|properties| properties.expires_at_ms);
-        own.or_else(|| Some(record.timestamp_ms.saturating_add_unsigned(self.limits.max_age_ms?)))
+        let by_age = || Some(record.timestamp_ms.saturating_add_unsigned(self.limits.max_age_ms?));
+        MessageSummary {
+            size: record.size(),
+            memory: record.memory(),
+            expires_ms: own.or_else(by_age),
+        }
     }
 
-    /// Loads the stored messages of an exchange. It must be called before any message is set there.
-    pub(crate) fn restore(
-        &self,
-        exchange: Exchange,
-        stored: Vec<(Subject, Arc<Message>, Option<Arc<Principal>>)>,
-    ) {
-        let mut values = self.values.write().expect("lock is not poisoned");
-        let values = &mut *values;
-        let tree = stored.into_iter().map(|(subject, message, principal)| {
-            values.sequence += 1;
-            let sequence = values.sequence;
-            values.count(self.expiry_of(&message.record), &exchange, &subject, &message.record);
-            (subject, RetainedValue { order: 0, sequence, message: Some(message), principal })
-        });
-        let tree = tree.collect();
-        values.exchanges.insert(exchange, tree);
-        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
+    /// Indexes the stored messages. It must be called before any message is set.
+    pub(crate) fn restore(&self) -> Result<(), OpenError> {
+        let (mut values, mut decoder) = (self.write(), RowDecoder::default());
+        each_row(&*self.engine, table::RETAINED, |key, row| {
+            let Some((exchange, subject)) = parse_key(&key) else { return false };
+            let Some((message, _)) = decoder.decode((&exchange, &subject), row) else {
+                return false;
+            };
+            values.insert((&exchange, &subject), 0, Some(self.summary(&message.record)));
+            true
+        })?;
+        self.account(&values);
+        Ok(())
     }
 
     /// Sets a retained message, or clears it with `None`. A message that was published before the
@@ -187,54 +238,27 @@ impl RetainedStore {
         exchange: &Exchange,
         subject: &Subject,
         order: u64,
-        value: Option<(Arc<Message>, Option<Arc<Principal>>)>,
+        value: Option<RetainedMessage>,
     ) {
-        let (message, principal) = match value {
-            Some((message, principal)) => (Some(message), principal),
-            None => (None, None),
-        };
-        let mut values = self.values.write().expect("lock is not poisoned");
-        let values = &mut *values;
-        values.sequence += 1;
-        let present = values.exchanges.get(exchange).and_then(|tree| tree.get(subject));
-        if present.is_some_and(|value| value.order > order) {
-            return;
-        }
-        match &message {
-            Some(_) if order == WITHOUT_ROW => {}
-            Some(message) => {
-                values.count(self.expiry_of(&message.record), exchange, subject, &message.record);
+        let mut values = self.write();
+        if let Some(old) = values.get(exchange, subject) {
+            if old.order > order {
+                return;
             }
-            None => {
-                values.memory += tombstone_memory(subject);
-                values.cleared[0].push((exchange.clone(), subject.detached()));
-            }
+            values.uncount(subject, old);
         }
-        let value = RetainedValue { order, sequence: values.sequence, message, principal };
-        let tree = values.exchanges.entry_ref(exchange).or_default();
-        if let Some(old) = tree.insert(subject, value) {
-            self.uncount(values, subject, &old);
-        }
-        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
-    }
-
-    /// Removes a replaced or expired message from the accounting.
-    fn uncount(&self, values: &mut RetainedIndex, subject: &Subject, old: &RetainedValue) {
-        let Some(message) = old.counted() else { return };
-        values.bytes -= retained_size(subject, &message.record);
-        values.memory -= retained_memory(subject, &message.record);
-        values.count -= 1;
-        if let Some(end) = self.expiry_of(&message.record) {
-            values.expiries.remove(&(end, old.sequence));
-        }
+        let summary = value.as_ref().map(|(message, _)| self.summary(&message.record));
+        values.insert((exchange, subject), order, summary);
+        let kind = if order == WITHOUT_ROW { Resident::WithoutRow } else { Resident::Message };
+        values.set_resident(retained_key(exchange, subject), value.map(kind));
+        self.account(&values);
     }
 
     /// Removes expired messages and passes their row keys to `remove`. No write for these subjects
     /// starts before `remove` returns.
     pub(crate) fn expire(&self, unix_ms: i64, remove: impl FnOnce(Vec<Bytes>)) {
         let pending = self.pending();
-        let mut values = self.values.write().expect("lock is not poisoned");
-        let values = &mut *values;
+        let values = &mut *self.write();
         let expired = values.expiries.range(..=(unix_ms, u64::MAX)).map(|(_, key)| key);
         // Skip subjects with a write in flight, because the row may already hold the new message.
         let expired = expired
@@ -246,17 +270,17 @@ impl RetainedStore {
         for (exchange, subject) in &expired {
             let old = values.exchanges.get_mut(exchange).and_then(|tree| tree.remove(subject));
             if let Some(old) = old {
-                self.uncount(values, subject, &old);
+                values.uncount(subject, old);
             }
+            values.set_resident(retained_key(exchange, subject), None);
         }
-        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
+        self.account(values);
         remove(expired.iter().map(|(exchange, subject)| retained_key(exchange, subject)).collect());
     }
 
     /// Removes the tombstones that are two sweeps old.
     pub(crate) fn sweep(&self) {
-        let mut values = self.values.write().expect("lock is not poisoned");
-        let values = &mut *values;
+        let values = &mut *self.write();
         let older = std::mem::take(&mut values.cleared[0]);
         for (exchange, subject) in std::mem::replace(&mut values.cleared[1], older) {
             values.memory -= tombstone_memory(&subject);
@@ -265,13 +289,13 @@ impl RetainedStore {
                 tree.remove(&subject);
             }
         }
-        self.budget.set_long_lived(MemoryClass::Retained, values.memory as u64);
+        self.account(values);
     }
 
     /// Returns the current sequence number. A subscription created now receives later messages
     /// live.
     pub(crate) fn mark(&self) -> u64 {
-        self.values.read().expect("lock is not poisoned").sequence
+        self.read().sequence
     }
 
     /// Returns the matching messages after subject `after` whose sequence number is at most `mark`.
@@ -285,32 +309,35 @@ impl RetainedStore {
         after: Option<&Subject>,
         (count, mut bytes): (usize, usize),
     ) -> RetainedPage {
-        let values = self.values.read().expect("lock is not poisoned");
+        let (values, mut decoder) = (self.read(), RowDecoder::default());
         let mut page = RetainedPage::default();
-        let Some(tree) = values.exchanges.get(exchange) else { return page };
-        let mut matching = tree.matching(filter, after).scan_limit(SCAN_MAX);
-        let old = matching.by_ref().filter(|(_, value)| value.sequence <= mark);
-        let old =
-            old.filter_map(|(_, value)| Some((value.message.clone()?, value.principal.clone())));
-        for (message, principal) in old.take(count) {
-            bytes = bytes.saturating_sub(message.record.size());
-            page.messages.push((message, principal));
-            if bytes == 0 {
-                break;
-            }
-        }
-        page.more_after = matching.resume_after().cloned();
+        let Some(index) = values.exchanges.get(exchange) else { return page };
+        page.more_after = index.scan(filter, after, |subject, entry| {
+            let Some(summary) = entry.message.filter(|_| entry.sequence <= mark) else {
+                return ControlFlow::Continue(());
+            };
+            let key = retained_key(exchange, subject);
+            let decode = |row| decoder.decode((exchange, subject), row);
+            page.messages.extend(match values.resident.get(&key) {
+                Some(Resident::Message(kept) | Resident::WithoutRow(kept)) => Some(kept.clone()),
+                Some(Resident::Row(row)) => Some(row.clone()).and_then(decode),
+                None => self.engine.get(table::RETAINED, &key).and_then(decode),
+            });
+            bytes = bytes.saturating_sub(summary.size);
+            let is_full = bytes == 0 || page.messages.len() >= count;
+            if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
         page
     }
 
     /// Returns the total size in bytes, including subjects.
     pub(crate) fn bytes(&self) -> usize {
-        self.values.read().expect("lock is not poisoned").bytes
+        self.read().bytes
     }
 
     /// Returns the number of retained messages.
     pub(crate) fn len(&self) -> usize {
-        self.values.read().expect("lock is not poisoned").count
+        self.read().count
     }
 }
 
@@ -329,9 +356,11 @@ struct RetainedIndex {
     sequence: u64,
     count: usize,
     bytes: usize,
-    /// The estimated memory of the messages and tombstones in bytes, without their rows.
+    /// The estimated memory of the index and the resident messages in bytes.
     memory: usize,
-    exchanges: HashMap<Exchange, SubjectTree<RetainedValue>>,
+    exchanges: HashMap<Exchange, SubjectIndex>,
+    /// The visible messages that their rows might not store, by row key.
+    resident: HashMap<Bytes, Resident>,
     /// Messages that expire, keyed by expiry time and sequence number.
     expiries: BTreeMap<(i64, u64), (Exchange, Subject)>,
     /// Subjects that were cleared in the current and in the previous sweep interval.
@@ -339,104 +368,105 @@ struct RetainedIndex {
 }
 
 impl RetainedIndex {
-    /// Accounts for the message with the latest sequence number, which expires at `end`.
-    fn count(&mut self, end: Option<i64>, exchange: &Exchange, subject: &Subject, record: &Record) {
-        self.bytes += retained_size(subject, record);
-        self.memory += retained_memory(subject, record);
-        self.count += 1;
-        if let Some(end) = end {
-            self.expiries.insert((end, self.sequence), (exchange.clone(), subject.detached()));
+    fn get(&self, exchange: &Exchange, subject: &Subject) -> Option<IndexEntry> {
+        self.exchanges.get(exchange)?.get(subject)
+    }
+
+    /// Indexes a message or a tombstone under the next sequence number.
+    fn insert(
+        &mut self,
+        (exchange, subject): (&Exchange, &Subject),
+        order: u64,
+        message: Option<MessageSummary>,
+    ) {
+        self.sequence += 1;
+        let entry = IndexEntry { order, sequence: self.sequence, message };
+        self.exchanges.entry_ref(exchange).or_default().insert(subject, &entry);
+        if let Some(message) = counted(entry) {
+            self.bytes += subject.as_bytes().len() + message.size;
+            self.memory += entry_memory(subject, &message);
+            self.count += 1;
+            if let Some(end) = message.expires_ms {
+                self.expiries.insert((end, self.sequence), (exchange.clone(), subject.detached()));
+            }
+        } else if message.is_none() {
+            self.memory += tombstone_memory(subject);
+            self.cleared[0].push((exchange.clone(), subject.detached()));
         }
+    }
+
+    /// Removes a replaced or expired message from the accounting.
+    fn uncount(&mut self, subject: &Subject, old: IndexEntry) {
+        let Some(message) = counted(old) else { return };
+        self.bytes -= subject.as_bytes().len() + message.size;
+        self.memory -= entry_memory(subject, &message);
+        self.count -= 1;
+        if let Some(end) = message.expires_ms {
+            self.expiries.remove(&(end, old.sequence));
+        }
+    }
+
+    fn set_resident(&mut self, key: Bytes, resident: Option<Resident>) {
+        let key_bytes = key.len();
+        let memory = |of: &Option<Resident>| of.as_ref().map_or(0, |of| of.memory(key_bytes));
+        self.memory += memory(&resident);
+        let old = match resident {
+            Some(resident) => self.resident.insert(key, resident),
+            None => self.resident.remove(&key),
+        };
+        self.memory -= memory(&old);
     }
 }
 
-/// A retained message, or the tombstone of a recently cleared one.
-#[derive(Debug)]
-struct RetainedValue {
-    /// The position in publish order among all retained messages.
-    order: u64,
-    /// The position in the order in which messages became visible.
-    sequence: u64,
-    message: Option<Arc<Message>>,
-    /// The publisher.
-    principal: Option<Arc<Principal>>,
+/// Returns the message of an entry if it counts towards the limits.
+fn counted(entry: IndexEntry) -> Option<MessageSummary> {
+    entry.message.filter(|_| entry.order != WITHOUT_ROW)
 }
 
-impl RetainedValue {
-    /// Returns the message if it counts towards the limits.
-    fn counted(&self) -> Option<&Arc<Message>> {
-        self.message.as_ref().filter(|_| self.order != WITHOUT_ROW)
+/// A visible message that the store keeps itself.
+#[derive(Debug)]
+enum Resident {
+    /// The row as it was before the writes in flight.
+    Row(Bytes),
+    Message(RetainedMessage),
+    /// A message of the server, which does not count towards the limits.
+    WithoutRow(RetainedMessage),
+}
+
+impl Resident {
+    /// Estimates the memory in bytes, with a row key of this length.
+    fn memory(&self, key: usize) -> usize {
+        let content = match self {
+            Self::Row(row) => heap_bytes(row.len()),
+            Self::Message((message, _)) => size_of::<Message>() + key + message.record.memory(),
+            Self::WithoutRow(_) => return 0,
+        };
+        slot_bytes::<(Bytes, Self)>() + heap_bytes(key) + content
     }
 }
 
 /// One page of retained messages, in subject order.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedPage {
-    pub(crate) messages: Vec<(Arc<Message>, Option<Arc<Principal>>)>,
+    pub(crate) messages: Vec<RetainedMessage>,
     /// The subject after which the next page starts, or `None` on the last page.
     pub(crate) more_after: Option<Subject>,
-}
-
-/// Returns the row key of a subject: `[exchange] 0 [subject]`.
-pub(crate) fn retained_key(exchange: &Exchange, subject: &Subject) -> Bytes {
-    let mut key = BytesMut::new();
-    key.put_slice(exchange.name().unwrap_or_default().as_bytes());
-    key.put_u8(0);
-    key.put_slice(subject.as_bytes());
-    key.freeze()
 }
 
 fn subject_hash(exchange: &Exchange, subject: &Subject) -> u64 {
     hash(exchange.name().unwrap_or_default().as_bytes()) ^ hash(subject.as_bytes())
 }
 
-fn retained_size(subject: &Subject, record: &Record) -> usize {
-    record.size() + subject.as_bytes().len()
-}
-
-/// Estimates the memory of a retained message in bytes, without its row.
-fn retained_memory(subject: &Subject, record: &Record) -> usize {
-    /// The largest payload that a cached frame contains.
-    const FRAME_PAYLOAD: usize = 1024;
-    let (name, content) = (heap_bytes(subject.as_bytes().len()), record.memory());
-    // Receivers cache a frame in the message if it has more than a payload. A message that can
-    // expire is also listed by its expiry time.
-    let payload = record.value.as_ref().map_or(0, Bytes::len);
-    let has_frame = record.properties.is_some() || !record.headers.is_empty();
-    let frame = content - payload.saturating_sub(FRAME_PAYLOAD) + 2 * name;
-    slot_bytes::<(Subject, RetainedValue)>()
-        + heap_bytes(size_of::<Message>())
-        + 2 * name
-        + content
-        + if has_frame { frame } else { 0 }
+/// Estimates the memory of a message's entries in the index, in bytes.
+fn entry_memory(subject: &Subject, message: &MessageSummary) -> usize {
+    let name = subject.as_bytes().len();
+    let by_expiry = slot_bytes::<((i64, u64), (Exchange, Subject))>() + heap_bytes(name);
+    // A long subject can also be the key of its page.
+    let copies = if name > 128 { 2 } else { 1 };
+    ENTRY_BYTES + copies * name + if message.expires_ms.is_some() { by_expiry } else { 0 }
 }
 
 /// Estimates the memory of the tombstone of a cleared message in bytes.
 fn tombstone_memory(subject: &Subject) -> usize {
-    2 * (slot_bytes::<(Subject, RetainedValue)>() + heap_bytes(subject.as_bytes().len()))
-}
-
-/// Returns the operation that stores a retained message, or removes it if the payload is empty.
-///
-/// ```text
-/// row = [timestamp: i64 BE][principal length: u32 BE][principal][record]
-/// ```
-pub(crate) fn retained_op(
-    authorizer: &Authorizer,
-    at: (&Exchange, &Subject),
-    message: &Message,
-    principal: &Option<Arc<Principal>>,
-) -> Op {
-    let (exchange, subject) = at;
-    let key = retained_key(exchange, subject);
-    if message.record.payload().is_empty() {
-        return Op::Remove { table: table::RETAINED, key };
-    }
-    let mut value = BytesMut::new();
-    value.put_i64(message.record.timestamp_ms);
-    let encoded = authorizer.encode_principal(principal);
-    value.put_u32(u32::try_from(encoded.len()).expect("the size of a principal is limited"));
-    value.put_slice(&encoded);
-    value.put_slice(&storage::record::encode(&message.address, &message.record));
-    Op::Put { table: table::RETAINED, key, value: value.freeze() }
+    ENTRY_BYTES + slot_bytes::<(Exchange, Subject)>() + 3 * heap_bytes(subject.as_bytes().len())
 }

@@ -318,6 +318,22 @@ impl BrokerState {
         Ok(QueueTargets { must_wait, ..self.queues.select_targets(queues, message)? })
     }
 
+    /// Like [`Self::select_queues`]. With `can_spill`, the queues that are short of memory store the
+    /// message, unless the disk is full.
+    pub(crate) fn select_or_spill(
+        &self,
+        cx: &RequestContext<'_>,
+        queues: &[QueueId],
+        message: &Message,
+        can_spill: bool,
+    ) -> Result<QueueTargets, RequestError> {
+        let mut targets = self.select_queues(cx, queues, message)?;
+        if can_spill && cx.shared.resources.storage_error().is_none() {
+            self.queues.spill(&mut targets);
+        }
+        Ok(targets)
+    }
+
     /// Appends an entry to a queue, and dispatches it if a consumer is ready.
     pub(crate) fn push(
         &mut self,

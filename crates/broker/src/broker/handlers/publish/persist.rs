@@ -26,7 +26,7 @@ use crate::context::tables::{session_key, table};
 use crate::pending::{PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTarget;
 use crate::request_context::RequestContext;
-use crate::retained::store::retained_op;
+use crate::retained::row::retained_op;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash, hash};
 use crate::streams::registry::can_access_stream;

@@ -104,7 +104,12 @@ impl BrokerHandle {
         }
         let targets = match queues.is_empty() {
             true => Ok(QueueTargets::default()),
-            false => self.broker.lock().select_queues(cx, &queues, &message),
+            false => {
+                // A stored message waits for its commit, which must not delay subscribers.
+                let can_spill = message.record.guarantee == DeliveryGuarantee::AtMostOnce
+                    && count_receivers(&route, &chained_routes, 0) == 0;
+                self.broker.lock().select_or_spill(cx, &queues, &message, can_spill)
+            }
         };
         let targets = match targets {
             Ok(targets) => targets,
