@@ -12,6 +12,7 @@ WITH_TEST_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/debug/robust-server
 # The test build then encodes and decodes all traffic between the sessions and the broker (ADR 45).
 WITH_ROUND_TRIPS := ROBUST_TEST_ROUND_TRIP=1
 WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
+WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
 
 RUN_ARGS ?= start
@@ -24,7 +25,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke
-FULL_STEPS := lint-full interop-auth interop-jvm build interop-release natsgo crash-test embeddings site fuzz packages edge
+FULL_STEPS := lint-full interop-auth interop-jvm build interop-release natsgo crash-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -113,6 +114,14 @@ crash-smoke: test-build clients
 
 crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
+
+rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR links an installed library)
+	scripts/install-packers.sh clang
+	cargo clippy -q --locked -p server -p storage-rocksdb --all-targets --features server/rocksdb -- -D warnings
+	$(WITH_ROCKSDB) cargo test -q --locked -p storage-rocksdb --features engine
+	cargo build -q --locked -p server -p cli --features server/rocksdb
+	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/interop/test_cross_protocol.py tests/interop/test_engines.py
+	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
 embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

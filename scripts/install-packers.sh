@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that build and check packages into $ROBUSTMQ_CACHE.
 #
-#   install-packers.sh deb | deny | sbom | static | helm | kubernetes ...
+#   install-packers.sh clang | deb | deny | sbom | static | helm | kubernetes ...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -20,6 +20,8 @@ cargo_tool() {
 
 for tool in "$@"; do
     case $tool in
+    # RocksDB is written in C++, and libclang generates its bindings.
+    clang) packages_for clang:clang g++:g++ ;;
     deb)
         packages_for dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev
         cargo_tool cargo-deb 3.8.0

@@ -11,25 +11,26 @@ cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 export PATH=$cache/static/bin:$cache/bin:$HOME/.cargo/bin:$PATH
 scripts/install-toolchain.sh
-scripts/install-packers.sh static deb
+scripts/install-packers.sh static deb clang
 scripts/console.sh build
 
 dist=$CARGO_TARGET_DIR/dist
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
-# build TARGET RUSTFLAGS
+# build TARGET FEATURES RUSTFLAGS
 build() (
     . scripts/release-flags.sh
-    RUSTFLAGS="$RUSTFLAGS $2" cargo zigbuild --release --locked --target "$1" -p server -p cli
+    RUSTFLAGS="$RUSTFLAGS $3" cargo zigbuild --release --locked --target "$1" -p server -p cli --features "$2"
 )
 
 # train TARGET PROFILE: builds instrumented binaries and records PROFILE under load.
 # A profile identifies functions by symbol name, and the names depend on the target and on the
-# enabled features. Both builds therefore use the same command.
+# enabled features. Both builds therefore use the same command, except that the instrumented one
+# omits RocksDB, whose C++ library only Zig can link. That changes the names in the crate `server` alone.
 train() {
     local instrumented=$CARGO_TARGET_DIR/$1/release
     # Zig cannot link the profiling runtime, so this build uses the toolchain's own linker.
-    build "$1" "-C profile-generate -C linker=rust-lld -C link-self-contained=yes"
+    build "$1" server/local-embeddings "-C profile-generate -C linker=rust-lld -C link-self-contained=yes"
     bench/pgo.py --server "$instrumented/robust-server" --bench "$instrumented/robust-bench" --output "$2"
 }
 
@@ -39,9 +40,9 @@ for machine in "$@"; do
     if [ "$machine" = "$(uname -m)" ]; then
         profile=$CARGO_TARGET_DIR/$target/server.profdata
         train "$target" "$profile"
-        build "$target" "-C profile-use=$profile"
+        build "$target" server/full "-C profile-use=$profile"
     else
-        build "$target" ""
+        build "$target" server/full ""
     fi
     scripts/stage.sh "$built"
     manual=$built/package/manual

@@ -24,7 +24,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["protocol", "storage", "admin-api"],
     &["jetstream", "schema"],
     &["mqtt", "kafka", "nats", "amqp", "storage-journal"],
-    &["meta", "leafnode", "storage-object", "consensus"],
+    &["meta", "leafnode", "storage-object", "storage-rocksdb", "consensus"],
     &["broker"],
     &["link"],
     &["driver"],

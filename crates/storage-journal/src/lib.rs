@@ -6,6 +6,7 @@
 //! ```text
 //!  offline_repair  verifies a data directory and repairs all of its damage
 //!  replica         the `Replica` implementation: the WAL as a Raft log, and snapshots
+//!  parts           the encodings, clock and reader threads, for other engines
 //!  inspect         offline listing, verification and reading of a data directory
 //!  engine          the `Engine` implementation and its threads
 //!  open            loads the checkpoint and replays the WAL
@@ -47,6 +48,7 @@ pub mod objects;
 mod offline_repair;
 mod open;
 mod options;
+pub mod parts;
 mod quarantine;
 mod raft_log;
 pub mod random;

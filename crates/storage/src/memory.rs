@@ -57,8 +57,8 @@ impl MemoryEngine {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn query(&self) -> Query<'_, Bytes, NoDataFiles> {
-        Query { state: &self.state, source: &NoDataFiles }
+    fn query(&self) -> Query<'_, Bytes, WithoutExtents<InIndex>> {
+        Query { state: &self.state, source: &WithoutExtents(InIndex) }
     }
 }
 
@@ -196,17 +196,37 @@ impl Engine for MemoryEngine {
     }
 }
 
-/// The batch source of the in-memory engine, which keeps all batches in the index.
-struct NoDataFiles;
-
-/// Returns the error for reading an extent, because this engine never creates one.
-fn no_extent<T>() -> Result<T, FetchError> {
-    Err(FetchError::Failed(ReadError::Unreadable("the in-memory engine has no data files".into())))
+/// Returns the bytes of batches, for an engine whose state has no extents.
+pub trait FetchBatch<P> {
+    /// Returns the bytes of the batch at a location.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`FetchError`] if the batch is not resident or is unreadable.
+    fn fetch(&self, location: &P) -> Result<Bytes, FetchError>;
 }
 
-impl BatchSource<Bytes> for NoDataFiles {
-    fn fetch(&self, _: LogId, found: &LocatedBatch<Bytes>) -> Result<Bytes, FetchError> {
-        Ok(found.location.clone())
+/// The batch source of an engine that has an index entry for each batch.
+#[derive(Debug)]
+pub struct WithoutExtents<S>(pub S);
+
+/// The in-memory engine keeps all batches in the index.
+struct InIndex;
+
+impl FetchBatch<Bytes> for InIndex {
+    fn fetch(&self, location: &Bytes) -> Result<Bytes, FetchError> {
+        Ok(location.clone())
+    }
+}
+
+/// Returns the error for reading an extent, because such an engine never creates one.
+fn no_extent<T>() -> Result<T, FetchError> {
+    Err(FetchError::Failed(ReadError::Unreadable("the engine has no data files".into())))
+}
+
+impl<P, S: FetchBatch<P>> BatchSource<P> for WithoutExtents<S> {
+    fn fetch(&self, _: LogId, found: &LocatedBatch<P>) -> Result<Bytes, FetchError> {
+        self.0.fetch(&found.location)
     }
 
     fn read(&self, _: &Extent, _: Offset, _: usize) -> Result<Vec<StoredBatch>, FetchError> {

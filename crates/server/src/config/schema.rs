@@ -235,8 +235,8 @@ pub const KEYS: &[Key<Config>] = &[
         "storage",
         "engine",
         storage.engine,
-        "Storage engine. `journal` stores data on disk; `memory` loses all data when the \
-             process exits."
+        "Storage engine. `journal` and `rocksdb` store data on disk; `memory` loses all data \
+             when the process exits."
     ),
     key!(
         Config,

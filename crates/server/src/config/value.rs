@@ -53,6 +53,8 @@ pub enum EngineKind {
     Journal,
     /// Memory only: all data is lost when the process exits.
     Memory,
+    /// A RocksDB database in the data directory.
+    RocksDb,
 }
 
 /// The format of log lines.
@@ -270,12 +272,13 @@ impl ConfigValue for PathBuf {
 }
 
 impl ConfigValue for EngineKind {
-    const EXPECTED: &'static str = "\"journal\" or \"memory\"";
+    const EXPECTED: &'static str = "\"journal\", \"memory\" or \"rocksdb\"";
 
     fn from_text(text: &str) -> Option<Self> {
         match text.trim() {
             "journal" => Some(Self::Journal),
             "memory" => Some(Self::Memory),
+            "rocksdb" => Some(Self::RocksDb),
             _ => None,
         }
     }
@@ -284,6 +287,7 @@ impl ConfigValue for EngineKind {
         match self {
             Self::Journal => quoted("journal"),
             Self::Memory => quoted("memory"),
+            Self::RocksDb => quoted("rocksdb"),
         }
     }
 }

@@ -18,16 +18,73 @@ pub struct EngineOpenError {
     reason: String,
 }
 
+/// The subdirectory of the data directory that RocksDB uses.
+const ROCKSDB_DIR: &str = "rocksdb";
+
 /// Opens the configured storage engine.
 ///
 /// # Errors
 ///
 /// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
 pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
+    let open_error = |reason| open_error(&config.data_dir, reason);
+    check_same_engine(&config.data_dir, config.storage.engine).map_err(open_error)?;
     match config.storage.engine {
+        EngineKind::RocksDb => rocksdb(&config.data_dir, &config.storage).map_err(open_error),
         EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage)?)),
         EngineKind::Memory => Ok(Arc::new(MemoryEngine::with_clock(clock_ms))),
     }
+}
+
+/// Rejects a directory of another engine, whose data would otherwise seem to be lost.
+fn check_same_engine(data_dir: &Path, engine: EngineKind) -> Result<(), String> {
+    let is_segment =
+        |file: std::fs::DirEntry| file.path().extension().is_some_and(|of| of == "seg");
+    let has_segments = || data_dir.read_dir().into_iter().flatten().flatten().any(is_segment);
+    let other = match engine {
+        EngineKind::Journal if data_dir.join(ROCKSDB_DIR).exists() => "rocksdb",
+        EngineKind::RocksDb if has_segments() => "journal",
+        EngineKind::Journal | EngineKind::Memory | EngineKind::RocksDb => return Ok(()),
+    };
+    Err(format!(
+        "it belongs to another engine; set storage.engine = \"{other}\" or use a new data_dir"
+    ))
+}
+
+#[cfg(feature = "rocksdb")]
+fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
+    // Only these settings apply. Any other would be ignored, so it must have its default value.
+    let (configured, defaults) = (options(config), Options::default());
+    let supported = Options {
+        max_pending_bytes: configured.max_pending_bytes,
+        tail_cache_bytes: configured.tail_cache_bytes,
+        checkpoint_rows: configured.checkpoint_rows,
+        sync_interval: configured.sync_interval,
+        max_downtime: configured.max_downtime,
+        clock_grace_period: configured.clock_grace_period,
+        wall_clock: configured.wall_clock,
+        ..defaults
+    };
+    if format!("{configured:?}") != format!("{supported:?}") {
+        return Err("the engine \"rocksdb\" supports only max_pending_bytes, tail_cache_bytes, \
+                    checkpoint_rows, sync_interval, max_downtime and clock_grace_period; remove \
+                    the other settings from [storage]"
+            .to_owned());
+    }
+    // This creates the directory with the same permissions as for the journal.
+    RealFs::open(data_dir).map_err(|error| {
+        format!("failed to create or open it: {error}; set data_dir to a writable directory")
+    })?;
+    let options = Options { wall_clock: wall_ms, ..supported };
+    let engine = storage_rocksdb::RocksDbEngine::open(&data_dir.join(ROCKSDB_DIR), options);
+    Ok(Arc::new(engine.map_err(|error| error.to_string())?))
+}
+
+#[cfg(not(feature = "rocksdb"))]
+fn rocksdb(_: &Path, _: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
+    Err("this build does not have the engine \"rocksdb\"; install a release package, or build with \
+         `--features rocksdb`"
+        .to_owned())
 }
 
 /// Returns the wall time of the first call plus the monotonic time since then, in milliseconds.

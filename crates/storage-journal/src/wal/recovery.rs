@@ -203,7 +203,7 @@ pub(crate) fn open_as(
 }
 
 /// Adds the downtime to the last stored clocks, unless the system clock is implausible.
-fn after_downtime(stored: Clocks, wall_ms: i64, max_downtime_ms: i64) -> Clocks {
+pub(crate) fn after_downtime(stored: Clocks, wall_ms: i64, max_downtime_ms: i64) -> Clocks {
     let downtime = wall_ms.saturating_sub(stored.wall_ms);
     if !wal::is_plausible_step(downtime, max_downtime_ms) {
         return stored;

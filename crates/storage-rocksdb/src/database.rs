@@ -1,0 +1,212 @@
+//! The RocksDB instance and the layout of its keys.
+//!
+//! ```text
+//! column family  key                     value
+//! batches        [log: u64][base: u64]   record batch v2
+//! default        i [log: u64][base: u64] [lsn: u64][appended: i64][length: u64][batch metadata]
+//!                g [lsn: u64]            ([is batch: u8][length: u32][as for `i`, or a mutation])*
+//!                r [row key]             row value
+//!                m                       [version: u8][checkpoint lsn: u64][engine: i64][wall: i64]
+//! ```
+//!
+//! Integers are big-endian. Mutations, batch metadata and rows have the journal's encodings.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
+
+use bytes::Bytes;
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
+    DBRecoveryMode, ErrorKind, ReadOptions, ReadTier, WriteOptions,
+};
+use storage::memory::FetchBatch;
+use storage::state::Location;
+use storage::state::query::FetchError;
+use storage::{LogId, Offset, ReadError};
+use storage_journal::Options;
+use storage_journal::parts::DecodeError;
+
+/// The first byte of each kind of key in the default column family.
+pub(crate) mod prefix {
+    pub(crate) const INDEX: u8 = b'i';
+    pub(crate) const GROUP: u8 = b'g';
+    pub(crate) const ROW: u8 = b'r';
+    pub(crate) const HEADER: u8 = b'm';
+}
+
+/// The version of the layout.
+pub(crate) const VERSION: u8 = 1;
+const BATCHES: &str = "batches";
+/// The size of each memtable in bytes. A column family has at most two.
+const MEMTABLE_BYTES: usize = 16 << 20;
+const OPEN_FILES_MAX: i32 = 512;
+
+/// The reason why the engine cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// RocksDB reported an error, for example because another server uses the directory.
+    #[error("failed to open RocksDB: {0}")]
+    Database(#[from] rocksdb::Error),
+    /// A stored value is invalid.
+    #[error("{0}: it is corrupt or was written by a newer version")]
+    Decode(#[from] DecodeError),
+    /// A stored value is too short or has an unknown version.
+    #[error("a stored value is corrupt or was written by a newer version")]
+    Layout,
+    /// The writer thread cannot be started.
+    #[error("failed to start a storage thread: {0}")]
+    Thread(#[source] io::Error),
+}
+
+impl From<bytes::TryGetError> for OpenError {
+    fn from(_: bytes::TryGetError) -> Self {
+        Self::Layout
+    }
+}
+
+/// The key of a batch.
+pub(crate) type BatchKey = [u8; 16];
+
+pub(crate) fn batch_key(log: LogId, base: Offset) -> BatchKey {
+    (u128::from(log.0) << 64 | u128::from(base)).to_be_bytes()
+}
+
+/// Returns a key of the default column family.
+pub(crate) fn prefixed(prefix: u8, key: &[u8]) -> Vec<u8> {
+    [&[prefix], key].concat()
+}
+
+/// The batches that neither the state nor a reader uses. The next checkpoint deletes them.
+pub(crate) type Garbage = Arc<Mutex<Vec<BatchKey>>>;
+
+/// The location of a batch.
+#[derive(Clone, Debug)]
+pub(crate) enum BatchLocation {
+    /// A batch of a memory log.
+    Memory(Bytes),
+    Stored(Arc<StoredLocation>),
+}
+
+/// A batch in RocksDB. It becomes garbage when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct StoredLocation {
+    key: BatchKey,
+    length: u64,
+    garbage: Garbage,
+}
+
+impl BatchLocation {
+    pub(crate) fn stored(key: BatchKey, length: u64, garbage: &Garbage) -> Self {
+        Self::Stored(Arc::new(StoredLocation { key, length, garbage: garbage.clone() }))
+    }
+}
+
+impl Drop for StoredLocation {
+    fn drop(&mut self) {
+        self.garbage.lock().unwrap_or_else(PoisonError::into_inner).push(self.key);
+    }
+}
+
+impl Location for BatchLocation {
+    fn segment_id(&self) -> u32 {
+        0
+    }
+
+    fn bytes(&self) -> u64 {
+        match self {
+            Self::Memory(bytes) => bytes.len() as u64,
+            Self::Stored(stored) => stored.length,
+        }
+    }
+}
+
+/// An open RocksDB instance.
+pub(crate) struct Database {
+    db: DB,
+}
+
+impl Database {
+    pub(crate) fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
+        let mut tables = BlockBasedOptions::default();
+        tables.set_block_cache(&Cache::new_lru_cache(options.tail_cache_bytes));
+        let mut own = rocksdb::Options::default();
+        own.create_if_missing(true);
+        own.create_missing_column_families(true);
+        own.set_block_based_table_factory(&tables);
+        // Producers compress their batches themselves.
+        own.set_compression_type(DBCompressionType::None);
+        own.set_write_buffer_size(MEMTABLE_BYTES);
+        own.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);
+        own.set_max_open_files(OPEN_FILES_MAX);
+        own.set_keep_log_file_num(4);
+        // The default would silently discard acknowledged writes after a damaged record.
+        own.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+        let families = [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, BATCHES];
+        let families = families.map(|name| ColumnFamilyDescriptor::new(name, own.clone()));
+        Ok(Self { db: DB::open_cf_descriptors(&own, path, families)? })
+    }
+
+    pub(crate) fn batches(&self) -> &ColumnFamily {
+        self.db.cf_handle(BATCHES).expect("the column family was opened")
+    }
+
+    pub(crate) fn write(
+        &self,
+        batch: rocksdb::WriteBatch,
+        sync: bool,
+    ) -> Result<(), rocksdb::Error> {
+        let mut options = WriteOptions::default();
+        options.set_sync(sync);
+        self.db.write_opt(batch, &options)
+    }
+
+    /// Calls `visit` in order with the keys that have this prefix, without it, and their values.
+    pub(crate) fn scan(
+        &self,
+        prefix: u8,
+        mut visit: impl FnMut(Bytes, Bytes) -> Result<(), OpenError>,
+    ) -> Result<(), OpenError> {
+        let mut entries = self.db.raw_iterator();
+        entries.seek([prefix]);
+        while let Some((key, value)) = entries.item()
+            && let Some(key) = key.strip_prefix(&[prefix])
+        {
+            visit(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))?;
+            entries.next();
+        }
+        Ok(entries.status()?)
+    }
+
+    /// Returns the total size of the files in bytes.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        let files = std::fs::read_dir(self.db.path()).into_iter().flatten().flatten();
+        files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    }
+}
+
+impl FetchBatch<BatchLocation> for Database {
+    /// Returns the bytes of a batch. A thread that must not block reads only the caches.
+    fn fetch(&self, location: &BatchLocation) -> Result<Bytes, FetchError> {
+        let key = match location {
+            BatchLocation::Memory(bytes) => return Ok(bytes.clone()),
+            BatchLocation::Stored(stored) => stored.key,
+        };
+        let mut options = ReadOptions::default();
+        if !storage::may_block() {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
+        Err(FetchError::Failed(match self.db.get_pinned_cf_opt(self.batches(), key, &options) {
+            Ok(Some(bytes)) => return Ok(Bytes::copy_from_slice(&bytes)),
+            Ok(None) => ReadError::Unreadable("RocksDB does not have the batch".into()),
+            Err(error) if error.kind() == ErrorKind::Incomplete => ReadError::NotResident,
+            Err(error) => ReadError::Unreadable(error.into_string()),
+        }))
+    }
+}
+
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Database").field(&self.db.path()).finish()
+    }
+}

@@ -1,0 +1,73 @@
+//! Rebuilds the state from its rows, the index of batches, and the groups after the checkpoint.
+
+use bytes::{Buf, Bytes};
+use storage::state::State;
+use storage::state::mutation::BatchMeta;
+use storage_journal::parts::{self, Clocks};
+
+use crate::database::{BatchLocation, Database, Garbage, OpenError, VERSION, batch_key, prefix};
+
+/// The contents of a database.
+pub(crate) struct Recovered {
+    pub(crate) state: State<BatchLocation>,
+    /// The last group whose effects the rows include.
+    pub(crate) checkpoint_lsn: u64,
+    /// The clocks at the last write, unless the database is new.
+    pub(crate) clocks: Option<Clocks>,
+}
+
+pub(crate) fn recover(database: &Database, garbage: &Garbage) -> Result<Recovered, OpenError> {
+    let (mut state, mut checkpoint_lsn, mut clocks) = (State::new(), 0, None);
+    database.scan(prefix::HEADER, |_, mut header| {
+        if header.try_get_u8()? != VERSION {
+            return Err(OpenError::Layout);
+        }
+        checkpoint_lsn = header.try_get_u64()?;
+        clocks = Some(Clocks { engine_ms: header.try_get_i64()?, wall_ms: header.try_get_i64()? });
+        Ok(())
+    })?;
+    database.scan(prefix::ROW, |key, value| {
+        let (key, value) = parts::decode_row(&key, value)?;
+        state.load(key, value);
+        Ok(())
+    })?;
+    state.loaded(checkpoint_lsn);
+    database.scan(prefix::INDEX, |_, mut value| {
+        if value.try_get_u64()? <= checkpoint_lsn {
+            let (meta, location) = decode_batch(value, garbage)?;
+            state.restore_batch_location(&meta, location);
+        }
+        Ok(())
+    })?;
+    database.scan(prefix::GROUP, |mut key, mut group| {
+        state.begin(key.try_get_u64()?);
+        while !group.is_empty() {
+            let (is_batch, length) = (group.try_get_u8()? == 1, group.try_get_u32()? as usize);
+            if length > group.len() {
+                return Err(OpenError::Layout);
+            }
+            let mut step = group.split_to(length);
+            if is_batch {
+                step.try_get_u64()?;
+                let (meta, location) = decode_batch(step, garbage)?;
+                state.apply_batch(&meta, location);
+            } else {
+                parts::decode_mutations(step)?.iter().for_each(|mutation| state.apply(mutation));
+            }
+        }
+        Ok(())
+    })?;
+    state.finish_replay();
+    Ok(Recovered { state, checkpoint_lsn, clocks })
+}
+
+/// Decodes an index entry after its LSN.
+fn decode_batch(
+    mut entry: Bytes,
+    garbage: &Garbage,
+) -> Result<(BatchMeta, BatchLocation), OpenError> {
+    let (appended_ms, length) = (entry.try_get_i64()?, entry.try_get_u64()?);
+    let meta = parts::decode_batch_meta(entry, appended_ms)?;
+    let location = BatchLocation::stored(batch_key(meta.log, meta.base), length, garbage);
+    Ok((meta, location))
+}
