@@ -4,6 +4,9 @@ INTEROP_MQTT, INTEROP_KAFKA, INTEROP_NATS and INTEROP_AMQP (host:port) point the
 server. Tests of RobustMQ's own features are then skipped. See reference.sh.
 
 With INTEROP_LOGIN=1 the server requires authentication, and a proxy adds credentials to each client connection.
+
+With INTEROP_CLUSTER=1 each server is a cluster of three nodes, and consecutive connections go to different nodes.
+Tests with the marker `single_node` are then skipped.
 """
 
 import os
@@ -12,6 +15,7 @@ import uuid
 import pytest
 
 from harness.auth_proxy import AuthenticatedServer
+from harness.cluster import BalancedCluster
 from harness.config import PROTOCOLS
 from harness.server import External, Server
 
@@ -27,12 +31,20 @@ def external_addresses():
 
 
 EXTERNAL = external_addresses()
-SERVER_CLASS = AuthenticatedServer if os.environ.get("INTEROP_LOGIN") else Server
+IS_CLUSTER = bool(os.environ.get("INTEROP_CLUSTER"))
+PLAIN_CLASS = BalancedCluster if IS_CLUSTER else Server
+SERVER_CLASS = AuthenticatedServer if os.environ.get("INTEROP_LOGIN") else PLAIN_CLASS
+
+
+def pytest_collection_modifyitems(items):
+    for item in items if IS_CLUSTER else ():
+        if marker := item.get_closest_marker("single_node"):
+            item.add_marker(pytest.mark.skip(reason=marker.args[0]))
 
 
 def pytest_generate_tests(metafunc):
     if "workers" in metafunc.fixturenames:
-        counts = [1] if EXTERNAL else [1, 2]
+        counts = [1] if EXTERNAL else [2] if IS_CLUSTER else [1, 2]
         metafunc.parametrize("workers", counts, ids=[f"workers{n}" for n in counts], scope="module")
 
 
@@ -83,7 +95,7 @@ def configured(request, tmp_path):
     def start(more, **options):
         directory = tmp_path / f"server{len(servers)}"
         directory.mkdir()
-        servers.append(Server(directory, more=more, **options))
+        servers.append(PLAIN_CLASS(directory, more=more, **options))
         return servers[-1]
 
     yield start

@@ -4,8 +4,6 @@ import base64
 import http.client
 import json
 
-from .server import HOST
-
 TIMEOUT = 30
 
 
@@ -13,7 +11,7 @@ class Api:
     """Sends requests to one server, with a password, a token or no credentials."""
 
     def __init__(self, server, user=None, password=None, token=None):
-        self.port = server.ports["http"]
+        self.host, self.port = getattr(server, "host", "127.0.0.1"), server.ports["http"]
         self.headers = {}
         if token is not None:
             self.headers["Authorization"] = f"Bearer {token}"
@@ -23,7 +21,7 @@ class Api:
 
     def request(self, method, path, body=None, headers=None):
         """Sends a request and returns the status and the JSON body, which is None if the response is empty."""
-        connection = http.client.HTTPConnection(HOST, self.port, timeout=TIMEOUT)
+        connection = http.client.HTTPConnection(self.host, self.port, timeout=TIMEOUT)
         headers = self.headers | (headers or {})
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()

@@ -11,7 +11,7 @@ import os
 PROTOCOLS = ("mqtt", "kafka", "nats", "amqp")
 
 
-def render(data, ports=None, workers=1, more="", tls=False, sections=None):
+def render(data, ports=None, workers=1, more="", tls=False, sections=None, host="127.0.0.1"):
     """Returns the configuration text. A missing port is 0, so the server picks a free one and logs it.
 
     With `tls`, every protocol also gets a TLS listener on the port named `PROTOCOL tls`. `sections` adds lines to
@@ -35,9 +35,9 @@ def render(data, ports=None, workers=1, more="", tls=False, sections=None):
         own = sections.get(name, [])
         lines.append(f"[{name}]")
         if not any(line.startswith("listen") for line in own):
-            lines.append(f'listen = ["127.0.0.1:{ports.get(name, 0)}"]')
+            lines.append(f'listen = ["{host}:{ports.get(name, 0)}"]')
         if tls:
-            lines.append(f'tls_listen = ["127.0.0.1:{ports.get(f"{name} tls", 0)}"]')
+            lines.append(f'tls_listen = ["{host}:{ports.get(f"{name} tls", 0)}"]')
         lines += [*own, ""]
     return "\n".join(lines) + more
 

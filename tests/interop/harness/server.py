@@ -28,7 +28,7 @@ def binary():
     return Path(target) / "release/robust-server"
 
 
-def hold_port(port=0):
+def hold_port(port=0, host=HOST):
     """Returns a socket that is bound to a port without listening on it.
 
     While the socket is open, the kernel does not assign the port to tests that run in parallel, but a server that
@@ -36,7 +36,7 @@ def hold_port(port=0):
     """
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind((HOST, port))
+    holder.bind((host, port))
     return holder
 
 
@@ -82,6 +82,7 @@ class Server:
     is_robustmq = True
     # In seconds.
     start_timeout = 30
+    host = HOST
 
     def __init__(self, directory, workers=1, more="", tls=False, sections=None):
         self.directory = Path(directory)
@@ -99,26 +100,30 @@ class Server:
 
     def start(self, env=None):
         """Starts the server with additional variables. A restart reuses the ports and the data directory."""
-        self.config.write_text(render(self.data, self.ports, self.workers, self.more, self.tls, self.sections))
         begin = self.log_path.stat().st_size if self.log_path.exists() else 0
+        self.launch(self.more, env)
+        wait_until(lambda: self._is_listening(begin), "all listeners are up", self.start_timeout)
+        wait_until(self.is_ready, "/health/ready returns 200", self.start_timeout)
+        self._release_ports()
+
+    def launch(self, more, env=None, prefix=()):
+        """Writes the configuration and starts the process, through the program in `prefix` if there is one."""
+        self.config.write_text(render(self.data, self.ports, self.workers, more, self.tls, self.sections, self.host))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [binary(), "start", "--config", self.config],
+                [*prefix, binary(), "start", "--config", self.config],
                 cwd=self.directory,
                 env=plain_environment() | (env or {}),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
-        wait_until(lambda: self._is_listening(begin), "all listeners are up", self.start_timeout)
-        wait_until(self.is_ready, "/health/ready returns 200", self.start_timeout)
-        self._release_ports()
 
     def _hold_ports(self):
         """Keeps the ports of the stopped server free for its restart."""
         for port in self.ports.values():
             with contextlib.suppress(OSError):
-                self._held_ports.append(hold_port(port))
+                self._held_ports.append(hold_port(port, self.host))
 
     def _release_ports(self):
         while self._held_ports:
@@ -135,7 +140,7 @@ class Server:
 
     def http(self, path, headers=None):
         """Returns the status and body of a GET request."""
-        request = urllib.request.Request(f"http://{HOST}:{self.ports['http']}{path}", headers=headers or {})
+        request = urllib.request.Request(f"http://{self.host}:{self.ports['http']}{path}", headers=headers or {})
         try:
             with urllib.request.urlopen(request, timeout=5) as response:
                 return response.status, response.read().decode()
@@ -150,7 +155,7 @@ class Server:
             return False
 
     def address(self, protocol):
-        return HOST, self.ports[protocol]
+        return self.host, self.ports[protocol]
 
     def tls_address(self, protocol):
         return "localhost", self.ports[f"{protocol} tls"]

@@ -5,7 +5,7 @@ import time
 TIMEOUT = 10.0
 
 
-def wait_until(condition, what, seconds=TIMEOUT):
+def wait_until(condition, what, seconds=TIMEOUT, interval=0.01):
     """Returns the first true value of `condition()`, or fails after `seconds`."""
     end = time.monotonic() + seconds
     while True:
@@ -13,7 +13,7 @@ def wait_until(condition, what, seconds=TIMEOUT):
         if value:
             return value
         assert time.monotonic() < end, f"timed out after {seconds:g} s waiting until: {what}"
-        time.sleep(0.01)
+        time.sleep(interval)
 
 
 def let_time_pass(seconds, reason):

@@ -1,0 +1,99 @@
+"""A private bridge with one network namespace per node.
+
+The calling thread moves into a new namespace that holds the bridge, and its later threads and processes inherit that
+namespace. The host's network is therefore never changed, and the kernel removes everything when the last user ends.
+"""
+
+import ctypes
+import os
+import shutil
+import subprocess
+
+CLONE_NEWNET = 0x40000000
+LIBC = ctypes.CDLL(None, use_errno=True)
+# Frames for this address reach no interface, so they are lost without an error.
+UNUSED_MAC = "02:00:00:00:00:00"
+REMOTE_CLIENTS = "[security]\nallow_remote_without_authentication = true\n"
+
+
+class NamespacesUnavailable(Exception):
+    """This user or this machine cannot create the network."""
+
+
+def checked(result):
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def run(command, namespace=None, check=True):
+    prefix = ["nsenter", f"--net={namespace}"] if namespace else []
+    done = subprocess.run(prefix + command.split(), capture_output=True, text=True)
+    if check and done.returncode != 0:
+        raise OSError(f"`{command}` failed: {done.stderr.strip()}")
+    return done.returncode == 0
+
+
+class Network:
+    """The bridge has the address 10.0.0.254, and node N has 10.0.0.N."""
+
+    def __init__(self):
+        if missing := [name for name in ("ip", "tc", "nsenter") if not shutil.which(name)]:
+            raise NamespacesUnavailable(f"network namespaces need the programs {missing} (iproute2, util-linux)")
+        self.descriptors, self.repairs = [], []
+        self.original = self.open_current()
+        try:
+            checked(LIBC.unshare(CLONE_NEWNET))
+            self.own = self.open_current()
+            run("ip link set lo up")
+            run("ip link add name bridge0 type bridge")
+            run("ip address add 10.0.0.254/24 dev bridge0")
+            run("ip link set bridge0 address 02:00:00:00:00:fe up")
+        except OSError as error:
+            self.__exit__()
+            raise NamespacesUnavailable(f"network namespaces are not permitted here: {error}") from None
+
+    def open_current(self):
+        self.descriptors.append(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
+        return self.descriptors[-1]
+
+    def add_host(self, number):
+        """Returns the address and the path of a new namespace on the bridge."""
+        checked(LIBC.unshare(CLONE_NEWNET))
+        namespace = f"/proc/{os.getpid()}/fd/{self.open_current()}"
+        checked(LIBC.setns(self.own, CLONE_NEWNET))
+        run(f"ip link add name port{number} type veth peer name eth0 netns {namespace}")
+        run(f"ip link set port{number} master bridge0 up")
+        run(f"ip address add 10.0.0.{number}/24 dev eth0", namespace)
+        run("ip link set eth0 up", namespace)
+        run("ip link set lo up", namespace)
+        return f"10.0.0.{number}", namespace
+
+    def drop(self, sender, receiver):
+        """Silently drops all packets from one node to another. Clients still reach both."""
+        run(f"ip neighbor replace {receiver.host} lladdr {UNUSED_MAC} dev eth0 nud permanent", sender.namespace)
+        self.repairs.append((f"ip neighbor delete {receiver.host} dev eth0", sender.namespace))
+
+    def delay(self, node, milliseconds):
+        """Delays the packets of a node. A kernel without netem queues them behind a low rate limit instead."""
+        if not run(f"tc qdisc add dev eth0 root netem delay {milliseconds}ms loss 2%", node.namespace, check=False):
+            run(f"tc qdisc add dev eth0 root tbf rate 96kbit burst 2k latency {milliseconds}ms", node.namespace)
+        self.repairs.append(("tc qdisc delete dev eth0 root", node.namespace))
+
+    @staticmethod
+    def received_bytes(node):
+        """Returns the bytes that the bridge has sent to a node."""
+        port = f"port{node.host.rsplit('.', 1)[1]}:"
+        with open("/proc/thread-self/net/dev") as table:
+            return next(int(line.split(":")[1].split()[8]) for line in table if line.strip().startswith(port))
+
+    def heal(self):
+        while self.repairs:
+            run(*self.repairs.pop())
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        LIBC.setns(self.original, CLONE_NEWNET)
+        while self.descriptors:
+            os.close(self.descriptors.pop())

@@ -1,0 +1,244 @@
+"""Runs several robust-server processes as a cluster."""
+
+import contextlib
+import itertools
+import json
+import shutil
+import signal
+import socket
+from pathlib import Path
+
+from .api import Api
+from .auth_proxy import AuthProxy
+from .config import PROTOCOLS
+from .server import HOST, Server, hold_port
+from .waiting import wait_until
+
+SECRET = "a secret for tests, with more than 32 characters"
+ALL_ROLES = ("broker", "meta", "engine")
+# In seconds. Tests of the failover time have their own limit.
+SETTLE_TIMEOUT = 40
+
+
+class Node(Server):
+    """One process of a cluster. It keeps its ports for its whole life, and does not start by itself."""
+
+    def __init__(self, directory, name, host, roles=ALL_ROLES, namespace=None, **options):
+        self.name, self.host, self.roles, self.namespace = name, host, roles, namespace
+        self.peers, self.secret, self.is_clustered = [], SECRET, True
+        sections = dict(options.pop("sections", None) or {})
+        sections["node"] = [f'name = "{name}"', *sections.get("node", [])]
+        directory.mkdir()
+        super().__init__(directory, sections=sections, **options)
+        names = ["cluster", "http", *PROTOCOLS]
+        names += [f"{name} tls" for name in names[1:] if self.tls]
+        self.holders = [] if namespace else [hold_port(host=host) for _ in names]
+        ports = [holder.getsockname()[1] for holder in self.holders] or itertools.count(7400)
+        self.ports = dict(zip(names, ports))
+        self.cluster_address = f"{host}:{self.ports['cluster']}"
+
+    def __repr__(self):
+        return self.name
+
+    def start(self, env=None):
+        """Starts the process without waiting for it. The call from the base class, before ports exist, is ignored."""
+        if not self.ports:
+            return
+        settings = {"listen": self.cluster_address, "peers": self.peers, "roles": self.roles, "secret": self.secret}
+        section = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+        more = f"\n[cluster]\n{section}\n{self.more}" if self.is_clustered else self.more
+        self.launch(more, env, ["nsenter", f"--net={self.namespace}"] if self.namespace else [])
+
+    def _hold_ports(self):
+        """The ports are held for the whole life of the node."""
+
+    def is_running(self):
+        return self.process is not None and self.process.poll() is None
+
+    def pause(self):
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self):
+        self.process.send_signal(signal.SIGCONT)
+
+    def wipe(self):
+        shutil.rmtree(self.data)
+
+    def request(self, method, path, body=None):
+        """Calls a cluster route of the admin API with the cluster secret."""
+        return Api(self).request(method, f"cluster{path}", body, {"Cluster-Secret": self.secret})
+
+    def operate(self, path, body=None, method="POST"):
+        status, response = self.request(method, path, (body or {}) if method == "POST" else None)
+        assert status == 204, f"{method} cluster{path} on {self.name}: {status} {response}"
+
+    def status(self):
+        """Returns the node's view of the cluster, or None if it does not answer."""
+        assert self.is_running(), f"{self.name} has exited with {self.process.returncode}\n{self.log()[-4000:]}"
+        with contextlib.suppress(OSError):
+            status, view = self.request("GET", "")
+            return view if status == 200 else None
+        return None
+
+    def metric(self, name):
+        """Returns the sum of all series of a metric."""
+        status, page = self.http("/metrics", {"Cluster-Secret": self.secret})
+        assert status == 200, page
+        lines = [line for line in page.splitlines() if line.startswith((f"{name} ", f"{name}{{"))]
+        assert lines, f"{self.name} has no metric {name}"
+        return sum(float(line.rsplit(" ", 1)[1]) for line in lines)
+
+    def close(self):
+        if self.process is not None:
+            super().close()
+        for holder in self.holders:
+            holder.close()
+
+
+class Cluster:
+    """Nodes named n1, n2 and so on. Node N listens on 127.0.0.N, or in its own namespace of `network`."""
+
+    def __init__(self, directory, network=None, host=None, **options):
+        self.directory, self.network, self.shared_host, self.options = Path(directory), network, host, options
+        self.nodes = []
+
+    def add(self, roles=ALL_ROLES):
+        """Creates a node without starting it. It becomes a peer of all nodes from their next start."""
+        number = len(self.nodes) + 1
+        host, namespace = self.network.add_host(number) if self.network else (f"127.0.0.{number}", None)
+        name = f"n{number}"
+        node = Node(self.directory / name, name, self.shared_host or host, roles, namespace, **self.options)
+        self.nodes.append(node)
+        for each in self.nodes:
+            each.peers = [peer.cluster_address for peer in self.nodes if "meta" in peer.roles]
+        return node
+
+    def found(self, count=3):
+        """Starts new nodes, initializes the first, and waits until all are voters."""
+        for node in [self.add() for _ in range(count)]:
+            node.start()
+        self.initialize(self.nodes[0])
+        self.settle()
+        return self
+
+    @staticmethod
+    def initialize(node):
+        wait_until(node.status, f"{node} serves its status", SETTLE_TIMEOUT)
+        node.operate("/init")
+
+    def running(self):
+        return [node for node in self.nodes if node.process and node.process.returncode is None]
+
+    def others(self, *nodes):
+        return [node for node in self.running() if node not in nodes]
+
+    def settle(self, nodes=None):
+        """Waits until the nodes agree on a leader among them, and are in sync and ready. Returns the leader."""
+        nodes, views = nodes or self.running(), []
+
+        def leader():
+            views[:] = [node.status() for node in nodes]
+            names = {view and view["leader"] for view in views}
+            found = next((node for node in nodes if names == {node.name}), None)
+            if found is None:
+                return None
+            members = {member["name"]: member for member in views[nodes.index(found)]["nodes"]}
+            is_settled = all(is_complete(node, members.get(node.name)) and node.is_ready() for node in nodes)
+            return found if is_settled else None
+
+        try:
+            return wait_until(leader, f"{nodes} have a leader and are in sync", SETTLE_TIMEOUT, interval=0.1)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{views}\n{self.log()}") from None
+
+    def fail_over(self):
+        """Kills the leader, and returns it and its successor."""
+        old = self.settle()
+        old.kill()
+        return old, self.settle()
+
+    def log(self):
+        return "\n".join(f"--- {node.name} ---\n{node.log()[-1900:]}" for node in self.nodes)
+
+    def close(self):
+        panicked = [node for node in self.nodes if "panicked" in node.log()]
+        for node in self.nodes:
+            node.close()
+        assert not panicked, f"{panicked} panicked; the logs are in {self.directory}"
+
+
+def is_complete(node, member):
+    """Returns whether the leader sees a node in the state that its roles imply."""
+    if member is None or not member["online"]:
+        return False
+    if "meta" in node.roles and member["replica"] != "voter":
+        return False
+    return member["in_sync"] or node.roles == ("broker",)
+
+
+class BalancedCluster:
+    """Three nodes in the place of one `Server`. Consecutive connections go to different nodes.
+
+    The admin API is that of a follower. Metrics, the process and the data directory are those of the leader.
+    """
+
+    def __init__(self, directory, workers=1, **options):
+        self.cluster = Cluster(directory, host=HOST, workers=workers, **options)
+        self.proxies = {}
+        try:
+            self.leader = self.cluster.found().settle()
+        except BaseException:
+            self.close()
+            raise
+        self.turns = {name: itertools.cycle(self.cluster.nodes) for name in PROTOCOLS}
+        # Kafka clients connect to the brokers in the metadata, so a proxy would have no effect.
+        for name in ("mqtt", "nats", "amqp"):
+            self.proxies[name] = AuthProxy(open_upstream=lambda _, name=name: socket.create_connection(self.next(name)))
+
+    def __getattr__(self, name):
+        if name == "leader":
+            raise AttributeError(name)
+        return getattr(self.leader, name)
+
+    @property
+    def ports(self):
+        return next(node for node in self.cluster.nodes if node is not self.leader).ports
+
+    def next(self, protocol):
+        return next(self.turns[protocol]).address(protocol)
+
+    def address(self, protocol):
+        if protocol in self.proxies:
+            return self.proxies[protocol].address
+        return self.next(protocol) if protocol in self.turns else (HOST, self.ports[protocol])
+
+    def start(self, env=None):
+        for node in self.cluster.nodes:
+            if not node.is_running():
+                # A test changes the configuration by setting these attributes.
+                vars(node).update({key: value for key, value in vars(self).items() if key == "more"})
+                node.start(env)
+        self.leader = self.cluster.settle()
+
+    def kill(self):
+        for node in self.cluster.nodes:
+            node.kill()
+
+    def kill_and_restart(self):
+        """Kills only the leader, so that another node takes over."""
+        if "more" in vars(self):
+            self.kill()
+        else:
+            self.cluster.fail_over()
+        self.start()
+
+    def stop(self):
+        return max(abs(node.stop()) for node in [*self.cluster.others(self.leader), self.leader])
+
+    def log(self):
+        return "".join(node.log() for node in self.cluster.nodes)
+
+    def close(self):
+        while self.proxies:
+            self.proxies.popitem()[1].close()
+        self.cluster.close()
