@@ -14,6 +14,8 @@ WITH_ROUND_TRIPS := ROBUST_TEST_ROUND_TRIP=1
 WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
+CLUSTER_TESTS := $(PROTOCOL_TESTS) mqtt_sessions mqtt_wills mqtt_order amqp_guarantees kafka_admin jetstream \
+	jetstream_consumers jetstream_data objects mailboxes
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=
@@ -23,9 +25,11 @@ PYTEST_WORKERS ?= 4
 PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
+SEEDS ?= 0..1000
+FAULTS ?= 20
 
-TEST_STEPS := test-build lint unit interop console-test crash-smoke
-FULL_STEPS := lint-full interop-auth interop-jvm build interop-release natsgo crash-test rocksdb embeddings site fuzz packages edge
+TEST_STEPS := test-build lint unit interop console-test crash-smoke cluster-smoke
+FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster build interop-release natsgo crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -96,6 +100,10 @@ interop-auth: test-build clients ## the protocol tests with authenticated client
 interop-jvm: test-build clients ## the connectors against a Kafka broker, and Kafka Connect
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
 
+interop-cluster: test-build clients ## the protocol tests on three nodes, with clients on different nodes
+	INTEROP_CLUSTER=1 $(WITH_TEST_BUILD) $(PYTEST) $(CLUSTER_TESTS:%=tests/interop/test_%.py) \
+		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
+
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
 
@@ -122,6 +130,17 @@ rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR l
 	cargo build -q --locked -p server -p cli --features server/rocksdb
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/interop/test_cross_protocol.py tests/interop/test_engines.py
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
+
+cluster-smoke: test-build clients
+	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster -n 3 --dist loadfile -m "not slow and not performance"
+
+cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
+	cargo build -q --release --locked -p history
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PYTEST_ARGS)
+	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
+
+simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
+	cargo run -q --release --locked -p simulation -- $(SEEDS)
 
 embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

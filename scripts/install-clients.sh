@@ -17,7 +17,7 @@ flock 9
 
 only=${1:-test}
 packages_for python3:python3 mosquitto_pub:mosquitto-clients
-[ "$only" = try ] || packages_for kcat:kcat curl:curl javac:default-jdk-headless mvn:maven \
+[ "$only" = try ] || packages_for kcat:kcat curl:curl ip:iproute2 javac:default-jdk-headless mvn:maven \
     node:nodejs npm:npm go:golang-go promtool:prometheus openssl:openssl \
     /usr/sbin/slapd:slapd shellcheck:shellcheck faketime:faketime
 if [ "$only" != try ] && [ ! -x /usr/sbin/mosquitto ] && ! command -v mosquitto >/dev/null 2>&1; then

@@ -32,7 +32,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["stream-task"],
     &["replication", "pipeline", "connectors", "mq9"],
     &["agent-gateway"],
-    &["server", "cli"],
+    &["server", "cli", "simulation"],
 ];
 
 /// A codec may be used only by the crate of its own protocol, and by [`CLIENTS`].

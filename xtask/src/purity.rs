@@ -10,6 +10,7 @@ use crate::paths::{is_test_file, paths, tokens};
 /// Crates that may perform I/O. All other crates are pure.
 const IO_CRATES: &[&str] = &[
     "history",
+    "simulation",
     "storage-journal",
     "storage-object",
     "consensus",

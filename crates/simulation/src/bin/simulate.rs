@@ -1,0 +1,96 @@
+//! Runs the simulation for a range of seeds, and prints its findings and its coverage.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::ops::Range;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use simulation::PlantedFault;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+const USAGE: &str = "usage: simulate FIRST..END [--log] [--replay] [--break-rule 1|3|4|6]
+
+  --log         print the history and the logs of the nodes
+  --replay      run each seed twice and compare the reports
+  --break-rule  plant a fault, which the checks should detect";
+
+#[derive(Default)]
+struct Options {
+    seeds: Range<u64>,
+    has_log: bool,
+    replays: bool,
+    planted: Option<PlantedFault>,
+}
+
+fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
+    let seeds = arguments.next()?;
+    let (first, end) = seeds.split_once("..")?;
+    let mut options = Options { seeds: first.parse().ok()?..end.parse().ok()?, ..<_>::default() };
+    while let Some(argument) = arguments.next() {
+        match argument.as_str() {
+            "--log" => options.has_log = true,
+            "--replay" => options.replays = true,
+            "--break-rule" => {
+                options.planted = Some(match arguments.next()?.as_str() {
+                    "1" => PlantedFault::EarlyAcknowledgement,
+                    "3" => PlantedFault::AppliedGap,
+                    "4" => PlantedFault::IgnoredEpochEnd,
+                    "6" => PlantedFault::UnconfirmedRead,
+                    _ => return None,
+                });
+            }
+            _ => return None,
+        }
+    }
+    Some(options).filter(|options| !options.seeds.is_empty())
+}
+
+/// Returns the number of seeds with findings.
+fn simulate(options: &Options) -> io::Result<u64> {
+    let (started, mut out) = (Instant::now(), io::stdout());
+    let (mut failed, mut totals) = (0, BTreeMap::<_, u64>::new());
+    for seed in options.seeds.clone() {
+        let report = simulation::run(seed, options.planted);
+        let mut findings = report.findings();
+        if options.replays {
+            let second = simulation::run(seed, options.planted);
+            let difference = report.history.iter().zip(&second.history).find(|(a, b)| a != b);
+            findings
+                .extend((report != second).then(|| format!("the replay differs: {difference:?}")));
+        }
+        for finding in findings.iter().take(3) {
+            writeln!(out, "seed {seed}: {finding}")?;
+        }
+        failed += u64::from(!findings.is_empty());
+        for (name, count) in report.counts {
+            *totals.entry(name).or_default() += count;
+        }
+    }
+    for (name, count) in totals {
+        writeln!(out, "{count:>10} {name}")?;
+    }
+    let seeds = options.seeds.end - options.seeds.start;
+    let each = started.elapsed().div_f64(seeds as f64);
+    writeln!(out, "{seeds} seeds, {failed} with findings, {each:.1?} per seed")?;
+    Ok(failed)
+}
+
+fn main() -> ExitCode {
+    let Some(options) = parse(std::env::args().skip(1)) else {
+        let _ = writeln!(io::stderr(), "{USAGE}");
+        return ExitCode::from(2);
+    };
+    if options.has_log {
+        let targets =
+            Targets::new().with_default(Level::DEBUG).with_target("openraft", Level::WARN);
+        let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+        tracing_subscriber::registry().with(lines).with(targets).init();
+    }
+    match simulate(&options) {
+        Ok(0) => ExitCode::SUCCESS,
+        Ok(_) | Err(_) => ExitCode::FAILURE,
+    }
+}

@@ -1,0 +1,166 @@
+//! Clients that speak the wire protocols and record what they observe.
+//!
+//! They encode the few packets that they need by hand, so they share no mistake with the codecs.
+//! A function that returns `None` has lost its connection or its patience.
+
+mod kafka;
+mod mqtt;
+mod nats;
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consensus::simulation::{sleep, spawn};
+use history::{Event, MessageId, Outcome};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use crate::clock::timeout;
+use crate::network;
+use crate::world::{NODES, Port, Sender, World};
+
+pub(crate) fn start(world: &World) {
+    let client = |name: &str| Client { world: world.clone(), name: name.to_owned() };
+    spawn(mqtt::exchange(client("left"), "left", "right"));
+    spawn(mqtt::exchange(client("right"), "right", "left"));
+    spawn(mqtt::exchange(client("worker"), "$share/workers/jobs", "jobs"));
+    spawn(mqtt::contend(client("owner-1")));
+    spawn(mqtt::contend(client("owner-2")));
+    spawn(mqtt::retain(client("retained")));
+    spawn(kafka::produce_idempotently(client("idempotent")));
+    spawn(kafka::consume(client("log-reader"), kafka::TOPIC));
+    spawn(kafka::commit_offsets(client("committer")));
+    for node in 0..NODES {
+        spawn(kafka::observe(client(&format!("observer-{node}")), node));
+    }
+    spawn(nats::publish(client("jetstream")));
+    spawn(kafka::consume(client("orders-reader"), nats::STREAM));
+}
+
+struct Socket {
+    sender: Sender,
+    receiver: UnboundedReceiver<Bytes>,
+    input: BytesMut,
+    /// How long the client waits for an answer.
+    patience: Duration,
+}
+
+impl Socket {
+    /// Waits until the input has at least `length` bytes. It can be cancelled.
+    async fn fill(&mut self, length: usize) -> Option<()> {
+        while self.input.len() < length {
+            self.input.extend_from_slice(&timeout(self.patience, self.receiver.recv()).await??);
+        }
+        Some(())
+    }
+
+    async fn take(&mut self, length: usize) -> Option<Bytes> {
+        self.fill(length).await?;
+        Some(self.input.split_to(length).freeze())
+    }
+}
+
+struct Client {
+    world: World,
+    name: String,
+}
+
+impl Client {
+    /// Connects to a node, or to a random one, until that succeeds.
+    async fn connect(&self, protocol: &'static str, node: Option<usize>) -> Socket {
+        let world = &self.world;
+        loop {
+            sleep(world.millis(50..700)).await;
+            let (deliver, receiver) = network::inbox();
+            let node = node.unwrap_or_else(|| world.below(NODES));
+            if let Some(sender) =
+                network::connect(world, None, node, Port::Client(protocol), deliver)
+            {
+                let patience = world.millis(1_000..6_000);
+                return Socket { sender, receiver, input: BytesMut::new(), patience };
+            }
+        }
+    }
+
+    /// Waits for a random time below a limit, and for ever once the writers have to stop.
+    async fn think(&self, limit_ms: u64) {
+        sleep(self.world.millis(0..limit_ms)).await;
+        if !self.is_writing() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn is_writing(&self) -> bool {
+        self.world.state().is_writing
+    }
+
+    fn declare_producer(&self) {
+        self.world.record(Event::Producer { producer: self.name.clone(), exactly_once: true });
+    }
+
+    fn declare_reader(&self, subject: &str, is_exact: bool) {
+        let (reader, subject) = (self.name.clone(), subject.to_owned());
+        self.world.record(Event::Reader {
+            reader,
+            subject,
+            exactly_once: is_exact,
+            ordered: is_exact,
+        });
+    }
+
+    /// Records a new message and returns its number.
+    fn send(&self, subject: &str, connection: Option<u64>) -> u64 {
+        let number = self.world.next_id();
+        let id = MessageId(self.name.clone(), number);
+        self.world.record(Event::Send { id, subject: subject.to_owned(), connection });
+        number
+    }
+
+    fn payload(&self, number: u64) -> String {
+        payload(&self.name, number)
+    }
+
+    fn sent(&self, number: u64, outcome: Outcome, offset: Option<u64>) {
+        self.world.record(Event::Sent {
+            id: MessageId(self.name.clone(), number),
+            outcome,
+            offset,
+        });
+    }
+
+    fn receive(&self, subject: &str, data: &[u8], offset: Option<u64>) {
+        let text = String::from_utf8_lossy(data);
+        let mut words = text.split(' ');
+        let (producer, number) = (words.next().unwrap_or_default(), words.next());
+        let number = number.and_then(|number| number.parse().ok()).unwrap_or(0);
+        let producer = if text == payload(producer, number) { producer } else { "damaged" };
+        let (reader, id) = (self.name.clone(), MessageId(producer.to_owned(), number));
+        self.world.record(Event::Receive { reader, subject: subject.to_owned(), id, offset });
+    }
+
+    /// Records a new write of a register and returns its value.
+    fn write(&self, key: &str) -> u64 {
+        let value = self.world.next_id();
+        self.world.record(Event::Write { key: key.to_owned(), value });
+        value
+    }
+
+    fn written(&self, key: &str, value: u64) {
+        self.world.record(Event::Written { key: key.to_owned(), value, outcome: Outcome::Ok });
+    }
+
+    fn read(&self, key: &str) {
+        self.world.record(Event::Read { client: self.name.clone(), key: key.to_owned() });
+    }
+
+    fn value(&self, value: Option<u64>) {
+        self.world.record(Event::Value { client: self.name.clone(), value });
+    }
+
+    fn fatal(&self, reason: String) {
+        self.world.record(Event::Fatal { client: self.name.clone(), reason });
+    }
+}
+
+fn payload(producer: &str, number: u64) -> String {
+    format!("{producer} {number} {}", "x".repeat((number * 397 % 1_500) as usize))
+}

@@ -1,0 +1,233 @@
+//! Kafka clients. They use partition 0 and the oldest version of each request that is supported.
+
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+use consensus::simulation::sleep;
+use history::{Event, Outcome};
+use storage::batch::{self, BatchHeader};
+
+use super::{Client, Socket};
+
+pub(super) const TOPIC: &str = "log";
+const GROUP: &str = "group";
+
+/// The API keys, each with the version that the clients use.
+const PRODUCE: [i16; 2] = [0, 3];
+const FETCH: [i16; 2] = [1, 4];
+const LIST_OFFSETS: [i16; 2] = [2, 1];
+const METADATA: [i16; 2] = [3, 1];
+const OFFSET_COMMIT: [i16; 2] = [8, 2];
+const OFFSET_FETCH: [i16; 2] = [9, 1];
+const INIT_PRODUCER_ID: [i16; 2] = [22, 0];
+
+const OFFSET_OUT_OF_RANGE: i16 = 1;
+const REQUEST_TIMED_OUT: i16 = 7;
+/// OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH and UNKNOWN_PRODUCER_ID.
+const PRODUCER_STATE_LOST: [i16; 3] = [45, 47, 59];
+
+const NULL_STRING: [u8; 2] = [0xFF; 2];
+const MINUS_ONE_32: [u8; 4] = [0xFF; 4];
+const MINUS_ONE_64: [u8; 8] = [0xFF; 8];
+const ONE: [u8; 4] = 1_i32.to_be_bytes();
+
+fn string(text: &str) -> Vec<u8> {
+    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Encodes a list of one topic with one partition, up to the partition's index. Responses have the
+/// same prefix.
+fn partition(topic: &str) -> Vec<u8> {
+    [&ONE[..], &string(topic), &ONE, &[0; 4]].concat()
+}
+
+async fn call(socket: &mut Socket, api: [i16; 2], parts: &[&[u8]]) -> Option<Bytes> {
+    let [key, version] = api.map(i16::to_be_bytes);
+    let request = [&key[..], &version, &ONE, &NULL_STRING, &parts.concat()].concat();
+    socket.sender.send([&(request.len() as u32).to_be_bytes()[..], &request].concat());
+    let length = socket.take(4).await?.get_u32();
+    Some(socket.take(length as usize).await?.slice(4..))
+}
+
+/// Connects and creates the topic.
+async fn connect(client: &Client, node: Option<usize>) -> Option<Socket> {
+    let mut socket = client.connect("kafka", node).await;
+    call(&mut socket, METADATA, &[&ONE, &string(TOPIC)]).await?;
+    Some(socket)
+}
+
+fn put_varint(out: &mut Vec<u8>, value: usize) {
+    let mut rest = value << 1;
+    while rest >= 128 {
+        out.push(rest as u8 | 128);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+/// Encodes a batch with one record. `producer` is a producer id and a sequence number.
+fn encode_batch(payload: &str, producer: Option<(i64, i32)>) -> Vec<u8> {
+    // The attributes, the deltas of the time and the offset, and a null key.
+    let mut record = vec![0, 0, 0, 1];
+    put_varint(&mut record, payload.len());
+    record.extend(payload.bytes().chain([0]));
+    // The base offset, the length, the leader epoch, the magic byte, the checksum, the attributes
+    // and the last offset delta.
+    let mut out = [&[0; 12][..], &MINUS_ONE_32, &[2], &[0; 10]].concat();
+    out.extend([1_800_000_000_000_i64.to_be_bytes(); 2].concat());
+    let (id, sequence) = producer.unwrap_or((-1, -1));
+    out.put_i64(id);
+    out.put_i16(if producer.is_some() { 0 } else { -1 });
+    out.put_i32(sequence);
+    out.extend(ONE);
+    put_varint(&mut out, record.len());
+    out.extend(record);
+    let length = out.len() as u32 - 12;
+    out[8..12].copy_from_slice(&length.to_be_bytes());
+    batch::reseal(&mut out);
+    out
+}
+
+/// Returns the offset, or the error code.
+async fn produce(socket: &mut Socket, batch: &[u8]) -> Option<Result<u64, i16>> {
+    let (topic, length) = (partition(TOPIC), (batch.len() as u32).to_be_bytes());
+    let (all_replicas, timeout_ms) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
+    let parts: [&[u8]; 6] = [&NULL_STRING, &all_replicas, &timeout_ms, &topic, &length, batch];
+    let mut answer = call(socket, PRODUCE, &parts).await?.slice(topic.len()..);
+    Some(match answer.get_i16() {
+        0 => Ok(answer.get_u64()),
+        code => Err(code),
+    })
+}
+
+/// Repeats each batch, on any node, until it is acknowledged.
+pub(super) async fn produce_idempotently(client: Client) {
+    client.declare_producer();
+    let (mut socket, id) = loop {
+        let Some(mut socket) = connect(&client, None).await else { continue };
+        let answer = call(&mut socket, INIT_PRODUCER_ID, &[&NULL_STRING, &ONE]).await;
+        if let Some(answer) = answer.filter(|answer| answer[4..6] == [0, 0]) {
+            break (socket, answer.slice(6..).get_i64());
+        }
+    };
+    for sequence in 0..i32::MAX {
+        let number = client.send(TOPIC, None);
+        let batch = encode_batch(&client.payload(number), Some((id, sequence)));
+        loop {
+            match produce(&mut socket, &batch).await {
+                Some(Ok(offset)) => break client.sent(number, Outcome::Ok, Some(offset)),
+                Some(Err(code)) if PRODUCER_STATE_LOST.contains(&code) => {
+                    return client.fatal(format!("error {code} for sequence number {sequence}"));
+                }
+                _ => socket = client.connect("kafka", None).await,
+            }
+        }
+        client.think(700).await;
+    }
+}
+
+/// Reads a topic from its start, and sometimes reads a part of it again.
+pub(super) async fn consume(client: Client, topic: &'static str) {
+    client.declare_reader(topic, true);
+    let mut next = 0_u64;
+    loop {
+        let mut socket = client.connect("kafka", None).await;
+        next = next.saturating_sub(client.world.below(6) as u64);
+        while fetch(&client, &mut socket, topic, &mut next).await.is_some() {
+            sleep(client.world.millis(0..900)).await;
+        }
+    }
+}
+
+async fn fetch(client: &Client, socket: &mut Socket, topic: &str, next: &mut u64) -> Option<()> {
+    let (prefix, limit) = (partition(topic), 1_000_000_i32.to_be_bytes());
+    let (wait_ms, offset) = (500_i32.to_be_bytes(), next.to_be_bytes());
+    let parts: [&[u8]; 8] = [&MINUS_ONE_32, &wait_ms, &ONE, &limit, &[0], &prefix, &offset, &limit];
+    let mut answer = call(socket, FETCH, &parts).await?.slice(4 + prefix.len()..);
+    match answer.get_i16() {
+        0 => {}
+        OFFSET_OUT_OF_RANGE => client.fatal(format!("offset {next} of {topic} is out of range")),
+        _ => return None,
+    }
+    // The high watermark, the last stable offset, no aborted transactions, and the length.
+    answer.advance(24);
+    while let Some(length) = batch::length(&answer).filter(|length| *length <= answer.len()) {
+        let bytes = answer.split_to(length);
+        let header = BatchHeader::decode(&bytes).expect("the server sends valid batches");
+        if !header.is_control() {
+            let records = batch::records(&bytes).expect("the server sends valid records");
+            for record in records {
+                client.receive(topic, &record.value.unwrap_or_default(), Some(record.offset));
+            }
+        }
+        *next = header.last() + 1;
+    }
+    Some(())
+}
+
+/// Commits each offset once.
+pub(super) async fn commit_offsets(client: Client) {
+    let (group, topic) = (string(GROUP), partition(TOPIC));
+    loop {
+        let Some(mut socket) = connect(&client, None).await else { continue };
+        loop {
+            let value = client.write(GROUP);
+            let (empty, offset) = (string(""), value.to_be_bytes());
+            let parts: [&[u8]; 7] =
+                [&group, &MINUS_ONE_32, &empty, &MINUS_ONE_64, &topic, &offset, &empty];
+            match call(&mut socket, OFFSET_COMMIT, &parts).await {
+                Some(answer) if answer.ends_with(&[0, 0]) => client.written(GROUP, value),
+                _ => break,
+            }
+            client.think(1_000).await;
+        }
+    }
+}
+
+/// Stays on one node and is often idle, so that it asks a deposed leader. It never repeats a record.
+pub(super) async fn observe(client: Client, node: usize) {
+    client.declare_producer();
+    loop {
+        let Some(mut socket) = connect(&client, Some(node)).await else { continue };
+        socket.patience = Duration::from_secs(8);
+        while observe_once(&client, &mut socket).await.is_some() {}
+    }
+}
+
+async fn observe_once(client: &Client, socket: &mut Socket) -> Option<()> {
+    let (world, topic) = (&client.world, partition(TOPIC));
+    let is_healed = world.state().is_healed;
+    client.think(if is_healed { 1_000 } else { world.choose(&[500, 500, 4_000]) }).await;
+    match if is_healed { 0 } else { world.below(4) } {
+        0 => {
+            let number = client.send(TOPIC, None);
+            match produce(socket, &encode_batch(&client.payload(number), None)).await? {
+                Ok(offset) => client.sent(number, Outcome::Ok, Some(offset)),
+                Err(REQUEST_TIMED_OUT) => client.sent(number, Outcome::Unknown, None),
+                Err(code) => {
+                    world.note(format!("message {number} was refused with error {code}"));
+                    world.count("refused messages");
+                    client.sent(number, Outcome::Failed, None);
+                }
+            }
+        }
+        1 => {
+            client.read(GROUP);
+            let answer = call(socket, OFFSET_FETCH, &[&string(GROUP), &topic]).await?;
+            if answer.len() > topic.len() && answer.ends_with(&[0, 0]) {
+                client.value(answer.slice(topic.len()..).get_i64().try_into().ok());
+            }
+        }
+        _ => {
+            let name = client.name.clone();
+            world.record(Event::QueryEnd { client: name.clone(), subject: TOPIC.to_owned() });
+            let answer =
+                call(socket, LIST_OFFSETS, &[&MINUS_ONE_32, &topic, &MINUS_ONE_64]).await?;
+            let mut answer = answer.slice(topic.len()..);
+            if answer.get_i16() == 0 {
+                world.record(Event::End { client: name, offset: answer.slice(8..).get_u64() });
+            }
+        }
+    }
+    Some(())
+}

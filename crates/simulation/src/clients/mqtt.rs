@@ -1,0 +1,246 @@
+//! MQTT 3.1.1 clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use consensus::simulation::elapsed;
+use history::{Event, Outcome};
+
+use super::{Client, Socket};
+use crate::clock::timeout;
+
+const CONNECT: u8 = 0x10;
+const CONNACK: u8 = 0x20;
+const PUBLISH: u8 = 0x30;
+const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
+const PUBREL: u8 = 0x62;
+const PUBCOMP: u8 = 0x70;
+const SUBSCRIBE: u8 = 0x82;
+const SUBACK: u8 = 0x90;
+const UNSUBSCRIBE: u8 = 0xA2;
+const UNSUBACK: u8 = 0xB0;
+const RETAIN: u8 = 1;
+const QOS_1: u8 = 2;
+const QOS_2: u8 = 4;
+const DUP: u8 = 8;
+/// The packet identifier of requests that are not pipelined.
+const ID: [u8; 2] = [0xFF, 0xFF];
+
+fn string(text: &str) -> Vec<u8> {
+    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+}
+
+fn send(socket: &Socket, first: u8, parts: &[&[u8]]) {
+    let body = parts.concat();
+    let length = match body.len() {
+        length @ 0..128 => vec![length as u8],
+        length => vec![length as u8 | 128, (length >> 7) as u8],
+    };
+    socket.sender.send([&[first], &length[..], &body].concat());
+}
+
+/// Returns the first byte and the body of the next packet. It can be cancelled.
+async fn receive(socket: &mut Socket) -> Option<(u8, Bytes)> {
+    socket.fill(2).await?;
+    let (mut header, mut length) = (2, usize::from(socket.input[1]));
+    if length >= 128 {
+        socket.fill(3).await?;
+        (header, length) = (3, length - 128 + (usize::from(socket.input[2]) << 7));
+    }
+    let packet = socket.take(header + length).await?;
+    Some((packet[0], packet.slice(header..)))
+}
+
+async fn expect(socket: &mut Socket, kind: u8) -> Option<Bytes> {
+    receive(socket).await.filter(|(first, _)| *first == kind).map(|(_, body)| body)
+}
+
+/// Connects to a random node. Returns the socket and the number of the claim.
+async fn connect(client: &Client, durable_session: Option<&str>) -> Option<(Socket, u64)> {
+    let (mut socket, connection) = (client.connect("mqtt", None).await, client.world.next_id());
+    if let Some(session) = durable_session {
+        client.world.record(Event::Claim { session: session.to_owned(), connection });
+    }
+    let flags = if durable_session.is_some() { 0 } else { 2 };
+    let id = string(durable_session.unwrap_or(&client.name));
+    send(&socket, CONNECT, &[&string("MQTT"), &[4, flags, 0, 0], &id]);
+    let answer = expect(&mut socket, CONNACK).await.filter(|answer| answer[1] == 0)?;
+    if durable_session.is_some() {
+        client.world.record(Event::Claimed { connection, resumed: answer[0] == 1 });
+    }
+    Some((socket, connection))
+}
+
+/// Removes the topic from a PUBLISH packet.
+fn skip_topic(body: &mut Bytes) {
+    let length = body.get_u16();
+    body.advance(length.into());
+}
+
+/// The client's side of a durable session.
+struct DurableSession {
+    client: Client,
+    filter: &'static str,
+    target: &'static str,
+    is_subscribed: bool,
+    /// The outgoing messages by packet identifier. `None` awaits its PUBCOMP.
+    outgoing: BTreeMap<u16, Option<u64>>,
+    last_id: u16,
+    /// The identifiers of the incoming messages that await their PUBREL.
+    incoming: BTreeSet<u16>,
+}
+
+/// Subscribes to `filter` and publishes to `target`, both with QoS 2, in a durable session.
+pub(super) async fn exchange(client: Client, filter: &'static str, target: &'static str) {
+    client.declare_producer();
+    let (outgoing, incoming) = (BTreeMap::new(), BTreeSet::new());
+    let mut session = DurableSession {
+        client,
+        filter,
+        target,
+        is_subscribed: false,
+        outgoing,
+        last_id: 0,
+        incoming,
+    };
+    loop {
+        session.run_connection().await;
+    }
+}
+
+impl DurableSession {
+    fn subject(&self) -> &'static str {
+        self.filter.rsplit('/').next().unwrap_or_default()
+    }
+
+    async fn run_connection(&mut self) -> Option<()> {
+        let (mut socket, _) = connect(&self.client, Some(&self.client.name)).await?;
+        if !self.is_subscribed {
+            send(&socket, SUBSCRIBE, &[&ID, &string(self.filter), &[2]]);
+        }
+        for (&id, &number) in &self.outgoing {
+            self.transmit(&socket, id, number, DUP);
+        }
+        let (mut next_message, mut heard) = (elapsed(), elapsed());
+        while elapsed() < heard + socket.patience {
+            let wait = next_message.saturating_sub(elapsed());
+            if let Some(packet) = timeout(wait, receive(&mut socket)).await {
+                self.handle(&socket, packet?);
+                heard = elapsed();
+                continue;
+            }
+            next_message = elapsed() + self.client.world.millis(0..1_500);
+            // A burst keeps several messages and several commit groups in flight.
+            for _ in 0..=self.client.world.below(2) {
+                if self.client.is_writing() && self.outgoing.len() < 4 {
+                    let number = Some(self.client.send(self.target, None));
+                    self.last_id += 1;
+                    self.outgoing.insert(self.last_id, number);
+                    self.transmit(&socket, self.last_id, number, 0);
+                }
+            }
+        }
+        None
+    }
+
+    fn transmit(&self, socket: &Socket, id: u16, number: Option<u64>, flags: u8) {
+        let id = id.to_be_bytes();
+        let Some(number) = number else { return send(socket, PUBREL, &[&id]) };
+        let payload = self.client.payload(number);
+        send(socket, PUBLISH | QOS_2 | flags, &[&string(self.target), &id, payload.as_bytes()]);
+    }
+
+    fn handle(&mut self, socket: &Socket, (first, mut body): (u8, Bytes)) {
+        if first & 0xF0 == PUBLISH {
+            skip_topic(&mut body);
+        }
+        let id = body.get_u16();
+        let answer = |kind| send(socket, kind, &[&id.to_be_bytes()]);
+        match first {
+            SUBACK if body[0] < 0x80 => {
+                self.is_subscribed = true;
+                // A shared subscription is a queue, which redelivers.
+                self.client.declare_reader(self.subject(), !self.filter.starts_with('$'));
+            }
+            SUBACK => send(socket, SUBSCRIBE, &[&ID, &string(self.filter), &[2]]),
+            PUBREC => {
+                if let Some(number) = self.outgoing.get_mut(&id).and_then(Option::take) {
+                    self.client.sent(number, Outcome::Ok, None);
+                }
+                answer(PUBREL);
+            }
+            PUBCOMP => drop(self.outgoing.remove(&id)),
+            PUBREL => {
+                self.incoming.remove(&id);
+                answer(PUBCOMP);
+            }
+            _ if first & !DUP == PUBLISH | QOS_2 => {
+                if self.incoming.insert(id) {
+                    self.client.receive(self.subject(), &body, None);
+                }
+                answer(PUBREC);
+            }
+            _ if first & !DUP == PUBLISH | QOS_1 => {
+                self.client.receive(self.subject(), &body, None);
+                answer(PUBACK);
+            }
+            _ => self.client.fatal(format!("unexpected packet {first:#x}")),
+        }
+    }
+}
+
+/// Competes with another client for one session, and publishes for as long as it is the owner.
+pub(super) async fn contend(client: Client) {
+    client.declare_producer();
+    loop {
+        client.think(2_000).await;
+        let Some((mut socket, connection)) = connect(&client, Some("contested")).await else {
+            continue;
+        };
+        loop {
+            let number = client.send("left", Some(connection));
+            send(
+                &socket,
+                PUBLISH | QOS_1,
+                &[&string("left"), &ID, client.payload(number).as_bytes()],
+            );
+            let Some(_) = expect(&mut socket, PUBACK).await else { break };
+            client.sent(number, Outcome::Ok, None);
+            client.think(2_500).await;
+        }
+    }
+}
+
+/// Reads and writes a retained message.
+pub(super) async fn retain(client: Client) {
+    loop {
+        if let Some((mut socket, _)) = connect(&client, None).await {
+            while use_retained(&client, &mut socket).await.is_some() {}
+        }
+    }
+}
+
+async fn use_retained(client: &Client, socket: &mut Socket) -> Option<()> {
+    let (key, topic) = ("state", string("state"));
+    client.read(key);
+    send(socket, SUBSCRIBE, &[&ID, &topic, &[0]]);
+    expect(socket, SUBACK).await.filter(|answer| answer[2] == 0)?;
+    // The absence of a message proves nothing, because a fault can delay it.
+    if let Some(packet) =
+        timeout(Duration::from_millis(300), expect(socket, PUBLISH | RETAIN)).await
+    {
+        let mut body = packet?;
+        skip_topic(&mut body);
+        client.value(Some(String::from_utf8_lossy(&body).parse().unwrap_or(u64::MAX)));
+    }
+    send(socket, UNSUBSCRIBE, &[&ID, &topic]);
+    expect(socket, UNSUBACK).await?;
+    let value = client.write(key);
+    send(socket, PUBLISH | QOS_1 | RETAIN, &[&topic, &ID, value.to_string().as_bytes()]);
+    expect(socket, PUBACK).await?;
+    client.written(key, value);
+    client.think(1_500).await;
+    Some(())
+}

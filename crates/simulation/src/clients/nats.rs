@@ -1,0 +1,52 @@
+//! A JetStream publisher that repeats each message, with its id, until it is acknowledged.
+
+use history::Outcome;
+
+use super::{Client, Socket};
+
+pub(super) const STREAM: &str = "orders";
+
+/// Sends a request with a message id, and succeeds if its response is no error.
+async fn request(socket: &mut Socket, subject: &str, id: u64, body: &str) -> Option<()> {
+    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+    let lengths = format!("{} {}", headers.len(), headers.len() + body.len());
+    socket.sender.send(format!("HPUB {subject} _INBOX.{id} {lengths}\r\n{headers}{body}\r\n"));
+    // The other lines are the greeting and late responses.
+    let expected = format!("MSG _INBOX.{id} ");
+    while !read_line(socket).await?.starts_with(&expected) {}
+    read_line(socket).await.filter(|response| !response.contains("\"error\"")).map(drop)
+}
+
+async fn read_line(socket: &mut Socket) -> Option<String> {
+    loop {
+        if let Some(end) = socket.input.iter().position(|byte| *byte == b'\n') {
+            return Some(String::from_utf8_lossy(&socket.input.split_to(end + 1)).into_owned());
+        }
+        socket.fill(socket.input.len() + 1).await?;
+    }
+}
+
+pub(super) async fn publish(client: Client) {
+    client.declare_producer();
+    let (mut has_stream, mut pending) = (false, None);
+    loop {
+        let mut socket = client.connect("nats", None).await;
+        socket.sender.send("CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB _INBOX.> 1\r\n");
+        if !has_stream {
+            let subject = format!("$JS.API.STREAM.CREATE.{STREAM}");
+            let config = format!(r#"{{"name":"{STREAM}","subjects":["{STREAM}.>"]}}"#);
+            has_stream = request(&mut socket, &subject, 0, &config).await.is_some();
+        }
+        if !has_stream {
+            continue;
+        }
+        loop {
+            let number = *pending.get_or_insert_with(|| client.send(STREAM, None));
+            let (subject, payload) = (format!("{STREAM}.new"), client.payload(number));
+            let Some(()) = request(&mut socket, &subject, number, &payload).await else { break };
+            client.sent(number, Outcome::Ok, None);
+            pending = None;
+            client.think(1_000).await;
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The faults. Each is applied, lasts for a random time, and is undone.
+
+use std::time::Duration;
+
+use consensus::simulation::sleep;
+use storage_journal::sim::{CrashModel, SimFs};
+use storage_journal::vfs::Vfs;
+
+use crate::clock::wait_until;
+use crate::world::{Machine, NODES, STORAGE_NODES, World};
+use crate::{node, operator};
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    PowerLoss,
+    PowerLossOfAll,
+    Pause,
+    Isolation,
+    OneWayPartition,
+    NetworkDelay,
+    SlowDisk,
+    FullDisk,
+    FullQuorum,
+    CorruptDisk,
+    WipedDisk,
+    ClockJump,
+    Demotion,
+    LeadershipTransfer,
+    RefusedProposal,
+}
+
+/// The faults that can overlap with any other.
+const MILD: [Fault; 7] = [
+    Fault::Pause,
+    Fault::Isolation,
+    Fault::OneWayPartition,
+    Fault::NetworkDelay,
+    Fault::SlowDisk,
+    Fault::ClockJump,
+    Fault::LeadershipTransfer,
+];
+
+/// The faults that restart a process or change its disk or its role. One is active at a time.
+const SEVERE: [Fault; 9] = [
+    Fault::Kill,
+    Fault::PowerLoss,
+    Fault::PowerLossOfAll,
+    Fault::FullDisk,
+    Fault::FullQuorum,
+    Fault::CorruptDisk,
+    Fault::WipedDisk,
+    Fault::Demotion,
+    Fault::RefusedProposal,
+];
+
+/// Applies one or two random faults, and returns when they have ended.
+pub(crate) async fn inject_random(world: &World) {
+    let first = if world.below(2) == 0 { world.choose(&MILD) } else { world.choose(&SEVERE) };
+    let second = async {
+        if world.below(3) == 0 {
+            sleep(world.millis(0..2_000)).await;
+            inject(world, world.choose(&MILD)).await;
+        }
+    };
+    tokio::join!(biased; inject(world, first), second);
+}
+
+async fn inject(world: &World, fault: Fault) {
+    let leader = world.leader().filter(|_| world.below(3) > 0);
+    let storage = leader.unwrap_or_else(|| world.below(STORAGE_NODES));
+    let any = leader.unwrap_or_else(|| world.below(NODES));
+    let length = world.millis(20..world.choose(&[500, 3_000, 4_500, 6_500]));
+    let target = Target { world, node: storage, length };
+    world.note(format!("{fault:?} for {length:.2?} on node {any}, or else storage node {storage}"));
+    world.count("faults");
+    let set =
+        |node: usize, change: &dyn Fn(&mut Machine)| change(&mut world.state().machines[node]);
+    match fault {
+        Fault::Kill => {
+            node::stop(world, any, CrashModel::Kill);
+            sleep(length).await;
+            node::start(world, any);
+        }
+        Fault::PowerLoss => target.lose_power(&[any]).await,
+        Fault::PowerLossOfAll => target.lose_power(&Vec::from_iter(0..NODES)).await,
+        Fault::Pause => {
+            set(any, &|machine| machine.is_paused = true);
+            sleep(length).await;
+            set(any, &|machine| machine.is_paused = false);
+        }
+        Fault::Isolation | Fault::OneWayPartition => {
+            let pairs = (0..NODES).flat_map(|other| [(any, other), (other, any)]);
+            let pairs = pairs.filter(|_| matches!(fault, Fault::Isolation) || world.below(2) == 0);
+            let pairs: Vec<_> = pairs.collect();
+            world.state().partitions.extend(&pairs);
+            sleep(length).await;
+            world.state().partitions.retain(|pair| !pairs.contains(pair));
+        }
+        Fault::NetworkDelay => {
+            let delay = world.millis(5..700);
+            set(any, &|machine| machine.network_delay = delay);
+            sleep(length).await;
+            set(any, &|machine| machine.network_delay = Duration::ZERO);
+        }
+        Fault::SlowDisk => {
+            let delay = world.millis(5..world.choose(&[200, 4_000]));
+            set(storage, &|machine| machine.sync_delay = delay);
+            sleep(length).await;
+            set(storage, &|machine| machine.sync_delay = Duration::ZERO);
+        }
+        Fault::FullDisk => target.fill(&[storage]).await,
+        Fault::FullQuorum => target.fill(&Vec::from_iter(0..STORAGE_NODES)).await,
+        Fault::CorruptDisk | Fault::WipedDisk => {
+            target.replace_disk(matches!(fault, Fault::CorruptDisk)).await;
+        }
+        Fault::ClockJump => {
+            let skew_ms = world.choose(&[-3_600_000, -5_000, 5_000, 3_600_000]);
+            set(any, &|machine| machine.skew_ms = skew_ms);
+        }
+        Fault::Demotion => {
+            set(storage, &|machine| machine.is_demoted = true);
+            sleep(length).await;
+            set(storage, &|machine| machine.is_demoted = false);
+        }
+        Fault::LeadershipTransfer => {
+            let successor = world.shard(world.below(STORAGE_NODES));
+            if let Some((leader, successor)) = operator::leading_shard(world).zip(successor) {
+                let result = leader.transfer_leadership(successor.id()).await;
+                world.note(format!("the transfer has ended: {result:?}"));
+            }
+        }
+        Fault::RefusedProposal => {
+            let Some(leader) = world.leader() else { return };
+            set(leader, &|machine| machine.refuses_proposal = true);
+            sleep(world.millis(300..900)).await;
+            // The consensus does not know of the loss, so a restart has to end the epoch.
+            set(leader, &|machine| machine.refuses_proposal = false);
+            node::stop(world, leader, CrashModel::Kill);
+            node::start(world, leader);
+        }
+    }
+}
+
+struct Target<'a> {
+    world: &'a World,
+    node: usize,
+    length: Duration,
+}
+
+impl Target<'_> {
+    fn disk(&self, node: usize) -> Option<SimFs> {
+        self.world.state().machines[node].disk.clone()
+    }
+
+    /// Lets each disk stop in the middle of its next operations, which tears unsynced writes.
+    async fn lose_power(&self, nodes: &[usize]) {
+        let world = self.world;
+        for &node in nodes {
+            world.state().machines[node].is_disk_faulty = true;
+            self.disk(node).inspect(|disk| disk.die_after(world.below(12) as u64));
+        }
+        sleep(world.millis(0..200)).await;
+        for &node in nodes {
+            node::stop(world, node, CrashModel::Power);
+            world.state().machines[node].is_disk_faulty = false;
+        }
+        for &node in nodes {
+            sleep(self.length / nodes.len() as u32).await;
+            node::start(world, node);
+        }
+    }
+
+    async fn fill(&self, nodes: &[usize]) {
+        let disks: Vec<_> = nodes.iter().filter_map(|node| self.disk(*node)).collect();
+        for disk in &disks {
+            disk.set_capacity(Some(disk.used_bytes()));
+        }
+        sleep(self.length).await;
+        for disk in &disks {
+            disk.set_capacity(None);
+        }
+    }
+
+    /// Empties a disk. With `is_corrupt`, the node first runs on damaged files for a while.
+    async fn replace_disk(&self, is_corrupt: bool) {
+        let (world, node) = (self.world, self.node);
+        // No cluster of three survives the loss of a second copy.
+        if !wait_until(Duration::from_secs(5), || operator::is_complete(world)).await {
+            return;
+        }
+        if is_corrupt && let Some(disk) = self.disk(node) {
+            world.state().machines[node].is_disk_faulty = true;
+            let names = disk.list("").unwrap_or_default();
+            for name in names.iter().filter(|_| world.below(2) == 0) {
+                let length = disk.contents(name).map_or(0, |contents| contents.len());
+                disk.flip_bit(name, world.below(length.max(1)), 0);
+            }
+            if world.below(2) == 0 {
+                node::stop(world, node, CrashModel::Kill);
+                node::start(world, node);
+            }
+            sleep(self.length).await;
+        }
+        node::wipe(world, node);
+        sleep(world.millis(0..1_000)).await;
+        node::start(world, node);
+    }
+}

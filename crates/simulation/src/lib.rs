@@ -1,0 +1,34 @@
+//! A deterministic simulation of a cluster under faults (ADR 68). No product crate depends on it.
+//!
+//! Three storage nodes and one diskless broker run the product's sessions, links, kernels, Raft and
+//! journals on a virtual clock, simulated disks and a simulated network. A seed determines the run.
+//!
+//! ```text
+//! scenario   one run: start, faults, healing, and the final checks
+//! faults     the injected faults
+//! operator   adds, promotes and replaces replicas, as the crate `cluster` does in a server
+//! clients    MQTT, Kafka and NATS clients that record a history
+//! node       starts and stops the process of a machine
+//! worker     the I/O worker: sessions and links
+//! kernel     opens and closes the kernel of each epoch
+//! disk       a replica with latency, digests and planted faults
+//! network    ordered connections with delays and partitions
+//! world      the machines, the history and the counters of a run
+//! clock      virtual time, also for `Instant::now`
+//! ```
+#![cfg(target_os = "linux")]
+
+mod clients;
+mod clock;
+mod disk;
+mod faults;
+mod kernel;
+mod network;
+mod node;
+mod operator;
+mod scenario;
+mod worker;
+mod world;
+
+pub use scenario::{Report, run};
+pub use world::PlantedFault;

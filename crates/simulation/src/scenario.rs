@@ -1,0 +1,141 @@
+//! One run: the cluster forms, suffers faults under load, heals, and is checked.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use consensus::simulation::{self, elapsed, sleep, spawn};
+use history::{Event, Guarantee, Outcome, Violation};
+use storage::replica::Replica;
+
+use crate::clock::{self, Reading, wait_until};
+use crate::world::{EntryKind, NODES, PlantedFault, STORAGE_NODES, World};
+use crate::{clients, disk, faults, node, operator};
+
+/// New faults begin for this long.
+const FAULT_PHASE: Duration = Duration::from_secs(10);
+/// The limit for each step of the recovery.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+
+/// The result of a run. Two runs with the same arguments have equal reports.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Report {
+    /// What the clients have observed and which faults have occurred, with the virtual time.
+    pub history: Vec<(Duration, Event)>,
+    /// The findings of the history checker.
+    pub violations: Vec<Violation>,
+    /// The other findings, such as panics and different digests.
+    pub failures: Vec<String>,
+    /// How often the run has reached each situation of interest.
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+impl Report {
+    /// Returns one line for each finding.
+    pub fn findings(&self) -> Vec<String> {
+        self.failures
+            .iter()
+            .cloned()
+            .chain(self.violations.iter().map(|it| it.to_string()))
+            .collect()
+    }
+}
+
+/// Simulates a cluster on the calling thread.
+pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
+    let world = World::new(seed, planted);
+    let result = catch_unwind(AssertUnwindSafe(|| simulation::run(seed, scenario(&world))));
+    clock::leave();
+    // The machines refer to the world, so they would never be freed.
+    let machines = std::mem::take(&mut world.state().machines);
+    drop(machines);
+    let mut state = world.state();
+    if let Err(panic) = result {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        state.failures.insert(0, format!("a task has panicked: {}", text.unwrap_or_default()));
+    }
+    let (events, mut counts) = (std::mem::take(&mut state.events), state.counts.clone());
+    let is_ok = |event: &&Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
+    counts.insert("acknowledged messages", events.iter().filter(is_ok).count() as u64);
+    counts.insert("skipped entries", skipped(&state.committed));
+    let kernels = counts.remove("kernels").unwrap_or(0);
+    counts.insert("failovers", kernels.saturating_sub(1));
+    Report {
+        violations: history::check(&events),
+        history: state.times.iter().copied().zip(events).collect(),
+        failures: state.failures.clone(),
+        counts,
+    }
+}
+
+async fn scenario(world: &World) {
+    let before = Reading::new(0).enter();
+    sleep(Duration::from_millis(1)).await;
+    let passed = Reading::new(0).enter().instant - before.instant;
+    assert_eq!(passed, Duration::from_millis(1), "`Instant::now` must return virtual time");
+
+    (0..NODES).for_each(|node| node::start(world, node));
+    spawn(operator::run(world.clone()));
+    clients::start(world);
+    if !wait_until(RECOVERY_LIMIT, || operator::is_complete(world)).await {
+        return world.fail("the cluster has not formed".to_owned());
+    }
+    let end = elapsed() + FAULT_PHASE;
+    while elapsed() < end {
+        sleep(world.millis(0..1_500)).await;
+        faults::inject_random(world).await;
+    }
+    world.record(Event::Healed);
+    world.state().is_healed = true;
+    await_guarantee(world, Guarantee::Progress).await;
+    world.state().is_writing = false;
+    if !wait_until(RECOVERY_LIMIT, || compare_replicas(world)).await {
+        world.fail("the replicas have not converged".to_owned());
+    }
+    await_guarantee(world, Guarantee::NoLoss).await;
+    world.record(Event::Finished);
+}
+
+/// Waits until a guarantee holds. The final check reports it if it never does.
+async fn await_guarantee(world: &World, guarantee: Guarantee) {
+    let end = elapsed() + RECOVERY_LIMIT;
+    let is_broken =
+        || history::check(&world.state().events).iter().any(|it| it.guarantee == guarantee);
+    while elapsed() < end && is_broken() {
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Compares the digests and returns `true` if all replicas vote and have applied the same entries.
+fn compare_replicas(world: &World) -> bool {
+    let replica = |node| {
+        let process = world.process(node)?;
+        let replica = process.machine(|machine| machine.running.as_ref()?.replica.clone())?;
+        Some((replica.state().applied, replica, process))
+    };
+    let replicas: Vec<_> = (0..STORAGE_NODES).filter_map(replica).collect();
+    if !operator::is_complete(world) || replicas.windows(2).any(|pair| pair[0].0 != pair[1].0) {
+        return false;
+    }
+    for (_, replica, process) in &replicas {
+        process.enter();
+        disk::compare_digest(replica, process);
+    }
+    true
+}
+
+/// Counts the committed groups that belong to an old epoch or follow a gap.
+fn skipped(committed: &BTreeMap<u64, EntryKind>) -> u64 {
+    let (mut expected, mut skipped) = ((0, 0), 0);
+    for (&index, &kind) in committed {
+        match kind {
+            EntryKind::Epoch => expected = (index, 0),
+            EntryKind::Group { epoch, sequence } if (epoch, sequence) == expected => {
+                expected.1 += 1
+            }
+            EntryKind::Group { .. } => skipped += 1,
+        }
+    }
+    skipped
+}

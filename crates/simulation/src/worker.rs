@@ -1,0 +1,317 @@
+//! The only I/O worker of a node. It connects sessions and links to the gateway, as the driver does.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::{BrokerHost, ConnectionSink, HostedDispatcher, Quota};
+use bytes::{Bytes, BytesMut};
+use consensus::Leadership;
+use link::{Client, Gateway, Host, LinkError, LinkId};
+use protocol::{
+    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Protocol, Reply, RequestId, Session,
+};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+
+use crate::clock::timeout;
+use crate::world::{PlantedFault, Port, Process, Sender, WorkerEvent, node_name};
+use crate::{kernel, network};
+
+/// The longest time until a worker learns of a new leader.
+const LEADER_POLL: Duration = Duration::from_millis(250);
+const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+
+enum Output {
+    Delivery(Delivery),
+    Reply(RequestId, Reply),
+    Notice(Notice),
+}
+
+/// The output for the sessions, and the allocator of connection ids.
+#[derive(Default)]
+struct Sink {
+    outputs: VecDeque<(ConnId, Output)>,
+    released: Vec<ConnId>,
+    slots: u32,
+}
+
+impl ConnectionSink for Sink {
+    fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+        self.outputs.push_back((conn, Output::Delivery(delivery)));
+    }
+
+    fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply) {
+        self.outputs.push_back((conn, Output::Reply(request_id, reply)));
+    }
+
+    fn notice(&mut self, conn: ConnId, notice: Notice) {
+        self.outputs.push_back((conn, Output::Notice(notice)));
+    }
+
+    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+}
+
+impl Host for Sink {
+    fn reserve(&mut self) -> ConnId {
+        if let Some(conn) = self.released.pop() {
+            return ConnId { generation: conn.generation + 1, ..conn };
+        }
+        self.slots += 1;
+        ConnId { worker: 0, slot: self.slots - 1, generation: 1 }
+    }
+
+    fn release(&mut self, conn: ConnId) {
+        self.released.push(conn);
+    }
+}
+
+struct Connection {
+    stream: u64,
+    socket: Sender,
+    session: Box<dyn Session>,
+    input: BytesMut,
+    is_input_paused: bool,
+    are_deliveries_paused: bool,
+}
+
+pub(crate) struct Worker {
+    process: Process,
+    events: UnboundedSender<WorkerEvent>,
+    gateway: Gateway,
+    /// The host expects a dispatcher for in-process clients, although there are none.
+    local_clients: HostedDispatcher,
+    sink: Sink,
+    protocols: Arc<[Box<dyn Protocol>]>,
+    settings: Arc<Node>,
+    connections: BTreeMap<ConnId, Connection>,
+    links: BTreeMap<u64, (LinkId, Sender)>,
+    leadership: Option<Leadership>,
+    now: Now,
+}
+
+impl Worker {
+    pub(crate) fn new(
+        process: &Process,
+        host: &Arc<BrokerHost>,
+        events: UnboundedSender<WorkerEvent>,
+    ) -> Self {
+        Self {
+            process: process.clone(),
+            events,
+            now: process.enter(),
+            gateway: Gateway::new(0, host.dispatcher(0), Arc::default()),
+            local_clients: host.dispatcher(1),
+            sink: Sink::default(),
+            protocols: kernel::protocols(),
+            settings: Arc::new(kernel::settings()),
+            connections: BTreeMap::new(),
+            links: BTreeMap::new(),
+            leadership: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self, mut events: UnboundedReceiver<WorkerEvent>) {
+        loop {
+            let sessions = self.connections.values().filter_map(|it| it.session.deadline());
+            let due = sessions.chain(self.gateway.deadline()).min();
+            let wait = due.map_or(LEADER_POLL, |due| due.duration_since(self.now.instant));
+            let wait = wait.clamp(Duration::from_micros(100), LEADER_POLL);
+            let mut next = timeout(wait, events.recv()).await.flatten();
+            self.process.wait_while_paused().await;
+            self.now = self.process.enter();
+            while let Some(event) = next {
+                self.handle(event);
+                self.deliver_outputs();
+                next = events.try_recv().ok();
+            }
+            self.expire_sessions();
+            self.find_leader();
+            self.finish_iteration();
+        }
+    }
+
+    fn handle(&mut self, event: WorkerEvent) {
+        let (now, sink) = (self.now, &mut self.sink);
+        match event {
+            WorkerEvent::Accepted(stream, Port::Link(node), socket) => {
+                self.links.insert(stream, (self.gateway.accept(now, &node_name(node)), socket));
+            }
+            WorkerEvent::Accepted(stream, Port::Client(protocol), socket) => {
+                self.accept(stream, protocol, socket);
+            }
+            WorkerEvent::Received(stream, data) => self.receive(stream, data),
+            WorkerEvent::Broker(0, tenant, event) => {
+                self.gateway.on_event(now, (tenant, event), sink)
+            }
+            WorkerEvent::Broker(_, tenant, event) => {
+                self.local_clients.on_event(now, (tenant, event), sink);
+            }
+            WorkerEvent::Epoch(leadership) => {
+                self.gateway.set_epoch(leadership.as_ref().map(Leadership::epoch));
+                self.leadership = leadership;
+            }
+            WorkerEvent::Confirmed(round, is_leader) => {
+                self.gateway.on_confirmed(round, is_leader, sink);
+            }
+        }
+    }
+
+    fn accept(&mut self, stream: u64, protocol: &str, socket: Sender) {
+        let conn = self.sink.reserve();
+        if !self.gateway.connect(self.now, conn, Client::new(ADDRESS, ADDRESS.port())) {
+            return self.sink.release(conn);
+        }
+        let peer = Peer {
+            remote: ADDRESS,
+            local: ADDRESS,
+            seed: kernel::random_seed(&self.process.world),
+            conn,
+            auth_required: false,
+            encrypted: false,
+            node: self.settings.clone(),
+        };
+        let protocol = self.protocols.iter().find(|known| known.name() == protocol);
+        let connection = Connection {
+            stream,
+            socket,
+            session: protocol.expect("the clients use known protocols").open(self.now, peer),
+            input: BytesMut::new(),
+            is_input_paused: false,
+            are_deliveries_paused: false,
+        };
+        self.connections.insert(conn, connection);
+        self.feed(conn, Some(Input::Opened));
+    }
+
+    fn receive(&mut self, stream: u64, data: Option<Bytes>) {
+        if let Some((link, _)) = self.links.get(&stream) {
+            return match data {
+                Some(data) => self.gateway.receive(self.now, *link, &data, &mut self.sink),
+                None => self.gateway.close_link(*link, LinkError::Ended),
+            };
+        }
+        let found = self.connections.iter_mut().find(|(_, it)| it.stream == stream);
+        let Some((&conn, connection)) = found else { return };
+        let Some(data) = data else { return self.close(conn) };
+        connection.input.extend_from_slice(&data);
+        if !connection.is_input_paused {
+            self.feed(conn, None);
+        }
+    }
+
+    /// Passes an input to a session. `None` stands for the bytes that it has not consumed.
+    fn feed(&mut self, conn: ConnId, input: Option<Input<'_>>) {
+        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        let (now, mut out) = (self.now, Outbox::new());
+        let was_paused = connection.is_input_paused;
+        let result = match input {
+            Some(input) => connection.session.handle(now, input, &mut out),
+            None => connection.session.handle(now, Input::Bytes(&mut connection.input), &mut out),
+        };
+        connection.is_input_paused = out.take_pause();
+        let has_resumed = was_paused && !connection.is_input_paused && !connection.input.is_empty();
+        if !out.has_no_frames() {
+            connection.socket.send(out.take_bytes());
+        }
+        let is_paused = out.take_deliveries_paused();
+        if std::mem::replace(&mut connection.are_deliveries_paused, is_paused) != is_paused {
+            self.gateway.set_paused(now, conn, is_paused, &mut self.sink);
+        }
+        for (id, request) in out.requests {
+            self.gateway.request(now, conn, id, request, &mut self.sink);
+        }
+        if result.is_err() {
+            self.close(conn);
+        } else if has_resumed {
+            self.feed(conn, None);
+        }
+    }
+
+    fn close(&mut self, conn: ConnId) {
+        let Some(mut connection) = self.connections.remove(&conn) else { return };
+        let mut out = Outbox::new();
+        let _ = connection.session.handle(self.now, Input::End, &mut out);
+        for (_, request) in out.requests {
+            self.gateway.request(self.now, conn, None, request, &mut self.sink);
+        }
+        self.gateway.disconnect(self.now, conn, &mut self.sink);
+        self.sink.release(conn);
+    }
+
+    fn deliver_outputs(&mut self) {
+        while let Some((conn, output)) = self.sink.outputs.pop_front() {
+            match output {
+                Output::Delivery(delivery) => self.feed(conn, Some(Input::Deliveries(&[delivery]))),
+                Output::Reply(id, reply) => self.feed(conn, Some(Input::Reply(id, reply))),
+                Output::Notice(notice) => {
+                    let is_last = matches!(notice, Notice::BrokerClosed | Notice::Kicked);
+                    self.feed(conn, Some(Input::Notice(notice)));
+                    if is_last {
+                        self.close(conn);
+                    }
+                }
+            }
+        }
+    }
+
+    fn expire_sessions(&mut self) {
+        let is_due =
+            |it: &Connection| it.session.deadline().is_some_and(|at| at <= self.now.instant);
+        let due = self.connections.iter().filter(|(_, connection)| is_due(connection));
+        for conn in due.map(|(conn, _)| *conn).collect::<Vec<_>>() {
+            self.feed(conn, Some(Input::Timeout));
+        }
+    }
+
+    fn find_leader(&mut self) {
+        let (world, own) = (&self.process.world, self.process.node);
+        let Some(leader) = world.leader().filter(|leader| *leader != own) else { return };
+        // Only a node that hears from a leader can know it.
+        if world.state().partitions.contains(&(leader, own)) {
+            return;
+        }
+        let name = node_name(leader);
+        self.gateway.set_leader(&name);
+        if !self.gateway.needs_link() {
+            return;
+        }
+        let (stream, events) = (world.next_id(), self.events.clone());
+        let deliver = move |data| drop(events.send(WorkerEvent::Received(stream, data)));
+        let from = Some(&self.process);
+        if let Some(socket) = network::connect(world, from, leader, Port::Link(own), deliver) {
+            self.links.insert(stream, (self.gateway.dial(self.now, &name), socket));
+        }
+    }
+
+    fn finish_iteration(&mut self) {
+        loop {
+            self.gateway.step(self.now, &mut self.sink);
+            if self.sink.outputs.is_empty() && !self.gateway.has_work() {
+                break;
+            }
+            self.deliver_outputs();
+        }
+        for (link, socket) in self.links.values() {
+            while let output @ [_, ..] = self.gateway.output(*link) {
+                let count = output.len();
+                socket.send(output.to_vec());
+                self.gateway.consume(*link, count);
+            }
+        }
+        for closed in self.gateway.take_closed() {
+            self.links.retain(|_, (link, _)| *link != closed.link);
+        }
+        if let Some(round) = self.gateway.take_confirm() {
+            let events = self.events.clone();
+            let done = move |is_leader| drop(events.send(WorkerEvent::Confirmed(round, is_leader)));
+            match &self.leadership {
+                _ if self.process.world.planted == Some(PlantedFault::UnconfirmedRead) => {
+                    done(true)
+                }
+                Some(leadership) => leadership.confirm(Box::new(done)),
+                None => done(false),
+            }
+        }
+    }
+}

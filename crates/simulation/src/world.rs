@@ -1,0 +1,266 @@
+//! The state that all tasks of a run share: the machines, the history and the counters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use broker::{BrokerEvent, TenantId};
+use bytes::Bytes;
+use consensus::simulation::{Task, elapsed, sleep};
+use consensus::{Leadership, Shard};
+use history::Event;
+use protocol::Now;
+use storage_journal::JournalReplica;
+use storage_journal::random::Random;
+use storage_journal::sim::SimFs;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::clock::Reading;
+
+/// The machines below this number have a disk. The others are only brokers.
+pub(crate) const STORAGE_NODES: usize = 3;
+pub(crate) const NODES: usize = 4;
+
+/// A deliberate breach of one rule of the design (ADR 64), which the checks must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlantedFault {
+    /// Rule 1: disks report a sync before the data is durable.
+    EarlyAcknowledgement,
+    /// Rule 3: the groups behind a refused proposal are applied.
+    AppliedGap,
+    /// Rule 4: a kernel stays open after its epoch has ended.
+    IgnoredEpochEnd,
+    /// Rule 6: a leader confirms its leadership without a quorum.
+    UnconfirmedRead,
+}
+
+/// What a log entry means for the rule that skips groups.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EntryKind {
+    Epoch,
+    Group { epoch: u64, sequence: u64 },
+}
+
+/// The two kinds of connections that a worker accepts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Port {
+    /// A client of the protocol with this name.
+    Client(&'static str),
+    /// A link from the node with this number.
+    Link(usize),
+}
+
+/// Sends data on a connection, with the time of sending. Dropping it closes the connection.
+#[derive(Debug)]
+pub(crate) struct Sender(pub(crate) UnboundedSender<(Duration, Bytes)>, pub(crate) Option<Process>);
+
+impl Sender {
+    pub(crate) fn send(&self, data: impl Into<Bytes>) {
+        if self.1.as_ref().is_none_or(Process::is_alive) {
+            let _ = self.0.send((elapsed(), data.into()));
+        }
+    }
+}
+
+/// An input of a worker.
+pub(crate) enum WorkerEvent {
+    Accepted(u64, Port, Sender),
+    /// Data of a connection, or `None` at its end.
+    Received(u64, Option<Bytes>),
+    Broker(u16, TenantId, BrokerEvent),
+    Epoch(Option<Leadership>),
+    Confirmed(u64, bool),
+}
+
+/// One start of a machine's server.
+#[derive(Clone, Debug)]
+pub(crate) struct Process {
+    pub(crate) world: World,
+    pub(crate) node: usize,
+    pub(crate) id: u64,
+}
+
+impl Process {
+    pub(crate) fn is_alive(&self) -> bool {
+        self.machine(|machine| machine.running.as_ref().is_some_and(|it| it.id == self.id))
+    }
+
+    /// Calls a function, which must not use the world, with the machine of this process.
+    pub(crate) fn machine<T>(&self, access: impl FnOnce(&mut Machine) -> T) -> T {
+        access(&mut self.world.state().machines[self.node])
+    }
+
+    pub(crate) fn reading(&self) -> Reading {
+        Reading::new(self.machine(|machine| machine.skew_ms))
+    }
+
+    /// Sets the clocks of the thread to those of this machine.
+    pub(crate) fn enter(&self) -> Now {
+        self.reading().enter()
+    }
+
+    pub(crate) async fn wait_while_paused(&self) {
+        while self.machine(|machine| machine.is_paused) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Starts a task that ends with the process.
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        let task = consensus::simulation::spawn(future);
+        self.machine(|machine| machine.tasks.push(task));
+    }
+}
+
+pub(crate) struct Running {
+    pub(crate) id: u64,
+    pub(crate) worker: UnboundedSender<WorkerEvent>,
+    pub(crate) shard: Option<Shard>,
+    pub(crate) replica: Option<Arc<JournalReplica>>,
+    /// The epoch of its open kernel.
+    pub(crate) epoch: Option<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Machine {
+    pub(crate) disk: Option<SimFs>,
+    /// For [`PlantedFault::EarlyAcknowledgement`]: the content that a power loss leaves.
+    pub(crate) durable_disk: Option<SimFs>,
+    pub(crate) running: Option<Running>,
+    pub(crate) tasks: Vec<Task>,
+    pub(crate) is_off: bool,
+    pub(crate) is_paused: bool,
+    /// `true` while an injected fault explains errors of the disk.
+    pub(crate) is_disk_faulty: bool,
+    /// `true` while the operator keeps this replica a learner.
+    pub(crate) is_demoted: bool,
+    /// `true` if the consensus is about to lose this machine's next proposal.
+    pub(crate) refuses_proposal: bool,
+    pub(crate) skew_ms: i64,
+    pub(crate) sync_delay: Duration,
+    pub(crate) network_delay: Duration,
+    /// The entries that are appended and not yet applied.
+    pub(crate) appended: BTreeMap<u64, EntryKind>,
+}
+
+pub(crate) struct State {
+    pub(crate) machines: [Machine; NODES],
+    /// The pairs of a sender and a receiver between which nothing arrives.
+    pub(crate) partitions: BTreeSet<(usize, usize)>,
+    pub(crate) events: Vec<Event>,
+    pub(crate) times: Vec<Duration>,
+    /// The violations that are not visible to clients.
+    pub(crate) failures: Vec<String>,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+    /// The first digest that a replica has had at an index.
+    pub(crate) digests: BTreeMap<u64, u64>,
+    pub(crate) committed: BTreeMap<u64, EntryKind>,
+    pub(crate) is_healed: bool,
+    pub(crate) is_writing: bool,
+    random: Random,
+    last_id: u64,
+}
+
+#[derive(Clone)]
+pub(crate) struct World {
+    state: Arc<Mutex<State>>,
+    pub(crate) planted: Option<PlantedFault>,
+}
+
+impl fmt::Debug for World {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("World")
+    }
+}
+
+impl World {
+    pub(crate) fn new(seed: u64, planted: Option<PlantedFault>) -> Self {
+        let state = State {
+            machines: Default::default(),
+            partitions: BTreeSet::new(),
+            events: Vec::new(),
+            times: Vec::new(),
+            failures: Vec::new(),
+            counts: BTreeMap::new(),
+            digests: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            is_healed: false,
+            is_writing: true,
+            random: Random::new(seed.into()),
+            last_id: 0,
+        };
+        Self { state: Arc::new(Mutex::new(state)), planted }
+    }
+
+    /// Locks the state. The lock is not reentrant, so no product code may run while it is held.
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn random(&self) -> u64 {
+        self.state().random.next_u64()
+    }
+
+    pub(crate) fn below(&self, bound: usize) -> usize {
+        (self.random() % bound as u64) as usize
+    }
+
+    pub(crate) fn choose<T: Copy>(&self, options: &[T]) -> T {
+        options[self.below(options.len())]
+    }
+
+    /// Returns a random duration in a range of milliseconds.
+    pub(crate) fn millis(&self, range: Range<u64>) -> Duration {
+        let nanos = self.random() % ((range.end - range.start) * 1_000_000);
+        Duration::from_millis(range.start) + Duration::from_nanos(nanos)
+    }
+
+    /// Returns a number that is greater than all earlier ones.
+    pub(crate) fn next_id(&self) -> u64 {
+        let mut state = self.state();
+        state.last_id += 1;
+        state.last_id
+    }
+
+    pub(crate) fn record(&self, event: Event) {
+        tracing::info!("{:.4} {event:?}", elapsed().as_secs_f64());
+        let mut state = self.state();
+        state.events.push(event);
+        state.times.push(elapsed());
+    }
+
+    pub(crate) fn note(&self, text: String) {
+        self.record(Event::Note { text });
+    }
+
+    pub(crate) fn fail(&self, text: String) {
+        self.note(text.clone());
+        self.state().failures.push(text);
+    }
+
+    pub(crate) fn count(&self, name: &'static str) {
+        *self.state().counts.entry(name).or_default() += 1;
+    }
+
+    pub(crate) fn process(&self, node: usize) -> Option<Process> {
+        let id = self.state().machines[node].running.as_ref()?.id;
+        Some(Process { world: self.clone(), node, id })
+    }
+
+    pub(crate) fn shard(&self, node: usize) -> Option<Shard> {
+        self.state().machines[node].running.as_ref()?.shard.clone()
+    }
+
+    /// Returns the node that has opened the latest kernel.
+    pub(crate) fn leader(&self) -> Option<usize> {
+        let state = self.state();
+        let epoch = |node: usize| Some((state.machines[node].running.as_ref()?.epoch?, node));
+        (0..STORAGE_NODES).filter_map(epoch).max().map(|(_, node)| node)
+    }
+}
+
+pub(crate) fn node_name(node: usize) -> String {
+    format!("n{node}")
+}

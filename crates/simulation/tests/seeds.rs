@@ -1,0 +1,49 @@
+//! A short run of the simulation, and proof that it detects breaches of the rules.
+
+use history::Guarantee::{self, NoLoss, NoStaleRead, Progress, StableOffset};
+use simulation::{PlantedFault, run};
+
+#[test]
+fn cluster_keeps_its_guarantees_under_faults() {
+    let reports: Vec<_> = (0..24).map(|seed| run(seed, None)).collect();
+    for (seed, report) in reports.iter().enumerate() {
+        assert_eq!(report.findings(), [""; 0], "seed {seed}");
+    }
+    for name in ["failovers", "snapshots", "purges", "skipped entries", "equal digests"] {
+        let total: u64 = reports.iter().filter_map(|report| report.counts.get(name)).sum();
+        assert!(total > 0, "the seeds have caused no {name}");
+    }
+}
+
+#[test]
+fn seed_replays_identically() {
+    for seed in 100..104 {
+        assert!(run(seed, None) == run(seed, None), "seed {seed}");
+    }
+}
+
+/// Asserts that the history checker reports one of the guarantees for one of the first seeds.
+fn assert_detected(fault: PlantedFault, expected: &[Guarantee]) {
+    let mut violations = (0..30).flat_map(|seed| run(seed, Some(fault)).violations);
+    assert!(violations.any(|violation| expected.contains(&violation.guarantee)));
+}
+
+#[test]
+fn acknowledgement_before_sync_is_detected() {
+    assert_detected(PlantedFault::EarlyAcknowledgement, &[NoLoss, StableOffset]);
+}
+
+#[test]
+fn group_applied_behind_a_gap_is_detected() {
+    assert_detected(PlantedFault::AppliedGap, &[NoLoss, StableOffset, NoStaleRead]);
+}
+
+#[test]
+fn kernel_that_outlives_its_epoch_is_detected() {
+    assert_detected(PlantedFault::IgnoredEpochEnd, &[Progress]);
+}
+
+#[test]
+fn read_without_a_quorum_is_detected() {
+    assert_detected(PlantedFault::UnconfirmedRead, &[NoStaleRead]);
+}
