@@ -69,7 +69,7 @@ impl Client {
     async fn connect(&self, protocol: &'static str, node: Option<usize>) -> Socket {
         let world = &self.world;
         loop {
-            sleep(world.millis(50..700)).await;
+            sleep(world.millis(50..1_200)).await;
             let (deliver, receiver) = network::inbox();
             let node = node.unwrap_or_else(|| world.below(NODES));
             if let Some(sender) =
@@ -83,7 +83,8 @@ impl Client {
 
     /// Waits for a random time below a limit, and for ever once the writers have to stop.
     async fn think(&self, limit_ms: u64) {
-        sleep(self.world.millis(0..limit_ms)).await;
+        let limit_ms = if self.world.state().is_healed { 500 } else { limit_ms };
+        self.world.idle(self.world.millis(0..limit_ms)).await;
         if !self.is_writing() {
             std::future::pending::<()>().await;
         }
@@ -93,8 +94,8 @@ impl Client {
         self.world.state().is_writing
     }
 
-    fn declare_producer(&self) {
-        self.world.record(Event::Producer { producer: self.name.clone(), exactly_once: true });
+    fn declare_producer(&self, exactly_once: bool) {
+        self.world.record(Event::Producer { producer: self.name.clone(), exactly_once });
     }
 
     fn declare_reader(&self, subject: &str, is_exact: bool) {

@@ -67,6 +67,8 @@ pub(crate) async fn inject_random(world: &World) {
 }
 
 async fn inject(world: &World, fault: Fault) {
+    world.activity.notify_waiters();
+    sleep(world.millis(0..12)).await;
     let leader = world.leader().filter(|_| world.below(3) > 0);
     let storage = leader.unwrap_or_else(|| world.below(STORAGE_NODES));
     let any = leader.unwrap_or_else(|| world.below(NODES));
@@ -87,6 +89,8 @@ async fn inject(world: &World, fault: Fault) {
         Fault::Pause => {
             set(any, &|machine| machine.is_paused = true);
             sleep(length).await;
+            world.activity.notify_waiters();
+            sleep(world.millis(5..10)).await;
             set(any, &|machine| machine.is_paused = false);
         }
         Fault::Isolation | Fault::OneWayPartition => {
@@ -133,7 +137,9 @@ async fn inject(world: &World, fault: Fault) {
         Fault::RefusedProposal => {
             let Some(leader) = world.leader() else { return };
             set(leader, &|machine| machine.refuses_proposal = true);
-            sleep(world.millis(300..900)).await;
+            sleep(world.millis(20..40)).await;
+            world.activity.notify_waiters();
+            sleep(world.millis(5..300)).await;
             // The consensus does not know of the loss, so a restart has to end the epoch.
             set(leader, &|machine| machine.refuses_proposal = false);
             node::stop(world, leader, CrashModel::Kill);
@@ -160,7 +166,7 @@ impl Target<'_> {
             world.state().machines[node].is_disk_faulty = true;
             self.disk(node).inspect(|disk| disk.die_after(world.below(12) as u64));
         }
-        sleep(world.millis(0..200)).await;
+        sleep(world.millis(0..10)).await;
         for &node in nodes {
             node::stop(world, node, CrashModel::Power);
             world.state().machines[node].is_disk_faulty = false;

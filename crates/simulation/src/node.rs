@@ -25,7 +25,7 @@ impl TenantEventSender for Mailbox {
 /// Returns settings with which a few hundred messages cause flushes, merges, purges and snapshots.
 fn journal_options(world: &World) -> Options {
     Options {
-        segment_bytes: world.choose(&[32, 48, 96]) << 10,
+        segment_bytes: world.choose(&[32, 64, 96]) << 10,
         preallocated_segments: 2,
         retained_wal_bytes: world.choose(&[0, 64, 1_024]) << 10,
         tail_cache_bytes: world.choose(&[0, 8, 1_024]) << 10,

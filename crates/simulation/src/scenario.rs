@@ -13,7 +13,7 @@ use crate::world::{EntryKind, NODES, PlantedFault, STORAGE_NODES, World};
 use crate::{clients, disk, faults, node, operator};
 
 /// New faults begin for this long.
-const FAULT_PHASE: Duration = Duration::from_secs(10);
+const FAULT_PHASE: Duration = Duration::from_secs(8);
 /// The limit for each step of the recovery.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
@@ -83,11 +83,12 @@ async fn scenario(world: &World) {
     }
     let end = elapsed() + FAULT_PHASE;
     while elapsed() < end {
-        sleep(world.millis(0..1_500)).await;
+        sleep(world.millis(0..1_200)).await;
         faults::inject_random(world).await;
     }
     world.record(Event::Healed);
     world.state().is_healed = true;
+    world.activity.notify_waiters();
     await_guarantee(world, Guarantee::Progress).await;
     world.state().is_writing = false;
     if !wait_until(RECOVERY_LIMIT, || compare_replicas(world)).await {
@@ -103,7 +104,7 @@ async fn await_guarantee(world: &World, guarantee: Guarantee) {
     let is_broken =
         || history::check(&world.state().events).iter().any(|it| it.guarantee == guarantee);
     while elapsed() < end && is_broken() {
-        sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_millis(700)).await;
     }
 }
 

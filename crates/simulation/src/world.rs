@@ -15,9 +15,10 @@ use protocol::Now;
 use storage_journal::JournalReplica;
 use storage_journal::random::Random;
 use storage_journal::sim::SimFs;
+use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::clock::Reading;
+use crate::clock::{Reading, timeout};
 
 /// The machines below this number have a disk. The others are only brokers.
 pub(crate) const STORAGE_NODES: usize = 3;
@@ -166,6 +167,8 @@ pub(crate) struct State {
 #[derive(Clone)]
 pub(crate) struct World {
     state: Arc<Mutex<State>>,
+    /// Wakes the idle clients, so that operations are in flight when a fault begins.
+    pub(crate) activity: Arc<Notify>,
     pub(crate) planted: Option<PlantedFault>,
 }
 
@@ -191,7 +194,7 @@ impl World {
             random: Random::new(seed.into()),
             last_id: 0,
         };
-        Self { state: Arc::new(Mutex::new(state)), planted }
+        Self { state: Arc::new(Mutex::new(state)), activity: Arc::default(), planted }
     }
 
     /// Locks the state. The lock is not reentrant, so no product code may run while it is held.
@@ -215,6 +218,13 @@ impl World {
     pub(crate) fn millis(&self, range: Range<u64>) -> Duration {
         let nanos = self.random() % ((range.end - range.start) * 1_000_000);
         Duration::from_millis(range.start) + Duration::from_nanos(nanos)
+    }
+
+    /// Lets a client idle for a time, or until shortly after the next notice of `activity`.
+    pub(crate) async fn idle(&self, limit: Duration) {
+        if timeout(limit, self.activity.notified()).await.is_some() {
+            sleep(self.millis(0..4)).await;
+        }
     }
 
     /// Returns a number that is greater than all earlier ones.

@@ -102,7 +102,7 @@ async fn produce(socket: &mut Socket, batch: &[u8]) -> Option<Result<u64, i16>> 
 
 /// Repeats each batch, on any node, until it is acknowledged.
 pub(super) async fn produce_idempotently(client: Client) {
-    client.declare_producer();
+    client.declare_producer(true);
     let (mut socket, id) = loop {
         let Some(mut socket) = connect(&client, None).await else { continue };
         let answer = call(&mut socket, INIT_PRODUCER_ID, &[&NULL_STRING, &ONE]).await;
@@ -122,7 +122,7 @@ pub(super) async fn produce_idempotently(client: Client) {
                 _ => socket = client.connect("kafka", None).await,
             }
         }
-        client.think(700).await;
+        client.think(1_500).await;
     }
 }
 
@@ -134,7 +134,7 @@ pub(super) async fn consume(client: Client, topic: &'static str) {
         let mut socket = client.connect("kafka", None).await;
         next = next.saturating_sub(client.world.below(6) as u64);
         while fetch(&client, &mut socket, topic, &mut next).await.is_some() {
-            sleep(client.world.millis(0..900)).await;
+            sleep(client.world.millis(0..2_000)).await;
         }
     }
 }
@@ -179,14 +179,14 @@ pub(super) async fn commit_offsets(client: Client) {
                 Some(answer) if answer.ends_with(&[0, 0]) => client.written(GROUP, value),
                 _ => break,
             }
-            client.think(1_000).await;
+            client.think(2_000).await;
         }
     }
 }
 
 /// Stays on one node and is often idle, so that it asks a deposed leader. It never repeats a record.
 pub(super) async fn observe(client: Client, node: usize) {
-    client.declare_producer();
+    client.declare_producer(true);
     loop {
         let Some(mut socket) = connect(&client, Some(node)).await else { continue };
         socket.patience = Duration::from_secs(8);
@@ -196,8 +196,8 @@ pub(super) async fn observe(client: Client, node: usize) {
 
 async fn observe_once(client: &Client, socket: &mut Socket) -> Option<()> {
     let (world, topic) = (&client.world, partition(TOPIC));
+    client.think(4_000).await;
     let is_healed = world.state().is_healed;
-    client.think(if is_healed { 1_000 } else { world.choose(&[500, 500, 4_000]) }).await;
     match if is_healed { 0 } else { world.below(4) } {
         0 => {
             let number = client.send(TOPIC, None);

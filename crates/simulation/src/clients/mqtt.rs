@@ -94,7 +94,7 @@ struct DurableSession {
 
 /// Subscribes to `filter` and publishes to `target`, both with QoS 2, in a durable session.
 pub(super) async fn exchange(client: Client, filter: &'static str, target: &'static str) {
-    client.declare_producer();
+    client.declare_producer(true);
     let (outgoing, incoming) = (BTreeMap::new(), BTreeSet::new());
     let mut session = DurableSession {
         client,
@@ -124,16 +124,22 @@ impl DurableSession {
             self.transmit(&socket, id, number, DUP);
         }
         let (mut next_message, mut heard) = (elapsed(), elapsed());
+        socket.patience += Duration::from_secs(2);
         while elapsed() < heard + socket.patience {
             let wait = next_message.saturating_sub(elapsed());
-            if let Some(packet) = timeout(wait, receive(&mut socket)).await {
+            let packet = tokio::select! {
+                biased;
+                packet = receive(&mut socket) => Some(packet),
+                () = self.client.world.idle(wait) => None,
+            };
+            if let Some(packet) = packet {
                 self.handle(&socket, packet?);
                 heard = elapsed();
                 continue;
             }
-            next_message = elapsed() + self.client.world.millis(0..1_500);
+            next_message = elapsed() + self.client.world.millis(1_000..5_000);
             // A burst keeps several messages and several commit groups in flight.
-            for _ in 0..=self.client.world.below(2) {
+            for _ in 0..self.client.world.choose(&[1, 1, 3]) {
                 if self.client.is_writing() && self.outgoing.len() < 4 {
                     let number = Some(self.client.send(self.target, None));
                     self.last_id += 1;
@@ -193,9 +199,10 @@ impl DurableSession {
 
 /// Competes with another client for one session, and publishes for as long as it is the owner.
 pub(super) async fn contend(client: Client) {
-    client.declare_producer();
+    // With QoS 1, the subscriber can receive a message twice.
+    client.declare_producer(false);
     loop {
-        client.think(2_000).await;
+        client.think(4_000).await;
         let Some((mut socket, connection)) = connect(&client, Some("contested")).await else {
             continue;
         };
@@ -208,7 +215,7 @@ pub(super) async fn contend(client: Client) {
             );
             let Some(_) = expect(&mut socket, PUBACK).await else { break };
             client.sent(number, Outcome::Ok, None);
-            client.think(2_500).await;
+            client.think(4_000).await;
         }
     }
 }
@@ -241,6 +248,6 @@ async fn use_retained(client: &Client, socket: &mut Socket) -> Option<()> {
     send(socket, PUBLISH | QOS_1 | RETAIN, &[&topic, &ID, value.to_string().as_bytes()]);
     expect(socket, PUBACK).await?;
     client.written(key, value);
-    client.think(1_500).await;
+    client.think(4_000).await;
     Some(())
 }

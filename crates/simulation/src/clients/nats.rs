@@ -27,7 +27,7 @@ async fn read_line(socket: &mut Socket) -> Option<String> {
 }
 
 pub(super) async fn publish(client: Client) {
-    client.declare_producer();
+    client.declare_producer(true);
     let (mut has_stream, mut pending) = (false, None);
     loop {
         let mut socket = client.connect("nats", None).await;
@@ -46,7 +46,7 @@ pub(super) async fn publish(client: Client) {
             let Some(()) = request(&mut socket, &subject, number, &payload).await else { break };
             client.sent(number, Outcome::Ok, None);
             pending = None;
-            client.think(1_000).await;
+            client.think(3_000).await;
         }
     }
 }
