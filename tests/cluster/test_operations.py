@@ -15,6 +15,10 @@ def voters(node):
     return {member["name"] for member in node.status()["nodes"] if member["replica"] == "voter"}
 
 
+def in_sync(node):
+    return {member["name"] for member in node.status()["nodes"] if member["in_sync"]}
+
+
 def test_single_node_with_data_grows_to_three(empty):
     first, *others = [empty.add() for _ in range(3)]
     first.is_clustered = False
@@ -42,8 +46,8 @@ def test_every_node_is_replaced_under_load(cluster):
     with Workload(cluster) as workload:
         for old, new in zip(originals, successors):
             new.start()
-            wait_until(lambda new=new: new.status() and new.is_ready(), f"{new} has joined", 30, interval=0.1)
-            new.operate(f"/nodes/{old.name}/replace", {"with": new.name})
+            wait_until(lambda old=old, new=new: new.name in in_sync(old), f"{new} has caught up", 30, interval=0.1)
+            old.operate(f"/nodes/{old.name}/replace", {"with": new.name})
             old.kill()
             cluster.settle()
             workload.await_progress()

@@ -9,13 +9,14 @@ from harness import kafka, mqtt
 from harness.api import Api
 from harness.cluster import Cluster
 from harness.mq9 import Mq9Client
-from harness.mq9 import payloads as mailbox_payloads
+from harness.mq9 import payloads
 from harness.nats import with_nats
-from harness.tasks import payloads, send, stream, table
+from harness.tasks import send, stream, table
 from harness.waiting import wait_until
 from operations import PERSISTENT, amqp_channel, commit_offset, fetch_offset
 
 CONFIG = stream("in") + stream("out") + table("pipeline", name="copy", from_="in/#", to="out/all")
+ADMIN = {"user": "admin", "password": "correct horse"}
 BATCH = kafka.batch([(None, b"record", [])])
 
 
@@ -57,7 +58,7 @@ def after(tmp_path_factory):
         with Mq9Client(node) as client:
             mailbox = client.create()
             client.send(mailbox, b"letter")
-        assert Api(node).request("PUT", "users/ada", {"roles": ["anonymous"]})[0] < 300
+        assert Api(node).request("POST", "setup", ADMIN)[0] == 201
         send(node, [("in/a", str(number)) for number in range(300)])
         _, leader = cluster.fail_over()
         yield types.SimpleNamespace(node=cluster.others(leader)[0], leader=leader, mailbox=mailbox)
@@ -100,14 +101,19 @@ def test_consumer_and_bucket_survive(after):
 
 def test_mailbox_survives(after):
     with Mq9Client(after.node) as client:
-        assert mailbox_payloads(client.fetch(after.mailbox)) == [b"letter"]
+        assert payloads(client.fetch(after.mailbox)) == [b"letter"]
 
 
 def test_user_survives(after):
-    assert Api(after.node).get("users/ada")["roles"] == ["anonymous"]
+    assert Api(after.node, **ADMIN).get("whoami")["user"] == "admin"
 
 
 def test_pipeline_runs_once_and_fails_over(after):
     send(after.node, [("in/a", str(number)) for number in range(300, 400)])
-    wait_until(lambda: "399" in payloads(after.node, "out"), "the pipeline has copied the last record", interval=0.1)
-    assert payloads(after.node, "out") == [str(number) for number in range(400)]
+
+    def copies():
+        page = Api(after.node, **ADMIN).get("streams/out/records?offset=0&limit=1000")
+        return [record["value"]["text"] for record in page["items"]]
+
+    wait_until(lambda: "399" in copies(), "the pipeline has copied the last record", interval=0.2)
+    assert copies() == [str(number) for number in range(400)]

@@ -33,6 +33,7 @@ pub(crate) async fn run(world: World) {
     let founder = world.shard(0).expect("the first node starts");
     founder.initialize(CLUSTER_ID, member(0)).await.expect("a new node founds a cluster");
     drop(founder);
+    sleep(world.millis(0..world.choose(&[1, 1, 1, 3_000]))).await;
     loop {
         sleep(world.millis(100..400)).await;
         for node in 0..STORAGE_NODES {

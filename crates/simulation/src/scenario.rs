@@ -77,6 +77,8 @@ async fn scenario(world: &World) {
 
     (0..NODES).for_each(|node| node::start(world, node));
     spawn(operator::run(world.clone()));
+    // A sole voter without clients must keep leading.
+    sleep(world.millis(0..world.choose(&[1, 1, 1, 3_000]))).await;
     clients::start(world);
     if !wait_until(RECOVERY_LIMIT, || operator::is_complete(world)).await {
         return world.fail("the cluster has not formed".to_owned());
