@@ -96,8 +96,9 @@ pub(crate) fn leader_with_quorum<C: Runtime>(
     metrics: &RaftMetrics<C>,
     local: &Local,
 ) -> Option<LeaderId> {
-    let has_quorum =
-        metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < local.timing.lease());
+    // A sole voter is its own quorum, but openraft records that only when another node answers.
+    let has_quorum = metrics.membership_config.voter_ids().eq([local.id])
+        || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < local.timing.lease());
     let is_leader = metrics.running_state.is_ok() && metrics.state.is_leader();
     (is_leader && has_quorum).then_some(metrics.vote.leader_id)
 }
