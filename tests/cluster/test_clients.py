@@ -1,4 +1,4 @@
-"""What clients see of a cluster."""
+"""The behavior of a cluster towards its clients."""
 
 import contextlib
 import time

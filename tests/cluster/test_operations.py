@@ -31,6 +31,7 @@ def test_single_node_with_data_grows_to_three(empty):
         first.is_clustered = True
         first.start()
         empty.initialize(first)
+        let_time_pass(1.5, "a sole voter must keep leading beyond its lease")
         for node in others:
             node.start()
             empty.settle()

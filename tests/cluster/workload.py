@@ -24,7 +24,7 @@ from recorder import Recorder
 # The pause between two operations of a client, in seconds.
 PACE = 0.04
 # The time after which a client gives up a silent node, in seconds.
-PATIENCE = 2
+CLIENT_TIMEOUT = 2
 
 
 class Client(threading.Thread):
@@ -71,7 +71,7 @@ class MqttSession(Client):
         super().__init__(workload, name)
         self.partner, self.numbers, self.is_connected = partner, {}, False
         self.paho = Paho(paho.CallbackAPIVersion.VERSION2, name, clean_session=False, reconnect_on_failure=False)
-        self.paho.connect_timeout = PATIENCE
+        self.paho.connect_timeout = CLIENT_TIMEOUT
         self.paho.on_connect = self.on_connect
         self.paho.on_message = lambda _c, _u, message: self.history.receive(name, message.payload)
         self.paho.on_publish = lambda _c, _u, mid, _r, _p: self.history.sent(name, self.numbers.pop(mid))
@@ -100,7 +100,7 @@ class MqttSession(Client):
 
 class Retained(Client):
     def use(self, node):
-        client = mqtt.Client(node.address("mqtt"), mqtt.V311, keepalive=PATIENCE)
+        client = mqtt.Client(node.address("mqtt"), mqtt.V311, keepalive=CLIENT_TIMEOUT)
         try:
             client.connect()
             for _ in self.turns():
@@ -109,7 +109,7 @@ class Retained(Client):
                 self.history.written("retained", value)
                 self.history.add("read", client=self.name, key="retained")
                 client.subscribe("state")
-                while not (message := client.next(PATIENCE)).retain:
+                while not (message := client.next(CLIENT_TIMEOUT)).retain:
                     pass
                 self.history.add("value", client=self.name, value=int(message.payload))
                 client.unsubscribe("state")
@@ -170,7 +170,7 @@ class KafkaOffsets(Client):
 
     def use(self, node):
         with kafka.RawClient(node.address("kafka")) as wire:
-            wire.socket.settimeout(PATIENCE)
+            wire.socket.settimeout(CLIENT_TIMEOUT)
             for _ in self.turns():
                 self.history.add("read", client=self.name, key="offset")
                 self.history.add("value", client=self.name, value=operations.fetch_offset(wire, "group", "log"))
@@ -210,9 +210,9 @@ class JetStream(Client):
 
         url = "nats://{}:{}".format(*node.address("nats"))
         options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
-        connection = await nats.connect(url, connect_timeout=PATIENCE, error_cb=ignore, **options)
+        connection = await nats.connect(url, connect_timeout=CLIENT_TIMEOUT, error_cb=ignore, **options)
         try:
-            stream = connection.jetstream(timeout=PATIENCE)
+            stream = connection.jetstream(timeout=CLIENT_TIMEOUT)
             bucket, consumer = await stream.key_value("state"), await stream.pull_subscribe_bind("c", "orders")
             for _ in self.turns():
                 await self.publish(stream)
@@ -321,4 +321,4 @@ class Workload:
         finally:
             self.stopping.set()
             for client in self.clients:
-                client.join(PATIENCE)
+                client.join(CLIENT_TIMEOUT)

@@ -34,7 +34,7 @@ pub struct Violation {
     pub line: usize,
     /// The guarantee.
     pub guarantee: Guarantee,
-    /// What has happened.
+    /// The details, for people.
     pub description: String,
 }
 

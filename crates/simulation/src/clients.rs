@@ -1,7 +1,7 @@
 //! Clients that speak the wire protocols and record what they observe.
 //!
 //! They encode the few packets that they need by hand, so they share no mistake with the codecs.
-//! A function that returns `None` has lost its connection or its patience.
+//! A function that returns `None` has lost its connection or timed out.
 
 mod kafka;
 mod mqtt;
@@ -41,14 +41,14 @@ struct Socket {
     receiver: UnboundedReceiver<Bytes>,
     input: BytesMut,
     /// How long the client waits for an answer.
-    patience: Duration,
+    read_timeout: Duration,
 }
 
 impl Socket {
     /// Waits until the input has at least `length` bytes. It can be cancelled.
     async fn fill(&mut self, length: usize) -> Option<()> {
         while self.input.len() < length {
-            self.input.extend_from_slice(&timeout(self.patience, self.receiver.recv()).await??);
+            self.input.extend_from_slice(&timeout(self.read_timeout, self.receiver.recv()).await??);
         }
         Some(())
     }
@@ -75,8 +75,8 @@ impl Client {
             if let Some(sender) =
                 network::connect(world, None, node, Port::Client(protocol), deliver)
             {
-                let patience = world.millis(1_000..6_000);
-                return Socket { sender, receiver, input: BytesMut::new(), patience };
+                let read_timeout = world.millis(1_000..6_000);
+                return Socket { sender, receiver, input: BytesMut::new(), read_timeout };
             }
         }
     }

@@ -131,14 +131,14 @@ async fn release(process: &Process, host: &BrokerHost) {
 type WriteResult = Result<Committed, SubmitError>;
 
 /// The ends of the channels that the opening thread holds.
-struct Turns {
+struct OpeningChannels {
     writes: mpsc::Sender<WriteBatch>,
     results: mpsc::Receiver<(WriteResult, Reading)>,
 }
 
 thread_local! {
     /// Set on the opening thread.
-    static TURNS: RefCell<Option<Turns>> = const { RefCell::new(None) };
+    static CHANNELS: RefCell<Option<OpeningChannels>> = const { RefCell::new(None) };
 }
 
 /// The opening thread. If the process dies, its writes fail and the simulation waits for its end.
@@ -164,9 +164,9 @@ async fn open(
     let (host, turn_taking) = (host.clone(), Arc::new(TurnTakingEngine(engine.clone())));
     let thread = thread::spawn(move || {
         reading.enter();
-        TURNS.set(Some(Turns { writes, results }));
+        CHANNELS.set(Some(OpeningChannels { writes, results }));
         let opened = host.open(turn_taking, Vec::new(), Box::new(move || options(seed)));
-        TURNS.set(None);
+        CHANNELS.set(None);
         opened.map(drop)
     });
     let mut opening = Opening { results: Some(next_result), thread: Some(thread) };
@@ -196,10 +196,10 @@ macro_rules! delegate {
 
 impl Engine for TurnTakingEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
-        TURNS.with_borrow(|turns| {
-            let Some(turns) = turns else { return self.0.submit(write, done) };
-            let _ = turns.writes.send(write);
-            let Ok((result, reading)) = turns.results.recv() else {
+        CHANNELS.with_borrow(|channels| {
+            let Some(channels) = channels else { return self.0.submit(write, done) };
+            let _ = channels.writes.send(write);
+            let Ok((result, reading)) = channels.results.recv() else {
                 return done(Err(SubmitError::Poisoned));
             };
             reading.enter();

@@ -20,7 +20,7 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// The result of a run. Two runs with the same arguments have equal reports.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
-    /// What the clients have observed and which faults have occurred, with the virtual time.
+    /// The observations of the clients and the faults, with the virtual time.
     pub history: Vec<(Duration, Event)>,
     /// The findings of the history checker.
     pub violations: Vec<Violation>,

@@ -37,7 +37,7 @@ pub enum PlantedFault {
     UnconfirmedRead,
 }
 
-/// What a log entry means for the rule that skips groups.
+/// The meaning of a log entry for the rule that skips groups.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum EntryKind {
     Epoch,

@@ -117,6 +117,8 @@ class Cluster:
         """Starts new nodes, initializes the first, and waits until all are voters."""
         for node in [self.add() for _ in range(count)]:
             node.start()
+        for node in self.nodes:
+            wait_until(node.status, f"{node} serves its status", SETTLE_TIMEOUT, interval=0.05)
         self.initialize(self.nodes[0])
         self.settle()
         return self

@@ -189,7 +189,7 @@ pub(super) async fn observe(client: Client, node: usize) {
     client.declare_producer(true);
     loop {
         let Some(mut socket) = connect(&client, Some(node)).await else { continue };
-        socket.patience = Duration::from_secs(8);
+        socket.read_timeout = Duration::from_secs(8);
         while observe_once(&client, &mut socket).await.is_some() {}
     }
 }

@@ -124,8 +124,8 @@ impl DurableSession {
             self.transmit(&socket, id, number, DUP);
         }
         let (mut next_message, mut heard) = (elapsed(), elapsed());
-        socket.patience += Duration::from_secs(2);
-        while elapsed() < heard + socket.patience {
+        socket.read_timeout += Duration::from_secs(2);
+        while elapsed() < heard + socket.read_timeout {
             let wait = next_message.saturating_sub(elapsed());
             let packet = tokio::select! {
                 biased;
