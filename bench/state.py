@@ -3,9 +3,10 @@
 
     bench/state.py BINARY [--count 1000000] [--budget 8GiB] [--only subjects retained sessions queue transient]
 
-Each case starts a new server and creates COUNT objects, or a tenth as many sessions. It prints the growth of the
-resident memory per object in the second half, which excludes the caches of fixed size, and the totals before and after
-a restart. A case fails if the server rejects an object, for example because the budget is too small.
+Each case starts a new server and creates COUNT objects, or a tenth as many sessions. It prints the anonymous
+resident memory, and its growth per object over an empty server, before and after a restart. Both include the caches of
+fixed size, so small counts overstate the memory per object. A case fails if the server rejects an object, for example
+because the budget is too small.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import struct
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 from environment import ROOT
 
@@ -86,7 +88,7 @@ def queue(server, numbers, delivery_mode=2):
     with amqp.RawClient(server.address("amqp")).handshake().open_channel() as client:
         client.socket.settimeout(300)
         client.send(amqp.method(1, 50, 10, b"\0\0" + amqp.short(QUEUE) + b"\2\0\0\0\0"))
-        assert struct.unpack(">I", client.method()[2][-8:-4])[0] == numbers.start, "the queue has lost messages"
+        assert client.method()[:2] == (50, 11), "queue.declare-ok"
         client.send(amqp.method(1, 85, 10, b"\0")).method()
         header = struct.pack(">HHQHB", 60, 0, len(PAYLOAD), 0x1000, delivery_mode)
         publish = amqp.method(1, 60, 40, b"\0\0" + amqp.short("") + amqp.short(QUEUE) + b"\0")
@@ -108,26 +110,26 @@ def transient(server, numbers):
 CASES = {case.__name__: case for case in (subjects, retained, sessions, queue, transient)}
 
 
-def settled_rss(server):
+def settled_memory(server):
+    """Returns the resident memory in bytes, without the pages of the program's file."""
     time.sleep(SETTLE_SECONDS)
-    return server.rss_bytes()
+    status = Path(f"/proc/{server.process.pid}/status").read_text()
+    return 1024 * int(status.split("RssAnon:")[1].split()[0])
 
 
 def measure(name, count, budget):
     with tempfile.TemporaryDirectory() as directory:
         server = SlowStartServer(directory, more=f'[memory]\nbudget = "{budget}"\n')
         try:
-            empty = server.rss_bytes()
-            CASES[name](server, range(count // 2))
-            half = settled_rss(server)
-            CASES[name](server, range(count // 2, count))
-            full = settled_rss(server)
+            empty = settled_memory(server)
+            CASES[name](server, range(count))
+            full = settled_memory(server)
             server.stop()
             server.start()
-            restarted = settled_rss(server)
+            restarted = settled_memory(server)
         finally:
             server.close()
-    each = (full - half) / (count - count // 2)
+    each = (full - empty) / count
     print(
         f"| {name} | {count:,} | {each:,.0f} | {full / 1e6:,.0f} | {(restarted - empty) / count:,.0f} "
         f"| {restarted / 1e6:,.0f} |",

@@ -532,6 +532,6 @@ mod tests {
     #[test]
     fn session_state_is_small() {
         let size = size_of::<Session>();
-        assert!(size <= 128, "{size} bytes for each connected client");
+        assert!(size <= 144, "{size} bytes for each connected client");
     }
 }

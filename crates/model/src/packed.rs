@@ -57,8 +57,8 @@ struct Entry<'a> {
     span: Range<usize>,
 }
 
-/// The place of a key in a page.
-enum Place<'a> {
+/// The position of a key in a page.
+enum KeyPosition<'a> {
     Found(Entry<'a>),
     /// The position of the first greater key, and the length of the prefix that the key shares
     /// with the entry before that position.
@@ -91,15 +91,15 @@ impl PackedMap {
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         match find(self.page(key)?.1, key) {
-            Place::Found(entry) => Some(entry.value),
-            Place::Vacant(..) => None,
+            KeyPosition::Found(entry) => Some(entry.value),
+            KeyPosition::Vacant(..) => None,
         }
     }
 
     /// Returns the value of a key, for a change that keeps its length.
     pub fn get_mut(&mut self, key: &[u8]) -> Option<&mut [u8]> {
         let page = self.page_mut(key)?;
-        let Place::Found(entry) = find(page, key) else { return None };
+        let KeyPosition::Found(entry) = find(page, key) else { return None };
         let value = entry.span.end - entry.value.len()..entry.span.end;
         page.get_mut(value)
     }
@@ -114,9 +114,9 @@ impl PackedMap {
             return None;
         };
         let (span, shared, old) = match find(page, key) {
-            Place::Found(entry) => (entry.span, entry.shared, Some(entry.value.to_vec())),
+            KeyPosition::Found(entry) => (entry.span, entry.shared, Some(entry.value.to_vec())),
             // The next key shares at least as much with the new key as with the previous one.
-            Place::Vacant(at, shared) => (at..at, shared, None),
+            KeyPosition::Vacant(at, shared) => (at..at, shared, None),
         };
         put_entry(&mut encoded, shared, &key[shared..], value);
         replace(page, span, &encoded);
@@ -132,7 +132,7 @@ impl PackedMap {
     /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         let page = self.page_mut(key)?;
-        let Place::Found(entry) = find(page, key) else { return None };
+        let KeyPosition::Found(entry) = find(page, key) else { return None };
         let (old, mut span, mut encoded) = (entry.value.to_vec(), entry.span, Vec::new());
         if let Some(next) = entry_at(page, span.end).filter(|next| next.shared > entry.shared) {
             let suffix = [&key[entry.shared..next.shared], next.suffix].concat();
@@ -169,8 +169,8 @@ impl PackedMap {
         let pages = self.pages.range::<[u8], _>((Excluded(from), Unbounded));
         let page = self.page(from).map_or(&[][..], |(_, page)| page);
         let at = match find(page, from) {
-            Place::Found(entry) => entry.span.start,
-            Place::Vacant(at, _) => at,
+            KeyPosition::Found(entry) => entry.span.start,
+            KeyPosition::Vacant(at, _) => at,
         };
         // `from` lies between the neighbors at `at`, so it has the prefix that they share.
         Cursor { pages, page, at, key: from.to_vec() }
@@ -222,7 +222,7 @@ fn common_prefix(one: &[u8], other: &[u8]) -> usize {
 }
 
 /// Searches a page without rebuilding its keys.
-fn find<'a>(page: &'a [u8], key: &[u8]) -> Place<'a> {
+fn find<'a>(page: &'a [u8], key: &[u8]) -> KeyPosition<'a> {
     // `matched` is the common prefix of `key` and the previous key, which is smaller.
     let (mut at, mut matched) = (0, 0);
     while let Some(entry) = entry_at(page, at) {
@@ -232,13 +232,13 @@ fn find<'a>(page: &'a [u8], key: &[u8]) -> Place<'a> {
             let same = common_prefix(entry.suffix, rest);
             match entry.suffix.get(same).cmp(&rest.get(same)) {
                 std::cmp::Ordering::Less => matched = entry.shared + same,
-                std::cmp::Ordering::Equal => return Place::Found(entry),
+                std::cmp::Ordering::Equal => return KeyPosition::Found(entry),
                 std::cmp::Ordering::Greater => break,
             }
         }
         at = entry.span.end;
     }
-    Place::Vacant(at, matched)
+    KeyPosition::Vacant(at, matched)
 }
 
 /// Replaces a part of a page, without keeping much spare capacity.

@@ -66,20 +66,20 @@ pub(crate) struct Counters {
 /// The writes that wait for the writer.
 #[derive(Default)]
 pub(crate) struct WriteQueue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueuedWrites>,
     changed: Condvar,
     /// The size of the waiting writes. It changes only under the lock.
     pub(crate) bytes: AtomicU64,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueuedWrites {
     writes: VecDeque<(WriteBatch, CommitCallback, usize)>,
     is_closed: bool,
 }
 
 impl WriteQueue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueuedWrites> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -106,7 +106,7 @@ impl WriteQueue {
     /// Waits for the next group, which is empty after a timeout. Returns `None` if the queue is
     /// closed and empty.
     fn next_group(&self, timeout: Duration) -> Option<Vec<(WriteBatch, CommitCallback)>> {
-        let is_idle = |waiting: &mut Waiting| waiting.writes.is_empty() && !waiting.is_closed;
+        let is_idle = |waiting: &mut QueuedWrites| waiting.writes.is_empty() && !waiting.is_closed;
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, is_idle);
         let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let (mut group, mut total) = (Vec::new(), 0);

@@ -462,7 +462,7 @@ fn entry_memory(subject: &Subject, message: &MessageSummary) -> usize {
     let name = subject.as_bytes().len();
     let by_expiry = slot_bytes::<((i64, u64), (Exchange, Subject))>() + heap_bytes(name);
     // A long subject can also be the key of its page.
-    let copies = if name > 128 { 2 } else { 1 };
+    let copies = if name > 512 { 2 } else { 1 };
     ENTRY_BYTES + copies * name + if message.expires_ms.is_some() { by_expiry } else { 0 }
 }
 

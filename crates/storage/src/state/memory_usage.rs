@@ -22,7 +22,7 @@ const DEDUP_ID: u64 = 80;
 /// The bytes of a subject's name that count as one more subject.
 pub(super) const SUBJECT_NAME_BYTES: usize = 32;
 /// The length above which a key is likely to be stored a second time, as the key of its page.
-const SHORT_KEY_BYTES: usize = 128;
+const SHORT_KEY_BYTES: usize = 512;
 
 /// The kinds of entries that belong to a log.
 #[derive(Clone, Copy, Debug)]
