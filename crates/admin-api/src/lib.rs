@@ -111,7 +111,7 @@ pub use site::{DroppedRange, Site, SiteState};
 pub use storage::{Damage, ObjectTier, Storage, TenantUsage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
-    Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec,
+    Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
 pub use subject::{
     LatestValue, SubjectDetail, SubjectName, SubjectNode, SubjectQuery, SubjectRecordQuery,

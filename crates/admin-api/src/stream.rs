@@ -5,7 +5,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::Content;
 
-/// A stream, or a view that presents one subject as a stream.
+/// A stream, or a view that presents one subject, or the subjects of a filter, as a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Stream {
     /// The name, which is also the Kafka topic name.
@@ -139,6 +139,8 @@ pub struct Retention {
     /// Bytes of a partition that stay on the local disk once they are in the object tier. `null`
     /// selects `tier.local_max_bytes`.
     pub local_max_bytes: Option<u64>,
+    /// The subject in the schema registry that every payload must conform to.
+    pub schema: Option<String>,
 }
 
 /// The desired state of a new stream.
@@ -154,6 +156,14 @@ pub struct StreamSpec {
     pub durability: Durability,
     /// The retention settings.
     pub retention: Retention,
+}
+
+/// The desired state of a new view.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ViewSpec {
+    /// The subjects to present, as a filter such as `factory/+/temp`.
+    pub filter: String,
 }
 
 /// Selects the records to delete permanently.

@@ -222,6 +222,7 @@ impl Broker {
             unsubscribing: hashbrown::HashMap::new(),
             authenticating: HashSet::new(),
             unmeasured_bytes: 0,
+            decoded_for_views: None,
         }
     }
 

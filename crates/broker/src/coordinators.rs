@@ -1,9 +1,12 @@
 //! Hosts the coordinators of protocols, such as Kafka's group coordinator. Each is a state machine
 //! with its own table and one timer.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use protocol::{
-    ConnId, Coordinator, CoordinatorCommand, Effects, GroupOffset, Reply, RequestError, Requester,
+    ConnId, Coordinator, CoordinatorCommand, CurrentNode, Effects, GroupOffset, Reply,
+    RequestError, Requester, Retention, SchemaRegistry,
 };
 use storage::{Op, WriteMode};
 
@@ -28,6 +31,35 @@ impl Coordinators {
     /// Returns the committed offsets of the groups of all coordinators.
     pub(crate) fn group_offsets(&self) -> impl Iterator<Item = GroupOffset<'_>> {
         self.0.iter().flat_map(|hosted| hosted.coordinator.group_offsets())
+    }
+
+    /// Gives the coordinators the node's settings.
+    pub(crate) fn attach(&mut self, node: &CurrentNode) {
+        self.0.iter_mut().for_each(|hosted| hosted.coordinator.attach(node));
+    }
+
+    /// Completes the settings of a stream, if it inherits defaults.
+    pub(crate) fn apply_stream_defaults(&self, retention: &mut Retention) {
+        if retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults) {
+            self.0.iter().for_each(|hosted| hosted.coordinator.apply_stream_defaults(retention));
+        }
+    }
+
+    /// Returns the schema registry, if the server has one.
+    pub(crate) fn schemas(&self) -> Option<Arc<dyn SchemaRegistry>> {
+        self.0.iter().find_map(|hosted| hosted.coordinator.schemas())
+    }
+
+    /// Returns `true` if the name is reserved for the changelog of a coordinator.
+    pub(crate) fn is_changelog(&self, name: &[u8]) -> bool {
+        let mut names = self.0.iter().filter_map(|hosted| hosted.coordinator.changelog_name());
+        names.any(|own| own.as_bytes() == name)
+    }
+
+    /// Tells a coordinator that its write has ended. Returns the name of its changelog.
+    pub(crate) fn on_written(&mut self, index: usize, is_stored: bool) -> Option<&'static str> {
+        self.0[index].coordinator.on_written(is_stored);
+        self.0[index].coordinator.changelog_name()
     }
 
     /// Estimates the memory of all coordinators in bytes.
@@ -116,15 +148,19 @@ impl Coordinators {
                 cx.sink().reply(to.conn, to.request_id, Reply::Coordinator(answer));
             }
         } else {
+            let coordinator = &self.0[index].coordinator;
+            let rows = effects.rows.iter();
+            let records =
+                rows.filter_map(|(key, row)| coordinator.changelog_record(key, row.as_deref()));
+            let records = records.collect();
             let ops = row_ops(table, effects.rows).collect();
             // Replies are sent only after the rows are durable. If the write fails, the requests
             // fail.
-            cx.submit(ops, WriteMode::Durable, cx.worker(), |result| match result {
-                Ok(_) => CoordinatorEvent::Replies(effects.replies),
-                Err(error) => CoordinatorEvent::WriteFailed(
-                    effects.replies.into_iter().map(|(to, _)| to).collect(),
-                    write_error(&error),
-                ),
+            cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| CoordinatorEvent {
+                index,
+                replies: effects.replies,
+                records,
+                error: result.err().map(|error| write_error(&error)),
             });
         }
         let deadline = self.0[index].coordinator.deadline();
@@ -160,29 +196,25 @@ struct HostedCoordinator {
     timer: Option<TimerId>,
 }
 
-/// Completions of the writes of coordinators.
+/// The completion of a coordinator's write.
 #[derive(Debug)]
-pub(crate) enum CoordinatorEvent {
-    /// The rows are durable, so the replies can be sent.
-    Replies(Vec<(Requester, Bytes)>),
-    /// The write failed, so these requests get the error.
-    WriteFailed(Vec<Requester>, RequestError),
+pub(crate) struct CoordinatorEvent {
+    /// The index of the coordinator.
+    pub(crate) index: usize,
+    /// The replies that wait for the write.
+    pub(crate) replies: Vec<(Requester, Bytes)>,
+    /// The keys and values for the coordinator's changelog.
+    pub(crate) records: Vec<(Bytes, Option<Bytes>)>,
+    /// The error of the write, which the requests get instead of their replies.
+    pub(crate) error: Option<RequestError>,
 }
 
 impl CoordinatorEvent {
     /// Sends the replies that waited for the write.
     pub(crate) fn send_replies(self, cx: &mut impl Context) {
-        match self {
-            Self::Replies(replies) => {
-                for (to, reply) in replies {
-                    cx.sink().reply(to.conn, to.request_id, Reply::Coordinator(reply));
-                }
-            }
-            Self::WriteFailed(requesters, error) => {
-                for to in requesters {
-                    cx.sink().reply(to.conn, to.request_id, Reply::Error(error.clone()));
-                }
-            }
+        for (to, reply) in self.replies {
+            let reply = self.error.clone().map_or(Reply::Coordinator(reply), Reply::Error);
+            cx.sink().reply(to.conn, to.request_id, reply);
         }
     }
 }

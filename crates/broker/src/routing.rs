@@ -13,3 +13,4 @@ pub(crate) mod member_limits;
 pub(crate) mod reply_alias;
 pub(crate) mod router;
 pub(crate) mod target;
+pub(crate) mod view_filters;

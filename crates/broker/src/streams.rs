@@ -6,6 +6,7 @@ pub(crate) mod compaction;
 pub(crate) mod contents;
 pub(crate) mod delayed_fetch;
 pub(crate) mod expiry;
+pub(crate) mod filter_views;
 pub(crate) mod offset_lookup;
 pub(crate) mod producer_ids;
 pub(crate) mod purge;
@@ -37,9 +38,27 @@ use self::purge::PendingPurge;
 use self::tail::{TailKey, TailRead};
 use crate::context::sink::ReplyTo;
 
+/// The logs that a request adds to a stream.
+#[derive(Debug)]
+pub(crate) struct NewPartitions {
+    /// The id of the stream.
+    pub(crate) stream: [u8; 16],
+    /// The number of partitions that the stream had at the time of the request.
+    pub(crate) before: usize,
+    pub(crate) logs: Vec<u64>,
+    /// The error, if the logs could not be created.
+    pub(crate) error: Option<protocol::RequestError>,
+}
+
 /// Events that continue work on streams.
 #[derive(Debug)]
 pub(crate) enum StreamEvent {
+    /// The write that creates the logs of new partitions has completed.
+    PartitionsCreated(ReplyTo, Box<NewPartitions>),
+    /// The stored subjects for a listing were read.
+    SubjectsListed(ReplyTo, Vec<(LogId, model::subject::Subject)>),
+    /// A batch of `bytes` bytes, which ends with the offset `last`, was appended to a changelog.
+    ChangelogAppended { log: LogId, last: u64, bytes: usize },
     /// The stream of this name has taken over subjects that were read through views.
     Promoted(Bytes),
     /// A tail reader may have new records.

@@ -180,6 +180,9 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
             | StreamViolation::SourceCycle
             | StreamViolation::DirectDenied
             | StreamViolation::PermanentOption
+            | StreamViolation::PermanentPartitions
+            | StreamViolation::Timestamp
+            | StreamViolation::TooFewReplicas
             | StreamViolation::PermanentFilters => failed.with(violation),
         });
     }

@@ -139,6 +139,8 @@ pub enum ErrorCode {
     GroupMaxSizeReached = 81,
     /// `FENCED_INSTANCE_ID`.
     FencedInstanceId = 82,
+    /// `ELECTION_NOT_NEEDED`.
+    ElectionNotNeeded = 84,
     /// `INVALID_RECORD`.
     InvalidRecord = 87,
     /// `UNSTABLE_OFFSET_COMMIT`.

@@ -17,6 +17,8 @@ pub mod api_versions_request;
 pub mod api_versions_response;
 pub mod create_acls_request;
 pub mod create_acls_response;
+pub mod create_partitions_request;
+pub mod create_partitions_response;
 pub mod create_topics_request;
 pub mod create_topics_response;
 pub mod delete_acls_request;
@@ -37,10 +39,16 @@ pub mod describe_configs_request;
 pub mod describe_configs_response;
 pub mod describe_groups_request;
 pub mod describe_groups_response;
+pub mod describe_log_dirs_request;
+pub mod describe_log_dirs_response;
+pub mod describe_quorum_request;
+pub mod describe_quorum_response;
 pub mod describe_topic_partitions_request;
 pub mod describe_topic_partitions_response;
 pub mod describe_user_scram_credentials_request;
 pub mod describe_user_scram_credentials_response;
+pub mod elect_leaders_request;
+pub mod elect_leaders_response;
 pub mod fetch_request;
 pub mod fetch_response;
 pub mod find_coordinator_request;
@@ -55,16 +63,24 @@ pub mod join_group_request;
 pub mod join_group_response;
 pub mod leave_group_request;
 pub mod leave_group_response;
+pub mod list_config_resources_request;
+pub mod list_config_resources_response;
 pub mod list_groups_request;
 pub mod list_groups_response;
 pub mod list_offsets_request;
 pub mod list_offsets_response;
+pub mod list_partition_reassignments_request;
+pub mod list_partition_reassignments_response;
 pub mod metadata_request;
 pub mod metadata_response;
 pub mod offset_commit_request;
 pub mod offset_commit_response;
+pub mod offset_delete_request;
+pub mod offset_delete_response;
 pub mod offset_fetch_request;
 pub mod offset_fetch_response;
+pub mod offset_for_leader_epoch_request;
+pub mod offset_for_leader_epoch_response;
 pub mod produce_request;
 pub mod produce_response;
 pub mod sasl_authenticate_request;
@@ -91,6 +107,8 @@ pub use api_versions_request::ApiVersionsRequest;
 pub use api_versions_response::ApiVersionsResponse;
 pub use create_acls_request::CreateAclsRequest;
 pub use create_acls_response::CreateAclsResponse;
+pub use create_partitions_request::CreatePartitionsRequest;
+pub use create_partitions_response::CreatePartitionsResponse;
 pub use create_topics_request::CreateTopicsRequest;
 pub use create_topics_response::CreateTopicsResponse;
 pub use delete_acls_request::DeleteAclsRequest;
@@ -111,10 +129,16 @@ pub use describe_configs_request::DescribeConfigsRequest;
 pub use describe_configs_response::DescribeConfigsResponse;
 pub use describe_groups_request::DescribeGroupsRequest;
 pub use describe_groups_response::DescribeGroupsResponse;
+pub use describe_log_dirs_request::DescribeLogDirsRequest;
+pub use describe_log_dirs_response::DescribeLogDirsResponse;
+pub use describe_quorum_request::DescribeQuorumRequest;
+pub use describe_quorum_response::DescribeQuorumResponse;
 pub use describe_topic_partitions_request::DescribeTopicPartitionsRequest;
 pub use describe_topic_partitions_response::DescribeTopicPartitionsResponse;
 pub use describe_user_scram_credentials_request::DescribeUserScramCredentialsRequest;
 pub use describe_user_scram_credentials_response::DescribeUserScramCredentialsResponse;
+pub use elect_leaders_request::ElectLeadersRequest;
+pub use elect_leaders_response::ElectLeadersResponse;
 pub use fetch_request::FetchRequest;
 pub use fetch_response::FetchResponse;
 pub use find_coordinator_request::FindCoordinatorRequest;
@@ -129,16 +153,24 @@ pub use join_group_request::JoinGroupRequest;
 pub use join_group_response::JoinGroupResponse;
 pub use leave_group_request::LeaveGroupRequest;
 pub use leave_group_response::LeaveGroupResponse;
+pub use list_config_resources_request::ListConfigResourcesRequest;
+pub use list_config_resources_response::ListConfigResourcesResponse;
 pub use list_groups_request::ListGroupsRequest;
 pub use list_groups_response::ListGroupsResponse;
 pub use list_offsets_request::ListOffsetsRequest;
 pub use list_offsets_response::ListOffsetsResponse;
+pub use list_partition_reassignments_request::ListPartitionReassignmentsRequest;
+pub use list_partition_reassignments_response::ListPartitionReassignmentsResponse;
 pub use metadata_request::MetadataRequest;
 pub use metadata_response::MetadataResponse;
 pub use offset_commit_request::OffsetCommitRequest;
 pub use offset_commit_response::OffsetCommitResponse;
+pub use offset_delete_request::OffsetDeleteRequest;
+pub use offset_delete_response::OffsetDeleteResponse;
 pub use offset_fetch_request::OffsetFetchRequest;
 pub use offset_fetch_response::OffsetFetchResponse;
+pub use offset_for_leader_epoch_request::OffsetForLeaderEpochRequest;
+pub use offset_for_leader_epoch_response::OffsetForLeaderEpochResponse;
 pub use produce_request::ProduceRequest;
 pub use produce_response::ProduceResponse;
 pub use sasl_authenticate_request::SaslAuthenticateRequest;
@@ -190,6 +222,8 @@ pub enum ApiKey {
     DeleteRecords = 21,
     /// InitProducerId, versions 0 to 6.
     InitProducerId = 22,
+    /// OffsetForLeaderEpoch, versions 2 to 4.
+    OffsetForLeaderEpoch = 23,
     /// DescribeAcls, versions 1 to 3.
     DescribeAcls = 29,
     /// CreateAcls, versions 1 to 3.
@@ -200,12 +234,22 @@ pub enum ApiKey {
     DescribeConfigs = 32,
     /// AlterConfigs, versions 0 to 2.
     AlterConfigs = 33,
+    /// DescribeLogDirs, versions 1 to 5.
+    DescribeLogDirs = 35,
     /// SaslAuthenticate, versions 0 to 2.
     SaslAuthenticate = 36,
+    /// CreatePartitions, versions 0 to 3.
+    CreatePartitions = 37,
     /// DeleteGroups, versions 0 to 2.
     DeleteGroups = 42,
+    /// ElectLeaders, versions 0 to 2.
+    ElectLeaders = 43,
     /// IncrementalAlterConfigs, versions 0 to 1.
     IncrementalAlterConfigs = 44,
+    /// ListPartitionReassignments, versions 0.
+    ListPartitionReassignments = 46,
+    /// OffsetDelete, versions 0.
+    OffsetDelete = 47,
     /// DescribeClientQuotas, versions 0 to 1.
     DescribeClientQuotas = 48,
     /// AlterClientQuotas, versions 0 to 1.
@@ -214,8 +258,12 @@ pub enum ApiKey {
     DescribeUserScramCredentials = 50,
     /// AlterUserScramCredentials, versions 0.
     AlterUserScramCredentials = 51,
+    /// DescribeQuorum, versions 0 to 2.
+    DescribeQuorum = 55,
     /// DescribeCluster, versions 0 to 2.
     DescribeCluster = 60,
+    /// ListConfigResources, versions 0 to 1.
+    ListConfigResources = 74,
     /// DescribeTopicPartitions, versions 0.
     DescribeTopicPartitions = 75,
 }
@@ -242,19 +290,27 @@ impl ApiKey {
         Self::DeleteTopics,
         Self::DeleteRecords,
         Self::InitProducerId,
+        Self::OffsetForLeaderEpoch,
         Self::DescribeAcls,
         Self::CreateAcls,
         Self::DeleteAcls,
         Self::DescribeConfigs,
         Self::AlterConfigs,
+        Self::DescribeLogDirs,
         Self::SaslAuthenticate,
+        Self::CreatePartitions,
         Self::DeleteGroups,
+        Self::ElectLeaders,
         Self::IncrementalAlterConfigs,
+        Self::ListPartitionReassignments,
+        Self::OffsetDelete,
         Self::DescribeClientQuotas,
         Self::AlterClientQuotas,
         Self::DescribeUserScramCredentials,
         Self::AlterUserScramCredentials,
+        Self::DescribeQuorum,
         Self::DescribeCluster,
+        Self::ListConfigResources,
         Self::DescribeTopicPartitions,
     ];
 
@@ -280,19 +336,27 @@ impl ApiKey {
             20 => Some(Self::DeleteTopics),
             21 => Some(Self::DeleteRecords),
             22 => Some(Self::InitProducerId),
+            23 => Some(Self::OffsetForLeaderEpoch),
             29 => Some(Self::DescribeAcls),
             30 => Some(Self::CreateAcls),
             31 => Some(Self::DeleteAcls),
             32 => Some(Self::DescribeConfigs),
             33 => Some(Self::AlterConfigs),
+            35 => Some(Self::DescribeLogDirs),
             36 => Some(Self::SaslAuthenticate),
+            37 => Some(Self::CreatePartitions),
             42 => Some(Self::DeleteGroups),
+            43 => Some(Self::ElectLeaders),
             44 => Some(Self::IncrementalAlterConfigs),
+            46 => Some(Self::ListPartitionReassignments),
+            47 => Some(Self::OffsetDelete),
             48 => Some(Self::DescribeClientQuotas),
             49 => Some(Self::AlterClientQuotas),
             50 => Some(Self::DescribeUserScramCredentials),
             51 => Some(Self::AlterUserScramCredentials),
+            55 => Some(Self::DescribeQuorum),
             60 => Some(Self::DescribeCluster),
+            74 => Some(Self::ListConfigResources),
             75 => Some(Self::DescribeTopicPartitions),
             _ => None,
         }
@@ -320,19 +384,27 @@ impl ApiKey {
             Self::DeleteTopics => (1, 6),
             Self::DeleteRecords => (0, 2),
             Self::InitProducerId => (0, 5),
+            Self::OffsetForLeaderEpoch => (2, 4),
             Self::DescribeAcls => (1, 3),
             Self::CreateAcls => (1, 3),
             Self::DeleteAcls => (1, 3),
             Self::DescribeConfigs => (1, 4),
             Self::AlterConfigs => (0, 2),
+            Self::DescribeLogDirs => (1, 5),
             Self::SaslAuthenticate => (0, 2),
+            Self::CreatePartitions => (0, 3),
             Self::DeleteGroups => (0, 2),
+            Self::ElectLeaders => (0, 2),
             Self::IncrementalAlterConfigs => (0, 1),
+            Self::ListPartitionReassignments => (0, 0),
+            Self::OffsetDelete => (0, 0),
             Self::DescribeClientQuotas => (0, 1),
             Self::AlterClientQuotas => (0, 1),
             Self::DescribeUserScramCredentials => (0, 0),
             Self::AlterUserScramCredentials => (0, 0),
+            Self::DescribeQuorum => (0, 2),
             Self::DescribeCluster => (0, 2),
+            Self::ListConfigResources => (0, 1),
             Self::DescribeTopicPartitions => (0, 0),
         }
     }
@@ -359,19 +431,27 @@ impl ApiKey {
             Self::DeleteTopics => 4,
             Self::DeleteRecords => 2,
             Self::InitProducerId => 2,
+            Self::OffsetForLeaderEpoch => 4,
             Self::DescribeAcls => 2,
             Self::CreateAcls => 2,
             Self::DeleteAcls => 2,
             Self::DescribeConfigs => 4,
             Self::AlterConfigs => 2,
+            Self::DescribeLogDirs => 2,
             Self::SaslAuthenticate => 2,
+            Self::CreatePartitions => 2,
             Self::DeleteGroups => 2,
+            Self::ElectLeaders => 2,
             Self::IncrementalAlterConfigs => 1,
+            Self::ListPartitionReassignments => 0,
+            Self::OffsetDelete => 32767,
             Self::DescribeClientQuotas => 1,
             Self::AlterClientQuotas => 1,
             Self::DescribeUserScramCredentials => 0,
             Self::AlterUserScramCredentials => 0,
+            Self::DescribeQuorum => 0,
             Self::DescribeCluster => 0,
+            Self::ListConfigResources => 0,
             Self::DescribeTopicPartitions => 0,
         }
     }
@@ -453,6 +533,10 @@ impl Request for InitProducerIdRequest {
     type Response = InitProducerIdResponse;
 }
 
+impl Request for OffsetForLeaderEpochRequest {
+    type Response = OffsetForLeaderEpochResponse;
+}
+
 impl Request for DescribeAclsRequest {
     type Response = DescribeAclsResponse;
 }
@@ -473,16 +557,36 @@ impl Request for AlterConfigsRequest {
     type Response = AlterConfigsResponse;
 }
 
+impl Request for DescribeLogDirsRequest {
+    type Response = DescribeLogDirsResponse;
+}
+
 impl Request for SaslAuthenticateRequest {
     type Response = SaslAuthenticateResponse;
+}
+
+impl Request for CreatePartitionsRequest {
+    type Response = CreatePartitionsResponse;
 }
 
 impl Request for DeleteGroupsRequest {
     type Response = DeleteGroupsResponse;
 }
 
+impl Request for ElectLeadersRequest {
+    type Response = ElectLeadersResponse;
+}
+
 impl Request for IncrementalAlterConfigsRequest {
     type Response = IncrementalAlterConfigsResponse;
+}
+
+impl Request for ListPartitionReassignmentsRequest {
+    type Response = ListPartitionReassignmentsResponse;
+}
+
+impl Request for OffsetDeleteRequest {
+    type Response = OffsetDeleteResponse;
 }
 
 impl Request for DescribeClientQuotasRequest {
@@ -501,8 +605,16 @@ impl Request for AlterUserScramCredentialsRequest {
     type Response = AlterUserScramCredentialsResponse;
 }
 
+impl Request for DescribeQuorumRequest {
+    type Response = DescribeQuorumResponse;
+}
+
 impl Request for DescribeClusterRequest {
     type Response = DescribeClusterResponse;
+}
+
+impl Request for ListConfigResourcesRequest {
+    type Response = ListConfigResourcesResponse;
 }
 
 impl Request for DescribeTopicPartitionsRequest {
@@ -550,6 +662,8 @@ pub enum AnyRequest {
     DeleteRecords(DeleteRecordsRequest),
     /// InitProducerId.
     InitProducerId(InitProducerIdRequest),
+    /// OffsetForLeaderEpoch.
+    OffsetForLeaderEpoch(OffsetForLeaderEpochRequest),
     /// DescribeAcls.
     DescribeAcls(DescribeAclsRequest),
     /// CreateAcls.
@@ -560,12 +674,22 @@ pub enum AnyRequest {
     DescribeConfigs(DescribeConfigsRequest),
     /// AlterConfigs.
     AlterConfigs(AlterConfigsRequest),
+    /// DescribeLogDirs.
+    DescribeLogDirs(DescribeLogDirsRequest),
     /// SaslAuthenticate.
     SaslAuthenticate(SaslAuthenticateRequest),
+    /// CreatePartitions.
+    CreatePartitions(CreatePartitionsRequest),
     /// DeleteGroups.
     DeleteGroups(DeleteGroupsRequest),
+    /// ElectLeaders.
+    ElectLeaders(ElectLeadersRequest),
     /// IncrementalAlterConfigs.
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest),
+    /// ListPartitionReassignments.
+    ListPartitionReassignments(ListPartitionReassignmentsRequest),
+    /// OffsetDelete.
+    OffsetDelete(OffsetDeleteRequest),
     /// DescribeClientQuotas.
     DescribeClientQuotas(DescribeClientQuotasRequest),
     /// AlterClientQuotas.
@@ -574,8 +698,12 @@ pub enum AnyRequest {
     DescribeUserScramCredentials(DescribeUserScramCredentialsRequest),
     /// AlterUserScramCredentials.
     AlterUserScramCredentials(AlterUserScramCredentialsRequest),
+    /// DescribeQuorum.
+    DescribeQuorum(DescribeQuorumRequest),
     /// DescribeCluster.
     DescribeCluster(DescribeClusterRequest),
+    /// ListConfigResources.
+    ListConfigResources(ListConfigResourcesRequest),
     /// DescribeTopicPartitions.
     DescribeTopicPartitions(DescribeTopicPartitionsRequest),
 }
@@ -643,6 +771,10 @@ impl AnyRequest {
             ApiKey::InitProducerId => {
                 InitProducerIdRequest::decode(body, version, limits).map(Self::InitProducerId)
             }
+            ApiKey::OffsetForLeaderEpoch => {
+                OffsetForLeaderEpochRequest::decode(body, version, limits)
+                    .map(Self::OffsetForLeaderEpoch)
+            }
             ApiKey::DescribeAcls => {
                 DescribeAclsRequest::decode(body, version, limits).map(Self::DescribeAcls)
             }
@@ -658,15 +790,31 @@ impl AnyRequest {
             ApiKey::AlterConfigs => {
                 AlterConfigsRequest::decode(body, version, limits).map(Self::AlterConfigs)
             }
+            ApiKey::DescribeLogDirs => {
+                DescribeLogDirsRequest::decode(body, version, limits).map(Self::DescribeLogDirs)
+            }
             ApiKey::SaslAuthenticate => {
                 SaslAuthenticateRequest::decode(body, version, limits).map(Self::SaslAuthenticate)
+            }
+            ApiKey::CreatePartitions => {
+                CreatePartitionsRequest::decode(body, version, limits).map(Self::CreatePartitions)
             }
             ApiKey::DeleteGroups => {
                 DeleteGroupsRequest::decode(body, version, limits).map(Self::DeleteGroups)
             }
+            ApiKey::ElectLeaders => {
+                ElectLeadersRequest::decode(body, version, limits).map(Self::ElectLeaders)
+            }
             ApiKey::IncrementalAlterConfigs => {
                 IncrementalAlterConfigsRequest::decode(body, version, limits)
                     .map(Self::IncrementalAlterConfigs)
+            }
+            ApiKey::ListPartitionReassignments => {
+                ListPartitionReassignmentsRequest::decode(body, version, limits)
+                    .map(Self::ListPartitionReassignments)
+            }
+            ApiKey::OffsetDelete => {
+                OffsetDeleteRequest::decode(body, version, limits).map(Self::OffsetDelete)
             }
             ApiKey::DescribeClientQuotas => {
                 DescribeClientQuotasRequest::decode(body, version, limits)
@@ -683,8 +831,15 @@ impl AnyRequest {
                 AlterUserScramCredentialsRequest::decode(body, version, limits)
                     .map(Self::AlterUserScramCredentials)
             }
+            ApiKey::DescribeQuorum => {
+                DescribeQuorumRequest::decode(body, version, limits).map(Self::DescribeQuorum)
+            }
             ApiKey::DescribeCluster => {
                 DescribeClusterRequest::decode(body, version, limits).map(Self::DescribeCluster)
+            }
+            ApiKey::ListConfigResources => {
+                ListConfigResourcesRequest::decode(body, version, limits)
+                    .map(Self::ListConfigResources)
             }
             ApiKey::DescribeTopicPartitions => {
                 DescribeTopicPartitionsRequest::decode(body, version, limits)
@@ -718,21 +873,31 @@ impl AnyRequest {
             ApiKey::DeleteTopics => reader.read().map(Self::DeleteTopics),
             ApiKey::DeleteRecords => reader.read().map(Self::DeleteRecords),
             ApiKey::InitProducerId => reader.read().map(Self::InitProducerId),
+            ApiKey::OffsetForLeaderEpoch => reader.read().map(Self::OffsetForLeaderEpoch),
             ApiKey::DescribeAcls => reader.read().map(Self::DescribeAcls),
             ApiKey::CreateAcls => reader.read().map(Self::CreateAcls),
             ApiKey::DeleteAcls => reader.read().map(Self::DeleteAcls),
             ApiKey::DescribeConfigs => reader.read().map(Self::DescribeConfigs),
             ApiKey::AlterConfigs => reader.read().map(Self::AlterConfigs),
+            ApiKey::DescribeLogDirs => reader.read().map(Self::DescribeLogDirs),
             ApiKey::SaslAuthenticate => reader.read().map(Self::SaslAuthenticate),
+            ApiKey::CreatePartitions => reader.read().map(Self::CreatePartitions),
             ApiKey::DeleteGroups => reader.read().map(Self::DeleteGroups),
+            ApiKey::ElectLeaders => reader.read().map(Self::ElectLeaders),
             ApiKey::IncrementalAlterConfigs => reader.read().map(Self::IncrementalAlterConfigs),
+            ApiKey::ListPartitionReassignments => {
+                reader.read().map(Self::ListPartitionReassignments)
+            }
+            ApiKey::OffsetDelete => reader.read().map(Self::OffsetDelete),
             ApiKey::DescribeClientQuotas => reader.read().map(Self::DescribeClientQuotas),
             ApiKey::AlterClientQuotas => reader.read().map(Self::AlterClientQuotas),
             ApiKey::DescribeUserScramCredentials => {
                 reader.read().map(Self::DescribeUserScramCredentials)
             }
             ApiKey::AlterUserScramCredentials => reader.read().map(Self::AlterUserScramCredentials),
+            ApiKey::DescribeQuorum => reader.read().map(Self::DescribeQuorum),
             ApiKey::DescribeCluster => reader.read().map(Self::DescribeCluster),
+            ApiKey::ListConfigResources => reader.read().map(Self::ListConfigResources),
             ApiKey::DescribeTopicPartitions => reader.read().map(Self::DescribeTopicPartitions),
         }
     }
@@ -759,19 +924,27 @@ impl AnyRequest {
             Self::DeleteTopics(body) => writer.put(body),
             Self::DeleteRecords(body) => writer.put(body),
             Self::InitProducerId(body) => writer.put(body),
+            Self::OffsetForLeaderEpoch(body) => writer.put(body),
             Self::DescribeAcls(body) => writer.put(body),
             Self::CreateAcls(body) => writer.put(body),
             Self::DeleteAcls(body) => writer.put(body),
             Self::DescribeConfigs(body) => writer.put(body),
             Self::AlterConfigs(body) => writer.put(body),
+            Self::DescribeLogDirs(body) => writer.put(body),
             Self::SaslAuthenticate(body) => writer.put(body),
+            Self::CreatePartitions(body) => writer.put(body),
             Self::DeleteGroups(body) => writer.put(body),
+            Self::ElectLeaders(body) => writer.put(body),
             Self::IncrementalAlterConfigs(body) => writer.put(body),
+            Self::ListPartitionReassignments(body) => writer.put(body),
+            Self::OffsetDelete(body) => writer.put(body),
             Self::DescribeClientQuotas(body) => writer.put(body),
             Self::AlterClientQuotas(body) => writer.put(body),
             Self::DescribeUserScramCredentials(body) => writer.put(body),
             Self::AlterUserScramCredentials(body) => writer.put(body),
+            Self::DescribeQuorum(body) => writer.put(body),
             Self::DescribeCluster(body) => writer.put(body),
+            Self::ListConfigResources(body) => writer.put(body),
             Self::DescribeTopicPartitions(body) => writer.put(body),
         }
     }
@@ -798,19 +971,27 @@ impl AnyRequest {
             Self::DeleteTopics(_) => ApiKey::DeleteTopics,
             Self::DeleteRecords(_) => ApiKey::DeleteRecords,
             Self::InitProducerId(_) => ApiKey::InitProducerId,
+            Self::OffsetForLeaderEpoch(_) => ApiKey::OffsetForLeaderEpoch,
             Self::DescribeAcls(_) => ApiKey::DescribeAcls,
             Self::CreateAcls(_) => ApiKey::CreateAcls,
             Self::DeleteAcls(_) => ApiKey::DeleteAcls,
             Self::DescribeConfigs(_) => ApiKey::DescribeConfigs,
             Self::AlterConfigs(_) => ApiKey::AlterConfigs,
+            Self::DescribeLogDirs(_) => ApiKey::DescribeLogDirs,
             Self::SaslAuthenticate(_) => ApiKey::SaslAuthenticate,
+            Self::CreatePartitions(_) => ApiKey::CreatePartitions,
             Self::DeleteGroups(_) => ApiKey::DeleteGroups,
+            Self::ElectLeaders(_) => ApiKey::ElectLeaders,
             Self::IncrementalAlterConfigs(_) => ApiKey::IncrementalAlterConfigs,
+            Self::ListPartitionReassignments(_) => ApiKey::ListPartitionReassignments,
+            Self::OffsetDelete(_) => ApiKey::OffsetDelete,
             Self::DescribeClientQuotas(_) => ApiKey::DescribeClientQuotas,
             Self::AlterClientQuotas(_) => ApiKey::AlterClientQuotas,
             Self::DescribeUserScramCredentials(_) => ApiKey::DescribeUserScramCredentials,
             Self::AlterUserScramCredentials(_) => ApiKey::AlterUserScramCredentials,
+            Self::DescribeQuorum(_) => ApiKey::DescribeQuorum,
             Self::DescribeCluster(_) => ApiKey::DescribeCluster,
+            Self::ListConfigResources(_) => ApiKey::ListConfigResources,
             Self::DescribeTopicPartitions(_) => ApiKey::DescribeTopicPartitions,
         }
     }
@@ -840,6 +1021,9 @@ impl AnyRequest {
             ApiKey::DeleteTopics => Self::DeleteTopics(DeleteTopicsRequest::sample(sampler)),
             ApiKey::DeleteRecords => Self::DeleteRecords(DeleteRecordsRequest::sample(sampler)),
             ApiKey::InitProducerId => Self::InitProducerId(InitProducerIdRequest::sample(sampler)),
+            ApiKey::OffsetForLeaderEpoch => {
+                Self::OffsetForLeaderEpoch(OffsetForLeaderEpochRequest::sample(sampler))
+            }
             ApiKey::DescribeAcls => Self::DescribeAcls(DescribeAclsRequest::sample(sampler)),
             ApiKey::CreateAcls => Self::CreateAcls(CreateAclsRequest::sample(sampler)),
             ApiKey::DeleteAcls => Self::DeleteAcls(DeleteAclsRequest::sample(sampler)),
@@ -847,13 +1031,24 @@ impl AnyRequest {
                 Self::DescribeConfigs(DescribeConfigsRequest::sample(sampler))
             }
             ApiKey::AlterConfigs => Self::AlterConfigs(AlterConfigsRequest::sample(sampler)),
+            ApiKey::DescribeLogDirs => {
+                Self::DescribeLogDirs(DescribeLogDirsRequest::sample(sampler))
+            }
             ApiKey::SaslAuthenticate => {
                 Self::SaslAuthenticate(SaslAuthenticateRequest::sample(sampler))
             }
+            ApiKey::CreatePartitions => {
+                Self::CreatePartitions(CreatePartitionsRequest::sample(sampler))
+            }
             ApiKey::DeleteGroups => Self::DeleteGroups(DeleteGroupsRequest::sample(sampler)),
+            ApiKey::ElectLeaders => Self::ElectLeaders(ElectLeadersRequest::sample(sampler)),
             ApiKey::IncrementalAlterConfigs => {
                 Self::IncrementalAlterConfigs(IncrementalAlterConfigsRequest::sample(sampler))
             }
+            ApiKey::ListPartitionReassignments => {
+                Self::ListPartitionReassignments(ListPartitionReassignmentsRequest::sample(sampler))
+            }
+            ApiKey::OffsetDelete => Self::OffsetDelete(OffsetDeleteRequest::sample(sampler)),
             ApiKey::DescribeClientQuotas => {
                 Self::DescribeClientQuotas(DescribeClientQuotasRequest::sample(sampler))
             }
@@ -866,8 +1061,12 @@ impl AnyRequest {
             ApiKey::AlterUserScramCredentials => {
                 Self::AlterUserScramCredentials(AlterUserScramCredentialsRequest::sample(sampler))
             }
+            ApiKey::DescribeQuorum => Self::DescribeQuorum(DescribeQuorumRequest::sample(sampler)),
             ApiKey::DescribeCluster => {
                 Self::DescribeCluster(DescribeClusterRequest::sample(sampler))
+            }
+            ApiKey::ListConfigResources => {
+                Self::ListConfigResources(ListConfigResourcesRequest::sample(sampler))
             }
             ApiKey::DescribeTopicPartitions => {
                 Self::DescribeTopicPartitions(DescribeTopicPartitionsRequest::sample(sampler))
@@ -990,6 +1189,12 @@ impl From<InitProducerIdRequest> for AnyRequest {
     }
 }
 
+impl From<OffsetForLeaderEpochRequest> for AnyRequest {
+    fn from(body: OffsetForLeaderEpochRequest) -> Self {
+        Self::OffsetForLeaderEpoch(body)
+    }
+}
+
 impl From<DescribeAclsRequest> for AnyRequest {
     fn from(body: DescribeAclsRequest) -> Self {
         Self::DescribeAcls(body)
@@ -1020,9 +1225,21 @@ impl From<AlterConfigsRequest> for AnyRequest {
     }
 }
 
+impl From<DescribeLogDirsRequest> for AnyRequest {
+    fn from(body: DescribeLogDirsRequest) -> Self {
+        Self::DescribeLogDirs(body)
+    }
+}
+
 impl From<SaslAuthenticateRequest> for AnyRequest {
     fn from(body: SaslAuthenticateRequest) -> Self {
         Self::SaslAuthenticate(body)
+    }
+}
+
+impl From<CreatePartitionsRequest> for AnyRequest {
+    fn from(body: CreatePartitionsRequest) -> Self {
+        Self::CreatePartitions(body)
     }
 }
 
@@ -1032,9 +1249,27 @@ impl From<DeleteGroupsRequest> for AnyRequest {
     }
 }
 
+impl From<ElectLeadersRequest> for AnyRequest {
+    fn from(body: ElectLeadersRequest) -> Self {
+        Self::ElectLeaders(body)
+    }
+}
+
 impl From<IncrementalAlterConfigsRequest> for AnyRequest {
     fn from(body: IncrementalAlterConfigsRequest) -> Self {
         Self::IncrementalAlterConfigs(body)
+    }
+}
+
+impl From<ListPartitionReassignmentsRequest> for AnyRequest {
+    fn from(body: ListPartitionReassignmentsRequest) -> Self {
+        Self::ListPartitionReassignments(body)
+    }
+}
+
+impl From<OffsetDeleteRequest> for AnyRequest {
+    fn from(body: OffsetDeleteRequest) -> Self {
+        Self::OffsetDelete(body)
     }
 }
 
@@ -1062,9 +1297,21 @@ impl From<AlterUserScramCredentialsRequest> for AnyRequest {
     }
 }
 
+impl From<DescribeQuorumRequest> for AnyRequest {
+    fn from(body: DescribeQuorumRequest) -> Self {
+        Self::DescribeQuorum(body)
+    }
+}
+
 impl From<DescribeClusterRequest> for AnyRequest {
     fn from(body: DescribeClusterRequest) -> Self {
         Self::DescribeCluster(body)
+    }
+}
+
+impl From<ListConfigResourcesRequest> for AnyRequest {
+    fn from(body: ListConfigResourcesRequest) -> Self {
+        Self::ListConfigResources(body)
     }
 }
 
@@ -1115,6 +1362,8 @@ pub enum AnyResponse {
     DeleteRecords(DeleteRecordsResponse),
     /// InitProducerId.
     InitProducerId(InitProducerIdResponse),
+    /// OffsetForLeaderEpoch.
+    OffsetForLeaderEpoch(OffsetForLeaderEpochResponse),
     /// DescribeAcls.
     DescribeAcls(DescribeAclsResponse),
     /// CreateAcls.
@@ -1125,12 +1374,22 @@ pub enum AnyResponse {
     DescribeConfigs(DescribeConfigsResponse),
     /// AlterConfigs.
     AlterConfigs(AlterConfigsResponse),
+    /// DescribeLogDirs.
+    DescribeLogDirs(DescribeLogDirsResponse),
     /// SaslAuthenticate.
     SaslAuthenticate(SaslAuthenticateResponse),
+    /// CreatePartitions.
+    CreatePartitions(CreatePartitionsResponse),
     /// DeleteGroups.
     DeleteGroups(DeleteGroupsResponse),
+    /// ElectLeaders.
+    ElectLeaders(ElectLeadersResponse),
     /// IncrementalAlterConfigs.
     IncrementalAlterConfigs(IncrementalAlterConfigsResponse),
+    /// ListPartitionReassignments.
+    ListPartitionReassignments(ListPartitionReassignmentsResponse),
+    /// OffsetDelete.
+    OffsetDelete(OffsetDeleteResponse),
     /// DescribeClientQuotas.
     DescribeClientQuotas(DescribeClientQuotasResponse),
     /// AlterClientQuotas.
@@ -1139,8 +1398,12 @@ pub enum AnyResponse {
     DescribeUserScramCredentials(DescribeUserScramCredentialsResponse),
     /// AlterUserScramCredentials.
     AlterUserScramCredentials(AlterUserScramCredentialsResponse),
+    /// DescribeQuorum.
+    DescribeQuorum(DescribeQuorumResponse),
     /// DescribeCluster.
     DescribeCluster(DescribeClusterResponse),
+    /// ListConfigResources.
+    ListConfigResources(ListConfigResourcesResponse),
     /// DescribeTopicPartitions.
     DescribeTopicPartitions(DescribeTopicPartitionsResponse),
 }
@@ -1208,6 +1471,10 @@ impl AnyResponse {
             ApiKey::InitProducerId => {
                 InitProducerIdResponse::decode(body, version, limits).map(Self::InitProducerId)
             }
+            ApiKey::OffsetForLeaderEpoch => {
+                OffsetForLeaderEpochResponse::decode(body, version, limits)
+                    .map(Self::OffsetForLeaderEpoch)
+            }
             ApiKey::DescribeAcls => {
                 DescribeAclsResponse::decode(body, version, limits).map(Self::DescribeAcls)
             }
@@ -1223,15 +1490,31 @@ impl AnyResponse {
             ApiKey::AlterConfigs => {
                 AlterConfigsResponse::decode(body, version, limits).map(Self::AlterConfigs)
             }
+            ApiKey::DescribeLogDirs => {
+                DescribeLogDirsResponse::decode(body, version, limits).map(Self::DescribeLogDirs)
+            }
             ApiKey::SaslAuthenticate => {
                 SaslAuthenticateResponse::decode(body, version, limits).map(Self::SaslAuthenticate)
+            }
+            ApiKey::CreatePartitions => {
+                CreatePartitionsResponse::decode(body, version, limits).map(Self::CreatePartitions)
             }
             ApiKey::DeleteGroups => {
                 DeleteGroupsResponse::decode(body, version, limits).map(Self::DeleteGroups)
             }
+            ApiKey::ElectLeaders => {
+                ElectLeadersResponse::decode(body, version, limits).map(Self::ElectLeaders)
+            }
             ApiKey::IncrementalAlterConfigs => {
                 IncrementalAlterConfigsResponse::decode(body, version, limits)
                     .map(Self::IncrementalAlterConfigs)
+            }
+            ApiKey::ListPartitionReassignments => {
+                ListPartitionReassignmentsResponse::decode(body, version, limits)
+                    .map(Self::ListPartitionReassignments)
+            }
+            ApiKey::OffsetDelete => {
+                OffsetDeleteResponse::decode(body, version, limits).map(Self::OffsetDelete)
             }
             ApiKey::DescribeClientQuotas => {
                 DescribeClientQuotasResponse::decode(body, version, limits)
@@ -1247,8 +1530,15 @@ impl AnyResponse {
                 AlterUserScramCredentialsResponse::decode(body, version, limits)
                     .map(Self::AlterUserScramCredentials)
             }
+            ApiKey::DescribeQuorum => {
+                DescribeQuorumResponse::decode(body, version, limits).map(Self::DescribeQuorum)
+            }
             ApiKey::DescribeCluster => {
                 DescribeClusterResponse::decode(body, version, limits).map(Self::DescribeCluster)
+            }
+            ApiKey::ListConfigResources => {
+                ListConfigResourcesResponse::decode(body, version, limits)
+                    .map(Self::ListConfigResources)
             }
             ApiKey::DescribeTopicPartitions => {
                 DescribeTopicPartitionsResponse::decode(body, version, limits)
@@ -1282,21 +1572,31 @@ impl AnyResponse {
             ApiKey::DeleteTopics => reader.read().map(Self::DeleteTopics),
             ApiKey::DeleteRecords => reader.read().map(Self::DeleteRecords),
             ApiKey::InitProducerId => reader.read().map(Self::InitProducerId),
+            ApiKey::OffsetForLeaderEpoch => reader.read().map(Self::OffsetForLeaderEpoch),
             ApiKey::DescribeAcls => reader.read().map(Self::DescribeAcls),
             ApiKey::CreateAcls => reader.read().map(Self::CreateAcls),
             ApiKey::DeleteAcls => reader.read().map(Self::DeleteAcls),
             ApiKey::DescribeConfigs => reader.read().map(Self::DescribeConfigs),
             ApiKey::AlterConfigs => reader.read().map(Self::AlterConfigs),
+            ApiKey::DescribeLogDirs => reader.read().map(Self::DescribeLogDirs),
             ApiKey::SaslAuthenticate => reader.read().map(Self::SaslAuthenticate),
+            ApiKey::CreatePartitions => reader.read().map(Self::CreatePartitions),
             ApiKey::DeleteGroups => reader.read().map(Self::DeleteGroups),
+            ApiKey::ElectLeaders => reader.read().map(Self::ElectLeaders),
             ApiKey::IncrementalAlterConfigs => reader.read().map(Self::IncrementalAlterConfigs),
+            ApiKey::ListPartitionReassignments => {
+                reader.read().map(Self::ListPartitionReassignments)
+            }
+            ApiKey::OffsetDelete => reader.read().map(Self::OffsetDelete),
             ApiKey::DescribeClientQuotas => reader.read().map(Self::DescribeClientQuotas),
             ApiKey::AlterClientQuotas => reader.read().map(Self::AlterClientQuotas),
             ApiKey::DescribeUserScramCredentials => {
                 reader.read().map(Self::DescribeUserScramCredentials)
             }
             ApiKey::AlterUserScramCredentials => reader.read().map(Self::AlterUserScramCredentials),
+            ApiKey::DescribeQuorum => reader.read().map(Self::DescribeQuorum),
             ApiKey::DescribeCluster => reader.read().map(Self::DescribeCluster),
+            ApiKey::ListConfigResources => reader.read().map(Self::ListConfigResources),
             ApiKey::DescribeTopicPartitions => reader.read().map(Self::DescribeTopicPartitions),
         }
     }
@@ -1323,19 +1623,27 @@ impl AnyResponse {
             Self::DeleteTopics(body) => writer.put(body),
             Self::DeleteRecords(body) => writer.put(body),
             Self::InitProducerId(body) => writer.put(body),
+            Self::OffsetForLeaderEpoch(body) => writer.put(body),
             Self::DescribeAcls(body) => writer.put(body),
             Self::CreateAcls(body) => writer.put(body),
             Self::DeleteAcls(body) => writer.put(body),
             Self::DescribeConfigs(body) => writer.put(body),
             Self::AlterConfigs(body) => writer.put(body),
+            Self::DescribeLogDirs(body) => writer.put(body),
             Self::SaslAuthenticate(body) => writer.put(body),
+            Self::CreatePartitions(body) => writer.put(body),
             Self::DeleteGroups(body) => writer.put(body),
+            Self::ElectLeaders(body) => writer.put(body),
             Self::IncrementalAlterConfigs(body) => writer.put(body),
+            Self::ListPartitionReassignments(body) => writer.put(body),
+            Self::OffsetDelete(body) => writer.put(body),
             Self::DescribeClientQuotas(body) => writer.put(body),
             Self::AlterClientQuotas(body) => writer.put(body),
             Self::DescribeUserScramCredentials(body) => writer.put(body),
             Self::AlterUserScramCredentials(body) => writer.put(body),
+            Self::DescribeQuorum(body) => writer.put(body),
             Self::DescribeCluster(body) => writer.put(body),
+            Self::ListConfigResources(body) => writer.put(body),
             Self::DescribeTopicPartitions(body) => writer.put(body),
         }
     }
@@ -1362,19 +1670,27 @@ impl AnyResponse {
             Self::DeleteTopics(_) => ApiKey::DeleteTopics,
             Self::DeleteRecords(_) => ApiKey::DeleteRecords,
             Self::InitProducerId(_) => ApiKey::InitProducerId,
+            Self::OffsetForLeaderEpoch(_) => ApiKey::OffsetForLeaderEpoch,
             Self::DescribeAcls(_) => ApiKey::DescribeAcls,
             Self::CreateAcls(_) => ApiKey::CreateAcls,
             Self::DeleteAcls(_) => ApiKey::DeleteAcls,
             Self::DescribeConfigs(_) => ApiKey::DescribeConfigs,
             Self::AlterConfigs(_) => ApiKey::AlterConfigs,
+            Self::DescribeLogDirs(_) => ApiKey::DescribeLogDirs,
             Self::SaslAuthenticate(_) => ApiKey::SaslAuthenticate,
+            Self::CreatePartitions(_) => ApiKey::CreatePartitions,
             Self::DeleteGroups(_) => ApiKey::DeleteGroups,
+            Self::ElectLeaders(_) => ApiKey::ElectLeaders,
             Self::IncrementalAlterConfigs(_) => ApiKey::IncrementalAlterConfigs,
+            Self::ListPartitionReassignments(_) => ApiKey::ListPartitionReassignments,
+            Self::OffsetDelete(_) => ApiKey::OffsetDelete,
             Self::DescribeClientQuotas(_) => ApiKey::DescribeClientQuotas,
             Self::AlterClientQuotas(_) => ApiKey::AlterClientQuotas,
             Self::DescribeUserScramCredentials(_) => ApiKey::DescribeUserScramCredentials,
             Self::AlterUserScramCredentials(_) => ApiKey::AlterUserScramCredentials,
+            Self::DescribeQuorum(_) => ApiKey::DescribeQuorum,
             Self::DescribeCluster(_) => ApiKey::DescribeCluster,
+            Self::ListConfigResources(_) => ApiKey::ListConfigResources,
             Self::DescribeTopicPartitions(_) => ApiKey::DescribeTopicPartitions,
         }
     }
@@ -1404,6 +1720,9 @@ impl AnyResponse {
             ApiKey::DeleteTopics => Self::DeleteTopics(DeleteTopicsResponse::sample(sampler)),
             ApiKey::DeleteRecords => Self::DeleteRecords(DeleteRecordsResponse::sample(sampler)),
             ApiKey::InitProducerId => Self::InitProducerId(InitProducerIdResponse::sample(sampler)),
+            ApiKey::OffsetForLeaderEpoch => {
+                Self::OffsetForLeaderEpoch(OffsetForLeaderEpochResponse::sample(sampler))
+            }
             ApiKey::DescribeAcls => Self::DescribeAcls(DescribeAclsResponse::sample(sampler)),
             ApiKey::CreateAcls => Self::CreateAcls(CreateAclsResponse::sample(sampler)),
             ApiKey::DeleteAcls => Self::DeleteAcls(DeleteAclsResponse::sample(sampler)),
@@ -1411,13 +1730,24 @@ impl AnyResponse {
                 Self::DescribeConfigs(DescribeConfigsResponse::sample(sampler))
             }
             ApiKey::AlterConfigs => Self::AlterConfigs(AlterConfigsResponse::sample(sampler)),
+            ApiKey::DescribeLogDirs => {
+                Self::DescribeLogDirs(DescribeLogDirsResponse::sample(sampler))
+            }
             ApiKey::SaslAuthenticate => {
                 Self::SaslAuthenticate(SaslAuthenticateResponse::sample(sampler))
             }
+            ApiKey::CreatePartitions => {
+                Self::CreatePartitions(CreatePartitionsResponse::sample(sampler))
+            }
             ApiKey::DeleteGroups => Self::DeleteGroups(DeleteGroupsResponse::sample(sampler)),
+            ApiKey::ElectLeaders => Self::ElectLeaders(ElectLeadersResponse::sample(sampler)),
             ApiKey::IncrementalAlterConfigs => {
                 Self::IncrementalAlterConfigs(IncrementalAlterConfigsResponse::sample(sampler))
             }
+            ApiKey::ListPartitionReassignments => Self::ListPartitionReassignments(
+                ListPartitionReassignmentsResponse::sample(sampler),
+            ),
+            ApiKey::OffsetDelete => Self::OffsetDelete(OffsetDeleteResponse::sample(sampler)),
             ApiKey::DescribeClientQuotas => {
                 Self::DescribeClientQuotas(DescribeClientQuotasResponse::sample(sampler))
             }
@@ -1430,8 +1760,12 @@ impl AnyResponse {
             ApiKey::AlterUserScramCredentials => {
                 Self::AlterUserScramCredentials(AlterUserScramCredentialsResponse::sample(sampler))
             }
+            ApiKey::DescribeQuorum => Self::DescribeQuorum(DescribeQuorumResponse::sample(sampler)),
             ApiKey::DescribeCluster => {
                 Self::DescribeCluster(DescribeClusterResponse::sample(sampler))
+            }
+            ApiKey::ListConfigResources => {
+                Self::ListConfigResources(ListConfigResourcesResponse::sample(sampler))
             }
             ApiKey::DescribeTopicPartitions => {
                 Self::DescribeTopicPartitions(DescribeTopicPartitionsResponse::sample(sampler))
@@ -1554,6 +1888,12 @@ impl From<InitProducerIdResponse> for AnyResponse {
     }
 }
 
+impl From<OffsetForLeaderEpochResponse> for AnyResponse {
+    fn from(body: OffsetForLeaderEpochResponse) -> Self {
+        Self::OffsetForLeaderEpoch(body)
+    }
+}
+
 impl From<DescribeAclsResponse> for AnyResponse {
     fn from(body: DescribeAclsResponse) -> Self {
         Self::DescribeAcls(body)
@@ -1584,9 +1924,21 @@ impl From<AlterConfigsResponse> for AnyResponse {
     }
 }
 
+impl From<DescribeLogDirsResponse> for AnyResponse {
+    fn from(body: DescribeLogDirsResponse) -> Self {
+        Self::DescribeLogDirs(body)
+    }
+}
+
 impl From<SaslAuthenticateResponse> for AnyResponse {
     fn from(body: SaslAuthenticateResponse) -> Self {
         Self::SaslAuthenticate(body)
+    }
+}
+
+impl From<CreatePartitionsResponse> for AnyResponse {
+    fn from(body: CreatePartitionsResponse) -> Self {
+        Self::CreatePartitions(body)
     }
 }
 
@@ -1596,9 +1948,27 @@ impl From<DeleteGroupsResponse> for AnyResponse {
     }
 }
 
+impl From<ElectLeadersResponse> for AnyResponse {
+    fn from(body: ElectLeadersResponse) -> Self {
+        Self::ElectLeaders(body)
+    }
+}
+
 impl From<IncrementalAlterConfigsResponse> for AnyResponse {
     fn from(body: IncrementalAlterConfigsResponse) -> Self {
         Self::IncrementalAlterConfigs(body)
+    }
+}
+
+impl From<ListPartitionReassignmentsResponse> for AnyResponse {
+    fn from(body: ListPartitionReassignmentsResponse) -> Self {
+        Self::ListPartitionReassignments(body)
+    }
+}
+
+impl From<OffsetDeleteResponse> for AnyResponse {
+    fn from(body: OffsetDeleteResponse) -> Self {
+        Self::OffsetDelete(body)
     }
 }
 
@@ -1626,9 +1996,21 @@ impl From<AlterUserScramCredentialsResponse> for AnyResponse {
     }
 }
 
+impl From<DescribeQuorumResponse> for AnyResponse {
+    fn from(body: DescribeQuorumResponse) -> Self {
+        Self::DescribeQuorum(body)
+    }
+}
+
 impl From<DescribeClusterResponse> for AnyResponse {
     fn from(body: DescribeClusterResponse) -> Self {
         Self::DescribeCluster(body)
+    }
+}
+
+impl From<ListConfigResourcesResponse> for AnyResponse {
+    fn from(body: ListConfigResourcesResponse) -> Self {
+        Self::ListConfigResources(body)
     }
 }
 

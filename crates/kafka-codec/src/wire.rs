@@ -81,7 +81,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(i8, i16, i32, i64);
+numbers!(i8, i16, u16, i32, i64);
 
 impl Field for bool {
     const MIN_BYTES: usize = 1;

@@ -1,11 +1,11 @@
 //! DescribeAcls, CreateAcls and DeleteAcls: maps the grants of users and roles to Kafka ACLs.
 //!
 //! ```text
-//! principal   User:NAME, Role:NAME
+//! principal   User:NAME, Role:NAME; User:* is the role *
 //! resource    Topic = stream, Group = group, Cluster = all areas of the admin API
 //! pattern     literal (* matches all names), prefixed; grants with other wildcards are omitted
 //! operation   Read = consume, Write = publish, Delete = delete and purge; others map by name
-//! host        only *
+//! host        *, an address or a network
 //! ```
 
 use kafka_codec::messages::create_acls_request::AclCreation;
@@ -20,7 +20,8 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 use protocol::{Reply, Request, RequestError};
 use security::{
-    Action, Actions, Change, ChangeError, Effect, Grant, Grantee, Pattern, Policy, ResourceKind,
+    Action, Actions, Change, ChangeError, EVERYONE, Effect, Grant, Grantee, Pattern, Policy,
+    ResourceKind,
 };
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
@@ -69,8 +70,13 @@ struct Acl {
 }
 
 impl Acl {
+    fn host(&self) -> Text {
+        self.grant.network.map_or_else(|| WILDCARD.into(), |network| network.to_string().into())
+    }
+
     fn principal(&self) -> Text {
         match &self.grantee {
+            Grantee::Role(name) if name == EVERYONE => "User:*".into(),
             Grantee::User(name) => format!("User:{name}").into(),
             Grantee::Role(name) => format!("Role:{name}").into(),
             Grantee::Tenant(name) => format!("Tenant:{name}").into(),
@@ -80,12 +86,16 @@ impl Acl {
 
 fn parse_principal(principal: &str) -> Option<Grantee> {
     match principal.split_once(':')? {
-        ("User", name) if !name.is_empty() && name != WILDCARD => {
-            Some(Grantee::User(name.to_owned()))
-        }
+        ("User", WILDCARD) => Some(Grantee::Role(EVERYONE.to_owned())),
+        ("User", name) if !name.is_empty() => Some(Grantee::User(name.to_owned())),
         ("Role", name) if !name.is_empty() => Some(Grantee::Role(name.to_owned())),
         _ => None,
     }
+}
+
+fn parse_host(host: &str) -> Result<Option<security::IpNet>, &'static str> {
+    let network = (host != WILDCARD).then(|| host.parse()).transpose();
+    network.map_err(|_| "invalid host: expected *, an IP address or a network such as 10.0.0.0/8")
 }
 
 /// Converts a grant to ACLs. Returns no ACL if Kafka cannot express the grant.
@@ -168,7 +178,7 @@ impl AclFilter<'_> {
         (self.resource == ANY || self.resource == acl.resource)
             && self.name.map_or(type_matches, name_matches)
             && self.principal.is_none_or(|principal| acl.principal() == principal)
-            && self.host.is_none_or(|host| host == WILDCARD)
+            && self.host.is_none_or(|host| parse_host(host) == Ok(acl.grant.network))
             && (self.operation == ANY || self.operation == acl.operation)
             && (self.effect == ANY || self.effect == acl.effect)
     }
@@ -221,7 +231,7 @@ impl PendingRequest for PendingDescribeAcls {
                 let first = acls.first()?;
                 let acls = acls.iter().map(|acl| AclDescription {
                     principal: acl.principal(),
-                    host: WILDCARD.into(),
+                    host: acl.host(),
                     operation: acl.operation,
                     permission_type: acl.effect,
                 });
@@ -239,13 +249,9 @@ impl PendingRequest for PendingDescribeAcls {
 
 /// Converts an ACL to a grant, or returns the reason why the ACL is not supported.
 fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
-    let grantee = parse_principal(&acl.principal).ok_or(
-        "invalid principal: expected User:NAME or Role:NAME; wildcard principals are not \
-             supported",
-    )?;
-    if &*acl.host != WILDCARD {
-        return Err("ACL hosts other than * are not supported; use a ban to block an address");
-    }
+    let grantee = parse_principal(&acl.principal)
+        .ok_or("invalid principal: expected User:NAME, User:* or Role:NAME")?;
+    let network = parse_host(&acl.host)?;
     let (_, kind) = RESOURCES
         .into_iter()
         .find(|(resource, _)| *resource == acl.resource_type)
@@ -280,7 +286,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
         _ => return Err("invalid pattern type: expected Literal or Prefixed"),
     };
     let pattern = pattern.map_err(|_| "the resource name must have 1 to 1024 bytes")?;
-    Ok((grantee, Grant { effect, actions, kind, pattern }))
+    Ok((grantee, Grant { effect, actions, kind, pattern, network }))
 }
 
 pub(crate) fn create(request: &CreateAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
@@ -398,7 +404,7 @@ impl PendingRequest for PendingDeleteAcls {
                 resource_name: acl.name.as_str().into(),
                 pattern_type: acl.pattern_type,
                 principal: acl.principal(),
-                host: WILDCARD.into(),
+                host: acl.host(),
                 operation: acl.operation,
                 permission_type: acl.effect,
                 ..Default::default()

@@ -1,60 +1,35 @@
-//! AlterConfigs and IncrementalAlterConfigs for topics. Broker settings come from the configuration
-//! file and cannot be altered here.
+//! AlterConfigs and IncrementalAlterConfigs for topics, groups and the defaults of the brokers.
 //!
 //! The handler first looks up all topics, because a change is applied on top of the current
-//! settings. It then alters each topic.
+//! settings. It then alters each topic. After a change of the brokers' defaults, it alters every
+//! topic that inherits them.
 
 use kafka_codec::messages::alter_configs_response::AlterConfigsResourceResponse;
+use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_codec::messages::incremental_alter_configs_response::AlterConfigsResourceResponse as Amended;
 use kafka_codec::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse,
 };
 use kafka_codec::{ErrorCode, Text};
-use protocol::{Alter, Declared, Node, Reply, Request, Retention, StreamRef, StreamStatus};
+use protocol::{
+    Alter, Operation, Reply, Request, RequestError, Retention, StreamRef, StreamStatus,
+};
 
+use crate::describe_configs::found;
 use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::is_topic_name;
-use crate::topic_config::{TOPIC, reset, reset_all, set, update_list};
-
-type ConfigError = (ErrorCode, String);
-
-/// A change of one config entry.
-#[derive(Debug)]
-struct ConfigChange {
-    name: Text,
-    operation: ConfigOperation,
-    value: Option<Text>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum ConfigOperation {
-    Set,
-    Delete,
-    Append,
-    Subtract,
-    Unknown(i8),
-}
-
-impl ConfigOperation {
-    const fn from_wire(code: i8) -> Self {
-        match code {
-            0 => Self::Set,
-            1 => Self::Delete,
-            2 => Self::Append,
-            3 => Self::Subtract,
-            other => Self::Unknown(other),
-        }
-    }
-}
+use crate::settings::command::{Command, ConfigError, DELETE, SET, Verb, decode_reply};
+use crate::settings::{BROKER, GROUP, TOPIC};
+use crate::topic_config::TopicConfig;
 
 /// A resource to alter, with its changes.
 #[derive(Debug)]
 struct Resource {
     kind: i8,
     name: Text,
-    changes: Vec<ConfigChange>,
+    changes: Vec<AlterableConfig>,
     /// The error to report for this resource.
     error: Option<ConfigError>,
 }
@@ -67,26 +42,25 @@ struct PendingAlterConfigs {
     /// Whether configs that the request omits are reset to their defaults (AlterConfigs).
     replace_all: bool,
     dry_run: bool,
+    /// The brokers' defaults have changed, and the topics do not have them yet.
+    has_new_defaults: bool,
     remaining: usize,
 }
 
-/// The request index of the topic lookup. Lower indexes identify resources.
+/// The request indexes of the topic lookup, of the listing of the topics that inherit defaults, and
+/// of their changes. Lower indexes identify resources.
 const LOOKUP_INDEX: u32 = (1 << 24) - 1;
+const LISTING_INDEX: u32 = LOOKUP_INDEX - 1;
+const INHERIT_INDEX: u32 = LOOKUP_INDEX - 2;
 
 pub(crate) fn alter(request: AlterConfigsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let resources = request.resources.into_iter().map(|resource| {
-        let changes = resource.configs.into_iter();
-        let change =
-            |one: kafka_codec::messages::alter_configs_request::AlterableConfig| ConfigChange {
-                name: one.name,
-                operation: if one.value.is_some() {
-                    ConfigOperation::Set
-                } else {
-                    ConfigOperation::Delete
-                },
-                value: one.value,
-            };
-        (resource.resource_type, resource.resource_name, changes.map(change).collect())
+        let changes = resource.configs.into_iter().map(|one| AlterableConfig {
+            name: one.name,
+            config_operation: if one.value.is_some() { SET } else { DELETE },
+            value: one.value,
+        });
+        (resource.resource_type, resource.resource_name, changes.collect())
     });
     begin(resources.collect(), true, request.validate_only, cx)
 }
@@ -95,130 +69,153 @@ pub(crate) fn alter_incrementally(
     request: IncrementalAlterConfigsRequest,
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
-    let resources = request.resources.into_iter().map(|resource| {
-        let changes = resource.configs.into_iter().map(|one| ConfigChange {
-            name: one.name,
-            operation: ConfigOperation::from_wire(one.config_operation),
-            value: one.value,
-        });
-        (resource.resource_type, resource.resource_name, changes.collect())
-    });
+    let resources = request.resources.into_iter();
+    let resources = resources.map(|of| (of.resource_type, of.resource_name, of.configs));
     begin(resources.collect(), false, request.validate_only, cx)
 }
 
+/// Checks that a resource can have its configs altered.
+fn check_resource(kind: i8, name: &Text) -> Result<(), ConfigError> {
+    let invalid = |text: &str| Err((ErrorCode::InvalidRequest, text.to_owned()));
+    match kind {
+        TOPIC if is_topic_name(name.as_bytes()) => Ok(()),
+        TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name".to_owned())),
+        BROKER if name.is_empty() => Ok(()),
+        BROKER => invalid("all brokers have the same configs; alter them with --entity-default"),
+        GROUP if name.is_empty() => invalid("the group ID must not be empty"),
+        GROUP => Ok(()),
+        _ => invalid("only the configs of topics, groups and brokers can be altered"),
+    }
+}
+
 fn begin(
-    named: Vec<(i8, Text, Vec<ConfigChange>)>,
+    named: Vec<(i8, Text, Vec<AlterableConfig>)>,
     replace_all: bool,
     dry_run: bool,
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
-    let mut resources: Vec<Resource> = Vec::with_capacity(named.len());
-    for (kind, name, changes) in named {
-        let error = if kind != TOPIC {
-            let text = "only topic configs can be altered; change broker settings in the \
-                 configuration file";
-            Some((ErrorCode::InvalidRequest, text.to_owned()))
-        } else if !is_topic_name(name.as_bytes()) {
-            let text = "invalid topic name";
-            Some((ErrorCode::InvalidTopicException, text.to_owned()))
-        } else {
-            None
-        };
+    let (mut resources, mut lookup_indexes, mut streams) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut seen, mut remaining) = (hashbrown::HashSet::new(), 0);
+    for (index, (kind, name, mut changes)) in (0..).zip(named) {
+        let mut error = check_resource(kind, &name).err();
+        if !seen.insert((kind, name.clone())) {
+            let text = "duplicate resource in the request".to_owned();
+            error = Some((ErrorCode::InvalidRequest, text));
+        }
+        if error.is_none() && kind == TOPIC {
+            lookup_indexes.push(resources.len());
+            streams.push(StreamRef::Name(name.bytes().clone()));
+        } else if error.is_none() {
+            let verb = if replace_all { Verb::Replace } else { Verb::Alter };
+            let changes = std::mem::take(&mut changes);
+            let command = Command { verb, kind, name: name.clone(), changes, dry_run };
+            cx.submit(index, command.into_request(Operation::Configure));
+            remaining += 1;
+        }
         resources.push(Resource { kind, name, changes, error });
     }
-    let mut names: Vec<(&Text, usize)> =
-        resources.iter().enumerate().map(|(at, resource)| (&resource.name, at)).collect();
-    names.sort_unstable();
-    let duplicates: Vec<usize> = names
-        .windows(2)
-        .filter_map(|pair| match pair {
-            [(first, _), (second, at)] if first == second => Some(*at),
-            _ => None,
-        })
-        .collect();
-    for at in duplicates {
-        if let Some(resource) = resources.get_mut(at) {
-            let text = "duplicate resource in the request".to_owned();
-            resource.error = Some((ErrorCode::InvalidRequest, text));
-        }
+    if !streams.is_empty() {
+        cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: Some(streams), create: false });
+        remaining += 1;
     }
-    let lookup_indexes: Vec<usize> = (0..resources.len())
-        .filter(|at| resources.get(*at).is_some_and(|resource| resource.error.is_none()))
-        .collect();
-    let streams: Vec<StreamRef> = lookup_indexes
-        .iter()
-        .filter_map(|at| resources.get(*at))
-        .map(|resource| StreamRef::Name(resource.name.bytes().clone()))
-        .collect();
-    let mut pending =
-        PendingAlterConfigs { resources, lookup_indexes, replace_all, dry_run, remaining: 0 };
-    if streams.is_empty() {
-        return HandlerResult::Complete(pending.respond());
+    let mut pending = PendingAlterConfigs {
+        resources,
+        lookup_indexes,
+        replace_all,
+        dry_run,
+        has_new_defaults: false,
+        remaining,
+    };
+    match remaining {
+        0 => HandlerResult::Complete(pending.respond()),
+        _ => HandlerResult::pending(pending),
     }
-    cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: Some(streams), create: false });
-    HandlerResult::pending(pending)
 }
 
 impl PendingRequest for PendingAlterConfigs {
     fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        if index == LOOKUP_INDEX {
-            let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-            return self.on_streams_described(streams, cx);
-        }
-        let Some(resource) = self.resources.get_mut(index as usize) else {
-            return RequestStatus::Pending;
-        };
-        if !matches!(reply, Reply::Declared(Declared::Stream(_))) {
-            let error = error::from_reply(reply);
-            let stream = StreamRef::Name(resource.name.bytes().clone());
-            let text = error::message(&error).unwrap_or_else(|| error.to_string());
-            resource.error = Some((error::config_code(&error, &stream), text));
+        let streams = |reply| if let Reply::Streams(all) = reply { all } else { Vec::new() };
+        match index {
+            LOOKUP_INDEX => self.alter_topics(streams(reply), cx),
+            LISTING_INDEX => {
+                let inherits = |of: &StreamStatus| {
+                    of.retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults)
+                };
+                for status in streams(reply).into_iter().filter(inherits) {
+                    self.submit(INHERIT_INDEX, StreamRef::Id(status.id), status.retention, cx);
+                }
+            }
+            INHERIT_INDEX => {
+                if let Reply::Error(error) = reply
+                    && error != RequestError::NotFound
+                    && let Some(brokers) =
+                        self.resources.iter_mut().find(|of| of.kind == BROKER && of.name.is_empty())
+                {
+                    let text = format!(
+                        "the defaults were stored, but a topic keeps the earlier ones: {error}"
+                    );
+                    brokers.error = Some((ErrorCode::InvalidConfig, text));
+                }
+            }
+            _ => self.on_altered(index as usize, reply),
         }
         self.remaining -= 1;
+        // The topics of this request come first, because the listing reads their settings.
+        if self.remaining == 0 && std::mem::take(&mut self.has_new_defaults) {
+            cx.submit(LISTING_INDEX, Request::DescribeStreams { streams: None, create: false });
+            self.remaining = 1;
+        }
         if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
     }
 }
 
 impl PendingAlterConfigs {
-    fn on_streams_described(
-        &mut self,
-        streams: Vec<StreamStatus>,
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
+    fn on_altered(&mut self, at: usize, reply: Reply) {
+        let Some(resource) = self.resources.get_mut(at) else { return };
+        if resource.kind != TOPIC {
+            resource.error = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed).err();
+            self.has_new_defaults |=
+                resource.kind == BROKER && resource.error.is_none() && !self.dry_run;
+        } else if !matches!(reply, Reply::Declared(_)) {
+            let error = error::from_reply(reply);
+            let stream = StreamRef::Name(resource.name.bytes().clone());
+            let text = error::message(&error).unwrap_or_else(|| error.to_string());
+            resource.error = Some((error::config_code(&error, &stream), text));
+        }
+    }
+
+    fn alter_topics(&mut self, streams: Vec<StreamStatus>, cx: &mut RequestContext<'_>) {
         let mut streams = streams.into_iter();
         for at in std::mem::take(&mut self.lookup_indexes) {
             let Some(resource) = self.resources.get_mut(at) else { continue };
-            let name = StreamRef::Name(resource.name.bytes().clone());
-            let changed = match streams.next() {
-                Some(StreamStatus { error: Some(error), .. }) => Err((
-                    error::code(&error, &name),
-                    "topic not found or not accessible".to_owned(),
-                )),
-                Some(status) => {
-                    apply_changes(status.retention, resource, self.replace_all, cx.node())
+            let changed = found(streams.next()).and_then(|status| {
+                let mut config = TopicConfig::of(&status.retention);
+                if self.replace_all {
+                    config.clear();
                 }
-                None => Err((
-                    ErrorCode::KafkaStorageError,
-                    "failed to look up the topic; retry later".to_owned(),
-                )),
-            };
+                config.change(&resource.changes).map(|()| config.into_retention())
+            });
             match changed {
                 Ok(retention) => {
-                    let index = u32::try_from(at).unwrap_or(u32::MAX);
-                    let alter = Alter {
-                        stream: name,
-                        retention,
-                        filters: None,
-                        options: None,
-                        dry_run: self.dry_run,
-                    };
-                    cx.submit(index, Request::Alter(alter));
-                    self.remaining += 1;
+                    let stream = StreamRef::Name(resource.name.bytes().clone());
+                    self.submit(u32::try_from(at).unwrap_or(u32::MAX), stream, retention, cx);
                 }
                 Err(error) => resource.error = Some(error),
             }
         }
-        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
+    }
+
+    fn submit(
+        &mut self,
+        index: u32,
+        stream: StreamRef,
+        retention: Retention,
+        cx: &mut RequestContext<'_>,
+    ) {
+        let alter =
+            Alter { stream, retention, filters: None, options: None, dry_run: self.dry_run };
+        cx.submit(index, Request::Alter(alter));
+        self.remaining += 1;
     }
 
     fn respond(&mut self) -> RequestStatus {
@@ -252,37 +249,4 @@ impl PendingAlterConfigs {
         let responses = responses.collect();
         RequestStatus::respond(IncrementalAlterConfigsResponse { responses, ..Default::default() })
     }
-}
-
-/// Returns the topic's retention settings with the requested changes applied.
-fn apply_changes(
-    mut retention: Retention,
-    resource: &Resource,
-    replace_all: bool,
-    node: &Node,
-) -> Result<Retention, ConfigError> {
-    if replace_all {
-        reset_all(&mut retention);
-    }
-    for ConfigChange { name, operation, value } in &resource.changes {
-        let changed = match (operation, value) {
-            (ConfigOperation::Set, Some(value)) => set(name, value, node, &mut retention),
-            (ConfigOperation::Delete, _) => reset(name, node, &mut retention),
-            (ConfigOperation::Append, Some(value)) => {
-                update_list(name, value, true, &mut retention)
-            }
-            (ConfigOperation::Subtract, Some(value)) => {
-                update_list(name, value, false, &mut retention)
-            }
-            (ConfigOperation::Set | ConfigOperation::Append | ConfigOperation::Subtract, None) => {
-                Err(format!("topic config {name} requires a value"))
-            }
-            (ConfigOperation::Unknown(code), _) => {
-                let text = format!("unknown config operation {code}");
-                return Err((ErrorCode::InvalidRequest, text));
-            }
-        };
-        changed.map_err(|text| (ErrorCode::InvalidConfig, text))?;
-    }
-    Ok(retention)
 }

@@ -1,7 +1,7 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546) for the byte rates of user quotas.
 //!
-//! Named users are the only supported entities. The default quota is set in the configuration file,
-//! and the other quota fields have no Kafka equivalent.
+//! An entity is a named user, or a client id ([`crate::client_id_quotas`]). The default quota of users
+//! is set in the configuration file, and the other quota fields have no Kafka equivalent.
 //!
 //! DEVIATES: Kafka applies a rate to all connections of a user together; this server applies it to
 //! each connection.
@@ -21,7 +21,9 @@ use protocol::{Reply, Request};
 use security::{Change, Grantee, Policy, Quota};
 
 use crate::acls::{change_error, policy_request_error};
+use crate::client_id_quotas::{self, CLIENT_ID};
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::settings::command::decode_reply;
 
 const USER: &str = "user";
 
@@ -41,27 +43,58 @@ pub(crate) fn describe(
     request: DescribeClientQuotasRequest,
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
-    cx.submit(0, Request::DescribePolicy);
-    HandlerResult::pending(PendingDescribeClientQuotas(request))
+    let names_clients = request.components.iter().any(|one| one.entity_type == CLIENT_ID);
+    let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
+    if !names_clients {
+        cx.submit(USERS_INDEX, Request::DescribePolicy);
+    }
+    if wants_clients {
+        cx.submit(CLIENTS_INDEX, client_id_quotas::list_request());
+    }
+    let remaining = usize::from(!names_clients) + usize::from(wants_clients);
+    let response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
+    HandlerResult::pending(PendingDescribeClientQuotas { request, response, remaining })
 }
 
+const USERS_INDEX: u32 = 0;
+const CLIENTS_INDEX: u32 = 1;
+
 #[derive(Debug)]
-struct PendingDescribeClientQuotas(DescribeClientQuotasRequest);
+struct PendingDescribeClientQuotas {
+    request: DescribeClientQuotasRequest,
+    response: DescribeClientQuotasResponse,
+    remaining: usize,
+}
 
 impl PendingRequest for PendingDescribeClientQuotas {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let mut response = DescribeClientQuotasResponse::default();
-        if let Reply::Policy(policy) = reply {
-            response.entries = Some(entries(&self.0, &policy));
+    fn on_reply(&mut self, index: u32, reply: Reply, _: &mut RequestContext<'_>) -> RequestStatus {
+        let Self { request, response, remaining } = self;
+        if index == CLIENTS_INDEX {
+            match decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
+                Ok(listed) => {
+                    let clients = client_id_quotas::entries(listed, &request.components);
+                    response.entries.get_or_insert_default().extend(clients);
+                }
+                Err((code, text)) => {
+                    (response.error_code, response.error_message) =
+                        (code.into(), Some(text.into()));
+                }
+            }
+        } else if let Reply::Policy(policy) = reply {
+            response.entries.get_or_insert_default().extend(entries(request, &policy));
         } else {
             (response.error_code, response.error_message) = policy_request_error(reply);
         }
-        RequestStatus::respond(response)
+        *remaining -= 1;
+        if *remaining > 0 {
+            return RequestStatus::Pending;
+        }
+        // A client that can see only one kind of entity gets that kind.
+        let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
+        if is_denied && response.entries.is_some() {
+            (response.error_code, response.error_message) = (0, None);
+        }
+        RequestStatus::respond(std::mem::take(response))
     }
 }
 
@@ -108,6 +141,9 @@ pub(crate) fn alter(
     request: AlterClientQuotasRequest,
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
+    if client_id_quotas::is_for_client_ids(&request) {
+        return client_id_quotas::alter(request, cx);
+    }
     cx.submit(0, Request::DescribePolicy);
     HandlerResult::pending(PendingAlterClientQuotas {
         request,
@@ -196,10 +232,10 @@ fn build_response<'a>(
 fn entry_to_change(entry: &EntryData, policy: &Policy) -> Result<Change, (ErrorCode, String)> {
     let invalid = |reason: &str| (ErrorCode::InvalidRequest, reason.to_owned());
     let [Altered { entity_type, entity_name: Some(name) }] = &entry.entity[..] else {
-        return Err(invalid("a quota entity must be exactly one named user"));
+        return Err(invalid("a quota entity must be exactly one named user or one client id"));
     };
     if &**entity_type != USER {
-        return Err(invalid("unsupported quota entity type: only user is supported"));
+        return Err(invalid("the entities of a request must be only users or only client ids"));
     }
     let grantee = Grantee::User(name.to_string());
     let mut quota = policy.quota_of(&grantee);

@@ -1,165 +1,214 @@
-//! DescribeConfigs for topics and for the broker.
+//! DescribeConfigs and ListConfigResources for topics, groups and the brokers.
 
 use kafka_codec::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_codec::messages::describe_configs_response::{
-    DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
+    DescribeConfigsResourceResult, DescribeConfigsResult,
 };
-use kafka_codec::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use kafka_codec::messages::list_config_resources_response::ConfigResource;
+use kafka_codec::messages::{
+    DescribeConfigsRequest, DescribeConfigsResponse, ListConfigResourcesRequest,
+    ListConfigResourcesResponse,
+};
 use kafka_codec::{ErrorCode, Text};
-use protocol::{Node, Reply, Request, StreamRef, StreamStatus};
+use protocol::{Node, Operation, Reply, Request, StreamRef, StreamStatus};
 
 use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::metadata::is_topic_name;
-use crate::topic_config::{
-    BROKER, ConfigEntry, SOURCE_DEFAULT, TOPIC, node_configs, topic_configs,
-};
+use crate::metadata::{is_topic_name, text};
+use crate::placement::{Placement, is_node};
+use crate::settings::command::{Command, ConfigError, Verb, decode_reply};
+use crate::settings::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC};
+use crate::topic_config::TopicConfig;
+
+/// The request index of the topic lookup. Lower indexes identify resources.
+const LOOKUP_INDEX: u32 = (1 << 24) - 1;
+
+type Configs = Result<Vec<DescribeConfigsResourceResult>, ConfigError>;
 
 #[derive(Debug)]
 struct PendingDescribeConfigs {
     request: DescribeConfigsRequest,
+    results: Vec<DescribeConfigsResult>,
+    /// The index of each topic that is looked up.
+    topics: Vec<usize>,
+    remaining: usize,
 }
 
 pub(crate) fn describe(
     request: DescribeConfigsRequest,
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
-    let streams: Vec<StreamRef> = request
-        .resources
-        .iter()
-        .filter(|resource| is_topic(resource))
-        .map(|resource| StreamRef::Name(resource.resource_name.bytes().clone()))
-        .collect();
-    if streams.is_empty() {
-        return HandlerResult::respond(build_response(&request, Vec::new(), cx.node()));
-    }
-    cx.submit(0, Request::DescribeStreams { streams: Some(streams), create: false });
-    HandlerResult::pending(PendingDescribeConfigs { request })
-}
-
-impl PendingRequest for PendingDescribeConfigs {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-        RequestStatus::respond(build_response(&self.request, streams, cx.node()))
-    }
-}
-
-/// Returns `true` if the resource is a topic with a valid name.
-fn is_topic(resource: &DescribeConfigsResource) -> bool {
-    resource.resource_type == TOPIC && is_topic_name(resource.resource_name.as_bytes())
-}
-
-/// Builds the response. `streams` holds the lookup results of the topic resources, in request
-/// order.
-fn build_response(
-    request: &DescribeConfigsRequest,
-    streams: Vec<StreamStatus>,
-    node: &Node,
-) -> DescribeConfigsResponse {
-    let mut streams = streams.into_iter();
-    let mut results = Vec::with_capacity(request.resources.len());
-    for resource in &request.resources {
-        let settings = if is_topic(resource) {
-            let stream = StreamRef::Name(resource.resource_name.bytes().clone());
-            match streams.next() {
-                Some(StreamStatus { error: Some(error), .. }) => {
-                    Err((error::code(&error, &stream), "topic not found or not accessible"))
-                }
-                Some(status) => Ok(topic_configs(&status, node)),
-                None => {
-                    Err((ErrorCode::KafkaStorageError, "failed to look up the topic; retry later"))
-                }
-            }
-        } else {
-            match resource.resource_type {
-                TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name")),
-                BROKER => broker_configs(&resource.resource_name, node),
-                _ => Err((
-                    ErrorCode::InvalidRequest,
-                    "unsupported resource type: only topics and the broker have configs",
-                )),
-            }
-        };
-        results.push(result(request, resource, settings));
-    }
-    DescribeConfigsResponse { results, ..Default::default() }
-}
-
-/// Returns the configs of the broker whose ID is `name`. An empty name selects the cluster-wide
-/// defaults, of which there are none.
-fn broker_configs(name: &str, node: &Node) -> Result<Vec<ConfigEntry>, (ErrorCode, &'static str)> {
-    if name.is_empty() {
-        Ok(Vec::new())
-    } else if name.parse().is_ok_and(|id| crate::placement::is_node(node, id)) {
-        Ok(node_configs(node))
-    } else {
-        Err((ErrorCode::InvalidRequest, "unknown broker ID"))
-    }
-}
-
-fn result(
-    request: &DescribeConfigsRequest,
-    resource: &DescribeConfigsResource,
-    settings: Result<Vec<ConfigEntry>, (ErrorCode, &'static str)>,
-) -> DescribeConfigsResult {
-    let mut result = DescribeConfigsResult {
+    let results = request.resources.iter().map(|resource| DescribeConfigsResult {
         resource_type: resource.resource_type,
         resource_name: resource.resource_name.clone(),
         ..Default::default()
-    };
-    match settings {
-        Err((code, text)) => {
-            result.error_code = code.into();
-            result.error_message = Some(Text::from_static(text));
-        }
-        Ok(settings) => {
-            let requested = |setting: &ConfigEntry| match &resource.configuration_keys {
-                Some(keys) => keys.iter().any(|key| *key == setting.name),
-                None => true,
-            };
-            result.configs = settings
-                .into_iter()
-                .filter(requested)
-                .map(|setting| describe_entry(setting, request))
-                .collect();
-        }
+    });
+    let results = results.collect();
+    let mut pending = PendingDescribeConfigs { request, results, topics: Vec::new(), remaining: 0 };
+    let (mut streams, mut seen) = (Vec::new(), hashbrown::HashSet::new());
+    for (index, at) in (0..).zip(0..pending.results.len()) {
+        let DescribeConfigsResource { resource_type: kind, resource_name: name, .. } =
+            pending.request.resources[at].clone();
+        let invalid = |text: &str| Err((ErrorCode::InvalidRequest, text.to_owned()));
+        let is_broker = name.parse().is_ok_and(|id| is_node(cx.node(), id));
+        let configs = match kind {
+            // Duplicates would let a small request produce a very large response.
+            _ if !seen.insert((kind, name.clone())) => invalid("duplicate resource in the request"),
+            TOPIC if is_topic_name(name.as_bytes()) => {
+                pending.topics.push(at);
+                streams.push(StreamRef::Name(name.into_bytes()));
+                continue;
+            }
+            TOPIC => Err((ErrorCode::InvalidTopicException, "invalid topic name".to_owned())),
+            // The log level is a setting of the server, and there are no loggers by class.
+            BROKER_LOGGER if is_broker => Ok(Vec::new()),
+            BROKER | GROUP if kind == GROUP || is_broker || name.is_empty() => {
+                let needs =
+                    if kind == GROUP { Operation::Describe } else { Operation::ReadSettings };
+                cx.submit(index, Command::new(Verb::Describe, kind, name).into_request(needs));
+                pending.remaining += 1;
+                continue;
+            }
+            BROKER | BROKER_LOGGER => invalid("unknown broker ID"),
+            _ => invalid("unsupported resource type: only topics, groups and brokers have configs"),
+        };
+        pending.complete(at, configs);
     }
-    result
+    if !streams.is_empty() {
+        cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: Some(streams), create: false });
+        pending.remaining += 1;
+    }
+    match pending.remaining {
+        0 => HandlerResult::Complete(pending.respond()),
+        _ => HandlerResult::pending(pending),
+    }
 }
 
-fn describe_entry(
-    setting: ConfigEntry,
-    request: &DescribeConfigsRequest,
-) -> DescribeConfigsResourceResult {
-    let value = Some(Text::from(setting.value));
-    let mut synonyms = Vec::new();
-    if request.include_synonyms {
-        // The first synonym names the source of the value.
-        let name = match (setting.source, setting.inherits) {
-            (SOURCE_DEFAULT, Some(inherited)) => inherited,
-            _ => setting.name,
-        };
-        synonyms.push(DescribeConfigsSynonym {
-            name: Text::from_static(name),
-            value: value.clone(),
-            source: setting.source,
-        });
+impl PendingRequest for PendingDescribeConfigs {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        if index == LOOKUP_INDEX {
+            let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
+            let mut streams = streams.into_iter();
+            for at in std::mem::take(&mut self.topics) {
+                self.complete(at, topic_configs(streams.next(), cx.node()));
+            }
+        } else {
+            let results = decode_reply(reply, ErrorCode::GroupAuthorizationFailed);
+            let configs = results.map(|all| all.into_iter().flat_map(|of| of.configs).collect());
+            self.complete(index as usize, configs);
+        }
+        self.remaining -= 1;
+        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
     }
-    DescribeConfigsResourceResult {
-        name: Text::from_static(setting.name),
-        value,
-        read_only: setting.read_only,
-        config_source: setting.source,
-        is_sensitive: false,
-        synonyms,
-        config_type: setting.kind,
-        documentation: request
-            .include_documentation
-            .then(|| Text::from_static(setting.documentation)),
+}
+
+fn topic_configs(status: Option<StreamStatus>, node: &Node) -> Configs {
+    Ok(TopicConfig::of(&found(status)?.retention).describe(node))
+}
+
+/// Returns the result of a topic's lookup, or its error.
+pub(crate) fn found(status: Option<StreamStatus>) -> Result<StreamStatus, ConfigError> {
+    match status {
+        Some(StreamStatus { error: Some(error), requested, .. }) => {
+            Err((error::code(&error, &requested), "topic not found or not accessible".to_owned()))
+        }
+        Some(status) => Ok(status),
+        None => Err((
+            ErrorCode::KafkaStorageError,
+            "failed to look up the topic; retry later".to_owned(),
+        )),
+    }
+}
+
+impl PendingDescribeConfigs {
+    /// Sets the result of a resource, with only what the request asks for.
+    fn complete(&mut self, at: usize, configs: Configs) {
+        let request = &self.request;
+        let Some((resource, result)) = request.resources.get(at).zip(self.results.get_mut(at))
+        else {
+            return;
+        };
+        match configs {
+            Err((code, text)) => {
+                (result.error_code, result.error_message) = (code.into(), Some(text.into()));
+            }
+            Ok(configs) => result.configs = configs,
+        }
+        if let Some(keys) = &resource.configuration_keys {
+            result.configs.retain(|config| keys.contains(&config.name));
+        }
+        for config in &mut result.configs {
+            config.documentation.take_if(|_| !request.include_documentation);
+            if !request.include_synonyms {
+                config.synonyms = Vec::new();
+            }
+        }
+    }
+
+    fn respond(&mut self) -> RequestStatus {
+        let results = std::mem::take(&mut self.results);
+        RequestStatus::respond(DescribeConfigsResponse { results, ..Default::default() })
+    }
+}
+
+#[derive(Debug, Default)]
+struct PendingListResources {
+    response: ListConfigResourcesResponse,
+    remaining: usize,
+}
+
+/// Handles ListConfigResources (KIP-1142). Version 0 lists only client metrics, which do not exist.
+pub(crate) fn list(
+    request: &ListConfigResourcesRequest,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult {
+    let (mut pending, types) = (PendingListResources::default(), &request.resource_types);
+    if !types.iter().all(|of| [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP].contains(of)) {
+        pending.response.error_code = ErrorCode::UnsupportedVersion.into();
+        return HandlerResult::respond(pending.response);
+    }
+    let version = cx.version();
+    let wants = |kind: i8| version > 0 && (types.is_empty() || types.contains(&kind));
+    for kind in [BROKER, BROKER_LOGGER].into_iter().filter(|kind| wants(*kind)) {
+        let brokers = Placement::of(cx).brokers.into_iter();
+        pending.add(kind, brokers.map(|broker| broker.id.to_string().into()));
+    }
+    if wants(TOPIC) {
+        cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: None, create: false });
+        pending.remaining += 1;
+    }
+    if wants(GROUP) {
+        let list = Command::new(Verb::List, GROUP, Text::default());
+        cx.submit(0, list.into_request(Operation::Describe));
+        pending.remaining += 1;
+    }
+    match pending.remaining {
+        0 => HandlerResult::respond(pending.response),
+        _ => HandlerResult::pending(pending),
+    }
+}
+
+impl PendingListResources {
+    fn add(&mut self, resource_type: i8, names: impl Iterator<Item = Text>) {
+        let resources = names.map(|resource_name| ConfigResource { resource_name, resource_type });
+        self.response.config_resources.extend(resources);
+    }
+}
+
+impl PendingRequest for PendingListResources {
+    fn on_reply(&mut self, _: u32, reply: Reply, _: &mut RequestContext<'_>) -> RequestStatus {
+        if let Reply::Streams(streams) = reply {
+            self.add(TOPIC, streams.iter().map(|stream| text(&stream.name)));
+        } else {
+            match decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
+                Ok(groups) => self.add(GROUP, groups.into_iter().map(|of| of.resource_name)),
+                Err((code, _)) => self.response.error_code = code.into(),
+            }
+        }
+        self.remaining -= 1;
+        match self.remaining {
+            0 => RequestStatus::respond(std::mem::take(&mut self.response)),
+            _ => RequestStatus::Pending,
+        }
     }
 }

@@ -50,7 +50,7 @@ pub(crate) fn begin(
     if streams.as_ref().is_some_and(Vec::is_empty) {
         return HandlerResult::respond(pending.build_response(Vec::new(), &Placement::of(cx)));
     }
-    cx.submit(0, Request::DescribeStreams { streams, create: false });
+    cx.submit(0, Request::DescribeStreams { create: streams.is_none(), streams });
     HandlerResult::pending(pending)
 }
 

@@ -1,13 +1,14 @@
 //! Decodes a request body and passes it to the handler of its API.
 
 use bytes::Bytes;
+use kafka_codec::messages::ListPartitionReassignmentsResponse;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 
 use crate::handler::{HandlerResult, RequestContext};
 use crate::{
     acls, alter_configs, client_quotas, cluster, delete_records, describe_configs, describe_topics,
-    fetch, find_coordinator, group_requests, init_producer_id, list_offsets, metadata, produce,
-    sasl, scram_users, topics, versions,
+    fetch_session, find_coordinator, group_requests, init_producer_id, list_offsets, metadata,
+    offset_delete, partitions, produce, quorum, sasl, scram_users, topics, versions,
 };
 
 /// The maximum number of resources in one request, for APIs whose response to a resource is much
@@ -33,7 +34,7 @@ pub(crate) fn begin(
     }
     Ok(match request {
         AnyRequest::Produce(request) => produce::begin(&request, cx),
-        AnyRequest::Fetch(request) => fetch::begin(request, cx),
+        AnyRequest::Fetch(request) => fetch_session::begin(request, cx),
         AnyRequest::ListOffsets(request) => list_offsets::begin(request, cx),
         AnyRequest::Metadata(request) => metadata::begin(request, cx),
         AnyRequest::FindCoordinator(request) => find_coordinator::find(request, cx),
@@ -58,6 +59,17 @@ pub(crate) fn begin(
         AnyRequest::AlterUserScramCredentials(request) => scram_users::alter(&request, cx),
         AnyRequest::DescribeClientQuotas(request) => client_quotas::describe(request, cx),
         AnyRequest::AlterClientQuotas(request) => client_quotas::alter(request, cx),
+        AnyRequest::CreatePartitions(request) => partitions::create(request, cx),
+        AnyRequest::DescribeLogDirs(request) => partitions::describe_log_dirs(request, cx),
+        AnyRequest::OffsetForLeaderEpoch(request) => partitions::find_epoch_ends(request, cx),
+        AnyRequest::DescribeQuorum(request) => quorum::describe(&request, cx),
+        AnyRequest::ElectLeaders(request) => quorum::elect(request, cx),
+        // Every replica has every partition, so there is never a reassignment.
+        AnyRequest::ListPartitionReassignments(_) => {
+            HandlerResult::respond(ListPartitionReassignmentsResponse::default())
+        }
+        AnyRequest::ListConfigResources(request) => describe_configs::list(&request, cx),
+        AnyRequest::OffsetDelete(request) => offset_delete::begin(&request, &body, cx),
         group_request @ (AnyRequest::OffsetCommit(_)
         | AnyRequest::OffsetFetch(_)
         | AnyRequest::JoinGroup(_)
@@ -92,7 +104,15 @@ fn resource_count(request: &AnyRequest) -> usize {
         }
         AnyRequest::DescribeClientQuotas(request) => request.components.len(),
         AnyRequest::AlterClientQuotas(request) => request.entries.len(),
+        AnyRequest::CreatePartitions(request) => request.topics.len(),
         AnyRequest::Produce(_)
+        | AnyRequest::DescribeLogDirs(_)
+        | AnyRequest::OffsetForLeaderEpoch(_)
+        | AnyRequest::DescribeQuorum(_)
+        | AnyRequest::ElectLeaders(_)
+        | AnyRequest::ListPartitionReassignments(_)
+        | AnyRequest::ListConfigResources(_)
+        | AnyRequest::OffsetDelete(_)
         | AnyRequest::Fetch(_)
         | AnyRequest::ListOffsets(_)
         | AnyRequest::DeleteRecords(_)

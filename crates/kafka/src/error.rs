@@ -1,7 +1,7 @@
 //! Maps broker errors to Kafka error codes. The code determines whether a client retries.
 
 use kafka_codec::{ErrorCode, Text};
-use protocol::{Reply, RequestError, StreamRef};
+use protocol::{Reply, RequestError, StreamRef, StreamViolation};
 
 /// The error code for any request with a transactional ID. Clients treat it as fatal and do not
 /// retry.
@@ -30,6 +30,8 @@ pub(crate) fn code(error: &RequestError, stream: &StreamRef) -> ErrorCode {
             ErrorCode::KafkaStorageError
         }
         RequestError::UnknownOutcome => ErrorCode::RequestTimedOut,
+        RequestError::Stream(StreamViolation::Timestamp) => ErrorCode::InvalidTimestamp,
+        RequestError::Stream(StreamViolation::TooFewReplicas) => ErrorCode::NotEnoughReplicas,
         RequestError::PermissionDenied => ErrorCode::TopicAuthorizationFailed,
         RequestError::DifferentQueue(_)
         | RequestError::DifferentExchange(_)
@@ -72,6 +74,7 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
         RequestError::Limit(_)
         | RequestError::OverQuota
         | RequestError::MissingKeys(_)
+        | RequestError::Stream(_)
         | RequestError::UnknownOutcome => Some(error.to_string()),
         RequestError::Overlap(other) => Some(format!(
             "the subject is already captured by topic {}",
@@ -100,7 +103,6 @@ pub(crate) fn message(error: &RequestError) -> Option<String> {
         | RequestError::InvalidNumber
         | RequestError::StorageUnavailable
         | RequestError::PermissionDenied
-        | RequestError::Stream(_)
         | RequestError::Consumer(_)
         | RequestError::Unmatched => None,
     }

@@ -1,8 +1,7 @@
 //! Fetch: reads batches from several partitions. Long polling is implemented by the broker.
 //!
-//! Every fetch is a full fetch. The response has session ID 0, which declines a fetch session
-//! (KIP-227), so the client keeps listing all its partitions. Stored batches are sent without
-//! copying.
+//! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
+//! Stored batches are sent without copying.
 
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -22,8 +21,6 @@ const FIRST_BY_ID: i16 = 13;
 /// The first version that may carry zstd.
 const FIRST_WITH_ZSTD: i16 = 10;
 const READ_COMMITTED: i8 = 1;
-/// The session epoch of a fetch that uses no session or closes its session.
-const FINAL_EPOCH: i32 = -1;
 
 #[derive(Debug)]
 struct PendingFetch {
@@ -35,11 +32,6 @@ struct PendingFetch {
 
 pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let version = cx.version();
-    if request.session_id != 0 && request.session_epoch != FINAL_EPOCH {
-        // This server never creates fetch sessions.
-        let error_code = ErrorCode::FetchSessionIdNotFound.into();
-        return HandlerResult::respond(FetchResponse { error_code, ..Default::default() });
-    }
     let read_committed = request.isolation_level == READ_COMMITTED;
     let mut pending = PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed };
     let mut items = Vec::new();

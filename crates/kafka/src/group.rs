@@ -26,6 +26,7 @@ mod describe;
 mod join;
 mod member;
 mod membership;
+mod offset_delete;
 mod offset_requests;
 mod offsets;
 mod rebalance;
@@ -52,6 +53,7 @@ use protocol::{ConnId, Coordinator, Effects, GroupOffset, Now, Requester};
 
 use crate::GROUP_MODULE;
 use crate::metadata::text;
+use crate::settings::Settings;
 use command::{ClientIdentity, Command};
 use context::{Context, ParkedByConnection, Random, ReplyTo};
 use limits::{GROUP_ID_BYTES_MAX, GROUPS_MAX, NODE_BYTES_MAX, TIMERS_PER_CALL};
@@ -73,6 +75,7 @@ pub struct GroupCoordinator {
     /// The members with a parked request, by connection.
     parked: ParkedByConnection,
     random: Random,
+    settings: Settings,
     /// The estimated memory use of all groups.
     memory_bytes: usize,
     /// The memory use up to which the broker currently allows the groups to grow.
@@ -84,8 +87,14 @@ pub struct GroupCoordinator {
 impl GroupCoordinator {
     /// Creates a coordinator without groups. Member IDs are derived from `seed`, which must be
     /// unpredictable.
-    pub const fn new(seed: protocol::Seed) -> Self {
+    pub fn new(seed: protocol::Seed) -> Self {
+        Self::with_settings(seed, Settings::default())
+    }
+
+    /// Like [`Self::new`], with the tenant's broker and group configs.
+    pub fn with_settings(seed: protocol::Seed, settings: Settings) -> Self {
         Self {
+            settings,
             groups: BTreeMap::new(),
             timers: Timers::new(),
             parked: ParkedByConnection::new(),
@@ -119,7 +128,8 @@ impl GroupCoordinator {
         let group = self.groups.get_mut(id)?;
         let available_bytes = self.memory_limit.saturating_sub(self.memory_bytes);
         let (timers, parked, random) = (&mut self.timers, &mut self.parked, &mut self.random);
-        let mut cx = Context { now, timers, parked, random, out, available_bytes };
+        let settings = &self.settings;
+        let mut cx = Context { now, timers, parked, random, settings, out, available_bytes };
         let result = work(group, &mut cx);
         let is_needed = group.schedule_sweep(&mut cx);
         if !is_needed {
@@ -153,7 +163,7 @@ impl GroupCoordinator {
         let id = &request.group_id;
         let error = if let Err(code) = check_group(id) {
             Some(code)
-        } else if let Err(code) = join::check(request) {
+        } else if let Err(code) = join::check(request, &self.settings) {
             Some(code)
         } else if request.member_id.is_empty() && !self.create(id, now) {
             Some(ErrorCode::GroupMaxSizeReached)
@@ -344,6 +354,12 @@ impl GroupCoordinator {
             AnyRequest::ListGroups(request) => self.list(&request).encode(version),
             AnyRequest::DescribeGroups(request) => self.describe(version, request).encode(version),
             AnyRequest::DeleteGroups(request) => self.delete(request, now, out).encode(version),
+            AnyRequest::OffsetDelete(request) => self
+                .with_group(&request.group_id, now, out, |group, cx| {
+                    group.delete_offsets(&request, cx)
+                })
+                .unwrap_or_else(|| offset_delete::error_response(ErrorCode::GroupIdNotFound))
+                .encode(version),
             AnyRequest::Produce(_)
             | AnyRequest::Fetch(_)
             | AnyRequest::ListOffsets(_)
@@ -358,6 +374,13 @@ impl GroupCoordinator {
             | AnyRequest::IncrementalAlterConfigs(_)
             | AnyRequest::DeleteRecords(_)
             | AnyRequest::DescribeCluster(_)
+            | AnyRequest::CreatePartitions(_)
+            | AnyRequest::DescribeLogDirs(_)
+            | AnyRequest::OffsetForLeaderEpoch(_)
+            | AnyRequest::DescribeQuorum(_)
+            | AnyRequest::ElectLeaders(_)
+            | AnyRequest::ListPartitionReassignments(_)
+            | AnyRequest::ListConfigResources(_)
             | AnyRequest::DescribeTopicPartitions(_)
             | AnyRequest::SaslHandshake(_)
             | AnyRequest::DescribeAcls(_)
@@ -464,6 +487,14 @@ impl Coordinator for GroupCoordinator {
 
     fn set_available_memory(&mut self, bytes: usize) {
         self.memory_limit = self.memory_bytes.saturating_add(bytes).min(NODE_BYTES_MAX);
+    }
+
+    fn changelog_name(&self) -> Option<&'static str> {
+        Some("__consumer_offsets")
+    }
+
+    fn changelog_record(&self, key: &[u8], row: Option<&[u8]>) -> Option<(Bytes, Option<Bytes>)> {
+        offsets::changelog_record(key, row)
     }
 
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {

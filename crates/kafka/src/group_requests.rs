@@ -129,6 +129,14 @@ pub(crate) fn begin(
         | AnyRequest::IncrementalAlterConfigs(_)
         | AnyRequest::DeleteRecords(_)
         | AnyRequest::DescribeCluster(_)
+        | AnyRequest::CreatePartitions(_)
+        | AnyRequest::DescribeLogDirs(_)
+        | AnyRequest::OffsetForLeaderEpoch(_)
+        | AnyRequest::DescribeQuorum(_)
+        | AnyRequest::ElectLeaders(_)
+        | AnyRequest::ListPartitionReassignments(_)
+        | AnyRequest::ListConfigResources(_)
+        | AnyRequest::OffsetDelete(_)
         | AnyRequest::DescribeTopicPartitions(_)
         | AnyRequest::SaslHandshake(_)
         | AnyRequest::DescribeAcls(_)
@@ -176,7 +184,7 @@ pub(crate) fn submit_command(
 fn operation_of(api: ApiKey) -> Operation {
     if matches!(api, ApiKey::DescribeGroups | ApiKey::ListGroups | ApiKey::OffsetFetch) {
         Operation::Describe
-    } else if api == ApiKey::DeleteGroups {
+    } else if api == ApiKey::DeleteGroups || api == ApiKey::OffsetDelete {
         Operation::Delete
     } else {
         Operation::Use

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kafka_codec::{AnyResponse, RequestHeader};
 use protocol::{Close, Node, Outbox, Peer, Reply, Request, RequestId};
 
+use crate::fetch_session::FetchSession;
 use crate::sasl::SaslState;
 
 /// The state machine of a Kafka request that is waiting for replies from the broker.
@@ -75,6 +76,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) header: &'a RequestHeader,
     /// The SASL state of the connection.
     pub(crate) sasl: &'a mut SaslState,
+    pub(crate) fetch_session: &'a mut FetchSession,
+    pub(crate) now: protocol::Now,
     /// The sequence number of the Kafka request on its connection.
     pub(crate) sequence: u64,
     pub(crate) out: &'a mut Outbox,

@@ -6,6 +6,9 @@
 //! versions          ApiVersions
 //! metadata, cluster, topics, describe_topics      presents streams as topics
 //! topic_config, describe_configs, alter_configs   presents stream settings as topic configs
+//! settings          the configs of the brokers, groups and client ids, and their coordinator
+//! partitions, quorum                              administration of partitions and replicas
+//! fetch_session     incremental fetch sessions
 //! produce, fetch, list_offsets, delete_records    moves record batches without decoding them
 //! find_coordinator, init_producer_id              coordinator lookup and producer IDs
 //! group_requests, offset_commit, offset_fetch     forwards group requests to the coordinator
@@ -21,6 +24,7 @@
 
 mod acls;
 mod alter_configs;
+mod client_id_quotas;
 mod client_quotas;
 mod cluster;
 mod delete_records;
@@ -29,6 +33,7 @@ mod describe_topics;
 mod dispatch;
 mod error;
 mod fetch;
+mod fetch_session;
 mod find_coordinator;
 pub mod group;
 mod group_admin;
@@ -38,17 +43,22 @@ mod init_producer_id;
 mod list_offsets;
 mod metadata;
 mod offset_commit;
+mod offset_delete;
 mod offset_fetch;
+mod partitions;
 mod placement;
 mod produce;
+mod quorum;
 mod sasl;
 mod scram_users;
 mod session;
+mod settings;
 mod topic_config;
 mod topics;
 mod versions;
 
 pub use session::KafkaSession;
+pub use settings::Settings;
 pub use versions::advertised;
 
 use protocol::{Coordinator, Now, Peer, Protocol, Session};
@@ -78,6 +88,10 @@ impl Protocol for Kafka {
     }
 
     fn coordinators(&self, seed: protocol::Seed) -> Vec<Box<dyn Coordinator>> {
-        vec![Box::new(group::GroupCoordinator::new(seed))]
+        let settings = Settings::default();
+        vec![
+            Box::new(group::GroupCoordinator::with_settings(seed, settings.clone())),
+            Box::new(settings::coordinator::SettingsCoordinator::new(settings)),
+        ]
     }
 }

@@ -57,7 +57,8 @@ pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> Ha
     if requested.as_ref().is_some_and(Vec::is_empty) {
         return HandlerResult::respond(pending.build_response(Vec::new(), cx));
     }
-    let create = create && requested.is_some();
+    // A list of all topics includes the stored subjects.
+    let create = create || requested.is_none();
     cx.submit(0, Request::DescribeStreams { streams: requested, create });
     HandlerResult::pending(pending)
 }

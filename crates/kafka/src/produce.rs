@@ -11,7 +11,8 @@ use kafka_codec::messages::produce_response::{
 };
 use kafka_codec::messages::{ProduceRequest, ProduceResponse};
 use kafka_codec::{ErrorCode, Records, Text};
-use protocol::{AckLevel, Append, Close, Reply, Request, RequestError};
+use model::record::Address;
+use protocol::{AckLevel, Append, Close, Publish, Reply, Request, RequestError};
 
 use crate::error::{self, TRANSACTION_CODE, TRANSACTION_TEXT};
 use crate::fetch::stream_of;
@@ -189,10 +190,19 @@ impl PendingRequest for PendingProduce {
         let Some(result) = topic.partition_responses.get_mut(partition as usize) else {
             return RequestStatus::Pending;
         };
-        if let Reply::Appended(appended) = reply {
+        if let Reply::Records(found) = reply {
+            // The topic is a filter view. Its records are published to their own subjects.
+            let ack_level = if self.no_response { AckLevel::Routed } else { AckLevel::Stored };
+            for one in found.records {
+                let publish = Publish::new(Address::shared(one.subject), one.record);
+                cx.submit(index, Request::Publish(Publish { ack_level, ..publish }));
+                self.remaining += 1;
+            }
+        } else if let Reply::Appended(appended) = reply {
+            result.log_append_time_ms = appended.append_time_ms.unwrap_or(-1);
             result.base_offset = signed(appended.base_offset);
             result.log_start_offset = signed(appended.log_start);
-        } else {
+        } else if !matches!(reply, Reply::Published(_)) {
             let rejected = error::from_reply(reply);
             if self.no_response {
                 return close_after_rejection();

@@ -23,6 +23,8 @@ use kafka_codec::{
 use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use protocol::{Close, Input, Notice, Now, Outbox, Peer, Reply, RequestId, Session};
 
+use crate::client_id_quotas::{ClientThrottle, Direction, LOOKUP_ID};
+use crate::fetch_session::FetchSession;
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::sasl::SaslState;
 use crate::{dispatch, versions};
@@ -69,6 +71,8 @@ pub struct KafkaSession {
     sasl: SaslState,
     /// The time until which the client is throttled.
     throttled_until: Option<Instant>,
+    client_throttle: ClientThrottle,
+    fetch_session: FetchSession,
 }
 
 #[derive(Debug)]
@@ -111,6 +115,8 @@ impl KafkaSession {
             draining: false,
             sasl: SaslState::default(),
             throttled_until: None,
+            client_throttle: ClientThrottle::default(),
+            fetch_session: FetchSession::default(),
         }
     }
 
@@ -118,6 +124,7 @@ impl KafkaSession {
         matches!(self.sasl, SaslState::Verifying(_) | SaslState::Failed)
             || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
             || self.pending.len() >= PENDING_MAX
+            || self.client_throttle.paused_until.is_some()
             || self.queries >= QUERIES_MAX
             || self.buffered_bytes >= BUFFERED_BYTES_MAX
             || self.pending_bytes >= PENDING_BYTES_MAX
@@ -125,7 +132,8 @@ impl KafkaSession {
 
     /// Returns the remaining throttle time in milliseconds.
     fn throttle_ms(&self, now: Now) -> i32 {
-        let until = self.throttled_until.unwrap_or(now.instant);
+        let until =
+            self.throttled_until.max(self.client_throttle.paused_until).unwrap_or(now.instant);
         let left = until.saturating_duration_since(now.instant).as_millis();
         i32::try_from(left).unwrap_or(i32::MAX)
     }
@@ -156,8 +164,13 @@ impl KafkaSession {
             body
         };
         let sequence = self.first_sequence + self.pending.len() as u64;
-        let sasl = &mut self.sasl;
-        let mut cx = RequestContext { peer: &self.peer, header: &header, sasl, sequence, out };
+        if api == ApiKey::Produce {
+            let (sent, client_id) = ((Direction::Produce, bytes), header.client_id.as_ref());
+            self.client_throttle.count(now.instant, sent, client_id, out);
+        }
+        let (peer, sasl, fetch_session) = (&self.peer, &mut self.sasl, &mut self.fetch_session);
+        let mut cx =
+            RequestContext { peer, header: &header, sasl, fetch_session, now, sequence, out };
         let started = dispatch::begin(api, body, &self.limits, &mut cx).map_err(violation)?;
         let state = match started {
             HandlerResult::Pending(handler) => {
@@ -196,14 +209,23 @@ impl KafkaSession {
             sequence.checked_sub(self.first_sequence).and_then(|at| usize::try_from(at).ok());
         let Some(pending) = position.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
         let ResponseState::Pending(handler) = &mut pending.state else { return Ok(()) };
-        let sasl = &mut self.sasl;
-        let mut cx =
-            RequestContext { peer: &self.peer, header: &pending.header, sasl, sequence, out };
+        let (peer, sasl, fetch_session) = (&self.peer, &mut self.sasl, &mut self.fetch_session);
+        let header = &pending.header;
+        let mut cx = RequestContext { peer, header, sasl, fetch_session, now, sequence, out };
         let status = handler.on_reply(index, reply, &mut cx);
         if !matches!(status, RequestStatus::Pending) {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
             self.buffered_bytes += pending.state.bytes();
             self.queries -= usize::from(pending.api != ApiKey::Produce);
+            if pending.api == ApiKey::Fetch {
+                let sent = (Direction::Fetch, pending.state.bytes());
+                self.client_throttle.count(
+                    now.instant,
+                    sent,
+                    pending.header.client_id.as_ref(),
+                    out,
+                );
+            }
         }
         if self.sasl == SaslState::Authenticated {
             self.login_deadline = None;
@@ -302,6 +324,9 @@ impl Session for KafkaSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         match input {
             Input::Bytes(buffer) => self.read(now, buffer, out)?,
+            Input::Reply(token, reply) if token == LOOKUP_ID => {
+                self.client_throttle.on_rates(reply)
+            }
             Input::Reply(token, reply) => {
                 self.active_at = now.instant;
                 let result = self.reply(now, (token, reply), out);
@@ -313,6 +338,7 @@ impl Session for KafkaSession {
                 self.throttled_until = Some(now.instant + time);
             }
             Input::Timeout => {
+                self.client_throttle.paused_until.take_if(|until| *until <= now.instant);
                 if self.deadline().is_some_and(|deadline| deadline <= now.instant) {
                     return Err(Close::Timeout);
                 }
@@ -353,10 +379,13 @@ impl Session for KafkaSession {
     fn deadline(&self) -> Option<Instant> {
         let timeout = if self.received_request { IDLE_MAX } else { FIRST_REQUEST_TIMEOUT };
         let idle = self.active_at + timeout;
-        self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle))
+        let timeout = self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle));
+        self.client_throttle.paused_until.or(timeout)
     }
 
     fn memory(&self) -> usize {
-        self.pending_bytes + self.pending.capacity() * size_of::<InflightRequest>()
+        self.pending_bytes
+            + self.fetch_session.memory()
+            + self.pending.capacity() * size_of::<InflightRequest>()
     }
 }

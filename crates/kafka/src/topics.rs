@@ -9,18 +9,21 @@ use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::CreatableTopic;
 use kafka_codec::messages::create_topics_response::CreatableTopicResult;
 use kafka_codec::messages::delete_topics_response::DeletableTopicResult;
+use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_codec::messages::{
     CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
 use kafka_codec::{ErrorCode, Text, Uuid};
 use protocol::{
-    Declare, Declared, Delete, Durability, Node, Reply, Request, Retention, StreamDeclaration,
-    StreamRef, StreamStatus,
+    Declare, Declared, Delete, Durability, Node, Reply, Request, StreamDeclaration, StreamRef,
+    StreamStatus,
 };
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{is_topic_name, text};
 use crate::placement::is_node;
+use crate::settings::command::SET;
+use crate::topic_config::TopicConfig;
 use crate::{error, topic_config};
 
 /// The maximum number of partitions of a topic.
@@ -92,21 +95,23 @@ fn declaration(
         };
         return Err((ErrorCode::InvalidReplicationFactor, text + ", or -1 for the default"));
     }
-    let mut declaration = StreamDeclaration {
+    let values = topic.configs.iter().filter(|config| config.value.is_some());
+    let changes = values.map(|config| AlterableConfig {
+        name: config.name.clone(),
+        config_operation: SET,
+        value: config.value.clone(),
+    });
+    let mut config = TopicConfig::inherited();
+    config.change(&changes.collect::<Vec<_>>())?;
+    Ok(StreamDeclaration {
         name: topic.name.bytes().clone(),
         filters: Vec::new(),
         partitions,
-        retention: Retention::default(),
+        retention: config.into_retention(),
         durability: Durability::default(),
         options: protocol::StreamOptions::default(),
         dry_run,
-    };
-    for config in &topic.configs {
-        let Some(value) = &config.value else { continue };
-        topic_config::set(&config.name, value, cx.node(), &mut declaration.retention)
-            .map_err(|text| (ErrorCode::InvalidConfig, text))?;
-    }
-    Ok(declaration)
+    })
 }
 
 /// Returns the replication factor of every topic.

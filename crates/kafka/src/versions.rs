@@ -4,7 +4,9 @@
 //! presence of old versions. Ranges that are too wide make clients hang. Produce versions 0 to 2
 //! are advertised for that reason and get an error response, but no current client sends them.
 
-use kafka_codec::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
+use kafka_codec::messages::api_versions_response::{
+    ApiVersion, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
+};
 use kafka_codec::{ApiKey, ErrorCode};
 
 /// Returns each advertised API with its minimum and maximum version.
@@ -15,10 +17,28 @@ pub fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
     })
 }
 
-/// Builds the response to a supported version. It lists no features, because transactions are not
-/// supported.
+/// The features and their levels (KIP-584). Only tools read `metadata.version`; 25 is Kafka 4.0.
+const FEATURES: &[(&str, i16)] = &[("metadata.version", 25)];
+
+/// Builds the response to a supported version.
 pub(crate) fn response() -> ApiVersionsResponse {
-    ApiVersionsResponse { api_keys: advertised().map(entry).collect(), ..Default::default() }
+    let supported = |&(name, level): &(&str, i16)| SupportedFeatureKey {
+        name: name.into(),
+        min_version: level,
+        max_version: level,
+    };
+    let finalized = |&(name, level): &(&str, i16)| FinalizedFeatureKey {
+        name: name.into(),
+        min_version_level: level,
+        max_version_level: level,
+    };
+    ApiVersionsResponse {
+        api_keys: advertised().map(entry).collect(),
+        supported_features: FEATURES.iter().map(supported).collect(),
+        finalized_features_epoch: 0,
+        finalized_features: FEATURES.iter().map(finalized).collect(),
+        ..Default::default()
+    }
 }
 
 /// Builds the version 0 response to an unsupported ApiVersions version (KIP-511). The client then

@@ -1,25 +1,26 @@
-//! The catalog of named resources, the commands that change it, and the row formats of streams,
-//! views, exchanges and bindings.
+//! The catalog of named resources, the commands that change it, and the row formats of streams
+//! and views.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::filter::Filter;
+use model::filter::{Filter, FilterToken};
 use model::intern::Interner;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
 use model::tree::SubjectTree;
 use protocol::{
-    BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, HeaderMatch,
-    HeaderMatchMode, RequestError, Retention, STREAM_METADATA_BYTES_MAX, StreamDeclaration,
-    StreamOptions,
+    BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, RequestError,
+    Retention, STREAM_METADATA_BYTES_MAX, StreamDeclaration, StreamOptions,
 };
 
+use crate::exchange::{read_binding, read_exchange, target_parts, write_binding, write_exchange};
 use crate::memory::{binding_memory, exchange_memory, options_memory, stream_memory, view_memory};
 use crate::queue::{Queue, read_queue, write_queue};
+use crate::record_rules::{read_rules, write_rules};
 use crate::row::{DecodeError, Reader, Writer};
 use crate::stream_index::PrefixIndex;
 use crate::stream_options::{Extension, read_extension, write_extension};
@@ -68,7 +69,23 @@ impl Stream {
     /// Estimates the memory of the stream in bytes.
     pub fn memory(&self) -> usize {
         let former: usize = self.former_filters.iter().map(|f| size_of_val(f) + f.memory()).sum();
-        stream_memory(&self.filters, self.logs.len()) + former + options_memory(&self.options)
+        let rules = self.retention.rules.as_ref().map_or(0, |rules| rules.memory());
+        stream_memory(&self.filters, self.logs.len())
+            + former
+            + rules
+            + options_memory(&self.options)
+    }
+
+    /// Returns the stream's row in the catalog.
+    pub fn row(&self) -> RowChange {
+        (key(kind::STREAM, &self.name), Some(write_stream(self)))
+    }
+
+    /// Returns `true` if the stream captures a subject that `filter` matches and that is not private.
+    pub fn captures_some(&self, filter: &Filter) -> bool {
+        let is_private =
+            |own: &Filter| matches!(own.tokens().next(), Some(FilterToken::Literal([b'$', ..])));
+        self.filters.iter().any(|own| !is_private(own) && own.overlaps(filter))
     }
 
     /// Returns the subjects that the stream can hold although it does not capture them.
@@ -123,6 +140,10 @@ pub struct Catalog {
     /// The values are boxed, because about half of the slots of a tree are unused.
     streams: BTreeMap<Bytes, Box<Stream>>,
     views: BTreeMap<Bytes, View>,
+    /// The views of the stored subjects in the last listing. They have no rows.
+    listed: BTreeMap<Bytes, View>,
+    /// The filter views. Each is described as a stream with one filter and the logs of others.
+    filter_views: BTreeMap<Bytes, Stream>,
     by_id: BTreeMap<[u8; 16], Bytes>,
     exchanges: BTreeMap<Bytes, ExchangeDeclaration>,
     queues: BTreeMap<Bytes, Queue>,
@@ -146,6 +167,7 @@ pub struct Catalog {
 mod kind {
     pub(super) const STREAM: u8 = b's';
     pub(super) const VIEW: u8 = b'v';
+    pub(super) const FILTER_VIEW: u8 = b'f';
     pub(super) const EXCHANGE: u8 = b'x';
     pub(super) const QUEUE: u8 = b'q';
     pub(super) const BINDING: u8 = b'b';
@@ -175,6 +197,9 @@ impl Catalog {
                     log: row.number()?,
                 };
                 self.insert_view(view);
+            }
+            Some(kind::FILTER_VIEW) => {
+                self.add_filter_view(read_stream(&mut row)?, &mut Vec::new())
             }
             Some(kind::EXCHANGE) => self.insert_exchange(read_exchange(&mut row)?),
             Some(kind::QUEUE) => {
@@ -232,7 +257,7 @@ impl Catalog {
     }
 
     fn take_view(&mut self, name: &[u8]) -> Option<View> {
-        let view = self.views.remove(name)?;
+        let view = self.views.remove(name).or_else(|| self.listed.remove(name))?;
         self.memory -= view_memory(&view.name, &view.subject);
         self.by_id.remove(&view.id);
         self.view_subjects.remove(&(view.subject.bytes().clone(), view.name.clone()));
@@ -319,7 +344,76 @@ impl Catalog {
 
     /// Returns the view with this name.
     pub fn view(&self, name: &[u8]) -> Option<&View> {
-        self.views.get(name)
+        self.views.get(name).or_else(|| self.listed.get(name))
+    }
+
+    /// Returns the views of the stored subjects in the last listing, in name order.
+    pub fn listed_views(&self) -> impl Iterator<Item = &View> {
+        self.listed.values()
+    }
+
+    /// Returns `true` if the view with this name exists only until the next listing.
+    pub fn is_listed(&self, name: &[u8]) -> bool {
+        self.listed.contains_key(name)
+    }
+
+    /// Replaces the listed views. A view whose name or id is taken is left out.
+    pub fn set_listed_views(&mut self, views: Vec<View>) {
+        for name in self.listed.keys().cloned().collect::<Vec<_>>() {
+            self.take_view(&name);
+        }
+        for view in views {
+            if !self.has_name(&view.name) && !self.by_id.contains_key(&view.id) {
+                self.memory += view_memory(&view.name, &view.subject);
+                self.by_id.insert(view.id, view.name.clone());
+                self.listed.insert(view.name.clone(), view);
+            }
+        }
+    }
+
+    /// Returns `true` if a stream or any kind of view has this name.
+    pub fn has_name(&self, name: &[u8]) -> bool {
+        self.stream(name).or_else(|| self.filter_view(name)).is_some() || self.view(name).is_some()
+    }
+
+    /// Returns all filter views in name order.
+    pub fn filter_views(&self) -> impl Iterator<Item = &Stream> {
+        self.filter_views.values()
+    }
+
+    /// Returns the filter view with this name.
+    pub fn filter_view(&self, name: &[u8]) -> Option<&Stream> {
+        self.filter_views.get(name)
+    }
+
+    /// Returns `true` if every filter view has room for `partitions` more logs of a stream.
+    pub fn views_have_room(&self, filters: &[Filter], partitions: usize) -> bool {
+        self.filter_views().all(|view| {
+            view.logs.len() + partitions <= PARTITIONS_MAX as usize
+                || !filters.iter().any(|filter| view.captures_some(filter))
+        })
+    }
+
+    /// Adds or replaces a filter view.
+    pub fn add_filter_view(&mut self, view: Stream, changes: &mut Vec<RowChange>) {
+        self.remove_filter_view(&view.name, &mut Vec::new());
+        changes.push((key(kind::FILTER_VIEW, &view.name), Some(write_stream(&view))));
+        self.memory += view.memory();
+        self.by_id.insert(view.id, view.name.clone());
+        self.filter_views.insert(view.name.clone(), view);
+    }
+
+    /// Removes a filter view and returns it.
+    pub fn remove_filter_view(
+        &mut self,
+        name: &[u8],
+        changes: &mut Vec<RowChange>,
+    ) -> Option<Stream> {
+        let view = self.filter_views.remove(name)?;
+        self.memory -= view.memory();
+        self.by_id.remove(&view.id);
+        changes.push((key(kind::FILTER_VIEW, name), None));
+        Some(view)
     }
 
     /// Returns the name of the stream or view with this id.
@@ -339,14 +433,13 @@ impl Catalog {
         declaration: &StreamDeclaration,
     ) -> Result<Vec<Filter>, RequestError> {
         let name = &declaration.name;
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.iter().all(|b| is_name_byte(*b))
-        {
+        if !is_stream_name(name) {
             return Err(RequestError::InvalidName);
         }
         if declaration.partitions > PARTITIONS_MAX || !declaration.retention.is_valid() {
             return Err(RequestError::InvalidNumber);
         }
-        if self.streams.contains_key(name) {
+        if self.streams.contains_key(name) || self.filter_views.contains_key(name) {
             return Err(RequestError::Exists);
         }
         if self.streams.len() >= STREAMS_MAX
@@ -394,7 +487,11 @@ impl Catalog {
             changes.push((view_key(&view.name), None));
             stream.id = view.id;
         }
-        changes.push((key(kind::STREAM, &stream.name), Some(write_stream(&stream))));
+        changes.push(stream.row());
+        let grown = self.filter_views().filter_map(|view| extended_view(view, &stream));
+        for view in grown.collect::<Vec<_>>() {
+            self.add_filter_view(view, changes);
+        }
         self.insert_stream(stream);
     }
 
@@ -405,6 +502,10 @@ impl Catalog {
         }
         let stream = self.take_stream(name)?;
         changes.push((key(kind::STREAM, name), None));
+        let listed = self.listed_views().filter(|view| stream.logs.contains(&view.log));
+        for name in listed.map(|view| view.name.clone()).collect::<Vec<_>>() {
+            self.take_view(&name);
+        }
         Some(stream)
     }
 
@@ -599,8 +700,20 @@ fn source_key(binding: &Binding) -> (Exchange, BindTarget, Bytes) {
     (binding.source.clone(), binding.target.clone(), binding.identity.clone())
 }
 
-fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
+/// Returns `true` if a stream or view can have this name.
+pub fn is_stream_name(name: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.iter().all(is_allowed)
+}
+
+/// Returns a filter view with the logs of a stream as further partitions, if it needs and lacks any.
+fn extended_view(view: &Stream, stream: &Stream) -> Option<Stream> {
+    if !view.filters.iter().any(|filter| stream.captures_some(filter)) {
+        return None;
+    }
+    let added = stream.logs.iter().filter(|log| !view.logs.contains(log));
+    let logs: Vec<u64> = view.logs.iter().chain(added).copied().collect();
+    (logs.len() > view.logs.len()).then(|| Stream { logs, ..view.clone() })
 }
 
 fn key(kind: u8, name: &[u8]) -> Bytes {
@@ -624,13 +737,6 @@ fn binding_key(binding: &Binding) -> Bytes {
         .bytes(&binding.identity)
         .finish();
     key(kind::BINDING, &row)
-}
-
-fn target_parts(target: &BindTarget) -> (u8, &Bytes) {
-    match target {
-        BindTarget::Queue(name) => (b'q', name),
-        BindTarget::Exchange(name) => (b'x', name),
-    }
 }
 
 fn write_stream(stream: &Stream) -> Bytes {
@@ -719,6 +825,7 @@ fn write_retention(retention: &Retention) -> Bytes {
         .optional_number(max_lag_ms)
         .optional_number(retention.local_max_age_ms)
         .optional_number(retention.local_max_bytes)
+        .bytes(&write_rules(retention.rules.as_deref()))
         .finish()
 }
 
@@ -762,82 +869,10 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
         retention.local_max_age_ms = row.optional_number()?;
         retention.local_max_bytes = row.optional_number()?;
     }
-    Ok(retention)
-}
-
-fn write_exchange(exchange: &ExchangeDeclaration) -> Bytes {
-    Writer::default()
-        .bytes(&exchange.name)
-        .bytes(&exchange.kind)
-        .flags(&[exchange.auto_delete, exchange.internal])
-        .bytes(&exchange.arguments)
-        .finish()
-}
-
-fn read_exchange(row: &mut Reader) -> Result<ExchangeDeclaration, DecodeError> {
-    let (name, kind) = (row.bytes()?, row.bytes()?);
-    let [auto_delete, internal] = row.flags()?;
-    let arguments = row.bytes()?;
-    Ok(ExchangeDeclaration {
-        name,
-        kind,
-        durable: true,
-        auto_delete,
-        internal,
-        arguments,
-        builtin: false,
-    })
-}
-
-fn write_binding(binding: &Binding) -> Bytes {
-    let (tag, target) = target_parts(&binding.target);
-    let mut row = Writer::default()
-        .bytes(binding.source.name().unwrap_or_default().as_bytes())
-        .bytes(&[tag])
-        .bytes(target)
-        .bytes(&binding.filter.to_bytes())
-        .bytes(&binding.identity);
-    if let Some(headers) = &binding.headers {
-        row = row.flags(&[headers.mode == HeaderMatchMode::All]);
-        for (name, value) in &headers.headers {
-            row = row
-                .bytes(name)
-                .flags(&[value.is_some()])
-                .bytes(value.as_deref().unwrap_or_default());
-        }
-    }
-    row.finish()
-}
-
-fn read_binding(row: &mut Reader) -> Result<Binding, DecodeError> {
-    let exchange = row.bytes()?;
-    let source = match std::str::from_utf8(&exchange).map_err(|_| DecodeError)? {
-        "" => Exchange::SHARED,
-        name => Exchange::named(name),
-    };
-    let tag = row.bytes()?;
-    let name = row.bytes()?;
-    let target = match &tag[..] {
-        b"q" => BindTarget::Queue(name),
-        b"x" => BindTarget::Exchange(name),
-        _ => return Err(DecodeError),
-    };
-    let filter = Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?;
-    let identity = row.bytes()?;
-    let mut headers = None;
     if !row.is_done() {
-        let [all] = row.flags()?;
-        let mode = if all { HeaderMatchMode::All } else { HeaderMatchMode::Any };
-        let mut wanted = Vec::new();
-        while !row.is_done() {
-            let name = row.bytes()?;
-            let [has_value] = row.flags()?;
-            let value = row.bytes()?;
-            wanted.push((name, has_value.then_some(value)));
-        }
-        headers = Some(HeaderMatch { mode, headers: wanted });
+        retention.rules = read_rules(row.bytes()?)?;
     }
-    Ok(Binding { source, target, filter, headers, identity, durable: true })
+    Ok(retention)
 }
 
 #[cfg(test)]

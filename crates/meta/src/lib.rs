@@ -11,8 +11,10 @@
 //! replicated. The crate uses no clock, randomness or I/O, and does no routing.
 
 pub mod catalog;
+mod exchange;
 pub mod memory;
 mod queue;
+mod record_rules;
 pub mod row;
 mod stream_index;
 mod stream_options;

@@ -1,11 +1,12 @@
 //! Coordinators: protocol-specific state machines that the broker hosts, such as Kafka's group
 //! coordinator.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::{ConnId, Now, RequestId};
+use crate::{ConnId, CurrentNode, Now, RequestId, Retention, SchemaRegistry};
 
 /// The sender of a coordinator command, which waits for the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -57,6 +58,30 @@ pub trait Coordinator: Send {
     /// Sets the bytes by which the next command can grow the state and its rows. The coordinator
     /// rejects a command that needs more.
     fn set_available_memory(&mut self, _bytes: usize) {}
+
+    /// Receives the node's settings at startup, before the first command.
+    fn attach(&mut self, _node: &CurrentNode) {}
+
+    /// Handles the end of a write of [`Effects::rows`], before its replies are sent.
+    fn on_written(&mut self, _is_stored: bool) {}
+
+    /// Completes the settings of a stream with [`crate::RecordRules::inherits_defaults`].
+    fn apply_stream_defaults(&self, _retention: &mut Retention) {}
+
+    /// Returns the name of the read-only, compacted stream that shows the changes of the rows.
+    fn changelog_name(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Converts a changed row to the key and value of a changelog record, or `None` to omit it.
+    fn changelog_record(&self, _key: &[u8], _row: Option<&[u8]>) -> Option<(Bytes, Option<Bytes>)> {
+        None
+    }
+
+    /// Returns the schemas, if this coordinator stores them.
+    fn schemas(&self) -> Option<Arc<dyn SchemaRegistry>> {
+        None
+    }
 
     /// Returns the committed offsets of all groups in a stable order, for lag monitoring.
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {

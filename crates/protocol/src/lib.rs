@@ -29,6 +29,7 @@ mod request;
 mod retention;
 #[cfg(feature = "wire")]
 mod round_trip;
+mod rules;
 mod schedule;
 mod scope;
 mod service;
@@ -62,12 +63,12 @@ pub use reply::{
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,
 };
 pub use request::{
-    AckLevel, Alter, Append, AttachSession, BindTarget, Binding, Consume, CoordinatorCommand,
-    DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration, Expiry, HeaderMatch,
-    HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish, Pull, PurgeSelector,
-    PurgeStream, PutSessionState, QueueDeclaration, QueueOptions, Read, ReadItem, Request,
-    SendRetained, Settle, Settlement, StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup,
-    Will,
+    AckLevel, AddPartitions, Alter, Append, AttachSession, BindTarget, Binding, Consume,
+    CoordinatorCommand, DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration, Expiry,
+    HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish, Pull,
+    PurgeSelector, PurgeStream, PutSessionState, QueueDeclaration, QueueOptions, Read, ReadItem,
+    Request, SendRetained, Settle, Settlement, StreamDeclaration, StreamRef, Subscribe,
+    SubscriptionGroup, ViewDeclaration, Will,
 };
 pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
@@ -75,6 +76,7 @@ pub use retention::{
 };
 #[cfg(feature = "wire")]
 pub use round_trip::{RoundTripCounts, RoundTrips};
+pub use rules::{Compression, RecordRules, SchemaRegistry, TopicDefaults};
 pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};
 pub use scope::{Scope, can_receive};
 pub use service::ServiceCall;

@@ -228,6 +228,8 @@ pub struct Appended {
     pub log_start: u64,
     /// `true` if the batch was a duplicate. `base_offset` is then the offset of the original.
     pub duplicate: bool,
+    /// The timestamp of the records, if the broker has set it.
+    pub append_time_ms: Option<i64>,
 }
 
 /// The result of reading one partition.

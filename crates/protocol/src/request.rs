@@ -29,7 +29,8 @@ pub enum Request {
     CheckPublishDenies(Address),
     /// A step of a call to a stream API. [`crate::ApiCall`] lists the replies.
     ApiCall(crate::ApiCall),
-    /// Appends a record batch to one partition. Reply: `Appended` or `Error`.
+    /// Appends a record batch to one partition. Reply: `Appended` or `Error`. For a filter view it
+    /// is `Records`: nothing was stored, and the session must publish them to their subjects.
     Append(Append),
     /// Stores several records and a checkpoint atomically. Reply: `Written` or `Error`.
     WriteRecords(Box<crate::WriteRecords>),
@@ -86,7 +87,7 @@ pub enum Request {
     DescribeStreams {
         /// The streams to describe, or `None` for all streams and named views.
         streams: Option<Vec<StreamRef>>,
-        /// `true` to create streams for unknown names.
+        /// `true` to create streams for unknown names or, with `None`, to list stored subjects too.
         create: bool,
     },
     /// Describes the settings and contents of partitions. Reply: `StreamDetails` or `Error`.
@@ -436,6 +437,33 @@ pub enum Declare {
     Exchange(ExchangeDeclaration),
     /// A queue.
     Queue(QueueDeclaration),
+    /// A view over a filter.
+    View(ViewDeclaration),
+    /// More partitions of a stream.
+    Partitions(AddPartitions),
+}
+
+/// The declaration of a filter view, which presents the stored records of the matching subjects as a
+/// stream (ADR 74). It has one partition for each log that can store such records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct ViewDeclaration {
+    /// The name, which no stream or view may have.
+    pub name: Bytes,
+    /// The subjects.
+    pub filter: Filter,
+}
+
+/// A request to raise the number of partitions of a stream that captures a single subject.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct AddPartitions {
+    /// The stream.
+    pub stream: StreamRef,
+    /// The new number of partitions.
+    pub total: u32,
+    /// `true` to validate the request without applying it.
+    pub dry_run: bool,
 }
 
 /// The declaration of a stream: a partitioned log that captures subjects.
@@ -763,4 +791,14 @@ pub enum Operation {
     Describe,
     /// Deletes the object.
     Delete,
+    /// Reads settings that every client can know.
+    ReadSettings,
+    /// Reads settings that only administrators can know.
+    InspectSettings,
+    /// Changes settings of the tenant.
+    Configure,
+    /// Adds to or configures a subject of the schema registry, or all subjects if the key is empty.
+    AlterSchema,
+    /// Deletes schemas of a subject of the schema registry.
+    DeleteSchema,
 }

@@ -43,6 +43,8 @@ pub struct Retention {
     /// The bytes of a partition that stay on the local disk once they are in the object tier.
     /// `None` uses the node's default.
     pub local_max_bytes: Option<u64>,
+    /// The rules for new records. In an [`crate::Alter`], `None` keeps the stream's rules.
+    pub rules: Option<std::sync::Arc<crate::RecordRules>>,
 }
 
 /// The point at which an append is acknowledged, which determines the data that a crash can lose.

@@ -210,6 +210,8 @@ pub struct Node {
     pub default_partitions: u32,
     /// `true` if referring to an unknown stream can create it.
     pub auto_create_streams: bool,
+    /// The defaults of streams and consumer groups.
+    pub topic_defaults: crate::TopicDefaults,
     /// The host and port advertised to clients. `None` advertises the address that the client
     /// connected to.
     pub advertised_address: Option<(String, u16)>,
@@ -252,6 +254,7 @@ impl Default for Node {
             limits: Limits::default(),
             default_partitions: 1,
             auto_create_streams: true,
+            topic_defaults: crate::TopicDefaults::default(),
             advertised_address: None,
             tls_advertised_address: None,
             requires_client_certificate: false,

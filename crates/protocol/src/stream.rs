@@ -255,6 +255,12 @@ pub enum StreamViolation {
     /// The filters cannot be changed, because the stream has several partitions or records in
     /// another log, or because a new filter matches the subject of a view.
     PermanentFilters,
+    /// The stream is partitioned by subject, or is read as one sequence through another protocol.
+    PermanentPartitions,
+    /// See [`crate::RecordRules::max_past_ms`] and [`crate::RecordRules::max_future_ms`].
+    Timestamp,
+    /// See [`crate::RecordRules::min_in_sync_replicas`].
+    TooFewReplicas,
 }
 
 impl fmt::Display for StreamViolation {
@@ -279,6 +285,12 @@ impl fmt::Display for StreamViolation {
             Self::WrongCheckpoint => "another writer has changed the checkpoint; read it again",
             Self::SourceCycle => "detected cycle: the stream would copy records twice",
             Self::PermanentOption => "the retention policy and the deny options are permanent",
+            Self::PermanentPartitions => {
+                "partitions can be added only to a stream that captures one subject, has no views \
+                 and was not created through the JetStream API; create a new stream"
+            }
+            Self::Timestamp => "a timestamp is too far from the server's time for this stream",
+            Self::TooFewReplicas => "fewer replicas are in sync than the stream requires",
             Self::PermanentFilters => {
                 "the subjects cannot be changed, because the stream has several partitions or \
                  because some of the subjects are also read as topics; create a new stream"

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{Pattern, PatternError};
+use crate::{IpNet, Pattern, PatternError};
 
 /// The effect of a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -130,11 +130,13 @@ pub enum ResourceKind {
     Mailbox,
     /// A registered agent, tool or agent pipeline.
     Agent,
+    /// A subject of the schema registry.
+    Schema,
 }
 
 impl ResourceKind {
     /// All kinds.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Subject,
         Self::Stream,
         Self::Queue,
@@ -144,6 +146,7 @@ impl ResourceKind {
         Self::Admin,
         Self::Mailbox,
         Self::Agent,
+        Self::Schema,
     ];
 
     /// Returns the name used in grants.
@@ -158,6 +161,7 @@ impl ResourceKind {
             Self::Admin => "admin",
             Self::Mailbox => "mailbox",
             Self::Agent => "agent",
+            Self::Schema => "schema",
         }
     }
 
@@ -171,6 +175,7 @@ impl ResourceKind {
             | Self::Group
             | Self::Admin
             | Self::Mailbox
+            | Self::Schema
             | Self::Agent => b'.',
         }
     }
@@ -188,6 +193,7 @@ impl ResourceKind {
             Self::Group => Actions::of([Consume, Delete, Describe]),
             Self::Session => Actions::of([Consume]),
             Self::Admin => Actions::of([Describe, Alter]),
+            Self::Schema => Actions::of([Delete, Alter, Describe]),
         }
     }
 }
@@ -206,6 +212,7 @@ impl FromStr for ResourceKind {
 }
 
 /// `allow|deny ACTIONS KIND PATTERN`, as in `allow publish,consume subject factory/${user}/**`.
+/// `from NETWORK` can follow the effect, as in `allow from 10.0.0.0/8 consume stream orders`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Grant {
@@ -217,6 +224,9 @@ pub struct Grant {
     pub kind: ResourceKind,
     /// The pattern of resource names.
     pub pattern: Pattern,
+    /// The addresses of the clients that the grant applies to, or `None` for all. A deny also
+    /// applies to a client whose address is unknown.
+    pub network: Option<IpNet>,
 }
 
 /// The reason why the text of a grant is invalid.
@@ -237,12 +247,15 @@ pub enum GrantError {
     /// The resource kind is unknown.
     #[error(
         "unknown resource kind {0:?}; expected subject, stream, queue, exchange, group, \
-         session, mailbox, agent or admin"
+         session, mailbox, schema, agent or admin"
     )]
     Kind(String),
     /// The action does not apply to the resource kind.
     #[error("resource kind {} does not support the action {}", .0.as_str(), .1.as_str())]
     UnsupportedAction(ResourceKind, Action),
+    /// The text after `from` is not an address or a network.
+    #[error("invalid network {0:?}; expected an address such as 10.1.2.3 or 10.1.0.0/16")]
+    Network(String),
     /// The pattern is invalid.
     #[error(transparent)]
     Pattern(#[from] PatternError),
@@ -253,9 +266,15 @@ impl FromStr for Grant {
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
         // Trailing spaces belong to the pattern, because names can contain them.
-        let mut words = text.splitn(4, ' ');
-        let (Some(effect), Some(actions), Some(kind), Some(pattern)) =
-            (words.next(), words.next(), words.next(), words.next())
+        let (effect, rest) = text.split_once(' ').ok_or(GrantError::Form)?;
+        let (network, rest) = match rest.strip_prefix("from ").and_then(|of| of.split_once(' ')) {
+            Some((network, rest)) => {
+                (Some(network.parse().map_err(|_| GrantError::Network(network.to_owned()))?), rest)
+            }
+            None => (None, rest),
+        };
+        let mut words = rest.splitn(3, ' ');
+        let (Some(actions), Some(kind), Some(pattern)) = (words.next(), words.next(), words.next())
         else {
             return Err(GrantError::Form);
         };
@@ -275,7 +294,7 @@ impl FromStr for Grant {
         if let Some(action) = actions.iter().find(|action| !possible.has(*action)) {
             return Err(GrantError::UnsupportedAction(kind, action));
         }
-        Ok(Self { effect, actions, kind, pattern: pattern.parse()? })
+        Ok(Self { effect, actions, kind, pattern: pattern.parse()?, network })
     }
 }
 
@@ -285,6 +304,9 @@ impl fmt::Display for Grant {
             Effect::Allow => "allow ",
             Effect::Deny => "deny ",
         })?;
+        if let Some(network) = self.network {
+            write!(f, "from {network} ")?;
+        }
         if self.actions == self.kind.actions() {
             f.write_str("all")?;
         } else {

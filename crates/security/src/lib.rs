@@ -37,7 +37,7 @@ pub use grant::{Action, Actions, Effect, Grant, GrantError, ResourceKind};
 pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};
 pub use permissions::{Decision, Explanation, FilterCoverage, Permissions, is_service_stream};
-pub use policy::{ADMIN, ANONYMOUS, Identity, Policy, PolicyError};
+pub use policy::{ADMIN, ANONYMOUS, EVERYONE, Identity, Policy, PolicyError};
 pub use quota::Quota;
 pub use scram::{ScramError, ScramServer};
 pub use user::{Role, User, UserError, check_name, is_service_name};

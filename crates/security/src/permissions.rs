@@ -1,6 +1,7 @@
 //! The compiled permissions of one client. They are checked on every request, so unrestricted
 //! actions have a fast path.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::pattern::Glob;
@@ -115,17 +116,31 @@ pub(crate) struct PermissionsBuilder<'a> {
     permissions: Permissions,
     /// If `false`, only deny grants are added.
     pub(crate) include_allow_rules: bool,
+    /// The client's address, if it is known.
+    pub(crate) address: Option<IpAddr>,
 }
 
 impl<'a> PermissionsBuilder<'a> {
     pub(crate) fn new(user: &'a [u8], client: &'a [u8]) -> Self {
-        Self { user, client, permissions: Permissions::default(), include_allow_rules: true }
+        Self {
+            user,
+            client,
+            permissions: Permissions::default(),
+            include_allow_rules: true,
+            address: None,
+        }
     }
 
     pub(crate) fn add(&mut self, source: &str, grants: &[Grant]) {
         let source: Arc<str> = source.into();
         for grant in grants {
             if !self.include_allow_rules && grant.effect == Effect::Allow {
+                continue;
+            }
+            let applies = grant.network.is_none_or(|network| {
+                self.address.map_or(grant.effect == Effect::Deny, |of| network.contains(of))
+            });
+            if !applies && grant.effect == Effect::Allow {
                 continue;
             }
             let separator = grant.kind.separator();
@@ -139,8 +154,12 @@ impl<'a> PermissionsBuilder<'a> {
                 Effect::Allow => &mut kind.allow,
                 Effect::Deny => &mut kind.deny,
             };
-            let actions = actions_of(grant);
+            // A deny for other addresses stays without actions, for `depends_on_address`.
+            let actions = if applies { actions_of(grant) } else { Actions::default() };
             rules.push(Rule { grant: grant.clone(), actions, glob, source: source.clone() });
+            if !applies {
+                continue;
+            }
             if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Mailbox) {
                 self.deny_streams(&MQ9_STREAMS, grant, &source);
             } else if (grant.effect, grant.kind) == (Effect::Deny, ResourceKind::Agent) {
@@ -283,6 +302,12 @@ impl Permissions {
     pub fn depends_on_client_id(&self) -> bool {
         let rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
         rules.into_iter().any(|rule| rule.grant.pattern.depends_on_client_id())
+    }
+
+    /// Returns `true` if the client would have other permissions if its address were unknown.
+    pub fn depends_on_address(&self) -> bool {
+        let mut rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
+        rules.any(|rule| rule.grant.network.is_some())
     }
 
     /// Returns `true` if `action` is allowed on the named resource.

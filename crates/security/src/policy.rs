@@ -2,6 +2,7 @@
 //! identity.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -15,6 +16,8 @@ pub const ADMIN: &str = "admin";
 /// The built-in role of unauthenticated clients. By default it allows everything except the `admin`
 /// kind.
 pub const ANONYMOUS: &str = "anonymous";
+/// The role whose grants apply to every client, with or without a user. It is empty until it is put.
+pub const EVERYONE: &str = "*";
 
 /// Maximum number of users, and of roles.
 const OBJECTS_MAX: usize = 1_000_000;
@@ -317,6 +320,7 @@ impl Policy {
         let own = user.map_or(&[][..], |user| &user.roles);
         let is_same = |role| is_shared(self.roles.get(role), before.roles.get(role));
         Arc::ptr_eq(&self.quotas, &before.quotas)
+            && is_shared(self.roles.get(EVERYONE), before.roles.get(EVERYONE))
             && is_shared(user, before.users.get(&*identity.user))
             && identity.roles.iter().chain(own).all(is_same)
     }
@@ -331,7 +335,18 @@ impl Policy {
 
     /// Compiles the permissions of an identity that uses the client id `client`.
     pub fn permissions(&self, identity: &Identity, client: &[u8]) -> Permissions {
+        self.permissions_from(identity, client, None)
+    }
+
+    /// Like [`Self::permissions`], for a client whose address may be known.
+    pub fn permissions_from(
+        &self,
+        identity: &Identity,
+        client: &[u8],
+        address: Option<IpAddr>,
+    ) -> Permissions {
         let mut rules = PermissionsBuilder::new(identity.user.as_bytes(), client);
+        rules.address = address;
         if !self.is_active(identity) {
             return rules.finish();
         }
@@ -345,6 +360,11 @@ impl Policy {
             }
         }
         rules.include_allow_rules = identity.scope.is_none();
+        if let Some(role) = self.roles.get(EVERYONE)
+            && !crate::is_service_name(&identity.user)
+        {
+            rules.add("role *", &role.grants);
+        }
         rules.add("the credentials", &identity.grants);
         if let Some(user) = builtin {
             rules.add(&format!("user {}", user.name), &user.grants);

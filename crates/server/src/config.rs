@@ -346,6 +346,29 @@ pub struct CatalogConfig {
     pub default_partitions: u32,
     /// Whether a request for an unknown stream can create it.
     pub auto_create_topics: bool,
+    /// Maximum age of a record in a stream that inherits defaults.
+    pub default_retention: OptionalLimit<ConfigDuration>,
+    /// Maximum number of stored subjects in a list of topics.
+    pub max_listed_subjects: u32,
+    /// The time for which a new group waits for more members.
+    pub initial_rebalance_delay: ConfigDuration,
+    /// The lowest session timeout of a group member.
+    pub min_session_timeout: ConfigDuration,
+    /// The highest session timeout of a group member.
+    pub max_session_timeout: ConfigDuration,
+}
+
+impl CatalogConfig {
+    /// Returns the defaults of topics and groups.
+    pub fn topic_defaults(&self) -> protocol::TopicDefaults {
+        protocol::TopicDefaults {
+            retention_ms: self.default_retention.0.map(|age| age.0),
+            max_listed_subjects: self.max_listed_subjects as usize,
+            initial_rebalance_delay_ms: self.initial_rebalance_delay.0,
+            min_session_timeout_ms: self.min_session_timeout.0,
+            max_session_timeout_ms: self.max_session_timeout.0,
+        }
+    }
 }
 
 /// `[default_stream]`.
@@ -451,6 +474,11 @@ impl Config {
                 tls_advertised_address: String::new(),
                 default_partitions: 1,
                 auto_create_topics: true,
+                default_retention: OptionalLimit(Some(ConfigDuration(7 * 86_400_000))),
+                max_listed_subjects: 1_000,
+                initial_rebalance_delay: ConfigDuration(0),
+                min_session_timeout: ConfigDuration(6_000),
+                max_session_timeout: ConfigDuration(1_800_000),
             },
             default_stream: DefaultStreamConfig {
                 partitions: 1,

@@ -395,6 +395,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         limits: validated.limits,
         default_partitions: config.catalog.default_partitions,
         auto_create_streams: config.catalog.auto_create_topics,
+        topic_defaults: config.catalog.topic_defaults(),
         advertised_address: validated.advertised_address.clone(),
         tls_advertised_address: validated.tls_advertised_address.clone(),
         requires_client_certificate: config.tls.client_certificates

@@ -10,6 +10,7 @@
 //!   lost its permission.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
@@ -94,8 +95,13 @@ struct Captures(BTreeMap<Bytes, Vec<Vec<Symbol>>>);
 
 impl Captures {
     /// Compiles the permissions of a client. Its denies for streams also apply to their subjects.
-    fn compile(&self, policy: &Policy, identity: &Identity, client: &[u8]) -> Permissions {
-        let mut permissions = policy.permissions(identity, client);
+    fn compile(
+        &self,
+        policy: &Policy,
+        identity: &Identity,
+        (client, address): (&[u8], Option<IpAddr>),
+    ) -> Permissions {
+        let mut permissions = policy.permissions_from(identity, client, address);
         let to_subject = |token: &[u8]| {
             let subject = render::stream_name::parse(token);
             subject.map_or_else(|_| token.to_vec(), |subject| subject.as_bytes().to_vec())
@@ -243,7 +249,7 @@ impl AuthState {
                 affected.to_kick.push(*conn);
             }
             let permissions =
-                self.captures.compile(&policy, &principal.identity, &principal.client);
+                self.captures.compile(&policy, &principal.identity, principal.origin());
             let quota = policy.quota(&principal.identity).or(connection_quota);
             if permissions != *auth.permissions || quota != *auth.quota {
                 let known = self.users.get_mut(&principal.identity.user);
@@ -257,7 +263,7 @@ impl AuthState {
                 affected.conns.insert(*conn);
             }
         }
-        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"");
+        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), (b"", None));
         if anonymous != *self.anonymous {
             self.anonymous = Arc::new(anonymous);
             affected.anonymous = true;
@@ -293,7 +299,7 @@ impl AuthState {
                     credential_digest: None,
                     ..(*principal.identity).clone()
                 };
-                Arc::new(self.captures.compile(&self.policy, &user, &principal.client))
+                Arc::new(self.captures.compile(&self.policy, &user, principal.origin()))
             }
             None => self.anonymous.clone(),
         }
@@ -439,7 +445,7 @@ impl Authorizer {
 
     /// Compiles the permissions of an identity that uses the client id `client`.
     pub(crate) fn compile(&self, identity: &Identity, client: &[u8]) -> Permissions {
-        self.read(|state| state.captures.compile(&state.policy, identity, client))
+        self.read(|state| state.captures.compile(&state.policy, identity, (client, None)))
     }
 
     /// Returns `true` if an address is in an inbox whose owner is not this principal's user.
@@ -587,7 +593,7 @@ impl Authorizer {
         &self,
         (conn, former): (ConnId, Option<ConnId>),
         identity: Identity,
-        client: Bytes,
+        (client, address): (Bytes, Option<IpAddr>),
         unix_ms: i64,
         counts: bool,
     ) -> Result<Quota, RequestError> {
@@ -622,12 +628,12 @@ impl Authorizer {
             if is_full(quota.connections, others) {
                 return Err(RequestError::Limit("connections per user"));
             }
-            let permissions = state.captures.compile(&state.policy, &identity, &client);
+            let permissions = state.captures.compile(&state.policy, &identity, (&client, address));
             let permissions = intern(known.map(|user| &user.permissions), permissions);
             let shared_quota = intern(known.map(|user| &user.quota), quota);
             let session = state.connections.get(&conn).and_then(|auth| auth.session);
             let identity = intern(known.map(|user| &user.identity), identity);
-            let principal = Some(Arc::new(Principal { identity, client }));
+            let principal = Some(Arc::new(Principal { identity, client, address }));
             state.insert(
                 conn,
                 ConnectionAuth { principal, permissions, quota: shared_quota, session, counts },
@@ -850,7 +856,9 @@ mod tests {
             let conn = ConnId { worker: 0, slot, generation: 0 };
             let identity = Identity { builtin: false, ..Identity::builtin(user) };
             let client = Bytes::from(format!("client-{slot}"));
-            authorizer.set_authenticated((conn, None), identity, client, 0, true).expect("room");
+            authorizer
+                .set_authenticated((conn, None), identity, (client, None), 0, true)
+                .expect("room");
             (
                 authorizer.permissions(conn),
                 authorizer

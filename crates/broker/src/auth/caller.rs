@@ -33,8 +33,12 @@ impl CallerInfo {
     /// [`crate::Broker::restore_caller`]. The scope and the expiry of a credential are not stored, so
     /// the service must also authorize the work when it accepts it.
     pub fn encode(&self) -> Bytes {
-        Principal { identity: self.identity.clone(), client: self.client.clone() }
-            .encode(&self.permissions)
+        Principal {
+            identity: self.identity.clone(),
+            client: self.client.clone(),
+            address: self.address,
+        }
+        .encode(&self.permissions)
     }
 }
 

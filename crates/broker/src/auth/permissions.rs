@@ -10,6 +10,7 @@ use security::{
 };
 
 use super::denies::{check_queue, overlapping_deny};
+use crate::context::tables::DEFAULT_STREAM;
 use crate::routing::bindings::EXCHANGE_PREFIX;
 use crate::routing::groups::shared_queue_filter;
 use crate::routing::target::subject_of_stream;
@@ -67,6 +68,12 @@ impl PermissionChecks for Permissions {
             (Decision::Allowed, _) => true,
             (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
             (Decision::NoMatch, Consume | Publish) if is_service_stream(name) => false,
+            // A changelog holds no messages, so grants for subjects do not cover it.
+            (Decision::NoMatch, Consume | Publish)
+                if stream.is_some_and(|of| of.internal) && name != DEFAULT_STREAM =>
+            {
+                false
+            }
             (Decision::NoMatch, Consume) => self.can_receive_all(name, stream, true),
             (Decision::NoMatch, Publish) if stream.is_some_and(|of| of.options.no_capture) => false,
             (Decision::NoMatch, Publish) => {

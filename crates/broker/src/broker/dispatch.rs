@@ -210,7 +210,7 @@ impl BrokerHandle {
             EventKind::Retained(RetainedEvent::Deliver(conn)) => {
                 broker.lock().resume_retained(cx, conn)
             }
-            EventKind::Coordinator(event) => event.send_replies(cx),
+            EventKind::Coordinator(event) => self.on_coordinator_event(cx, event),
             EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
             EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {
                 let state = &mut *broker.lock();
@@ -377,6 +377,16 @@ impl BrokerHandle {
     fn on_stream_event(&mut self, cx: &mut RequestContext<'_>, event: StreamEvent) {
         match event {
             StreamEvent::Promoted(stream) => self.broker.lock().redirect_tail_readers(cx, &stream),
+            StreamEvent::PartitionsCreated(reply_to, new) => {
+                self.broker.lock().on_partitions_created(cx, reply_to, *new)
+            }
+            StreamEvent::SubjectsListed(reply_to, subjects) => {
+                self.broker.lock().on_subjects_listed(cx, reply_to, subjects)
+            }
+            StreamEvent::ChangelogAppended { log, last, bytes } => {
+                self.broker.lock().on_committed(cx, log, last);
+                self.wake_readers(cx, log, bytes);
+            }
             StreamEvent::PollTailReader(key) => self.poll_tail_reader(cx, key),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)

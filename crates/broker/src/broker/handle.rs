@@ -35,4 +35,6 @@ pub struct BrokerHandle {
     /// The bytes that this worker's publishes may have added to the engine's index since it last
     /// measured the index.
     pub(crate) unmeasured_bytes: usize,
+    /// The last event-loop iteration that has decoded batches for filter views, and their memory.
+    pub(crate) decoded_for_views: Option<(std::time::Instant, usize)>,
 }

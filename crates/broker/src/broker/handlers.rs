@@ -4,12 +4,14 @@
 //! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage
 //! without holding it.
 
+pub(crate) mod add_partitions;
 pub(crate) mod admission;
 pub(crate) mod alter_stream;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;
 pub(crate) mod authorize_session;
+pub(crate) mod changelog;
 pub(crate) mod cleanup;
 pub(crate) mod commit;
 pub(crate) mod connection;
@@ -17,14 +19,17 @@ pub(crate) mod dead_letter;
 pub(crate) mod deadline;
 pub(crate) mod expire;
 pub(crate) mod fetch;
+pub(crate) mod filter_view;
 pub(crate) mod inspect;
 pub(crate) mod link;
 pub(crate) mod list_offset;
+pub(crate) mod list_subjects;
 pub(crate) mod maintenance;
 pub(crate) mod produce;
 pub(crate) mod publish;
 pub(crate) mod queue;
 pub(crate) mod reauthorize;
+pub(crate) mod record_rules;
 pub(crate) mod reread;
 pub(crate) mod retained;
 pub(crate) mod rollback;

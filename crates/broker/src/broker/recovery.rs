@@ -92,6 +92,7 @@ impl BrokerState {
         self.restore_authorization(cx)?;
         self.restore_deadlines(cx);
         shared.retained.restore()?;
+        self.coordinators.attach(&shared.node);
         self.coordinators.restore(&**engine);
         if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
             let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
@@ -165,8 +166,10 @@ impl BrokerState {
                 return Err(fail("a retention limit is out of range".to_owned()));
             }
             check_durability(&stream, declaration.durability)?;
-            if stream.retention != declaration.retention && !stream.options.sealed {
-                stream.retention = declaration.retention.clone();
+            let rules = stream.retention.rules.clone();
+            let retention = Retention { rules, ..declaration.retention.clone() };
+            if stream.retention != retention && !stream.options.sealed {
+                stream.retention = retention;
                 store_stream(&mut self.catalog, &stream, &mut ops);
                 Self::register_capture(cx, &stream);
                 self.consumers.configure_stream(cx, &mut self.timers, &stream);
@@ -182,6 +185,9 @@ impl BrokerState {
     fn restore_routes(&mut self, router: &mut Router) {
         for stream in self.catalog.streams().filter(|s| !s.internal) {
             router.set_capture(stream.logs[0], target_stream_of(stream));
+        }
+        for view in self.catalog.filter_views() {
+            router.set_view_filter(view, true);
         }
         let bindings: Vec<_> = self.catalog.bindings().cloned().collect();
         for binding in bindings {

@@ -23,6 +23,7 @@ use super::headers::condition_steps;
 use super::interest::{Contribution, InterestTable, MayPublish};
 use super::large::{LargeRoute, SliceSize, Subscriber, entries_of, other_entries, subscriber_of};
 use super::target::TargetStream;
+use super::view_filters::ViewFilters;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::random::next_random;
 
@@ -290,6 +291,7 @@ pub(crate) struct Router {
     conditions: HashMap<u64, Arc<HeaderMatch>>,
     streams: HashMap<u64, Arc<TargetStream>>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
+    view_filters: ViewFilters,
     /// The source of random round-robin start positions. Many routes carry only one message, so a
     /// fixed start would always choose the same member.
     random: AtomicU64,
@@ -465,6 +467,11 @@ impl Router {
         Some(lease)
     }
 
+    /// Starts or ends the storing of the non-persistent messages that a filter view presents.
+    pub(crate) fn set_view_filter(&mut self, view: &meta::Stream, is_active: bool) {
+        self.view_filters.set(view, is_active);
+    }
+
     pub(crate) fn lease_of(&self, subject: &Subject) -> Option<Arc<AtomicI64>> {
         self.leases.get(subject).cloned()
     }
@@ -626,7 +633,8 @@ impl Router {
     fn capture(&self, subject: &Subject, route: &mut Route) {
         route.shared = true;
         route.stream = self.target_stream(&Exchange::SHARED, subject);
-        route.capture_lease = self.leases.get(subject).cloned();
+        route.capture_lease =
+            self.view_filters.lease(subject).or_else(|| self.leases.get(subject).cloned());
     }
 
     pub(crate) fn target_stream(

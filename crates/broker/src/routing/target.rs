@@ -35,6 +35,8 @@ pub(crate) struct TargetStream {
     /// created.
     pub(crate) promoted: Option<PredecessorLog>,
     pub(crate) options: Arc<StreamOptions>,
+    /// The rules for timestamps and payloads.
+    pub(crate) record_rules: Option<Arc<protocol::RecordRules>>,
     /// The rules of every append.
     pub(crate) rules: Option<Box<AppendRules>>,
 }
@@ -156,6 +158,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
             || append_rules(stream).is_some_and(|rules| !rules.is_unconditional()),
         promoted: stream.predecessor,
         options: stream.options.clone(),
+        record_rules: stream.retention.rules.clone(),
         rules: append_rules(stream),
     }
 }

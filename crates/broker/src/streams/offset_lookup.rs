@@ -13,7 +13,7 @@ use storage::{Engine, LogId, ReadError, batch};
 
 use super::source::PartitionSource;
 use crate::context::sink::ReplyTo;
-use crate::streams::views;
+use crate::streams::{filter_views, views};
 
 /// The result of a step: `Break` with the answer, or `Continue`.
 pub(crate) type SearchStep = ControlFlow<Option<Located>>;
@@ -50,8 +50,9 @@ impl OffsetSearch {
     pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<SearchStep, ReadError> {
         if !self.is_started
             && let Position::Time(time_ms) = self.position
-            && let PartitionSource::View { log, .. } | PartitionSource::Promoted { log, .. } =
-                &self.source
+            && let PartitionSource::View { log, .. }
+            | PartitionSource::Promoted { log, .. }
+            | PartitionSource::Filtered(log, _) = &self.source
         {
             // The first such record of the whole log is a lower bound for any one subject.
             let log = self.source.older().map_or(*log, |(old, ..)| old);
@@ -83,6 +84,14 @@ impl OffsetSearch {
                 Position::MaxTimestamp,
                 PartitionSource::Log(log) | PartitionSource::Promoted { log, .. },
             ) => self.bisect(engine, *log),
+            (
+                Position::Time(_) | Position::MaxTimestamp,
+                PartitionSource::Filtered(log, filter),
+            ) => {
+                let page = filter_views::step(engine, (*log, filter), self.from)?;
+                let Some((batches, next)) = page else { return Ok(Break(self.best)) };
+                Ok(self.scan_records((batches.into_iter().map(|one| one.bytes).collect(), next)))
+            }
             (
                 Position::Time(_) | Position::MaxTimestamp,
                 PartitionSource::View { log, subject, .. },

@@ -259,6 +259,7 @@ fn plan_purge(
             let all = Filter::everything(WildcardScope::All);
             Ok(match source {
                 PartitionSource::Log(log) => [PurgeStep::Below { log: *log, first: upto }].into(),
+                PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
                 PartitionSource::View { .. } => matching(engine, source, &all, first..upto, 0)?,
                 PartitionSource::Promoted { log, until, .. } => {
                     let mut steps = matching(engine, source, &all, first..upto.min(*until), 0)?;
@@ -278,6 +279,7 @@ fn plan_purge(
             offsets.sort_unstable();
             offsets.dedup();
             let (log, subject) = match source {
+                PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
                 PartitionSource::Log(log) => {
                     return Ok([PurgeStep::Offsets { log: *log, offsets }].into());
                 }
@@ -313,6 +315,7 @@ fn matching(
     }
     let segments: Vec<(LogId, Filter, Range<u64>)> = match source {
         PartitionSource::Log(log) => vec![(*log, filter.clone(), range)],
+        PartitionSource::Filtered(..) => return Err(RequestError::Reserved),
         // A view has one subject, so a filter matches all of its records or none.
         PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. }
             if !filter.matches(subject) =>

@@ -132,7 +132,9 @@ impl PartitionReader {
                     None => return Ok((Vec::new(), end.max(from))),
                 }
             }
-            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => from,
+            PartitionSource::View { .. }
+            | PartitionSource::Promoted { .. }
+            | PartitionSource::Filtered(..) => from,
         };
         let (mut found, next) = self.read_some(from, limit)?;
         let matches = |message: &Message| message.subject().is_some_and(|s| filter.matches(s));
@@ -144,7 +146,9 @@ impl PartitionReader {
     pub(crate) fn last_matching(&self, filter: &Filter) -> Result<Option<u64>, ReadError> {
         match &self.source {
             PartitionSource::Log(log) => self.engine.last(*log, filter),
-            PartitionSource::View { .. } | PartitionSource::Promoted { .. } => {
+            PartitionSource::View { .. }
+            | PartitionSource::Promoted { .. }
+            | PartitionSource::Filtered(..) => {
                 Ok(self.read_last(1)?.0.first().map(|(offset, _)| *offset))
             }
         }
@@ -179,6 +183,10 @@ impl PartitionReader {
             PartitionSource::Log(log) => {
                 let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
                 return read_available(&*self.engine, *log, from, limits);
+            }
+            PartitionSource::Filtered(log, filter) => {
+                let step = super::filter_views::step(&*self.engine, (*log, filter), from)?;
+                return Ok(step.map(|(batches, _)| batches).unwrap_or_default());
             }
             PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. } => {
                 subject

@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use meta::{Catalog, Stream, View};
+use model::record::Exchange;
 use protocol::{Durability, Retention, StreamRef, StreamStatus};
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Decision, Permissions, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::retention::log_policy;
 use super::sources::is_denied_as_copy;
-use crate::auth::permissions::PermissionChecks;
+use crate::auth::denies::overlapping_deny;
+use crate::auth::permissions::{PermissionChecks, STREAM_ACTIONS, symbols};
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 
 /// The stream or view that a name or id resolves to.
@@ -81,9 +83,56 @@ pub(crate) fn can_access_stream(
     action: Action,
     name: &[u8],
 ) -> bool {
-    permissions.allows_all_streams(action)
-        || (!is_denied_under_other_name(catalog, permissions, action, name)
-            && permissions.can_access_stream(action, name, catalog.stream(name)))
+    if permissions.allows_all_streams(action) {
+        return true;
+    }
+    if let Some(view) = catalog.filter_view(name) {
+        return can_access_filter_view(catalog, permissions, action, view);
+    }
+    !is_denied_under_other_name(catalog, permissions, action, name)
+        && permissions.can_access_stream(action, name, catalog.stream(name))
+}
+
+/// Returns `true` if the permissions allow an action on a filter view. Reading needs a grant for the
+/// view or for all its subjects, and no deny for any of these or for a stream that stores them.
+fn can_access_filter_view(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    view: &Stream,
+) -> bool {
+    let [filter] = &view.filters[..] else { return false };
+    let is_source_denied = || {
+        let sources = catalog.streams_overlapping(filter).into_iter().map(|of| &of.name[..]);
+        let is_denied = |name| permissions.denies(action, ResourceKind::Stream, name);
+        permissions.has_deny(action, ResourceKind::Stream)
+            && sources.chain([DEFAULT_STREAM]).any(is_denied)
+    };
+    match (permissions.decide(action, ResourceKind::Stream, &view.name), action) {
+        (Decision::Denied, _) => false,
+        (decision, Action::Consume) => {
+            (decision == Decision::Allowed
+                || permissions.can_subscribe(&Exchange::SHARED, filter, true))
+                && overlapping_deny(permissions, action, filter).is_none()
+                && !is_source_denied()
+        }
+        (Decision::Allowed, _) => true,
+        // Each record is authorized again when it is published to its subject.
+        (Decision::NoMatch, Action::Publish) => {
+            permissions.allows_some_subject(action, &symbols(filter))
+        }
+        (Decision::NoMatch, Action::Describe) => STREAM_ACTIONS
+            .into_iter()
+            .any(|action| can_access_filter_view(catalog, permissions, action, view)),
+        (Decision::NoMatch, Action::Create | Action::Delete | Action::Alter | Action::Purge) => {
+            false
+        }
+    }
+}
+
+/// Looks up a filter view. [`find_stream`] does not find these, because they own no records.
+pub(crate) fn find_filter_view<'a>(catalog: &'a Catalog, view: &StreamRef) -> Option<&'a Stream> {
+    catalog.filter_view(stream_name(catalog, view)?)
 }
 
 /// Returns `true` if an action on the default stream is denied, and the named view or promoted
@@ -122,10 +171,12 @@ pub(crate) fn find_stream(catalog: &Catalog, stream: &StreamRef) -> Option<Strea
 pub(crate) fn all_streams(catalog: &Catalog) -> Vec<StreamStatus> {
     let streams = catalog
         .streams()
+        .chain(catalog.filter_views())
         .filter(|s| s.name != SPOOL)
         .map(|s| StreamOrView::Stream(s.clone()).status(StreamRef::Name(s.name.clone())));
     let views = catalog
         .views()
+        .chain(catalog.listed_views())
         .map(|v| StreamOrView::View(v.clone()).status(StreamRef::Name(v.name.clone())));
     streams.chain(views).collect()
 }

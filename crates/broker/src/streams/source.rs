@@ -13,7 +13,7 @@ use storage::{Engine, LogId, NonBlocking, ReadError, ReadLimits, StoredBatch};
 use super::retention::max_age;
 use crate::context::loader::{Loader, Lookup};
 use crate::routing::router::SharedRouter;
-use crate::streams::views;
+use crate::streams::{filter_views, views};
 
 /// The location of a partition's records.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub(crate) enum PartitionSource {
         /// The log that stored the subject before a stream captured it.
         older: Option<PredecessorLog>,
     },
+    /// One partition of a filter view.
+    Filtered(LogId, Filter),
     /// A stream that was promoted from a view. Offsets below `until` are read from the old log.
     Promoted {
         log: LogId,
@@ -51,7 +53,7 @@ impl PartitionSource {
     /// Returns the predecessor log, the offset below which it is read, and the subject in it.
     pub(crate) fn older(&self) -> Option<(LogId, u64, &Subject)> {
         match self {
-            Self::Log(_) => None,
+            Self::Log(_) | Self::Filtered(..) => None,
             Self::View { subject, older, .. } => {
                 older.map(|older| (LogId(older.log), older.end_offset, subject))
             }
@@ -64,6 +66,7 @@ impl PartitionSource {
         match self {
             Self::Log(log) | Self::Promoted { log, .. } => Self::Log(log),
             Self::View { log, subject, .. } => Self::View { log, subject, older: None },
+            Self::Filtered(..) => self,
         }
     }
 
@@ -75,7 +78,10 @@ impl PartitionSource {
     /// Returns the log that new records are appended to.
     pub(crate) fn log(&self) -> LogId {
         match self {
-            Self::Log(log) | Self::View { log, .. } | Self::Promoted { log, .. } => *log,
+            Self::Log(log)
+            | Self::Filtered(log, _)
+            | Self::View { log, .. }
+            | Self::Promoted { log, .. } => *log,
         }
     }
 
@@ -83,6 +89,7 @@ impl PartitionSource {
     pub(crate) fn bounds(&self, engine: &dyn Engine) -> Result<(u64, u64), ReadError> {
         match self {
             Self::Log(log) => engine.bounds(*log).map(|b| (b.first, b.end)).ok_or(ReadError::NoLog),
+            Self::Filtered(log, filter) => filter_views::bounds(engine, *log, filter),
             Self::View { log, subject, older: None } => views::bounds(engine, *log, subject),
             // The end offset stays in the predecessor log until the new log has a record, because a
             // write to the predecessor may still be in flight.
@@ -121,7 +128,7 @@ impl PartitionSource {
     pub(crate) fn begins_in_gap(&self, start: u64) -> bool {
         match self {
             Self::Log(_) => false,
-            Self::View { .. } => true,
+            Self::View { .. } | Self::Filtered(..) => true,
             Self::Promoted { until, .. } => start <= *until,
         }
     }
@@ -151,6 +158,9 @@ impl PartitionSource {
         }
         match self {
             Self::Log(log) => engine.read(*log, from, limits).map(plain),
+            Self::Filtered(log, filter) => {
+                filter_views::read(engine, (*log, filter), from, max_bytes)
+            }
             // The first records of the new log may have been deleted while older ones remain.
             Self::Promoted { log, .. } => read_available(engine, *log, from, limits).map(plain),
             Self::View { log, subject, .. } => {

@@ -281,11 +281,13 @@ impl TenantDispatcher {
     ) -> bool {
         let client = Bytes::new();
         let Some(tenant) = self.tenants.tenant_of(&identity) else { return false };
+        // The permissions can depend on the address.
+        self.tenants.first.shared.peers.insert(conn, address);
         let entered = self
             .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
-        match entered {
-            Some(true) => self.tenants.first.shared.peers.insert(conn, address),
-            Some(false) | None => self.remove_connection(conn),
+        if entered != Some(true) {
+            self.tenants.first.shared.peers.remove(conn);
+            self.remove_connection(conn);
         }
         entered == Some(true)
     }

@@ -112,6 +112,10 @@ pub(crate) fn request(request: &Request) -> String {
             format!("declare exchange {}", text(&exchange.name))
         }
         Request::Declare(Declare::Queue(queue)) => format!("declare queue {}", text(&queue.name)),
+        Request::Declare(Declare::View(view)) => format!("declare view {}", text(&view.name)),
+        Request::Declare(Declare::Partitions(add)) => {
+            format!("add partitions to stream {}", stream(&add.stream))
+        }
         Request::Alter(alter) => format!("alter stream {}", stream(&alter.stream)),
         Request::Delete(Delete::Stream(of)) => format!("delete stream {}", stream(of)),
         Request::Delete(Delete::Exchange { name, .. }) => format!("delete exchange {}", text(name)),

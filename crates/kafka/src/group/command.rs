@@ -74,6 +74,10 @@ pub(super) fn malformed_response(api: ApiKey, version: i16) -> Option<Bytes> {
         ApiKey::ListGroups => {
             ListGroupsResponse { error_code, ..Default::default() }.encode(version)
         }
+        ApiKey::OffsetDelete => {
+            kafka_codec::messages::OffsetDeleteResponse { error_code, ..Default::default() }
+                .encode(version)
+        }
         // These responses have only per-resource error codes, and no resource is known.
         ApiKey::OffsetCommit => OffsetCommitResponse::default().encode(version),
         ApiKey::DescribeGroups => DescribeGroupsResponse::default().encode(version),
@@ -92,6 +96,13 @@ pub(super) fn malformed_response(api: ApiKey, version: i16) -> Option<Bytes> {
         | ApiKey::IncrementalAlterConfigs
         | ApiKey::DeleteRecords
         | ApiKey::DescribeCluster
+        | ApiKey::CreatePartitions
+        | ApiKey::DescribeLogDirs
+        | ApiKey::OffsetForLeaderEpoch
+        | ApiKey::DescribeQuorum
+        | ApiKey::ElectLeaders
+        | ApiKey::ListPartitionReassignments
+        | ApiKey::ListConfigResources
         | ApiKey::DescribeTopicPartitions
         | ApiKey::SaslHandshake
         | ApiKey::DescribeAcls

@@ -48,6 +48,7 @@ pub(super) struct Context<'a> {
     pub(super) timers: &'a mut Timers,
     pub(super) parked: &'a mut ParkedByConnection,
     pub(super) random: &'a mut Random,
+    pub(super) settings: &'a crate::settings::Settings,
     pub(super) out: &'a mut Effects,
     /// The remaining memory budget of all groups, in bytes.
     pub(super) available_bytes: usize,

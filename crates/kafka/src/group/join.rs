@@ -11,8 +11,7 @@ use kafka_codec::{ErrorCode, Text};
 use super::context::{Context, ReplyTo};
 use super::limits::{
     INSTANCE_ID_BYTES_MAX, MEMBER_BYTES_PER_GROUP_MAX, MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX,
-    NEW_MEMBER_JOIN_MAX, PROTOCOL_BYTES_MAX, PROTOCOLS_MAX, SESSION_TIMEOUT_MAX,
-    SESSION_TIMEOUT_MIN,
+    NEW_MEMBER_JOIN_MAX, PROTOCOL_BYTES_MAX, PROTOCOLS_MAX,
 };
 use super::member::{JoinCommand, Member, ParkedRequest};
 use super::state::{Group, GroupState, PENDING_BYTES};
@@ -23,10 +22,13 @@ const FIRST_WITH_REQUIRED_ID: i16 = 4;
 const FIRST_WITH_SKIPPED_ASSIGNMENT: i16 = 9;
 
 /// Validates the fields of a request that do not depend on the group's state.
-pub(super) fn check(request: &JoinGroupRequest) -> Result<(), ErrorCode> {
-    let session_ms = i64::from(request.session_timeout_ms);
-    let allowed = SESSION_TIMEOUT_MIN.as_millis()..=SESSION_TIMEOUT_MAX.as_millis();
-    if !u128::try_from(session_ms).is_ok_and(|session_ms| allowed.contains(&session_ms)) {
+pub(super) fn check(
+    request: &JoinGroupRequest,
+    settings: &crate::Settings,
+) -> Result<(), ErrorCode> {
+    let min_ms = settings.number("group.min.session.timeout.ms");
+    let allowed = min_ms..=settings.number("group.max.session.timeout.ms");
+    if !allowed.contains(&i64::from(request.session_timeout_ms)) {
         return Err(ErrorCode::InvalidSessionTimeout);
     }
     let instance_bytes = request.group_instance_id.as_ref().map_or(1, Text::len);

@@ -29,10 +29,6 @@ pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 /// The maximum memory use of all groups on a node, in bytes.
 pub const NODE_BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// The minimum session timeout (`group.min.session.timeout.ms`).
-pub const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(6);
-/// The maximum session timeout (`group.max.session.timeout.ms`).
-pub const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 60);
 /// The maximum time that a new member's first JoinGroup waits for the other members. The member
 /// must then retry.
 pub const NEW_MEMBER_JOIN_MAX: Duration = Duration::from_secs(5 * 60);

@@ -106,6 +106,23 @@ pub(super) fn parse_row_key(mut key: &[u8]) -> Option<(Text, Text, i32)> {
     Some((group, topic, i32::from_be_bytes(key.try_into().ok()?)))
 }
 
+/// Converts the row of an offset to a record of `__consumer_offsets`, with Kafka's key version 1 and
+/// value version 3. Returns `None` for any other row.
+pub(super) fn changelog_record(key: &[u8], row: Option<&[u8]>) -> Option<(Bytes, Option<Bytes>)> {
+    parse_row_key(key)?;
+    let key = [&1_i16.to_be_bytes(), key].concat().into();
+    let Some(row) = row else { return Some((key, None)) };
+    let committed = CommittedOffset::from_row(row)?;
+    let mut value = BytesMut::with_capacity(FIXED_BYTES + committed.metadata.len());
+    value.put_i16(3);
+    value.put_i64(committed.offset);
+    value.put_i32(committed.leader_epoch);
+    value.put_u16(u16::try_from(committed.metadata.len()).ok()?);
+    value.put_slice(committed.metadata.as_bytes());
+    value.put_i64(committed.committed_ms);
+    Some((key, Some(value.freeze())))
+}
+
 fn take_name(key: &mut &[u8]) -> Option<Text> {
     let (length, rest) = key.split_first_chunk::<2>()?;
     let (name, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
@@ -173,6 +190,18 @@ impl CommittedOffsets {
             self.bytes -= OFFSET_BYTES + old.metadata.len();
             self.count -= 1;
         }
+    }
+
+    /// Removes the offset of a partition. Returns `false` if there is none.
+    pub(super) fn remove_one(&mut self, topic: &Text, partition: i32) -> bool {
+        let Some(partitions) = self.topics.get_mut(topic) else { return false };
+        let Some(removed) = partitions.remove(&partition) else { return false };
+        self.bytes -= OFFSET_BYTES + removed.metadata.len();
+        self.count -= 1;
+        if partitions.is_empty() {
+            self.remove_topic(topic);
+        }
+        true
     }
 
     /// Removes the offsets of a topic and returns their topic and partition.

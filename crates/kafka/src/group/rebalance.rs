@@ -9,17 +9,25 @@ use super::member::ParkedRequest;
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
 
+const INITIAL_DELAY: &str = "group.initial.rebalance.delay.ms";
+
 impl Group {
     /// Starts a rebalance after a membership change, or completes the current one if possible.
     pub(super) fn rebalance(&mut self, cx: &mut Context<'_>) {
         match self.state {
-            GroupState::Preparing => self.try_complete(cx),
+            GroupState::Preparing => {
+                self.await_more_members(cx);
+                self.try_complete(cx);
+            }
             GroupState::Empty | GroupState::Completing | GroupState::Stable => self.prepare(cx),
         }
     }
 
-    /// Starts a rebalance. There is no initial delay (`group.initial.rebalance.delay.ms` = 0).
+    /// Starts a rebalance.
     fn prepare(&mut self, cx: &mut Context<'_>) {
+        if self.state == GroupState::Empty && !cx.settings.duration(INITIAL_DELAY).is_zero() {
+            self.initial_delay_end = Some(cx.now.instant + self.rebalance_timeout());
+        }
         if self.state == GroupState::Completing {
             for id in self.ids() {
                 // Fail only parked SyncGroup requests. A parked JoinGroup request belongs to the
@@ -33,7 +41,16 @@ impl Group {
         cx.timers.clear(&mut self.sync_timer, &self.id, &TimerKind::Sync);
         self.state = GroupState::Preparing;
         self.await_joins(cx);
+        self.await_more_members(cx);
         self.try_complete(cx);
+    }
+
+    /// Restarts the delay of a group's first rebalance, up to the rebalance timeout (KIP-134).
+    fn await_more_members(&mut self, cx: &mut Context<'_>) {
+        if let Some(latest) = self.initial_delay_end {
+            let at = latest.min(cx.now.instant + cx.settings.duration(INITIAL_DELAY));
+            cx.timers.set(&mut self.join_timer, at, &self.id, &TimerKind::Join);
+        }
     }
 
     fn await_joins(&mut self, cx: &mut Context<'_>) {
@@ -48,7 +65,9 @@ impl Group {
 
     /// Completes the join phase if all members have joined.
     pub(super) fn try_complete(&mut self, cx: &mut Context<'_>) {
-        let all = self.joining == self.members.len() && self.pending.is_empty();
+        let all = self.joining == self.members.len()
+            && self.pending.is_empty()
+            && self.initial_delay_end.is_none();
         if self.state == GroupState::Preparing && (all || self.members.is_empty()) {
             self.complete(cx);
         }
@@ -60,6 +79,7 @@ impl Group {
     /// Static members can be absent during a rebalance. They remain until their session times out.
     pub(super) fn complete(&mut self, cx: &mut Context<'_>) {
         cx.timers.clear(&mut self.join_timer, &self.id, &TimerKind::Join);
+        self.initial_delay_end = None;
         let missing = self.members.iter().filter(|(_, member)| member.parked.is_none());
         let missing = missing.filter(|(_, member)| member.instance.is_none());
         for id in missing.map(|(id, _)| id.clone()).collect::<Vec<_>>() {

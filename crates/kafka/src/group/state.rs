@@ -89,6 +89,8 @@ pub(super) struct Group {
     /// first call.
     pub(super) empty_since_ms: i64,
     vacant_since: Option<Instant>,
+    /// The latest end of the wait for more members, while the first rebalance is delayed.
+    pub(super) initial_delay_end: Option<Instant>,
     pub(super) join_timer: Timer,
     pub(super) sync_timer: Timer,
     sweep_timer: Timer,
@@ -116,6 +118,7 @@ impl Group {
             offsets: CommittedOffsets::default(),
             empty_since_ms: unix_ms,
             vacant_since: None,
+            initial_delay_end: None,
             join_timer: Timer::default(),
             sync_timer: Timer::default(),
             sweep_timer: Timer::default(),

@@ -263,6 +263,22 @@ impl LoadedConfig {
             ("limits.max_queued_messages", config.limits.max_queued_messages.into(), 1..=1_000_000),
             ("limits.max_subscriptions", config.limits.max_subscriptions.into(), 1..=10_000_000),
             (protocols::DEFAULT_PARTITIONS, config.catalog.default_partitions.into(), 1..=1_000),
+            (
+                protocols::MAX_LISTED_SUBJECTS,
+                config.catalog.max_listed_subjects.into(),
+                0..=100_000,
+            ),
+            (
+                protocols::INITIAL_REBALANCE_DELAY,
+                config.catalog.initial_rebalance_delay.0,
+                0..=300_000,
+            ),
+            (protocols::MAX_SESSION_TIMEOUT, config.catalog.max_session_timeout.0, 1..=86_400_000),
+            (
+                protocols::MIN_SESSION_TIMEOUT,
+                config.catalog.min_session_timeout.0,
+                1..=config.catalog.max_session_timeout.0,
+            ),
             ("default_stream.partitions", config.default_stream.partitions.into(), 1..=1_000),
         ];
         self.within(ranges)?;
@@ -438,6 +454,7 @@ fn retention(stream: &StreamConfig) -> Result<Retention, (&'static str, String)>
         max_pinned_age_ms: stream.max_pinned_age.0.map(|span| span.0),
         local_max_age_ms: stream.local_max_age.0.map(|span| span.0),
         local_max_bytes: stream.local_max_bytes.0.map(|size| size.0),
+        rules: None,
     })
 }
 

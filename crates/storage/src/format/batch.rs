@@ -26,7 +26,7 @@ use crate::format::compression::{Codec, DecodeError, DecodeLimits};
 mod build;
 mod iter;
 
-pub use build::{build, build_into, compressed, without};
+pub use build::{build, build_into, compressed, rewritten, with_append_time, with_codec, without};
 pub(crate) use iter::varint_length;
 pub use iter::{
     IndexedRecords, RecordView, is_compressed, put_varint, put_varlong, record, records,
@@ -224,7 +224,7 @@ impl BatchHeader {
     }
 
     /// Returns `true` if all records use the batch's highest timestamp (Kafka's LogAppendTime).
-    pub(crate) fn log_append_time(&self) -> bool {
+    pub fn log_append_time(&self) -> bool {
         self.attributes & LOG_APPEND_TIME != 0
     }
 

@@ -54,7 +54,7 @@ impl Default for DecodeLimits {
 }
 
 impl DecodeLimits {
-    fn for_input(&self, input: usize) -> usize {
+    pub(super) fn for_input(&self, input: usize) -> usize {
         self.bytes.min(input.saturating_mul(self.ratio).max(1 << 20))
     }
 }

@@ -15,7 +15,7 @@ impl Broker {
     /// Returns the caller for an identity and a client id, with its current permissions.
     pub fn caller_for(&self, identity: Arc<Identity>, client: Bytes) -> CallerInfo {
         let permissions = Arc::new(self.shared.authorizer.compile(&identity, &client));
-        self.shared.caller(Some(&Principal { identity, client }), permissions)
+        self.shared.caller(Some(&Principal { identity, client, address: None }), permissions)
     }
 
     /// Returns the caller that [`CallerInfo::encode`] has stored, with its current permissions.
@@ -24,7 +24,7 @@ impl Broker {
         if stored.is_empty() {
             return Some(self.caller_for(Identity::anonymous().into(), Bytes::new()));
         }
-        let Principal { identity, client } = Principal::decode(stored)?;
+        let Principal { identity, client, .. } = Principal::decode(stored)?;
         Some(self.caller_for(identity, client))
     }
 

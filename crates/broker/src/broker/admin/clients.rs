@@ -201,7 +201,13 @@ impl BrokerHandle {
         let has_socket = conn.worker < shared.workers.load(Ordering::Relaxed);
         shared
             .authorizer
-            .set_authenticated((conn, None), identity, client, now.unix_ms, has_socket)
+            .set_authenticated(
+                (conn, None),
+                identity,
+                (client, shared.peers.address(conn)),
+                now.unix_ms,
+                has_socket,
+            )
             .is_ok()
     }
 

@@ -20,7 +20,7 @@ use storage::{Bounds, Engine, LogId};
 use crate::auth::authorizer::PublisherAuthCache;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::authorize::check_describe;
-use crate::context::tables::SPOOL;
+use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::queues::Queue;
 use crate::streams::registry::{StreamOrView, can_access_stream, find_stream};
 use crate::streams::source::PartitionSource;
@@ -100,8 +100,9 @@ impl BrokerHandle {
         let page = {
             let state = self.broker.lock();
             let streams = state.catalog.streams_after(Some(after)).filter(|s| s.name != SPOOL);
-            let streams =
-                streams.take(scan_limit + 1).map(|stream| StreamOrView::Stream(stream.clone()));
+            let filter_views = state.catalog.filter_views().filter(|view| view.name[..] > *after);
+            let streams = streams.take(scan_limit + 1).chain(filter_views.take(scan_limit + 1));
+            let streams = streams.map(|stream| StreamOrView::Stream(stream.clone()));
             let views = state.catalog.views_after(after).take(scan_limit + 1);
             let mut all: Vec<StreamOrView> =
                 streams.chain(views.map(|view| StreamOrView::View(view.clone()))).collect();
@@ -129,7 +130,10 @@ impl BrokerHandle {
             if !can_access_stream(&state.catalog, &permissions, Action::Describe, name) {
                 return None;
             }
-            find_stream(&state.catalog, &protocol::StreamRef::Name(name.clone()))?
+            match state.catalog.filter_view(name) {
+                Some(view) => StreamOrView::Stream(view.clone()),
+                None => find_stream(&state.catalog, &protocol::StreamRef::Name(name.clone()))?,
+            }
         };
         Some(self.stream_summary(found))
     }
@@ -143,11 +147,12 @@ impl BrokerHandle {
                     .iter()
                     .map(|log| engine.bounds(LogId(*log)).unwrap_or_default())
                     .collect(),
+                durability: Some(stream.durability)
+                    .filter(|_| self.broker.lock().catalog.filter_view(&stream.name).is_none()),
                 name: stream.name,
                 internal: stream.internal,
                 filters: stream.filters,
                 retention: stream.retention,
-                durability: Some(stream.durability),
             },
             StreamOrView::View(view) => {
                 let (name, filters) = (view.name.clone(), vec![Filter::literal(&view.subject)]);
@@ -289,7 +294,8 @@ impl BrokerHandle {
         let permissions = self.broker.shared.authorizer.permissions(conn);
         let state = self.broker.lock();
         let mut logs = Vec::new();
-        for stream in state.catalog.streams().filter(|stream| stream.name != SPOOL) {
+        let is_listed = |stream: &&meta::Stream| !stream.internal || stream.name == DEFAULT_STREAM;
+        for stream in state.catalog.streams().filter(is_listed) {
             // The default stream has no filters and can contain any subject.
             let holds =
                 stream.filters.is_empty() || stream.filters.iter().any(|own| own.overlaps(filter));

@@ -136,7 +136,8 @@ impl BrokerHandle {
                 // A reconnecting client takes its session over from a connection that may be dead.
                 let former = self.broker.lock().sessions.owner_of(&client);
                 let (conns, now) = ((conn, former), cx.now.unix_ms);
-                match authorizer.set_authenticated(conns, identity, client.clone(), now, true) {
+                let origin = (client.clone(), cx.shared.peers.address(conn));
+                match authorizer.set_authenticated(conns, identity, origin, now, true) {
                     Ok(quota) => {
                         cx.sink.set_rate_limit(conn, &quota);
                         cx.reply(reply_to, Reply::Authenticated(authenticated));
@@ -199,7 +200,8 @@ impl BrokerHandle {
 
 /// Records a failed authentication in the audit log, with the client id that was presented.
 fn deny_login(cx: &mut RequestContext<'_>, conn: ConnId, client: Bytes, user: Option<&str>) {
-    let anonymous = || Arc::new(Principal { identity: Arc::new(Identity::anonymous()), client });
+    let anonymous =
+        || Arc::new(Principal { identity: Arc::new(Identity::anonymous()), client, address: None });
     let actor = Some(cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous));
     let address = cx.shared.peers.address(conn);
     cx.deny_principal(&actor, address, login_action(user));

@@ -20,6 +20,7 @@ use crate::auth::permissions::{
     PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of, symbols,
 };
 use crate::broker::handle::BrokerHandle;
+use crate::context::tables::DEFAULT_STREAM;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
 use crate::routing::groups::{group_key, is_shared_queue};
@@ -70,6 +71,10 @@ impl BrokerHandle {
                 check(Action::Create, ResourceKind::Exchange, &exchange.name)
             }
             Request::Declare(Declare::Queue(queue)) => check_declare_queue(&permissions, queue),
+            Request::Declare(Declare::View(view)) => check_declare_view(&permissions, view),
+            Request::Declare(Declare::Partitions(add)) => {
+                self.check_stream(&permissions, Action::Alter, &add.stream)
+            }
             Request::Delete(delete) => self.check_delete(&permissions, delete),
             Request::Bind(binding) => check_bind(&permissions, binding)
                 .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
@@ -81,7 +86,7 @@ impl BrokerHandle {
             Request::PurgeQueue(name) => check_queue(&permissions, Action::Purge, name),
             Request::Consume(consume) => self.check_consume(&permissions, &consume.queue),
             Request::Pull(pull) => self.check_consume(&permissions, &pull.queue),
-            Request::Coordinator(command) => check_group_command(&permissions, command),
+            Request::Coordinator(command) => check_command(cx, conn, &permissions, command),
             Request::DescribePolicy => check(Action::Describe, ResourceKind::Admin, b"users"),
             Request::ChangePolicy(_) => check(Action::Alter, ResourceKind::Admin, b"users"),
             // Fetches and listings are authorized per item, and requests for a shared consumer where
@@ -316,6 +321,10 @@ impl BrokerHandle {
         let Some(name) = stream_name(&state.catalog, stream) else { return Ok(()) };
         let required = (Action::Consume, ResourceKind::Stream, &name[..]);
         denies::check_subscription(permissions, filter, None)?;
+        if state.catalog.filter_view(name).is_some() || state.coordinators.is_changelog(name) {
+            let is_allowed = can_access_stream(&state.catalog, permissions, Action::Consume, name);
+            return if is_allowed { Ok(()) } else { Err(describe_permission(required)) };
+        }
         if state.catalog.stream(name).is_none()
             && let Some(subject) = subject_of_stream(name, None)
         {
@@ -437,16 +446,46 @@ fn check_not_inbox(
     }
 }
 
-fn check_group_command(
+/// Checks the creation of a filter view, which can later be granted in place of its subjects.
+fn check_declare_view(
+    permissions: &Permissions,
+    view: &protocol::ViewDeclaration,
+) -> Result<(), String> {
+    check_permission(permissions, (Action::Create, ResourceKind::Stream, &view.name))?;
+    if permissions.denies(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM) {
+        return Err(describe_permission((Action::Consume, ResourceKind::Stream, DEFAULT_STREAM)));
+    }
+    check_capture(permissions, std::slice::from_ref(&view.filter))
+}
+
+fn check_command(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
     permissions: &Permissions,
     command: &protocol::CoordinatorCommand,
 ) -> Result<(), String> {
     let allowed =
         |action| check_permission(permissions, (action, ResourceKind::Group, &command.key));
+    let schema =
+        |action| check_permission(permissions, (action, ResourceKind::Schema, &command.key));
+    // Until the first user exists, anonymous clients that can alter every stream administer them.
+    let settings = |action| {
+        let authorizer = &cx.shared.authorizer;
+        let is_open = !authorizer.has_users() && authorizer.user(conn).is_none();
+        match is_open && permissions.allows_all_streams(Action::Alter) {
+            true => Ok(()),
+            false => check_permission(permissions, (action, ResourceKind::Admin, b"config")),
+        }
+    };
     match command.operation {
         Operation::Use => allowed(Action::Consume),
         Operation::Describe => check_describe(permissions, ResourceKind::Group, &command.key),
         Operation::Delete => allowed(Action::Delete),
+        Operation::ReadSettings => Ok(()),
+        Operation::InspectSettings => settings(Action::Describe),
+        Operation::Configure => settings(Action::Alter),
+        Operation::AlterSchema => schema(Action::Alter),
+        Operation::DeleteSchema => schema(Action::Delete),
     }
 }
 

@@ -24,7 +24,9 @@ use crate::shared::SharedState;
 use crate::streams::StreamEvent;
 use crate::streams::delayed_fetch::{DelayedFetch, FetchResult, fetch_memory};
 use crate::streams::reader::PartitionReader;
-use crate::streams::registry::{StreamOrView, find_stream, is_compacted, stream_name};
+use crate::streams::registry::{
+    StreamOrView, find_filter_view, find_stream, is_compacted, stream_name,
+};
 use crate::streams::source::{PartitionSource, predecessor_expired, read_error};
 
 /// Maximum number of partitions per fetch.
@@ -272,6 +274,10 @@ impl BrokerState {
         stream: &StreamRef,
         partition: u32,
     ) -> Option<PartitionSource> {
+        if let Some(view) = find_filter_view(&self.catalog, stream) {
+            let log = LogId(*view.logs.get(partition as usize)?);
+            return Some(PartitionSource::Filtered(log, view.filters.first()?.clone()));
+        }
         Some(match find_stream(&self.catalog, stream)? {
             StreamOrView::View(view) if partition == 0 => {
                 PartitionSource::of_view(&shared.router, view)

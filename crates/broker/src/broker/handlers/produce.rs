@@ -1,12 +1,15 @@
 //! The produce path: validates a client's record batch and appends it. [`super::commit`] delivers
 //! its records to the subscribers and queues of its subject.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use meta::Stream;
+use model::filter::Filter;
 use model::limits::SizeLimit;
 use model::record::Exchange;
 use model::subject::Subject;
-use protocol::{Append, ConnId, Durability, Reply, RequestError, Retention, StreamDeclaration};
+use protocol::{Append, ConnId, Durability, RecordRules, Reply, RequestError, StreamDeclaration};
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
 use storage::{
@@ -25,7 +28,7 @@ use crate::event::EventKind;
 use crate::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
-use crate::streams::registry::{StreamOrView, find_stream};
+use crate::streams::registry::{StreamOrView, find_filter_view, find_stream};
 
 /// Maximum number of queue references that one batch can create.
 const TARGETS_MAX: usize = 200_000;
@@ -59,6 +62,7 @@ struct PartitionTarget {
     max_batch_bytes: Option<usize>,
     /// Records without a key are rejected.
     requires_key: bool,
+    record_rules: Option<Arc<RecordRules>>,
     rules: Option<Box<AppendRules>>,
 }
 
@@ -67,6 +71,8 @@ enum Resolved {
     Partition(PartitionTarget),
     /// The name of a view of the default stream, which must become a stream first.
     Promotable(Bytes),
+    /// The filter of a filter view.
+    FilterView(Filter),
 }
 
 impl PartitionTarget {
@@ -88,6 +94,7 @@ impl PartitionTarget {
             is_view: false,
             max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
             requires_key: retention.cleanup.compacts(),
+            record_rules: retention.rules.clone(),
             rules: append_rules(stream),
         })
     }
@@ -100,18 +107,50 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         append: Append,
     ) {
-        match self.validate_append(cx, reply_to.conn, &append) {
-            Ok((checked, partition)) => {
-                let PartitionTarget { log, subject, stored_subject, rules, .. } = partition;
-                let target = AppendRequest { reply_to, log, subject, stored_subject, rules };
-                let batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
-                self.append_checked(cx, target, batch, &checked);
-            }
-            Err(error) => {
-                add(&cx.shared.counters.publishes_rejected, 1);
-                cx.reject(reply_to, error);
-            }
+        if let Err(error) = self.try_append(cx, reply_to, append) {
+            add(&cx.shared.counters.publishes_rejected, 1);
+            cx.reject(reply_to, error);
         }
+    }
+
+    fn try_append(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        append: Append,
+    ) -> Result<(), RequestError> {
+        if let Some(error) = cx.shared.resources.storage_error() {
+            return Err(error);
+        }
+        // The partition is resolved first, because decompression is expensive and a batch for an
+        // unknown stream id has not been authorized.
+        let existing = self.broker.lock().partition_to_write(cx, &append)?;
+        if let Resolved::FilterView(filter) = &existing {
+            // The replies of one iteration are all in memory before the session sees them.
+            let earlier = self.decoded_for_views.filter(|(at, _)| *at == cx.now.instant);
+            let earlier = earlier.map_or(0, |(_, bytes)| bytes);
+            if earlier > cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX) {
+                return Err(RequestError::ResourceExhausted);
+            }
+            let limits = check_limits(cx, &append.batch, None);
+            batch::check(&append.batch, &limits).map_err(|error| batch_error(cx, error))?;
+            let records = super::filter_view::addressed_records(&append.batch, filter)?;
+            let bytes = records.records.iter().map(|of| size_of_val(of) + of.record.memory());
+            self.decoded_for_views = Some((cx.now.instant, earlier + bytes.sum::<usize>()));
+            cx.reply(reply_to, Reply::Records(records));
+            return Ok(());
+        }
+        let (checked, partition) = self.validate_append(cx, reply_to.conn, &append, existing)?;
+        let PartitionTarget { log, subject, stored_subject, rules, .. } = partition;
+        let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
+        if let Some(rules) = &partition.record_rules {
+            let limit = partition.max_batch_bytes;
+            batch =
+                self.apply_batch_rules(cx, rules, (batch, &checked), append.ack_level, limit)?;
+        }
+        let target = AppendRequest { reply_to, log, subject, stored_subject, rules };
+        self.append_checked(cx, target, batch, &checked);
+        Ok(())
     }
 
     /// Validates a batch and resolves the log that it is appended to.
@@ -120,25 +159,23 @@ impl BrokerHandle {
         cx: &RequestContext<'_>,
         conn: ConnId,
         append: &Append,
+        existing: Resolved,
     ) -> Result<(CheckedBatch, PartitionTarget), RequestError> {
-        if let Some(error) = cx.shared.resources.storage_error() {
-            return Err(error);
-        }
-        // The partition is resolved first, because decompression is expensive and a batch for an
-        // unknown stream id has not been authorized.
-        let existing = self.broker.lock().partition_to_write(cx, append)?;
         let max_batch_bytes = match &existing {
             Resolved::Partition(partition) => partition.max_batch_bytes,
-            Resolved::Promotable(_) => None,
+            Resolved::Promotable(_) | Resolved::FilterView(_) => None,
         };
         if let Some(limit) = max_batch_bytes.filter(|limit| append.batch.len() > *limit) {
             return Err(too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING }));
         }
-        let mut checked = batch::check(&append.batch, &check_limits(cx))
-            .map_err(|error| batch_error(cx, error))?;
+        let mut checked =
+            batch::check(&append.batch, &check_limits(cx, &append.batch, max_batch_bytes))
+                .map_err(|error| batch_error(cx, error))?;
         let partition = match existing {
             Resolved::Partition(partition) => partition,
-            Resolved::Promotable(_) => self.broker.lock().promote_to_write(cx, conn, append)?,
+            Resolved::Promotable(_) | Resolved::FilterView(_) => {
+                self.broker.lock().promote_to_write(cx, conn, append)?
+            }
         };
         if partition.requires_key && checked.keyless > 0 {
             return Err(RequestError::MissingKeys(keyless_records(&append.batch)));
@@ -218,6 +255,10 @@ impl BrokerState {
         cx: &RequestContext<'_>,
         append: &Append,
     ) -> Result<Resolved, RequestError> {
+        if let Some(view) = find_filter_view(&self.catalog, &append.stream) {
+            let filter = view.filters.first().cloned();
+            return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
+        }
         match find_stream(&self.catalog, &append.stream).ok_or(RequestError::NotFound)? {
             StreamOrView::Stream(stream)
                 if stream.internal || security::is_service_stream(&stream.name) =>
@@ -256,12 +297,13 @@ impl BrokerState {
         let name = match self.partition_to_write(cx, append)? {
             Resolved::Partition(partition) => return Ok(partition),
             Resolved::Promotable(name) => name,
+            Resolved::FilterView(_) => return Err(RequestError::NotFound),
         };
         let declaration = StreamDeclaration {
             name,
             filters: Vec::new(),
             partitions: 1,
-            retention: Retention::default(),
+            retention: super::stream::inherited_retention(),
             durability: Durability::default(),
             options: protocol::StreamOptions::default(),
             dry_run: false,
@@ -286,18 +328,22 @@ impl BrokerState {
 }
 
 /// Returns the limits for a client's batch. They also bound the memory that every later reader of
-/// the batch needs.
-fn check_limits(cx: &RequestContext<'_>) -> CheckLimits {
+/// the batch needs. `stream_limit` is the stream's own limit on the size of a batch.
+fn check_limits(cx: &RequestContext<'_>, sent: &Bytes, stream_limit: Option<usize>) -> CheckLimits {
     let (limits, defaults) = (cx.shared.node.get().limits, CheckLimits::default());
-    let message_bytes = limits.record_limit().bytes;
+    let own = stream_limit.unwrap_or(0).min(limits.max_message_bytes);
+    let record_bytes = limits.record_limit().bytes;
+    // The limits of the stream and of the protocol count the bytes as they were sent.
+    let is_within = stream_limit.is_some() || sent.len() <= record_bytes;
     let decompressed = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
-    let bytes = decompressed.max(message_bytes.saturating_mul(2)).min(defaults.decode.bytes);
+    let bytes = decompressed.max(record_bytes.saturating_mul(2)).max(own);
+    let bytes = bytes.min(defaults.decode.bytes);
     CheckLimits {
-        message_bytes,
+        batch_bytes: defaults.batch_bytes.max(own),
+        message_bytes: if is_within { limits.max_message_bytes } else { record_bytes },
         headers: limits.max_headers,
         decoded_bytes: cx.budget().share(DECODED_SHARE, defaults.decoded_bytes),
         decode: DecodeLimits { bytes, ..defaults.decode },
-        ..defaults
     }
 }
 

@@ -12,8 +12,8 @@ use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
 use protocol::{
-    Alter, Declared, Durability, PurgeSelector, PurgeStream, Reply, RequestError, Retention,
-    StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
+    Alter, Declared, Durability, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError,
+    Retention, StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
@@ -26,7 +26,7 @@ use crate::broker::state::BrokerState;
 use crate::cleanup::RESOURCE_STEPS;
 use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::{SPOOL, catalog_ops};
+use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -40,7 +40,8 @@ use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
 use crate::streams::purge::{PendingPurge, PurgedStream};
 use crate::streams::registry::{
-    StreamOrView, all_streams, durability_of, find_stream, store_stream, stream_name,
+    StreamOrView, all_streams, durability_of, find_filter_view, find_stream, store_stream,
+    stream_name,
 };
 use crate::streams::source::PartitionSource;
 use crate::streams::{StreamEvent, sources, views};
@@ -94,6 +95,9 @@ impl BrokerState {
         shared: &SharedState,
         purge: &PurgeStream,
     ) -> Result<PartitionSource, RequestError> {
+        if find_filter_view(&self.catalog, &purge.stream).is_some() {
+            return Err(RequestError::Reserved);
+        }
         let found = find_stream(&self.catalog, &purge.stream).ok_or(RequestError::NotFound)?;
         self.check_removal(shared, &found, &purge.selector)?;
         self.partition_source(shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
@@ -108,6 +112,7 @@ impl BrokerState {
     ) {
         let mut ops = Vec::new();
         let statuses = match streams {
+            None if create && self.list_subjects(cx, reply_to) => return,
             None => all_streams(&self.catalog)
                 .into_iter()
                 .filter(|status| {
@@ -169,13 +174,27 @@ impl BrokerState {
         create: bool,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
-        if let Some(found) = find_stream(&self.catalog, stream) {
-            if let StreamOrView::View(view) = &found {
-                renew_capture_lease(cx, &view.subject);
-            }
-            return Ok(found);
+        if let Some(view) = find_filter_view(&self.catalog, stream) {
+            return Ok(StreamOrView::Stream(view.clone()));
         }
-        let StreamRef::Name(name) = stream else { return Err(RequestError::NotFound) };
+        // A listed view gets a row when a client asks for it, and keeps its id.
+        let listed = match find_stream(&self.catalog, stream) {
+            Some(StreamOrView::View(view)) if self.catalog.is_listed(&view.name) => Some(view),
+            Some(found) => {
+                if let StreamOrView::View(view) = &found {
+                    renew_capture_lease(cx, &view.subject);
+                }
+                return Ok(found);
+            }
+            None => None,
+        };
+        let name = match (&listed, stream) {
+            (Some(View { name, .. }), _) | (None, StreamRef::Name(name)) => name,
+            (None, StreamRef::Id(_)) => return Err(RequestError::NotFound),
+        };
+        if self.coordinators.is_changelog(name) {
+            return Ok(StreamOrView::Stream(self.create_changelog(cx, name, ops)));
+        }
         if name == SPOOL {
             return Err(RequestError::InvalidName);
         }
@@ -198,7 +217,7 @@ impl BrokerState {
             self.admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
             let view = View {
                 name: Bytes::copy_from_slice(name),
-                id: self.random_id(),
+                id: listed.as_ref().map_or_else(|| self.random_id(), |view| view.id),
                 subject: subject.clone(),
                 log: log.0,
             };
@@ -219,7 +238,7 @@ impl BrokerState {
             name: Bytes::copy_from_slice(name),
             filters: Vec::new(),
             partitions: 0,
-            retention: Retention::default(),
+            retention: inherited_retention(),
             durability: Durability::default(),
             options: StreamOptions::default(),
             dry_run: false,
@@ -242,6 +261,7 @@ impl BrokerState {
                     status.error = None;
                     status.partitions = self.partitions(cx, declaration);
                     status.retention = declaration.retention.clone();
+                    self.coordinators.apply_stream_defaults(&mut status.retention);
                     Reply::Declared(Declared::Stream(Box::new(status)))
                 }
                 Err(error) => Reply::Error(error),
@@ -281,6 +301,12 @@ impl BrokerState {
         {
             return Err(RequestError::Reserved);
         }
+        if self.coordinators.is_changelog(&declaration.name) {
+            return Err(RequestError::Reserved);
+        }
+        let mut retention = declaration.retention.clone();
+        self.complete_retention(&mut retention)?;
+        self.check_view_room(&filters, self.partitions(cx, declaration) as usize)?;
         check_subject_limit(&declaration.retention, &declaration.options)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
@@ -296,7 +322,8 @@ impl BrokerState {
         sources::resolve(&self.catalog, &declaration.name, (None, &mut options), creator)?;
         // The metadata is in the catalog and in its row.
         let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
-        self.admit(cx, Lifetime::Shared, bytes + routes + cursors)?;
+        let rules = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
+        self.admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
@@ -316,7 +343,7 @@ impl BrokerState {
             filters,
             logs,
             internal: false,
-            retention: declaration.retention.clone(),
+            retention,
             durability: declaration.durability,
             predecessor,
             options: options.into(),
@@ -396,11 +423,14 @@ impl BrokerState {
 
     /// Starts deleting a stream or view, including its records in other logs.
     pub(crate) fn delete_stream(
-        &self,
+        &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         stream: &StreamRef,
     ) {
+        if let Some(view) = find_filter_view(&self.catalog, stream) {
+            return self.delete_view(cx, reply_to, &view.name.clone());
+        }
         match find_stream(&self.catalog, stream) {
             None => cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::Stream(s)) if s.internal => {
@@ -500,21 +530,28 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        alter: Alter,
+        mut alter: Alter,
     ) {
         let old = match find_stream(&self.catalog, &alter.stream) {
+            None if find_filter_view(&self.catalog, &alter.stream).is_some() => {
+                return cx.reject(reply_to, RequestError::Reserved);
+            }
             None => return cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::View(_)) => {
                 return cx.reject(reply_to, RequestError::Reserved);
             }
-            Some(StreamOrView::Stream(s)) if s.internal && !has_only_limits(&alter.retention) => {
+            Some(StreamOrView::Stream(s))
+                if s.internal
+                    && (s.name != DEFAULT_STREAM || !has_only_limits(&alter.retention)) =>
+            {
                 return cx.reject(reply_to, RequestError::Reserved);
             }
             Some(StreamOrView::Stream(stream)) => stream,
         };
-        if !alter.retention.is_valid() {
-            return cx.reject(reply_to, RequestError::InvalidNumber);
+        if let Err(error) = self.complete_retention(&mut alter.retention) {
+            return cx.reject(reply_to, error);
         }
+        alter.retention.rules = alter.retention.rules.or_else(|| old.retention.rules.clone());
         // Reject early, so that settings that the engine cannot store do not take effect in memory.
         let error = cx.shared.resources.storage_error();
         if let Some(error) = error.filter(|_| !alter.dry_run) {
@@ -565,12 +602,18 @@ impl BrokerState {
     }
 }
 
+/// Returns the settings of a stream that is created because a client has used its name.
+pub(super) fn inherited_retention() -> Retention {
+    Retention { rules: Some(RecordRules::inherited().into()), ..Retention::default() }
+}
+
 /// Returns `true` if the settings suit the default stream. It holds unrelated subjects, so it
 /// cannot be compacted, follow the interest of consumers, or limit the size of messages.
 fn has_only_limits(retention: &Retention) -> bool {
     !retention.cleanup.compacts()
         && !retention.interest_based
         && retention.max_message_bytes.is_none()
+        && retention.rules.as_ref().is_none_or(|of| of.schema.is_none() && !of.uses_append_time)
 }
 
 /// Starts or renews the capture lease of a subject. While it lasts, non-persistent messages are

@@ -36,6 +36,8 @@ impl BrokerState {
             Declare::Stream(stream) => self.declare_stream(cx, reply_to, &stream),
             Declare::Exchange(exchange) => self.declare_exchange(cx, reply_to, exchange),
             Declare::Queue(queue) => self.declare_queue(cx, reply_to, queue),
+            Declare::View(view) => self.declare_view(cx, reply_to, &view),
+            Declare::Partitions(add) => self.add_partitions(cx, reply_to, &add),
         }
     }
 

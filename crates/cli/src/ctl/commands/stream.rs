@@ -41,6 +41,15 @@ pub(crate) enum StreamCommand {
         #[command(flatten)]
         limits: RetentionArgs,
     },
+    /// Create a view, which presents the stored messages of a filter as one topic without copying
+    /// them. It is listed, read and deleted like a stream.
+    CreateView {
+        /// The view name.
+        name: String,
+        /// The subjects, in MQTT or NATS spelling, such as factory/+/temp.
+        #[arg(long, value_name = "FILTER")]
+        filter: String,
+    },
     /// Change a stream's retention settings. Omitted settings are unchanged, and `none` removes a
     /// limit.
     Alter {
@@ -115,6 +124,9 @@ pub(crate) struct RetentionArgs {
     /// Size of a partition that stays on the local disk once it is in the object tier.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     local_max_bytes: Option<Value>,
+    /// The subject in the schema registry that every payload must conform to.
+    #[arg(long, value_name = "SUBJECT")]
+    schema: Option<String>,
 }
 
 impl RetentionArgs {
@@ -133,6 +145,7 @@ impl RetentionArgs {
             ("max_pinned_age_ms", self.max_pinned_age.clone()),
             ("local_max_age_ms", self.local_max_age.clone()),
             ("local_max_bytes", self.local_max_bytes.clone()),
+            ("schema", self.schema.as_deref().map(|name| json!((name != "none").then_some(name)))),
         ];
         given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
@@ -175,6 +188,10 @@ impl StreamCommand {
                     "retention": limits.to_json(),
                 });
                 cx.change(Method::PUT, &at(name), Some(&body), &format!("created stream {name}"))
+            }
+            Self::CreateView { name, filter } => {
+                let (view, body) = (Resource::new(["views", name]), json!({ "filter": filter }));
+                cx.change(Method::PUT, &view, Some(&body), &format!("created view {name}"))
             }
             Self::Alter { name, limits } => {
                 let changes = limits.to_json();

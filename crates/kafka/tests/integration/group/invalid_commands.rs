@@ -11,7 +11,8 @@ use protocol::{Coordinator, Effects, RequestId, Requester};
 
 use super::script::{TestCoordinator, command, name};
 
-const APIS: [ApiKey; 9] = [
+const APIS: [ApiKey; 10] = [
+    ApiKey::OffsetDelete,
     ApiKey::JoinGroup,
     ApiKey::SyncGroup,
     ApiKey::Heartbeat,

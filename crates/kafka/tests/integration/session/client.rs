@@ -26,6 +26,8 @@ pub(crate) struct TestClient {
     pub(crate) requests: Vec<(Option<RequestId>, Request)>,
     pub(crate) paused: bool,
     next_correlation: i32,
+    /// The real coordinator of the settings, which answers its commands at once.
+    settings: Box<dyn protocol::Coordinator>,
     /// API and version by correlation id.
     sent: Vec<(ApiKey, i16)>,
 }
@@ -63,6 +65,10 @@ impl TestClient {
             requests: Vec::new(),
             paused: false,
             next_correlation: 0,
+            settings: protocol::Protocol::coordinators(&kafka::Kafka, protocol::Seed([0; 32]))
+                .into_iter()
+                .find(|one| one.name() == "kafka-settings")
+                .unwrap(),
             sent: Vec::new(),
         }
     }
@@ -79,9 +85,23 @@ impl TestClient {
         };
         self.buffer = buffer;
         self.paused = out.take_pause();
-        self.requests.append(&mut out.requests);
         self.received.extend_from_slice(&out.take_bytes());
-        taken
+        let mut effects = protocol::Effects::default();
+        for (id, request) in std::mem::take(&mut out.requests) {
+            if let Request::Coordinator(command) = &request
+                && command.coordinator == self.settings.name()
+            {
+                let conn = ConnId { worker: 0, slot: 0, generation: 0 };
+                let from = protocol::Requester { conn, request_id: id.unwrap() };
+                let (key, command) = (command.key.clone(), command.command.clone());
+                self.settings.on_command(self.now, from, key, command, &mut effects);
+            } else {
+                self.requests.push((id, request));
+            }
+        }
+        taken?;
+        let mut replies = effects.replies.into_iter();
+        replies.try_for_each(|(to, body)| self.reply(to.request_id, Reply::Coordinator(body)))
     }
 
     /// Sends bytes.

@@ -65,9 +65,12 @@ fn broker(request: &Request, seed: u64) -> Reply {
         return Reply::Error(sample_error(bits / 5));
     }
     match request {
-        Request::Append(_) => {
-            Reply::Appended(Appended { base_offset: bits, log_start: 3, duplicate: false })
-        }
+        Request::Append(_) => Reply::Appended(Appended {
+            base_offset: bits,
+            log_start: 3,
+            duplicate: false,
+            append_time_ms: None,
+        }),
         Request::Read(read) => Reply::Read(
             read.items
                 .iter()
@@ -99,6 +102,10 @@ fn broker(request: &Request, seed: u64) -> Reply {
             error: None,
             ..status(&alter.stream, 1)
         }))),
+        Request::Declare(Declare::Partitions(add)) => {
+            Reply::Declared(Declared::Stream(Box::new(status(&add.stream, 1))))
+        }
+        Request::InspectStreams(_) => Reply::StreamDetails(protocol::StreamPage::default()),
         Request::PurgeStream(_) => Reply::StreamPurged(StreamPurged { records: 1, first: bits }),
         Request::Delete(_) => Reply::Deleted(0),
         Request::InitProducerId => Reply::ProducerId(7),
@@ -123,13 +130,12 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::DetachSession(_)
         | Request::PutSessionState(_)
         | Request::Settle(_)
-        | Request::Declare(Declare::Exchange(_) | Declare::Queue(_))
+        | Request::Declare(Declare::Exchange(_) | Declare::Queue(_) | Declare::View(_))
         | Request::Bind(_)
         | Request::Unbind(_)
         | Request::CheckPublishDenies(_)
         | Request::ApiCall(_)
         | Request::Link(_)
-        | Request::InspectStreams(_)
         | Request::GetRecords(_)
         | Request::WriteRecords(_)
         | Request::ReadCheckpoint(_)
@@ -227,5 +233,5 @@ fn api_versions_lists_the_advertised_ranges() {
         "librdkafka joins groups only if JoinGroup begins at 0"
     );
     assert!(advertised_ranges.contains(&(1, 4, 18)));
-    assert!(response.supported_features.is_empty(), "no transactions");
+    assert!(response.finalized_features.iter().any(|one| one.name == "metadata.version"));
 }

@@ -41,7 +41,7 @@ fn error(response: AnyResponse) -> i16 {
 #[test]
 fn produce_appends_the_batch_unchanged_and_returns_its_offset() {
     let sent = batch(1, 5000);
-    let reply = Appended { base_offset: 42, log_start: 7, duplicate: false };
+    let reply = Appended { base_offset: 42, log_start: 7, duplicate: false, append_time_ms: None };
     let (submitted, response) = TestClient::new().exchange(
         produce(-1, std::slice::from_ref(&sent)),
         9,
@@ -80,8 +80,14 @@ fn produce_returns_partitions_in_request_order() {
     assert_eq!(client.requests.len(), 2, "the session rejects codec 7");
     let (first, _) = client.requests.remove(0);
     let (last, _) = client.requests.remove(0);
-    let appended =
-        |base_offset| Reply::Appended(Appended { base_offset, log_start: 0, duplicate: false });
+    let appended = |base_offset| {
+        Reply::Appended(Appended {
+            base_offset,
+            log_start: 0,
+            duplicate: false,
+            append_time_ms: None,
+        })
+    };
     client.reply(last.unwrap(), appended(2)).unwrap();
     assert!(client.received.is_empty());
     client.reply(first.unwrap(), appended(1)).unwrap();
@@ -96,7 +102,8 @@ fn produce_with_acks_0_has_no_response() {
     client.send(produce(0, &[batch(0, 10)]), 9).unwrap();
     let (token, Request::Append(append)) = client.take_request() else { panic!() };
     assert_eq!(append.ack_level, AckLevel::Routed);
-    let appended = Appended { base_offset: 0, log_start: 0, duplicate: false };
+    let appended =
+        Appended { base_offset: 0, log_start: 0, duplicate: false, append_time_ms: None };
     client.reply(token, Reply::Appended(appended)).unwrap();
     assert!(client.received.is_empty());
 }
@@ -252,7 +259,6 @@ fn fetch_submits_one_read_for_all_partitions() {
     let pieces = vec![batch(4, 5000), batch(0, 10)];
     client.reply(token, Reply::Read(vec![outcome(Vec::new()), outcome(pieces.clone())])).unwrap();
     let response = fetched(client.response());
-    assert_eq!(response.session_id, 0, "no fetch session is created");
     let partitions = &response.responses[0].partitions;
     assert!(partitions[0].records.as_ref().unwrap().is_empty());
     let second = &partitions[1];
@@ -382,4 +388,25 @@ fn list_offsets_returns_no_offset_for_tiered_storage() {
     let AnyResponse::ListOffsets(response) = client.response() else { panic!() };
     let code = response.topics[0].partitions[0].error_code;
     assert_eq!(code, ErrorCode::UnsupportedVersion.number());
+}
+
+#[test]
+fn incremental_fetch_reports_only_the_partitions_with_news() {
+    let mut client = TestClient::new();
+    let empty = || Reply::Read(vec![outcome(Vec::new()), outcome(Vec::new())]);
+    let (_, full) = client.exchange(FetchRequest { session_epoch: 0, ..fetch(2) }, 12, empty());
+    let session_id = fetched(full).session_id;
+    assert_ne!(session_id, 0);
+    let next =
+        |session_epoch| FetchRequest { session_id, session_epoch, topics: Vec::new(), ..fetch(0) };
+    let (_, quiet) = client.exchange(next(1), 12, empty());
+    assert!(fetched(quiet).responses.is_empty());
+    let reply = Reply::Read(vec![outcome(vec![batch(0, 10)]), outcome(Vec::new())]);
+    let news = fetched(client.exchange(next(2), 12, reply).1);
+    assert_eq!(news.responses[0].partitions.len(), 1);
+    let (Request::Read(read), _) = client.exchange(next(3), 12, empty()) else { panic!() };
+    let order: Vec<u32> = read.items.iter().map(|item| item.partition).collect();
+    assert_eq!(order, [1, 0], "the partition with records is read last");
+    client.send(next(3), 12).unwrap();
+    assert_eq!(fetched(client.response()).error_code, ErrorCode::InvalidFetchSessionEpoch.number());
 }

@@ -219,13 +219,14 @@ fn create_topic_over_the_limit_reports_the_remedy() {
 fn create_topic_applies_or_rejects_configs() {
     let topic = declared(with(&[("retention.ms", "86400000"), ("retention.bytes", "-1")])).unwrap();
     assert_eq!((topic.retention.max_age_ms, topic.retention.max_bytes), (Some(86_400_000), None));
-    assert!(declared(with(&[("cleanup.policy", "delete"), ("segment.bytes", "1")])).is_ok());
+    assert!(declared(with(&[("cleanup.policy", "delete"), ("segment.bytes", "1048576")])).is_ok());
     let topic = declared(with(&[("cleanup.policy", "compact, delete")])).unwrap();
     assert_eq!(topic.retention.cleanup, Cleanup::Both);
     let invalid = ErrorCode::InvalidConfig.number();
     for config in [
         ("cleanup.policy", "shrink"),
-        ("min.insync.replicas", "2"),
+        ("min.insync.replicas", "0"),
+        ("segment.bytes", "1"),
         ("retention.ms", "soon"),
         ("retention.ms", "-2"),
         ("retention.hours", "1"),

@@ -74,6 +74,13 @@ pub(in crate::config) const AUTO_CREATE_TOPICS: &str = "kafka.auto_create_topics
 /// The key of the default number of partitions.
 pub(in crate::config) const DEFAULT_PARTITIONS: &str = "kafka.default_partitions";
 
+/// The keys of the defaults of topics and groups.
+pub(in crate::config) const DEFAULT_RETENTION: &str = "kafka.default_retention";
+pub(in crate::config) const MAX_LISTED_SUBJECTS: &str = "kafka.max_listed_subjects";
+pub(in crate::config) const INITIAL_REBALANCE_DELAY: &str = "kafka.initial_rebalance_delay";
+pub(in crate::config) const MIN_SESSION_TIMEOUT: &str = "kafka.min_session_timeout";
+pub(in crate::config) const MAX_SESSION_TIMEOUT: &str = "kafka.max_session_timeout";
+
 /// The key of the size limit of a record in a batch.
 pub(in crate::config) const MAX_RECORD_BYTES: &str = "kafka.max_message_bytes";
 
@@ -259,12 +266,56 @@ pub(in crate::config) const KEYS: &[Key<Config>] = &[
     ),
     key!(
         Config,
+        OptionalLimit<ConfigDuration>,
+        "kafka",
+        "default_retention",
+        catalog.default_retention,
+        "Maximum age of the records of a topic that is created through Kafka without \
+             `retention.ms`."
+    ),
+    key!(
+        Config,
+        u32,
+        "kafka",
+        "max_listed_subjects",
+        catalog.max_listed_subjects,
+        "Maximum number of stored subjects that are listed as topics, up to 100,000. 0 lists \
+             none. The others can still be read by name."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "kafka",
+        "initial_rebalance_delay",
+        catalog.initial_rebalance_delay,
+        "Time for which a new consumer group waits for more members before its first \
+             assignment, up to 5m."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "kafka",
+        "min_session_timeout",
+        catalog.min_session_timeout,
+        "Lowest session timeout that a member of a consumer group can ask for."
+    ),
+    key!(
+        Config,
+        ConfigDuration,
+        "kafka",
+        "max_session_timeout",
+        catalog.max_session_timeout,
+        "Highest session timeout that a member of a consumer group can ask for."
+    ),
+    key!(
+        Config,
         ByteSize,
         "kafka",
         "max_message_bytes",
         limits.max_record_bytes,
-        "Maximum size of the value of a record that a Kafka client produces, up to 8MiB. \
-             `limits.max_message_bytes` also applies."
+        "Maximum size of the value of a record that a Kafka client produces, up to 8MiB, unless \
+             its whole batch is smaller after compression or the topic sets \
+             `max.message.bytes`. `limits.max_message_bytes` also applies."
     ),
     key!(
         Config,

@@ -69,6 +69,8 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         Request::Declare(Declare::Stream(stream)) => ("create stream", text(&stream.name)),
         Request::Declare(Declare::Exchange(exchange)) => ("create exchange", text(&exchange.name)),
         Request::Declare(Declare::Queue(queue)) => ("create queue", text(&queue.name)),
+        Request::Declare(Declare::View(view)) => ("create view", text(&view.name)),
+        Request::Declare(Declare::Partitions(add)) => ("alter stream", stream(&add.stream)),
         Request::Alter(alter) => ("alter stream", stream(&alter.stream)),
         Request::Delete(Delete::Stream(name)) => ("delete stream", stream(name)),
         Request::Delete(Delete::Exchange { name, .. }) => ("delete exchange", text(name)),
@@ -81,7 +83,12 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         Request::Coordinator(propose) => match propose.operation {
             Operation::Use => ("alter group", text(&propose.key)),
             Operation::Delete => ("delete group", text(&propose.key)),
-            Operation::Describe => return None,
+            Operation::Configure => ("alter settings", text(&propose.key)),
+            Operation::AlterSchema => ("alter schema", text(&propose.key)),
+            Operation::DeleteSchema => ("delete schema", text(&propose.key)),
+            Operation::Describe | Operation::ReadSettings | Operation::InspectSettings => {
+                return None;
+            }
         },
         Request::Consumer(request) => describe_consumer(request)?,
         // Messages and queries are not audited. Changes of users and roles create their own events.

@@ -56,9 +56,22 @@ pub fn without(
     batch: &Bytes,
     mut is_removed: impl FnMut(u64) -> bool,
 ) -> Result<Option<Bytes>, BatchError> {
+    rewritten(batch, |record| !is_removed(record.offset))
+}
+
+/// Like [`without`], but keeps the records for which `keep` returns `true`. It can change their
+/// keys, values and headers.
+///
+/// # Errors
+///
+/// Returns [`BatchError`] if the batch cannot be decoded.
+pub fn rewritten(
+    batch: &Bytes,
+    keep: impl FnMut(&mut RecordView) -> bool,
+) -> Result<Option<Bytes>, BatchError> {
     let original = BatchHeader::decode(batch)?;
-    let kept: Vec<RecordView> =
-        records(batch)?.into_iter().filter(|record| !is_removed(record.offset)).collect();
+    let mut kept = records(batch)?;
+    kept.retain_mut(keep);
     if kept.is_empty() {
         return Ok(None);
     }
@@ -95,6 +108,38 @@ pub fn compressed(batch: Bytes) -> Bytes {
         }
     }
     batch
+}
+
+/// Returns a batch in another codec. The batch is returned unchanged if this build has no codecs, or
+/// if the result would exceed the compression ratio that readers accept.
+pub fn with_codec(batch: Bytes, codec: crate::format::compression::Codec) -> Bytes {
+    #[cfg(feature = "compression")]
+    {
+        use crate::format::compression::{DecodeLimits, encode};
+        let limits = DecodeLimits::default();
+        if let Ok(header) = BatchHeader::decode(&batch)
+            && header.codec() != Ok(codec)
+            && let Ok(plain) = super::iter::block(&batch, &header, limits)
+            && let Ok(body) = encode(codec, &plain)
+            && plain.len() <= limits.for_input(body.len())
+        {
+            let mut out = [&[0; HEADER_BYTES][..], &body].concat();
+            let attributes = (header.attributes & !super::CODEC_BITS) | codec as i16;
+            seal(&mut out, &BatchHeader { attributes, ..header });
+            return out.into();
+        }
+    }
+    #[cfg(not(feature = "compression"))]
+    let _ = codec;
+    batch
+}
+
+/// Returns a copy of a batch in which all records have this timestamp (Kafka's LogAppendTime).
+pub fn with_append_time(batch: &Bytes, unix_ms: i64) -> Bytes {
+    let Ok(header) = BatchHeader::decode(batch) else { return batch.clone() };
+    let (mut copy, attributes) = (batch.to_vec(), header.attributes | super::LOG_APPEND_TIME);
+    seal(&mut copy, &BatchHeader { attributes, max_timestamp_ms: unix_ms, ..header });
+    copy.into()
 }
 
 fn empty(base: u64) -> BatchHeader {

@@ -414,6 +414,9 @@ impl BrokerHandle {
         if let Some(bytes) = to.stream.max_message_bytes.filter(|limit| payload > *limit) {
             return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
         }
+        if let Some(rules) = &to.stream.record_rules {
+            self.apply_record_rules(cx, rules, &mut message.record)?;
+        }
         self.admit_stored(cx, message, Some(to.log), false)?;
         if message.record.timestamp_ms == 0 {
             message.record.timestamp_ms = cx.now.unix_ms;

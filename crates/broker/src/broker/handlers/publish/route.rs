@@ -86,6 +86,12 @@ impl BrokerHandle {
             self.block_or_reject(cx, reply_to, (&message, options), rejection);
             return RouteOutcome::Stopped;
         }
+        if let Some(rules) = shared.stream.as_ref().and_then(|of| of.record_rules.as_deref())
+            && let Err(rejection) = self.apply_record_rules(cx, rules, &mut message.record)
+        {
+            self.block_or_reject(cx, reply_to, (&message, options), rejection);
+            return RouteOutcome::Stopped;
+        }
         let live_only = queues.is_empty()
             && shared.stream.is_none()
             && !message.record.retain

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use admin_api::{
     Cleanup, Code, Discard, Durability, Page, PageQuery, Partition, Purged, Retention,
-    RetentionPolicy, Stream, StreamPurge, StreamSpec,
+    RetentionPolicy, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
 use axum::Json;
 use axum::extract::Path;
@@ -12,8 +12,8 @@ use axum::http::StatusCode;
 use broker::{PARTITIONS_MAX, Page as BrokerPage, StreamSummary};
 use bytes::Bytes;
 use protocol::{
-    Alter, Compaction, Declare, Delete, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, Reply,
-    Request, StreamDeclaration, StreamRef,
+    Alter, Compaction, Declare, Delete, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules,
+    Reply, Request, StreamDeclaration, StreamRef, ViewDeclaration,
 };
 use serde_json::{Map, Value};
 
@@ -27,6 +27,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list))
         .routes(routes!(show, put, patch, remove))
         .routes(routes!(purge))
+        .routes(routes!(put_view))
 }
 
 /// Returns a reference to a stream by name.
@@ -146,7 +147,7 @@ async fn put(
         name: Bytes::copy_from_slice(name.as_bytes()),
         filters,
         partitions: to.partitions,
-        retention: to_broker_retention(&to.retention),
+        retention: to_broker_retention(&to.retention, None),
         durability: match to.durability {
             Durability::Durable => protocol::Durability::Durable,
             Durability::Async => protocol::Durability::Async,
@@ -157,6 +158,27 @@ async fn put(
     };
     let created = cx.request(Request::Declare(Declare::Stream(declaration))).await;
     created.map_err(|error| error.for_resource("stream", &name))?;
+    Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
+}
+
+/// Creates a view that presents the stored records of the subjects of a filter as a stream. It is
+/// listed, read and deleted like a stream.
+#[utoipa::path(
+    put,
+    path = "/views/{name}",
+    tag = "streams",
+    params(("name" = String, Path, description = "The view's name.")),
+    request_body = ViewSpec,
+    responses((status = 201, body = Stream))
+)]
+async fn put_view(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(to): Body<ViewSpec>,
+) -> ApiResult<(StatusCode, Json<Stream>)> {
+    let declaration = ViewDeclaration { name: name.clone().into(), filter: filter(&to.filter)? };
+    let created = cx.request(Request::Declare(Declare::View(declaration))).await;
+    created.map_err(|error| error.for_resource("view", &name))?;
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
 
@@ -175,7 +197,8 @@ async fn patch(
     Path(name): Path<String>,
     Body(change): Body<Map<String, Value>>,
 ) -> ApiResult<Json<Stream>> {
-    let current = retention(&find(&cx, &name)?.retention);
+    let stored = find(&cx, &name)?.retention;
+    let current = retention(&stored);
     let Ok(Value::Object(mut fields)) = serde_json::to_value(current) else {
         return Err(HttpError::unexpected_reply());
     };
@@ -185,7 +208,7 @@ async fn patch(
     check_retention(&name, &changed)?;
     let alter = Alter {
         stream: named(&name),
-        retention: to_broker_retention(&changed),
+        retention: to_broker_retention(&changed, stored.rules.as_deref()),
         filters: None,
         options: None,
         dry_run: false,
@@ -315,10 +338,14 @@ fn retention(of: &protocol::Retention) -> Retention {
         max_pinned_age_ms: of.max_pinned_age_ms,
         local_max_age_ms: of.local_max_age_ms,
         local_max_bytes: of.local_max_bytes,
+        schema: of.rules.as_ref().and_then(|rules| rules.schema.clone()),
     }
 }
 
-fn to_broker_retention(retention: &Retention) -> protocol::Retention {
+/// Converts the settings. `rules` are the stream's current rules, of which only the schema changes.
+fn to_broker_retention(retention: &Retention, rules: Option<&RecordRules>) -> protocol::Retention {
+    let schema = retention.schema.clone();
+    let rules = rules.cloned().or_else(|| schema.as_ref().map(|_| RecordRules::default()));
     protocol::Retention {
         max_age_ms: retention.max_age_ms,
         max_bytes: retention.max_bytes,
@@ -342,5 +369,6 @@ fn to_broker_retention(retention: &Retention) -> protocol::Retention {
         max_pinned_age_ms: retention.max_pinned_age_ms,
         local_max_age_ms: retention.local_max_age_ms,
         local_max_bytes: retention.local_max_bytes,
+        rules: rules.map(|rules| RecordRules { schema, ..rules }.into()),
     }
 }
