@@ -234,6 +234,9 @@ pub struct Record {
     pub key: Option<Content>,
     /// The payload; `null` for a tombstone.
     pub value: Option<Content>,
+    /// The payload as JSON text, if it conforms to a schema in the registry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decoded: Option<String>,
     /// The headers, in their original order.
     pub headers: Vec<Header>,
     /// MIME type of the payload, if the publisher set one.

@@ -1,1 +1,24 @@
-//! Parsing, compatibility checks and validation of Avro, Protobuf and JSON schemas.
+//! A schema registry with the REST API of Confluent Schema Registry, without I/O (ADR 75).
+//!
+//! ```text
+//! avro, protobuf, json, json_subset   the formats: parsing, compatibility and payload checks
+//! parsed                              a schema of any format, and the limits of all formats
+//! state                               the schemas and subjects of a tenant, and their rows
+//! registry                            the coordinator that stores them, and payload validation
+//! api                                 the REST API, as a function of a request and a state
+//! ```
+//!
+//! References are resolved only among registered schemas, never from a network or a file system.
+
+mod api;
+mod avro;
+mod json;
+mod json_subset;
+mod parsed;
+mod protobuf;
+mod registry;
+mod state;
+
+pub use api::{Access, ApiError, ApiRequest, Outcome, execute};
+pub use registry::{Registry, RegistryCoordinator, WriteResult};
+pub use state::State;

@@ -11,3 +11,11 @@ pub mod protocols;
 #[cfg(feature = "replication")]
 pub mod replication;
 pub mod services;
+
+/// Returns a tenant's coordinators that belong to no protocol.
+pub fn coordinators() -> Vec<Box<dyn protocol::Coordinator>> {
+    vec![
+        #[cfg(feature = "schemas")]
+        Box::new(schema::RegistryCoordinator::default()),
+    ]
+}

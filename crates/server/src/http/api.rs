@@ -13,6 +13,7 @@
 //! monitoring       /varz, /connz, /jsz and /healthz; small builds omit them
 //! objects          uploads and downloads of objects; small builds omit them
 //! gateway          /mcp and /a2a; small builds omit them
+//! schemas          /schema-registry; small builds omit it
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! audit_hook       records changes in the audit log
@@ -47,6 +48,8 @@ mod openapi_disabled;
 mod pagination;
 mod response_memory;
 mod routes;
+#[cfg(feature = "schemas")]
+mod schemas;
 mod subject_scan;
 
 use std::sync::Arc;
@@ -84,6 +87,8 @@ pub(super) fn router(memory: Arc<ResponseMemory>) -> Router<Arc<ServerStatus>> {
     let router = router.merge(routes::nested_names());
     #[cfg(feature = "agent-gateway")]
     let router = router.merge(gateway::router());
+    #[cfg(feature = "schemas")]
+    let router = router.merge(schemas::router());
     router
         .layer(map_response_with_state(memory, response_memory::charge_response))
         .layer(from_fn(browser::response_headers))

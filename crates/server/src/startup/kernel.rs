@@ -150,6 +150,7 @@ fn options(
             coordinators: protocols
                 .iter()
                 .flat_map(|protocol| protocol.coordinators(next_seed()))
+                .chain(crate::registry::coordinators())
                 .collect(),
             authenticator: Some(auth.clone()),
             services: Some(services.clone()),

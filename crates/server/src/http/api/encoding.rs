@@ -93,6 +93,7 @@ pub(super) fn record(offset: u64, message: &protocol::Message) -> admin_api::Rec
     let record = &message.record;
     admin_api::Record {
         offset,
+        decoded: None,
         time_ms: record.timestamp_ms,
         subject: message.subject().map(spelled).unwrap_or_default(),
         key: record.key.as_ref().map(to_content),

@@ -64,8 +64,14 @@ impl HttpError {
         self.body.code == code
     }
 
+    /// Returns the HTTP status.
+    #[cfg(feature = "schemas")]
+    pub(super) fn status(&self) -> u16 {
+        self.body.code.status()
+    }
+
     /// Returns the message without the hint.
-    #[cfg(feature = "agent-gateway")]
+    #[cfg(any(feature = "agent-gateway", feature = "schemas"))]
     pub(super) fn into_message(self) -> String {
         self.body.message
     }

@@ -12,6 +12,8 @@ use crate::http::api::extract::PlainQuery;
 
 /// Number of records that are returned by default.
 const LAST: u32 = 10;
+/// The size of the decoded payloads after which those of a page are left as they are, in bytes.
+const DECODED_BYTES_MAX: usize = 1 << 20;
 /// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
 const WAIT_MAX: u64 = 18_000;
 
@@ -71,17 +73,31 @@ async fn list(
     let is_last = request.offset.is_none() && request.time.is_none();
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
+    #[cfg(feature = "schemas")]
+    let decode = {
+        let stream = cx.with_handle(|handle, conn| handle.stream(conn, &name.clone().into()));
+        let required = stream.and_then(|stream| stream.retention.rules?.schema.clone());
+        crate::http::api::schemas::decoder(&cx, required)
+    };
+    #[cfg(not(feature = "schemas"))]
+    let decode = |_: &[u8]| None::<String>;
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
         let found = if is_last { reader.last(count) } else { reader.read(from, count) };
+        let mut room = DECODED_BYTES_MAX;
+        let convert = |(offset, message): (u64, std::sync::Arc<protocol::Message>)| {
+            let decoded = message.record.value.as_deref().filter(|_| room > 0).and_then(&decode);
+            room = room.saturating_sub(decoded.as_ref().map_or(0, String::len));
+            admin_api::Record { decoded, ..record(offset, &message) }
+        };
+        let found = found.map(|(found, next)| (found.into_iter().map(convert).collect(), next));
         (reader.bounds(), found, permit)
     });
     let ((start_offset, end_offset), found, permit) =
         read.await.map_err(|_| HttpError::unexpected_reply())?;
-    let (found, next) = found.map_err(|error| here(error.into()))?;
-    let items = found.into_iter().map(|(offset, message)| record(offset, &message));
-    permit.respond(&Records { items: items.collect(), next, start_offset, end_offset })
+    let (items, next) = found.map_err(|error| here(error.into()))?;
+    permit.respond(&Records { items, next, start_offset, end_offset })
 }
 
 /// Returns the offset of a position, or the end offset if no record is there.

@@ -1,0 +1,401 @@
+//! Avro schemas (Avro 1.12 specification).
+//!
+//! The library validates a schema. Payloads are walked here, because its decoder has no limit on
+//! recursion or on the number of empty values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use serde_json::{Value, json};
+
+use crate::parsed::{DECODED_BYTES_MAX, Steps, parse_json, read_zigzag};
+
+/// Maximum number of records, enums and fixed types in a schema and its references.
+const NAMED_TYPES_MAX: usize = 500;
+const PRIMITIVES: [&str; 8] =
+    ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
+
+#[derive(Debug)]
+enum Type {
+    Primitive(&'static str),
+    Array(Box<Self>),
+    Map(Box<Self>),
+    Union(Vec<Self>),
+    /// The index of a named type.
+    Named(usize),
+}
+
+#[derive(Debug)]
+struct Field {
+    /// The name, followed by the aliases.
+    names: Vec<String>,
+    kind: Type,
+    has_default: bool,
+}
+
+#[derive(Debug)]
+enum Body {
+    Record(Vec<Field>),
+    Enum { symbols: Vec<String>, has_default: bool },
+    Fixed(usize),
+}
+
+/// A schema with all its named types, each with its unqualified name and aliases.
+#[derive(Debug)]
+pub(crate) struct AvroSchema {
+    root: Type,
+    named: Vec<(Vec<String>, Body)>,
+}
+
+#[derive(Default)]
+struct Builder {
+    named: Vec<(Vec<String>, Body)>,
+    by_name: BTreeMap<String, usize>,
+}
+
+fn strings(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Returns the unqualified name and aliases of a type or field.
+fn names(object: &Value) -> Vec<String> {
+    let all = object["name"].as_str().into_iter().chain(strings(&object["aliases"]));
+    all.filter_map(|name| name.rsplit('.').next()).map(str::to_owned).collect()
+}
+
+fn qualified(name: &str, namespace: &str) -> String {
+    if name.contains('.') || namespace.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{namespace}.{name}")
+    }
+}
+
+impl Builder {
+    fn build(&mut self, value: &Value, namespace: &str) -> Result<Type, String> {
+        if let Some(branches) = value.as_array() {
+            let branches = branches.iter().map(|branch| self.build(branch, namespace));
+            return branches.collect::<Result<_, _>>().map(Type::Union);
+        }
+        if let Some(name) = value.as_str() {
+            let primitive = PRIMITIVES.into_iter().find(|of| *of == name).map(Type::Primitive);
+            let named = || self.by_name.get(&qualified(name, namespace)).or(self.by_name.get(name));
+            let found = primitive.or_else(|| named().map(|index| Type::Named(*index)));
+            return found.ok_or_else(|| format!("unknown type {name:?}"));
+        }
+        let kind =
+            value.get("type").ok_or("a type must be a name, a list or an object with a type")?;
+        match kind.as_str() {
+            Some("array") => Ok(Type::Array(self.build(&value["items"], namespace)?.into())),
+            Some("map") => Ok(Type::Map(self.build(&value["values"], namespace)?.into())),
+            Some("record" | "enum" | "fixed") => self.build_named(value, namespace),
+            Some(_) | None => self.build(kind, namespace),
+        }
+    }
+
+    fn build_named(&mut self, value: &Value, namespace: &str) -> Result<Type, String> {
+        let name = value["name"].as_str().ok_or("a record, enum or fixed type needs a name")?;
+        let name = qualified(name, value["namespace"].as_str().unwrap_or(namespace));
+        let index = self.named.len();
+        if index >= NAMED_TYPES_MAX || name.len() > 1_024 {
+            return Err(format!(
+                "the limits are {NAMED_TYPES_MAX} named types and 1,024 bytes per name"
+            ));
+        }
+        self.by_name.insert(name.clone(), index);
+        self.named.push((names(value), Body::Fixed(0)));
+        let namespace = name.rsplit_once('.').map_or("", |(namespace, _)| namespace);
+        let has_default = |of: &Value| of.get("default").is_some();
+        self.named[index].1 = if value["type"] == "record" {
+            let fields =
+                value["fields"].as_array().ok_or("a record needs fields")?.iter().map(|of| {
+                    let kind = self.build(&of["type"], namespace)?;
+                    Ok(Field { names: names(of), kind, has_default: has_default(of) })
+                });
+            Body::Record(fields.collect::<Result<_, String>>()?)
+        } else if value["type"] == "enum" {
+            let symbols = strings(&value["symbols"]).map(str::to_owned).collect();
+            Body::Enum { symbols, has_default: has_default(value) }
+        } else {
+            let size = value["size"].as_u64().and_then(|size| usize::try_from(size).ok());
+            Body::Fixed(size.ok_or("a fixed type needs a size")?)
+        };
+        Ok(Type::Named(index))
+    }
+}
+
+/// Removes the defaults that can contain records. The library expands the defaults of their fields,
+/// which can take exponential time.
+fn remove_nested_defaults(value: &mut Value) {
+    if let Some(object) = value.as_object_mut() {
+        object.retain(|key, of| key != "default" || !(of.is_object() || of.is_array()));
+        object.values_mut().for_each(remove_nested_defaults);
+    } else if let Some(items) = value.as_array_mut() {
+        items.iter_mut().for_each(remove_nested_defaults);
+    }
+}
+
+impl AvroSchema {
+    pub(crate) fn parse(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        let (mut builder, mut fields, mut root) =
+            (Builder::default(), Vec::new(), Type::Union(Vec::new()));
+        for text in imports.iter().map(|(_, text)| *text).chain([text]) {
+            let mut value = parse_json(text)?;
+            root = builder.build(&value, "")?;
+            remove_nested_defaults(&mut value);
+            fields.push(json!({ "name": format!("f{}", fields.len()), "type": value }));
+        }
+        // In one record, the references are defined before the schema that uses them.
+        let all = json!({ "type": "record", "name": "RobustRegistryRoot", "fields": fields });
+        apache_avro::Schema::parse_str(&all.to_string()).map_err(|error| error.to_string())?;
+        Ok(Self { root, named: builder.named })
+    }
+
+    /// Checks that the writer's schema resolves to this one ("Schema Resolution").
+    pub(crate) fn can_read(&self, writer: &Self) -> Result<(), String> {
+        let (assumed, steps) = (BTreeSet::new(), Steps::for_comparison());
+        Resolution { reader: self, writer, assumed, steps }.check(&self.root, &writer.root, 0)
+    }
+
+    pub(crate) fn read(&self, input: &[u8], json: Option<&mut String>) -> Result<(), String> {
+        let mut reader =
+            Reader { schema: self, input, steps: Steps::for_payload(input.len()), json };
+        reader.value(&self.root, 0)?;
+        if reader.input.is_empty() { Ok(()) } else { Err("bytes follow the value".to_owned()) }
+    }
+}
+
+struct Resolution<'a> {
+    reader: &'a AvroSchema,
+    writer: &'a AvroSchema,
+    /// The pairs of named types that resolve, or are being checked.
+    assumed: BTreeSet<(usize, usize)>,
+    steps: Steps,
+}
+
+impl Resolution<'_> {
+    fn check(&mut self, reader: &Type, writer: &Type, depth: usize) -> Result<(), String> {
+        self.steps.take(1, depth)?;
+        match (reader, writer) {
+            (_, Type::Union(all)) => {
+                all.iter().try_for_each(|of| self.check(reader, of, depth + 1))
+            }
+            (Type::Union(all), _) => {
+                let is_found = all.iter().any(|of| self.check(of, writer, depth + 1).is_ok());
+                is_found
+                    .then_some(())
+                    .ok_or_else(|| "no branch of the reader's union matches".to_owned())
+            }
+            (Type::Primitive(to), Type::Primitive(from)) => match (*from, *to) {
+                ("int", "long" | "float" | "double")
+                | ("long", "float" | "double")
+                | ("float", "double")
+                | ("string", "bytes")
+                | ("bytes", "string") => Ok(()),
+                _ if from == to => Ok(()),
+                _ => Err(format!("{from} cannot be read as {to}")),
+            },
+            (Type::Array(to), Type::Array(from)) | (Type::Map(to), Type::Map(from)) => {
+                self.check(to, from, depth + 1)
+            }
+            (Type::Named(to), Type::Named(from)) if !self.assumed.insert((*to, *from)) => Ok(()),
+            (Type::Named(to), Type::Named(from)) => {
+                let result = self.check_named(*to, *from, depth + 1);
+                if result.is_err() {
+                    self.assumed.remove(&(*to, *from));
+                }
+                result
+            }
+            _ => Err("the types differ".to_owned()),
+        }
+    }
+
+    fn check_named(&mut self, to: usize, from: usize, depth: usize) -> Result<(), String> {
+        let ((names, reader), (written, writer)) =
+            (&self.reader.named[to], &self.writer.named[from]);
+        self.steps.take(names.len(), depth)?;
+        if !names.contains(&written[0]) {
+            return Err(format!("the type {} was renamed to {}", written[0], names[0]));
+        }
+        match (reader, writer) {
+            (Body::Record(fields), Body::Record(written)) => {
+                self.steps.take(fields.len() + written.len(), depth)?;
+                let written: BTreeMap<_, _> =
+                    written.iter().map(|of| (of.names.first(), of)).collect();
+                fields.iter().try_for_each(|field| {
+                    let result = match field.names.iter().find_map(|name| written.get(&Some(name)))
+                    {
+                        Some(old) => self.check(&field.kind, &old.kind, depth),
+                        None if field.has_default => Ok(()),
+                        None => {
+                            Err("the writer lacks it, and the reader has no default".to_owned())
+                        }
+                    };
+                    result.map_err(|reason| format!("field {}: {reason}", field.names.join("/")))
+                })
+            }
+            (Body::Enum { symbols, has_default }, Body::Enum { symbols: written, .. }) => {
+                self.steps.take(symbols.len() + written.len(), depth)?;
+                let known: BTreeSet<_> = symbols.iter().collect();
+                let missing = written.iter().find(|of| !has_default && !known.contains(of));
+                missing
+                    .map_or(Ok(()), |symbol| Err(format!("the reader lacks the symbol {symbol}")))
+            }
+            (Body::Fixed(size), Body::Fixed(written)) if size == written => Ok(()),
+            _ => Err(format!("the kind or size of {} differs", names[0])),
+        }
+    }
+}
+
+/// Walks a value in the binary encoding.
+struct Reader<'a> {
+    schema: &'a AvroSchema,
+    input: &'a [u8],
+    steps: Steps,
+    json: Option<&'a mut String>,
+}
+
+impl<'a> Reader<'a> {
+    fn emit<T: std::fmt::Display>(&mut self, text: impl FnOnce() -> T) -> Result<(), String> {
+        let Some(json) = &mut self.json else { return Ok(()) };
+        let is_short = write!(json, "{}", text()).is_ok() && json.len() <= DECODED_BYTES_MAX;
+        is_short.then_some(()).ok_or_else(|| "the value is too large to show".to_owned())
+    }
+
+    fn take(&mut self, count: usize) -> Result<&'a [u8], String> {
+        self.input.split_off(..count).ok_or_else(|| "the payload ends inside a value".to_owned())
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+        self.take(N).map(|bytes| bytes.try_into().unwrap_or([0; N]))
+    }
+
+    fn index(&mut self) -> Result<usize, String> {
+        usize::try_from(read_zigzag(&mut self.input)?)
+            .or(Err("a length or index is negative".to_owned()))
+    }
+
+    /// Reads bytes, and shows each as the character with its number, as Avro's JSON encoding does.
+    fn bytes(&mut self, count: usize) -> Result<(), String> {
+        let bytes = self.take(count)?;
+        self.emit(|| json!(bytes.iter().copied().map(char::from).collect::<String>()))
+    }
+
+    fn primitive(&mut self, name: &str) -> Result<(), String> {
+        match name {
+            "null" => self.emit(|| "null"),
+            "boolean" => match self.array()? {
+                [byte @ (0 | 1)] => self.emit(|| byte == 1),
+                _ => Err("a boolean is neither 0 nor 1".to_owned()),
+            },
+            "int" | "long" => match read_zigzag(&mut self.input)? {
+                number if name == "long" || i32::try_from(number).is_ok() => self.emit(|| number),
+                _ => Err("an int is out of range".to_owned()),
+            },
+            "float" => self.array().and_then(|of| self.emit(|| json!(f32::from_le_bytes(of)))),
+            "double" => self.array().and_then(|of| self.emit(|| json!(f64::from_le_bytes(of)))),
+            "bytes" => self.index().and_then(|count| self.bytes(count)),
+            _ => {
+                let count = self.index()?;
+                let text =
+                    std::str::from_utf8(self.take(count)?).or(Err("a string is not UTF-8"))?;
+                self.emit(|| json!(text))
+            }
+        }
+    }
+
+    fn blocks(&mut self, item: &Type, is_map: bool, depth: usize) -> Result<(), String> {
+        self.emit(|| if is_map { '{' } else { '[' })?;
+        let mut separator = "";
+        loop {
+            let count = read_zigzag(&mut self.input)?;
+            if count == 0 {
+                return self.emit(|| if is_map { '}' } else { ']' });
+            } else if count < 0 {
+                // The size of the block in bytes follows a negative count.
+                self.index()?;
+            }
+            for _ in 0..count.unsigned_abs() {
+                let before = std::mem::replace(&mut separator, ",");
+                self.emit(|| before)?;
+                if is_map {
+                    self.primitive("string")?;
+                    self.emit(|| ':')?;
+                }
+                self.value(item, depth + 1)?;
+            }
+        }
+    }
+
+    fn value(&mut self, kind: &Type, depth: usize) -> Result<(), String> {
+        self.steps.take(1, depth)?;
+        let schema = self.schema;
+        match kind {
+            Type::Primitive(name) => self.primitive(name),
+            Type::Array(item) => self.blocks(item, false, depth),
+            Type::Map(item) => self.blocks(item, true, depth),
+            Type::Union(all) => {
+                let branch = all.get(self.index()?).ok_or("a union index is out of range")?;
+                self.value(branch, depth + 1)
+            }
+            Type::Named(index) => match &schema.named[*index].1 {
+                Body::Fixed(size) => self.bytes(*size),
+                Body::Enum { symbols, .. } => {
+                    let symbol =
+                        symbols.get(self.index()?).ok_or("an enum index is out of range")?;
+                    self.emit(|| json!(symbol))
+                }
+                Body::Record(fields) => {
+                    self.emit(|| '{')?;
+                    for (at, field) in fields.iter().enumerate() {
+                        let separator = if at == 0 { "" } else { "," };
+                        self.emit(|| format!("{separator}{}:", json!(field.names.first())))?;
+                        self.value(&field.kind, depth + 1)?;
+                    }
+                    self.emit(|| '}')
+                }
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(fields: &str) -> AvroSchema {
+        let text = format!(r#"{{"type":"record","name":"R","fields":[{fields}]}}"#);
+        AvroSchema::parse(&text, &[]).unwrap()
+    }
+
+    #[test]
+    fn avro_new_field_needs_a_default() {
+        let old = record(r#"{"name":"a","type":"int"}"#);
+        let wider =
+            record(r#"{"name":"a","type":["null","long"]},{"name":"b","type":"int","default":1}"#);
+        assert_eq!(wider.can_read(&old), Ok(()));
+        assert!(old.can_read(&wider).is_err());
+        assert!(record(r#"{"name":"b","type":"int"}"#).can_read(&old).is_err());
+    }
+
+    #[test]
+    fn avro_payload_is_shown_as_json() {
+        let schema = record(
+            r#"{"name":"a","type":"string"},{"name":"b","type":{"type":"array","items":"int"}}"#,
+        );
+        let mut json = String::new();
+        schema.read(b"\x02x\x04\x02\x03\x00", Some(&mut json)).unwrap();
+        assert_eq!(json, r#"{"a":"x","b":[1,-2]}"#);
+        assert!(schema.read(b"\x02x\x00\x00", None).is_err());
+    }
+
+    #[test]
+    fn avro_payload_cannot_recurse_or_repeat_without_bound() {
+        let list = record(r#"{"name":"next","type":["null","R"]}"#);
+        assert!(list.read(&[2; 100_000], None).unwrap_err().contains("too deeply"));
+        let nulls = AvroSchema::parse(r#"{"type":"array","items":"null"}"#, &[]).unwrap();
+        assert!(
+            nulls.read(b"\xfe\xff\xff\xff\xff\xff\x7f\x00", None).unwrap_err().contains("complex")
+        );
+    }
+}

@@ -1,0 +1,225 @@
+//! Protobuf schemas. A schema is the text of a `.proto` file, or its `FileDescriptorProto` in base64.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost_reflect::prost::Message as _;
+use prost_reflect::prost_types::FileDescriptorProto;
+use prost_reflect::{
+    Cardinality, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
+};
+use protox::file::{File, FileResolver, GoogleFileResolver};
+
+use crate::parsed::{DECODED_BYTES_MAX, DEPTH_MAX, read_zigzag};
+
+/// The file name of the schema itself.
+const ROOT: &str = "schema.proto";
+
+#[derive(Debug)]
+pub(crate) struct ProtobufSchema(FileDescriptor);
+
+/// The only files that an import can name: the references, and Google's well-known types.
+struct Files(BTreeMap<String, File>);
+
+impl FileResolver for Files {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        self.0.get(name).cloned().map_or_else(|| GoogleFileResolver::new().open_file(name), Ok)
+    }
+}
+
+/// Limits the nesting of brackets and of dotted names, because option values are parsed recursively.
+fn check_nesting(text: &str) -> Result<(), String> {
+    let (mut bytes, mut depth, mut dots) = (text.bytes().peekable(), 0_usize, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' | b'\'' => {
+                while let Some(next) = bytes.next().filter(|next| *next != byte) {
+                    bytes.next_if(|_| next == b'\\');
+                }
+            }
+            b'#' => while bytes.next_if(|next| *next != b'\n').is_some() {},
+            b'/' if bytes.next_if_eq(&b'/').is_some() => {
+                while bytes.next_if(|next| *next != b'\n').is_some() {}
+            }
+            b'/' if bytes.next_if_eq(&b'*').is_some() => {
+                while bytes
+                    .next()
+                    .is_some_and(|next| next != b'*' || bytes.next_if_eq(&b'/').is_none())
+                {
+                }
+            }
+            b'{' | b'<' | b'[' => depth += 1,
+            b'}' | b'>' | b']' => depth = depth.saturating_sub(1),
+            b'.' => dots += 1,
+            b';' | b'=' | b':' | b',' => dots = 0,
+            _ => {}
+        }
+        if depth.max(dots) > DEPTH_MAX / 2 {
+            return Err(format!("the schema is nested more than {} levels deep", DEPTH_MAX / 2));
+        }
+    }
+    Ok(())
+}
+
+fn parse_file(name: &str, text: &str) -> Result<File, String> {
+    let bytes = STANDARD.decode(text).ok().filter(|bytes| !bytes.is_empty());
+    let Some(mut file) = bytes.and_then(|bytes| FileDescriptorProto::decode(&bytes[..]).ok())
+    else {
+        check_nesting(text)?;
+        return File::from_source(name, text).map_err(|error| error.to_string());
+    };
+    // A compiler has interpreted all options. Others would escape the limit on nesting.
+    if format!("{file:?}").contains("UninterpretedOption {") {
+        return Err("a serialized schema must not have uninterpreted options".to_owned());
+    }
+    (file.name, file.source_code_info) = (Some(name.to_owned()), None);
+    Ok(File::from_file_descriptor_proto(file))
+}
+
+/// Returns a name that is equal for types with the same encoding.
+fn encoding(field: &FieldDescriptor) -> String {
+    match field.kind() {
+        Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Bool | Kind::Enum(_) => {
+            "varint"
+        }
+        Kind::Sint32 | Kind::Sint64 => "zigzag",
+        Kind::Fixed32 | Kind::Sfixed32 => "fixed32",
+        Kind::Fixed64 | Kind::Sfixed64 => "fixed64",
+        Kind::String | Kind::Bytes => "bytes",
+        Kind::Float => "float",
+        Kind::Double => "double",
+        Kind::Message(message) if message.is_map_entry() => {
+            let (key, value) = (message.get_field(1), message.get_field(2));
+            let is_flat = |of: &FieldDescriptor| !of.is_map();
+            let parts = key.iter().chain(&value).filter(|of| is_flat(of)).map(encoding);
+            return format!("map of {}", parts.collect::<Vec<_>>().join(" to "));
+        }
+        Kind::Message(message) => return format!("message {}", message.full_name()),
+    }
+    .to_owned()
+}
+
+fn check_message(reader: &MessageDescriptor, writer: &MessageDescriptor) -> Result<(), String> {
+    let is_required = |field: &FieldDescriptor| field.cardinality() == Cardinality::Required;
+    let oneof = |field: &FieldDescriptor| field.containing_oneof().filter(|of| !of.is_synthetic());
+    // The oneofs of the reader that have a field which the writer has outside any oneof.
+    let mut joined = BTreeSet::new();
+    for old in writer.fields() {
+        let problem = match reader.get_field(old.number()) {
+            None if is_required(&old) || oneof(&old).is_some() => "was removed",
+            None => continue,
+            Some(new) if encoding(&new) != encoding(&old) => "has changed its type",
+            Some(new)
+                if new.is_list() != old.is_list()
+                    && old.kind().as_message().is_none()
+                    && encoding(&old) != "bytes" =>
+            {
+                "has changed its label"
+            }
+            Some(new) => match oneof(&new).filter(|_| oneof(&old).is_none()) {
+                Some(group) if !joined.insert(group.name().to_owned()) => {
+                    "was moved into a oneof with another field"
+                }
+                Some(_) | None => continue,
+            },
+        };
+        return Err(format!("field {} {problem}", old.full_name()));
+    }
+    let is_missing =
+        |new: &FieldDescriptor| !writer.get_field(new.number()).is_some_and(|of| is_required(&of));
+    let added = reader.fields().find(|new| is_required(new) && is_missing(new));
+    added.map_or(Ok(()), |field| Err(format!("the required field {} was added", field.full_name())))
+}
+
+impl ProtobufSchema {
+    pub(crate) fn parse(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        let mut files = BTreeMap::new();
+        for (name, text) in imports.iter().copied().chain([(ROOT, text)]) {
+            files.insert(name.to_owned(), parse_file(name, text)?);
+        }
+        let mut compiler = protox::Compiler::with_file_resolver(Files(files));
+        compiler.open_file(ROOT).map_err(|error| error.to_string())?;
+        let file = compiler.descriptor_pool().get_file_by_name(ROOT);
+        file.map(Self).ok_or_else(|| "the schema is empty".to_owned())
+    }
+
+    /// Returns the `FileDescriptorProto` in base64.
+    pub(crate) fn serialized(&self) -> String {
+        let file = self.0.file_descriptor_proto().clone();
+        STANDARD.encode(FileDescriptorProto { source_code_info: None, ..file }.encode_to_vec())
+    }
+
+    /// Checks that every message of the writer, including the imported ones, can be read.
+    pub(crate) fn can_read(&self, writer: &Self) -> Result<(), String> {
+        for old in writer.0.parent_pool().all_messages().filter(|of| !of.is_map_entry()) {
+            match self.0.parent_pool().get_message_by_name(old.full_name()) {
+                Some(new) => check_message(&new, &old)?,
+                None if old.parent_file().name() != ROOT => {}
+                None => return Err(format!("message {} was removed", old.full_name())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a message. A framed one starts with the indexes that select its type; any other is of
+    /// the first type.
+    pub(crate) fn read(
+        &self,
+        mut payload: &[u8],
+        is_framed: bool,
+        json: Option<&mut String>,
+    ) -> Result<(), String> {
+        let count = if is_framed { read_zigzag(&mut payload)? } else { 0 };
+        let mut message = self.0.messages().next().filter(|_| count == 0);
+        for level in 0..count {
+            let index = usize::try_from(read_zigzag(&mut payload)?).unwrap_or(usize::MAX);
+            message = match level {
+                0 => self.0.messages().nth(index),
+                _ => message.ok_or("a message index is out of range")?.child_messages().nth(index),
+            };
+        }
+        let message = message.ok_or("the schema has no such message type")?;
+        let decoded =
+            DynamicMessage::decode(message, payload).map_err(|error| error.to_string())?;
+        if let Some(json) = json {
+            let mut buffer = std::io::Cursor::new(vec![0; DECODED_BYTES_MAX].into_boxed_slice());
+            serde_json::to_writer(&mut buffer, &decoded).map_err(|error| error.to_string())?;
+            let length = usize::try_from(buffer.position()).unwrap_or_default();
+            json.push_str(&String::from_utf8_lossy(&buffer.get_ref()[..length]));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(body: &str) -> Result<ProtobufSchema, String> {
+        ProtobufSchema::parse(&format!("syntax = \"proto3\"; {body}"), &[])
+    }
+
+    #[test]
+    fn protobuf_field_keeps_its_encoding() {
+        let old = parse("message M { int32 a = 1; }").unwrap();
+        assert_eq!(
+            parse("message M { int64 b = 1; string c = 2; }").unwrap().can_read(&old),
+            Ok(())
+        );
+        assert!(parse("message M { string a = 1; }").unwrap().can_read(&old).is_err());
+        assert!(parse("message N { int32 a = 1; }").unwrap().can_read(&old).is_err());
+    }
+
+    #[test]
+    fn protobuf_imports_come_only_from_references() {
+        assert!(parse("import \"/etc/hostname\";").is_err());
+        assert!(parse("import \"google/protobuf/timestamp.proto\";").is_ok());
+    }
+
+    #[test]
+    fn protobuf_nesting_is_limited_despite_brackets_in_strings() {
+        let deep = "a { b: \"}\" /* } */ ".repeat(5_000);
+        assert!(parse(&format!("option (x) = {{ {deep}")).unwrap_err().contains("nested"));
+    }
+}

@@ -1,0 +1,167 @@
+//! The schemas and subjects of a tenant, and their rows.
+//!
+//! ```text
+//! "i" ID        a definition as JSON
+//! "s" SUBJECT   a subject as JSON; the empty name has the settings of all subjects
+//! "n"           the highest id that was ever assigned
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::parsed::{Format, IMPORTS_MAX, Parsed};
+
+/// The estimated memory of a row's entries, and of its parsed form per byte of the row.
+const ROW_BYTES: usize = 1_024;
+const PARSED_FACTOR: usize = 12;
+
+/// The key of a row, and its value or `None` if it is removed.
+pub(crate) type Row = (String, Option<String>);
+
+/// A schema that another one refers to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reference {
+    pub(crate) name: String,
+    pub(crate) subject: String,
+    pub(crate) version: i64,
+}
+
+/// A registered schema. It never changes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    pub(crate) format: Format,
+    pub(crate) text: String,
+    pub(crate) canonical: String,
+    /// The references, each with the id of its schema.
+    pub(crate) references: Vec<(Reference, u32)>,
+    /// Confluent's data contract fields, which clients interpret.
+    pub(crate) metadata: Value,
+    pub(crate) rule_set: Value,
+    #[serde(skip)]
+    pub(crate) parsed: OnceLock<Result<Parsed, String>>,
+}
+
+impl Definition {
+    /// Returns `true` if both are the same schema.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        (self.format, &self.canonical, &self.references, &self.metadata, &self.rule_set)
+            == (other.format, &other.canonical, &other.references, &other.metadata, &other.rule_set)
+    }
+}
+
+/// One version of a subject.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub(crate) id: u32,
+    pub(crate) is_deleted: bool,
+}
+
+/// The versions and settings of a subject.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Subject {
+    pub(crate) versions: BTreeMap<u32, Version>,
+    pub(crate) compatibility: Option<String>,
+    pub(crate) mode: Option<String>,
+}
+
+impl Subject {
+    /// Returns the numbers and schema ids of the versions, optionally with the deleted ones.
+    pub(crate) fn list(&self, with_deleted: bool) -> impl DoubleEndedIterator<Item = (u32, u32)> {
+        let versions = self.versions.iter().filter(move |(_, of)| with_deleted || !of.is_deleted);
+        versions.map(|(number, version)| (*number, version.id))
+    }
+
+    /// Returns the row that stores the subject under `name`.
+    pub(crate) fn row(&self, name: &str) -> Row {
+        let is_used =
+            !self.versions.is_empty() || self.compatibility.is_some() || self.mode.is_some();
+        (format!("s{name}"), serde_json::to_string(self).ok().filter(|_| is_used))
+    }
+}
+
+/// The contents of a registry at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// The number of changes since the registry was opened.
+    pub(crate) revision: u64,
+    pub(crate) last_id: u32,
+    pub(crate) schemas: BTreeMap<u32, Arc<Definition>>,
+    pub(crate) subjects: BTreeMap<String, Arc<Subject>>,
+    /// The estimated memory of each row, and the sum.
+    sizes: BTreeMap<String, usize>,
+    pub(crate) memory: usize,
+}
+
+impl State {
+    /// Returns the memory by which a row would grow the state.
+    pub(crate) fn growth(&self, (key, value): &Row) -> usize {
+        row_memory(value.as_deref()).saturating_sub(self.sizes.get(key).copied().unwrap_or(0))
+    }
+
+    /// Applies a row. One in an unknown format is ignored.
+    pub(crate) fn apply(&mut self, key: &str, value: Option<&str>) {
+        self.memory -= self.sizes.remove(key).unwrap_or(0);
+        self.memory += row_memory(value);
+        self.sizes.extend(value.map(|_| (key.to_owned(), row_memory(value))));
+        if let Some(name) = key.strip_prefix('s') {
+            match value.and_then(|value| serde_json::from_str(value).ok()) {
+                Some(subject) => self.subjects.insert(name.to_owned(), Arc::new(subject)),
+                None => self.subjects.remove(name),
+            };
+        } else if let Some(id) = key.strip_prefix('i').and_then(|id| id.parse().ok()) {
+            match value.and_then(|value| serde_json::from_str(value).ok()) {
+                Some(definition) => self.schemas.insert(id, Arc::new(definition)),
+                None => self.schemas.remove(&id),
+            };
+        } else if key == "n" {
+            self.last_id = value.and_then(|value| value.parse().ok()).unwrap_or(self.last_id);
+        }
+    }
+
+    /// Returns the subjects and version numbers that have a schema.
+    pub(crate) fn uses(&self, id: u32, with_deleted: bool) -> impl Iterator<Item = (&str, u32)> {
+        self.subjects.iter().flat_map(move |(name, subject)| {
+            let versions = subject.list(with_deleted).filter(move |(_, of)| *of == id);
+            versions.map(move |(number, _)| (name.as_str(), number))
+        })
+    }
+
+    /// Returns the parsed form of a definition, which is kept after the first call.
+    pub(crate) fn parsed<'a>(&self, definition: &'a Definition) -> Result<&'a Parsed, String> {
+        let parse = || {
+            let mut imports = Vec::new();
+            self.collect_imports(definition, &mut imports, 0)?;
+            Parsed::new(definition.format, &definition.text, &imports)
+        };
+        definition.parsed.get_or_init(parse).as_ref().map_err(String::clone)
+    }
+
+    /// Adds the names and texts of all schemas that a definition needs, dependencies first.
+    fn collect_imports<'a>(
+        &'a self,
+        definition: &'a Definition,
+        imports: &mut Vec<(&'a str, &'a str)>,
+        depth: usize,
+    ) -> Result<(), String> {
+        for (Reference { name, .. }, id) in &definition.references {
+            if imports.len().max(depth) >= IMPORTS_MAX {
+                return Err(format!("the schema refers to more than {IMPORTS_MAX} others"));
+            }
+            if imports.iter().all(|(known, _)| known != name) {
+                let import = self.schemas.get(id).filter(|of| of.format == definition.format);
+                let import =
+                    import.ok_or_else(|| format!("reference {name:?} has another type"))?;
+                self.collect_imports(import, imports, depth + 1)?;
+                imports.push((name, &import.text));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn row_memory(value: Option<&str>) -> usize {
+    value.map_or(0, |value| ROW_BYTES + PARSED_FACTOR * value.len())
+}
