@@ -234,12 +234,8 @@ impl Leader {
         drop(flight);
         let (epoch, sequence) = (self.start.epoch, planner.sequence);
         *planner = PlannerState { sequence: sequence + 1, pending: Some(pending) };
-        content.set_header(&header.encode());
-        self.start.proposer.propose(PlannedGroup {
-            epoch,
-            sequence,
-            content: content.take_bytes(),
-        });
+        let content = content.into_content(&header.encode());
+        self.start.proposer.propose(PlannedGroup { epoch, sequence, content });
     }
 
     /// Plans a group on top of the previous one, unless that one has been applied.

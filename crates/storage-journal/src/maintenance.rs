@@ -388,6 +388,11 @@ impl Maintenance {
         (next.header.first_lsn <= applied + 1).then_some(last)
     }
 
+    /// Flushes the segments up to `last` now. All their groups must have been applied.
+    pub(crate) fn flush_through(&mut self, last: u64, sync: SyncBarrier<'_>) -> Result<(), String> {
+        self.flush(last, sync).map_err(|error| error.to_string())
+    }
+
     fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
         let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
         let ranges = flush::flush_ranges(&self.read_state, segment_id);

@@ -48,6 +48,14 @@ pub(crate) struct Position {
     pub(crate) local_clock_ms: i64,
 }
 
+impl Position {
+    /// Returns the clock of the shard minus the local engine clock, which is now `local_ms`. Since
+    /// the last group was appended, both have advanced alike, so the skew between nodes is irrelevant.
+    pub(crate) fn clock_offset_ms(&self, local_ms: i64) -> i64 {
+        self.clock_ms.saturating_sub(self.local_clock_ms.min(local_ms))
+    }
+}
+
 /// An entry with its decoded content.
 #[derive(Debug)]
 pub(crate) struct DecodedEntry {

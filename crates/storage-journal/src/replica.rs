@@ -8,9 +8,11 @@
 //!  export   sends a snapshot
 //!  import   receives a snapshot
 //!  install  replaces the files of the directory atomically
+//!  detach   turns the directory into that of a single node
 //!  digest   a hash of the logical state
 //! ```
 
+mod detach;
 mod digest;
 mod export;
 mod import;
@@ -33,6 +35,7 @@ use storage::replica::{
 };
 use storage::{Engine, EngineStats, Health, Metric};
 
+pub use self::detach::detach;
 use self::shared::{Operation, Shared};
 use self::worker::{Executor, Worker};
 use crate::engine::{JournalEngine, lock_mutex};
@@ -192,12 +195,10 @@ impl Replica for JournalReplica {
         let is_usable = !front.is_closed && front.last_epoch.replace(epoch) != Some(epoch);
         let next = position.next_group.filter(|next| is_usable && next.epoch == epoch);
         let leader = next.and_then(|next| {
-            // The shard's clock has advanced like the local one since the last group was appended.
-            let local_ms = position.local_clock_ms.min(parts.read_state.clocks().engine_ms);
             let start = EpochStart {
                 epoch,
                 sequence: next.sequence,
-                clock_offset_ms: position.clock_ms.saturating_sub(local_ms),
+                clock_offset_ms: position.clock_offset_ms(parts.read_state.clocks().engine_ms),
                 proposer,
                 is_quorum_full: shared.is_quorum_full.clone(),
                 is_inline: shared.is_inline,

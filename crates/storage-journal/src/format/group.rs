@@ -171,9 +171,13 @@ impl GroupBuilder {
         start
     }
 
-    /// Overwrites the start of the unsealed header.
-    pub(crate) fn set_header(&mut self, header: &[u8; HEADER_BYTES]) {
+    /// Returns the unsealed frames after another header, in a buffer with little unused capacity.
+    pub(crate) fn into_content(mut self, header: &[u8; HEADER_BYTES]) -> Bytes {
         put(&mut self.bytes, 0, header);
+        if self.bytes.capacity() > self.bytes.len() + self.bytes.len() / 4 {
+            self.bytes.shrink_to_fit();
+        }
+        self.bytes.into()
     }
 
     /// Returns the current length in bytes, without padding.

@@ -150,7 +150,10 @@ fn find(
     for (segment, name) in found {
         let header = segment.header;
         if header.sequence < oldest {
-            scan.leftovers.push(name.clone());
+            // A replica keeps flushed segments for the other replicas.
+            if !newest.is_some_and(|newest| newest.is_replicated) {
+                scan.leftovers.push(name.clone());
+            }
             continue;
         }
         let expected = chain.last().map_or(oldest, |previous| previous.header.sequence + 1);

@@ -145,3 +145,10 @@ pub(crate) fn remove_spans(state: &mut State<BatchLocation>, end: u64) {
         set(state, key, None);
     }
 }
+
+/// Removes all rows, when a replica becomes a single node.
+pub(crate) fn remove_all(state: &mut State<BatchLocation>) {
+    for (key, _) in state.scan(TABLE, &[], usize::MAX) {
+        set(state, key, None);
+    }
+}

@@ -180,6 +180,15 @@ impl Store {
         self.parts.read_state.maintenance_signal.notify();
     }
 
+    /// Starts an empty segment and flushes all others. All entries must have been applied.
+    pub(super) fn flush_all(&mut self) -> Result<(), String> {
+        let last = self.writer.wal().segment();
+        self.writer.roll_as(true, 0).map_err(|error| error.to_string())?;
+        self.settle(&[]);
+        let maintenance = self.maintenance.as_mut().ok_or("maintenance has stopped")?;
+        maintenance.flush_through(last, &|| self.progress.barrier(&self.parts))
+    }
+
     /// Ends maintenance. No further checkpoint is written.
     pub(super) fn stop(&mut self) {
         self.parts.read_state.maintenance_signal.stop();

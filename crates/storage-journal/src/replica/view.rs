@@ -8,8 +8,9 @@ use storage::replica::{Entry, EntryId, EntryPayload, ReplicaState};
 use crate::raft_log::spans::{Span, SpanIndex};
 use crate::raft_log::{Position, RaftLog};
 
-/// The memory of a cached entry without its payload.
-const ENTRY_BYTES: usize = 128;
+/// The size of an entry without its payload. It is generous, because a small payload can keep a
+/// larger receive buffer alive.
+const ENTRY_BYTES: usize = 2048;
 
 /// The state of the log, and its readable entries.
 #[derive(Debug)]

@@ -286,18 +286,17 @@ pub(crate) fn parse_name(name: &str) -> Option<u64> {
 /// The prefix of the files that mark an unfinished installation of a snapshot.
 pub(crate) const INSTALL_PREFIX: &str = "install.";
 
-/// Returns `true` if a readable segment or an unfinished installation shows that the directory
-/// belongs to a replica.
+/// Returns `true` if the newest readable segment or an unfinished installation shows that the
+/// directory belongs to a replica.
 pub(crate) fn is_replicated(vfs: &dyn Vfs) -> io::Result<bool> {
-    let is_flagged = |name: &str| {
-        let bytes =
-            vfs.open(name).and_then(|file| vfs::read_damaged(file.as_ref(), 0, FIRST_GROUP));
-        bytes.is_ok_and(|bytes| SegmentHeader::decode(&bytes).is_ok_and(|it| it.is_replicated))
+    let read_header = |name: &String| {
+        let bytes = vfs::read_damaged(vfs.open(name).ok()?.as_ref(), 0, FIRST_GROUP).ok()?;
+        SegmentHeader::decode(&bytes).ok()
     };
-    let is_evidence = |name: &String| {
-        name.starts_with(INSTALL_PREFIX) || parse_name(name).is_some() && is_flagged(name)
-    };
-    Ok(vfs.list("")?.iter().any(is_evidence))
+    let names = vfs.list("")?;
+    let newest = names.iter().rev().filter(|name| parse_name(name).is_some()).find_map(read_header);
+    let is_installing = names.iter().any(|name| name.starts_with(INSTALL_PREFIX));
+    Ok(is_installing || newest.is_some_and(|header| header.is_replicated))
 }
 
 /// Returns the temporary name under which a segment is written.

@@ -42,6 +42,18 @@ impl WalWriter {
         self.roll(AllocPriority::Control).map_err(|error| self.on_write_error(&error))
     }
 
+    /// Starts a segment with the given flag, whose engine clock is ahead by `clock_offset_ms`.
+    pub(crate) fn roll_as(
+        &mut self,
+        is_replicated: bool,
+        clock_offset_ms: i64,
+    ) -> Result<(), WriteError> {
+        let mut clocks = self.clocks();
+        clocks.engine_ms = clocks.engine_ms.saturating_add(clock_offset_ms);
+        self.wal.is_replicated = is_replicated;
+        self.wal.roll(0, clocks, AllocPriority::Control)
+    }
+
     /// Writes a group without syncing it.
     ///
     /// A group that does not fit marks the disk as full, which stops the leader from adding data.

@@ -1,0 +1,40 @@
+//! Turns the directory of a replica into that of a single node.
+
+use std::sync::Arc;
+
+use super::store::Store;
+use crate::fs::vfs::Vfs;
+use crate::open::{self, OpenError};
+use crate::options::{OnDamage, Options};
+use crate::raft_log::rows;
+use crate::wal::segment;
+
+/// Removes a stopped replica, or a copy of its files, from its cluster. A single node can then open
+/// the directory. The directory of a single node is left unchanged.
+///
+/// All entries in the log take effect, because any of them may have been acknowledged. The identity
+/// and the vote of the node are removed. After a crash, the call must be repeated.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the directory is in use, is damaged or cannot be written.
+pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
+    let _lock = open::lock(vfs.as_ref())?;
+    if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
+        return Ok(());
+    }
+    let options = Options { on_damage: OnDamage::Fail, flush_bytes_per_second: 0, ..options };
+    let (mut store, _) = Store::open(vfs, &options)?;
+    let read_state = store.parts.read_state.clone();
+    let mut state = read_state.state_mut();
+    while let Some((entry, placement)) = store.log.take_committed(u64::MAX) {
+        store.log.apply(&mut state, &entry, &placement).map_err(OpenError::DamagedReplica)?;
+    }
+    rows::remove_all(&mut state);
+    drop(state);
+    // A single node cannot replay entries, so one checkpoint replaces all of them.
+    let failed = |reason| OpenError::NotWritable(std::io::Error::other(reason));
+    store.flush_all().map_err(failed)?;
+    let offset_ms = store.log.position.clock_offset_ms(read_state.clocks().engine_ms);
+    store.writer.roll_as(false, offset_ms).map_err(|error| failed(error.to_string()))
+}

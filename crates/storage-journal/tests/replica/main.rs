@@ -1,0 +1,8 @@
+//! Tests of the journal as a replica. A trivial consensus in the tests decides what is committed.
+
+mod crashes;
+mod directory;
+mod faults;
+mod leader;
+mod log;
+mod node;
