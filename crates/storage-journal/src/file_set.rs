@@ -14,8 +14,9 @@ use crate::files::{FileId, data_file, state_table};
 use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::manifest::{self, ManifestState};
 use crate::read_state::ReadState;
+use crate::wal::Segments;
+use crate::wal::recovery::{self, GroupRead};
 use crate::wal::segment::{self, FIRST_GROUP, Segment};
-use crate::wal::{Segments, recovery};
 
 /// Creates file sets, and removes the files that neither the manifest nor a set needs.
 #[derive(Debug)]
@@ -191,6 +192,42 @@ impl FileSet {
             None => Source::File(self.open_by_name(&file.name)?),
         };
         Ok(PinnedReader { source, length: file.length })
+    }
+
+    /// Reads a file of [`Self::files`] completely and checks its checksums. The index of a dedicated
+    /// file is checked together with its batches.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidData` if two attempts find damage, or any error of [`Self::open`].
+    pub fn verify(&self, file: &PinnedFile) -> io::Result<()> {
+        let Some(problem) = self.find_damage(file).and_then(|_| self.find_damage(file)) else {
+            return Ok(());
+        };
+        // A file that cannot be opened at present, as at the open file limit, is not damaged.
+        self.open(file)?;
+        Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.name)))
+    }
+
+    fn find_damage(&self, file: &PinnedFile) -> Option<String> {
+        let vfs = &self.pins.vfs;
+        if let Some(Source::Segment(segment)) = &file.source {
+            let (mut position, mut lsn) = (FIRST_GROUP, segment.header.first_lsn);
+            while position < file.length {
+                match recovery::read_group(segment, position, lsn) {
+                    Ok(GroupRead::Group(header, ..)) => position += header.padded(),
+                    Ok(GroupRead::Invalid(reason)) => return Some(reason),
+                    Err(error) => return Some(error.to_string()),
+                }
+                lsn += 1;
+            }
+        }
+        if let Some(id) = file.name.strip_suffix(".state").and_then(FileId::parse) {
+            return state_table::verify(vfs.as_ref(), id).first().map(ToString::to_string);
+        }
+        let (id, kind) =
+            data_file::parse_name(&file.name).filter(|_| !file.name.ends_with(".idx"))?;
+        data_file::verify(vfs, id, kind).first().map(|found| found.reason.to_string())
     }
 
     fn open_by_name(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {

@@ -72,5 +72,5 @@ pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use repair::RepairError;
-pub use uploader::{Uploader, UploaderHandle};
 pub use replica::{JournalReplica, detach};
+pub use uploader::{Uploader, UploaderHandle};

@@ -69,7 +69,8 @@ pub struct PlannedGroup {
 pub struct ReplicaState {
     /// The last value of [`Replica::save_metadata`], or empty.
     pub metadata: Bytes,
-    /// The entry before the first one that can be read. It is never after `applied`.
+    /// The entry before the first one that can be read. After a restart, it is never after
+    /// `applied`.
     pub purged: Option<EntryId>,
     /// The last entry, or `purged` if none can be read.
     pub last: Option<EntryId>,
@@ -77,7 +78,7 @@ pub struct ReplicaState {
     pub applied: Option<EntryId>,
     /// The last applied [`EntryPayload::Membership`].
     pub membership: Option<(EntryId, Bytes)>,
-    /// `true` if the engine contains any log, row or cursor.
+    /// `true` if the engine contains any log, row or cursor, or has done so since it was opened.
     pub has_data: bool,
 }
 
@@ -126,15 +127,16 @@ pub trait SnapshotSink: Send {
     fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback);
 
     /// Replaces the replica's state and log atomically and durably, and keeps its metadata. Then
-    /// `purged`, `last` and `applied` are [`SnapshotSource::applied`].
+    /// `purged` and `applied` are [`SnapshotSource::applied`]. So is `last`, unless the log
+    /// contained that entry: the entries after it are kept.
     fn install(self: Box<Self>, done: ReplicaCallback);
 }
 
 /// One replica of a shard.
 ///
-/// No method waits for a disk, unless the engine runs without threads. Operations take effect and
-/// complete in the order of the calls, and later calls observe them at once. After an error of an
-/// operation that writes, the replica is [`ReplicaHealth::Failed`].
+/// No method waits for a disk, unless the engine runs without threads. Operations take effect in
+/// the order of the calls, and later calls observe them at once. They can complete before an earlier
+/// append that waits for the disk. After a failed write, the replica is [`ReplicaHealth::Failed`].
 pub trait Replica: Send + Sync + fmt::Debug {
     /// Returns the state.
     fn state(&self) -> ReplicaState;
@@ -167,7 +169,8 @@ pub trait Replica: Send + Sync + fmt::Debug {
     fn purgeable(&self, needed_from: u64) -> Option<u64>;
 
     /// Makes the entries up to and including `id` unreadable, and completes after a sync. Entries
-    /// that are not applied yet stay until a snapshot replaces them.
+    /// that are not applied yet return after a restart, until a snapshot replaces them. If `id` is
+    /// after the last entry, appends continue after `id`.
     fn purge(&self, id: EntryId, done: ReplicaCallback);
 
     /// Returns the engine of an epoch whose entry has been applied. Its writes are proposed, and

@@ -24,7 +24,7 @@ pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
         return Ok(());
     }
     let options = Options { on_damage: OnDamage::Fail, flush_bytes_per_second: 0, ..options };
-    let (mut store, _) = Store::open(vfs, &options)?;
+    let (mut store, _) = Store::recover(vfs, &options)?;
     let read_state = store.parts.read_state.clone();
     let mut state = read_state.state_mut();
     while let Some((entry, placement)) = store.log.take_committed(u64::MAX) {

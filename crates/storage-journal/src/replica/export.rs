@@ -98,7 +98,8 @@ impl Export {
             let Some(file) = files.front() else { return Ok(None) };
             let (reader, position) = match self.reader.take() {
                 Some(reader) => reader,
-                None => (self.set.open(file)?, 0),
+                // The receiver gives up its own state for the copy, so damage must not spread.
+                None => (self.set.verify(file).and_then(|()| self.set.open(file))?, 0),
             };
             let data = reader.read(position, DATA_BYTES)?;
             put_bytes(&mut chunk, file.name.as_bytes());

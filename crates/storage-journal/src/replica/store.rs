@@ -63,8 +63,18 @@ impl SyncProgress {
 }
 
 impl Store {
-    /// Completes an interrupted installation and recovers the directory, whose lock the caller holds.
+    /// Recovers the directory, whose lock the caller holds, and checks that no entry is missing.
     pub(super) fn open(
+        vfs: Arc<dyn Vfs>,
+        options: &Options,
+    ) -> Result<(Self, SpanIndex), OpenError> {
+        let (store, spans) = Self::recover(vfs, options)?;
+        let complete = check_complete(&store.log, &spans, &store.writer.segments());
+        complete.map_err(OpenError::DamagedReplica).map(|()| (store, spans))
+    }
+
+    /// Completes an interrupted installation and recovers the state. It needs no flushed segment.
+    pub(super) fn recover(
         vfs: Arc<dyn Vfs>,
         options: &Options,
     ) -> Result<(Self, SpanIndex), OpenError> {
@@ -84,7 +94,6 @@ impl Store {
                 false => error,
             })?;
         let LogReplay { log, spans } = replay;
-        check_complete(&log, &spans, &writer.segments()).map_err(OpenError::DamagedReplica)?;
         read_state.set_replica();
         let (lsn, pins) = (writer.wal().written_lsn(), maintenance.pins());
         pins.replicated_lsn.store(lsn, Ordering::Release);

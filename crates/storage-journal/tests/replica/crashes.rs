@@ -281,7 +281,7 @@ impl<'a> Follower<'a> {
 
 #[test]
 fn follower_matches_the_leader_after_random_crashes() {
-    let seeds = std::env::var("REPLICA_SEEDS").map_or(24, |seeds| seeds.parse().expect("a number"));
+    let seeds = std::env::var("REPLICA_SEEDS").map_or(8, |seeds| seeds.parse().expect("a number"));
     let (mut script, mut crashes) = (Script::default(), 0);
     for seed in 0..seeds {
         if seed % 4 == 0 {

@@ -33,7 +33,7 @@ fn replica_with_a_corrupt_or_missing_entry_does_not_open() {
     assert!(repaired.expect_err("refused").to_string().contains("belongs to a cluster"));
     assert_refused(corrupt);
     let missing = node.disk.fork(2);
-    storage_journal::vfs::Vfs::remove(&missing, &segments[0]).expect("a retained segment");
+    storage_journal::vfs::Vfs::remove(&missing, &segments[1]).expect("a retained segment");
     assert_refused(missing);
 }
 
@@ -45,7 +45,11 @@ fn damaged_records_fail_the_read_and_the_replica_instead_of_being_skipped() {
         if suffix == ".pack" {
             node.maintain();
         }
-        assert!(node.disk.flip_bit(&node.files(suffix)[0], 8192 * 3 + 1_000, 0));
+        assert!(node.disk.flip_bit(
+            &node.files(suffix)[usize::from(suffix == ".seg")],
+            8192 * 3 + 1_000,
+            0
+        ));
         let limits = ReadLimits { max_bytes: usize::MAX, include_pinned: false };
         let (mut from, mut read) = (0, engine.read(LOG, 0, limits));
         while let Ok(batches) = &read {
@@ -65,9 +69,25 @@ fn damaged_entry_fails_its_read_and_the_replica() {
     let node = Node::new(1);
     node.fill(100);
     node.maintain();
-    assert!(node.disk.flip_bit(&node.files(".seg")[0], 8192 + 100, 0));
+    assert!(node.disk.flip_bit(&node.files(".seg")[1], 8192 + 100, 0));
     wait(|done| node.replica.read(0..10, usize::MAX, done)).expect_err("damaged");
     assert!(has_failed(&node));
+}
+
+#[test]
+fn damaged_file_is_not_sent_in_a_snapshot() {
+    for (suffix, from_end, byte) in [(".pack", 1, 9_000), (".state", 1, 50), (".seg", 2, 9_000)] {
+        let node = Node::new(1);
+        node.fill(100);
+        node.maintain();
+        let files = node.files(suffix);
+        assert!(node.disk.flip_bit(&files[files.len() - from_end], byte, 0));
+        let mut source = wait(|done| node.replica.export(done)).expect("exports");
+        while let Ok(chunk) = wait(|done| source.next_chunk(done)) {
+            assert!(chunk.is_some(), "the damage in the {suffix} file was sent");
+        }
+        assert!(has_failed(&node));
+    }
 }
 
 #[test]

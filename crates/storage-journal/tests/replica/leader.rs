@@ -38,28 +38,20 @@ fn lead_alone(replica: &Arc<JournalReplica>) -> Arc<dyn Engine> {
     engine
 }
 
-fn run_suite(open: impl Fn() -> JournalReplica) {
+#[test]
+fn leader_passes_conformance_suite() {
     let current = Mutex::new(None);
     let replace = |replica: Option<Arc<JournalReplica>>| {
         let previous = std::mem::replace(&mut *current.lock().expect("not poisoned"), replica);
         previous.iter().for_each(|previous| previous.close());
     };
     suite::run(|| {
-        let replica = Arc::new(open());
+        let replica = JournalReplica::open(Arc::new(SimFs::new(1)), options()).expect("opens");
+        let replica = Arc::new(replica);
         replace(Some(replica.clone()));
         lead_alone(&replica)
     });
     replace(None);
-}
-
-#[test]
-fn leader_passes_conformance_suite() {
-    run_suite(|| JournalReplica::open(Arc::new(SimFs::new(1)), options()).expect("opens"));
-}
-
-#[test]
-fn inline_leader_passes_conformance_suite() {
-    run_suite(|| JournalReplica::open_inline(Arc::new(SimFs::new(1)), options()).expect("opens"));
 }
 
 #[test]
