@@ -47,7 +47,7 @@ pub fn restore(
     write_files(repository, &manifest, &*vfs)?;
     let unusable = |error: OpenError| BackupError::Refused(format!("failed to open it: {error}"));
     let options = Options { tier: None, ..options };
-    // DETACH
+    storage_journal::detach(vfs.clone(), options).map_err(unusable)?;
     let options = Options { seed: options.seed.wrapping_add(1), ..options };
     let journal = JournalEngine::open(vfs.clone(), options).map_err(unusable)?;
     if let Some(epoch) = TierEpoch::of(&journal)? {
