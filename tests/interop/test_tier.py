@@ -245,14 +245,15 @@ def test_waiting_for_the_store_does_not_delay_local_reads(s3, tiered):
 @pytest.mark.parametrize("damage", ["missing", "corrupt"])
 def test_damaged_object_stops_readers_until_it_is_back(s3, tiered, damage):
     server = filled(tiered())
-    key = objects(s3, server)[0]
+    # The second object, so that readers get the first records and then wait.
+    key = objects(s3, server)[1]
     content = s3.get(key)
     if damage == "missing":
         s3.delete(key)
     else:
-        s3.put(key, content[:1000] + bytes([content[1000] ^ 1]) + content[1001:])
+        s3.put(key, content[:200_000] + bytes([content[200_000] ^ 1]) + content[200_001:])
     with kafka.RawClient(server.address("kafka")) as wire:
-        failed = kafka.fetch(wire, "events")
+        failed = kafka.fetch(wire, "events", 36)
         assert failed.error_code == 56 and not failed.records
         assert value(100) in kafka.fetch(wire, "events", 100).records
     with contextlib.closing(tier.kafka_reader(server, "events")) as consumer, ThreadPoolExecutor() as pool:
@@ -356,17 +357,26 @@ def test_damaged_backup_fails_verification_and_a_full_one_repairs_it(configured,
 
 def test_usage_is_reported_per_tenant_and_tier(configured, tmp_path):
     server = configured(to_toml(SMALL | {"tier.url": f"file://{tmp_path}/tier"}))
+    own = wait_until(lambda: Api(server).all("usage")[0]["messages_in"], "the server has published its status")
     check_kafka(filled(server), "events", COUNT)
     ctl, api = admin(server)
     assert api.request("PUT", "tenants/acme")[0] == 200
     acme = {"Tenant": "acme"}
     assert api.request("PUT", "streams/orders", {}, acme)[0] == 201
-    assert api.request("POST", "messages", {"subject": "orders", "value": "x" * 1000}, acme)[0] < 300
+    assert api.request("POST", "messages", {"subject": "orders", "value": {"text": "x" * 1000}}, acme)[0] < 300
     default, other = api.all("usage", limit=1)
     size = COUNT * tier.RECORD_BYTES
-    assert (default["tenant"], default["messages_in"], default["messages_out"]) == ("", COUNT, COUNT)
+    assert (default["tenant"], default["messages_out"]) == ("", COUNT)
+    # The messages that the server publishes about itself count for the default tenant.
+    assert COUNT + own <= default["messages_in"] < 2 * COUNT
     assert all(size <= default[name] < 1.01 * size for name in ("bytes_in", "bytes_out"))
-    assert default["object_bytes"] > size / 2 and size <= default["local_bytes"] + default["object_bytes"] < 1.1 * size
+    assert default["object_bytes"] > size / 2
+
+    def is_stored_once():
+        usage = api.all("usage")[0]
+        return size <= usage["local_bytes"] + usage["object_bytes"] < 1.1 * size
+
+    wait_until(is_stored_once, "the last uploaded records are evicted", 15)
     assert (other["tenant"], other["messages_in"], other["bytes_in"], other["bytes_out"]) == ("acme", 1, 1000, 0)
     assert 1000 < other["local_bytes"] < 2000 and other["object_bytes"] == 0
     assert 'robust_tenant_bytes_total{tenant="acme",direction="in"} 1000' in server.http("/metrics", api.headers)[1]

@@ -221,7 +221,7 @@ impl Resource<'_> {
             ),
             RequestError::StorageUnavailable => AmqpError::new(
                 ReplyCode::ResourceError,
-                "storage is read-only after an fsync failure; restart the server",
+                "storage is unavailable; see the alarms of the server",
             ),
             RequestError::UnknownOutcome => {
                 AmqpError::new(ReplyCode::InternalError, rejection.to_string())

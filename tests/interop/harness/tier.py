@@ -8,6 +8,7 @@ import time
 import confluent_kafka
 import nats
 from nats.js.api import AckPolicy, ConsumerConfig
+from nats.js.errors import ServerError
 
 from .waiting import wait_until
 
@@ -20,6 +21,8 @@ SMALL = {
     "storage.flush_threshold_segments": 2,
     "tier.object_bytes": "1MiB",
     "tier.local_max_age": "0s",
+    # The usage of the machine's disk must not evict anything.
+    "tier.max_disk_percent": 95,
     "tier.delete_delay": "1s",
 }
 
@@ -132,10 +135,21 @@ def check_kafka(server, topic, count):
         consumer.close()
 
 
+async def subscribe(js, stream):
+    """Creates a consumer. This reads the first records, so it fails while they are unavailable."""
+    end = time.monotonic() + 60
+    while True:
+        try:
+            return await js.pull_subscribe(stream, stream=stream, config=ConsumerConfig(ack_policy=AckPolicy.NONE))
+        except ServerError:
+            if time.monotonic() > end:
+                raise
+            await asyncio.sleep(0.2)
+
+
 def check_jetstream(server, stream, count):
     async def scenario(js):
-        config = ConsumerConfig(ack_policy=AckPolicy.NONE)
-        subscription = await js.pull_subscribe(stream, stream=stream, config=config)
+        subscription = await subscribe(js, stream)
         number = 0
         while number < count:
             for message in await subscription.fetch(min(128, count - number), timeout=30):
