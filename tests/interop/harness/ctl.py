@@ -21,7 +21,8 @@ class Ctl:
     def environment(self):
         environment = plain_environment() | {"HOME": str(self.home)}
         if self.server is not None:
-            environment["ROBUST_URL"] = f"http://127.0.0.1:{self.server.ports['http']}"
+            host = getattr(self.server, "host", "127.0.0.1")
+            environment["ROBUST_URL"] = f"http://{host}:{self.server.ports['http']}"
         return environment
 
     def run(self, *arguments, code=0, text=None):
