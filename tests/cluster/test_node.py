@@ -235,3 +235,24 @@ def test_broker_touches_no_disk_and_storage_node_has_no_client_port(empty):
     assert not broker.data.exists()
     done = run_cli("start", "--data-dir", str(storage.data), "--set=http.listen=[]", *NO_LISTENERS)
     assert done.returncode == 1 and "cluster" in done.stderr.splitlines()[-1], done
+
+
+@pytest.mark.slow
+def test_last_replica_founds_a_new_cluster(cluster):
+    survivor = follower(cluster)
+    with mqtt.Client(survivor.address("mqtt")) as client:
+        client.publish("state", "on", 1, retain=True)
+    committed = cluster.settle().status()["commit_index"]
+    wait_until(lambda: survivor.status()["commit_index"] >= committed, "the survivor has the message")
+    for node in cluster.nodes:
+        node.kill()
+    done = run_cli("storage", "detach", "--data-dir", str(survivor.data))
+    assert done.returncode == 0, done
+    for node in cluster.nodes:
+        if node is not survivor:
+            node.wipe()
+        node.start()
+    cluster.initialize(survivor)
+    with mqtt.Client(follower(cluster).address("mqtt")) as client:
+        client.subscribe("state", 1)
+        assert client.next().payload == b"on"

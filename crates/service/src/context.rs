@@ -1,6 +1,7 @@
 //! The facilities that the server gives to services.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::Tenants;
 use bytes::Bytes;
@@ -48,6 +49,16 @@ impl ServiceContext {
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         self.runtime.spawn(task)
+    }
+
+    /// Waits for a future on the calling thread, or returns `None` after `limit`. It is for the start
+    /// of a service.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is called in a task.
+    pub fn block_on<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+        self.runtime.block_on(async { tokio::time::timeout(limit, future).await.ok() })
     }
 
     /// Returns the names of all tenants. The first is the empty name of the default tenant.

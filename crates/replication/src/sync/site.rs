@@ -48,6 +48,9 @@ pub struct SiteSettings {
     pub discard_new: bool,
 }
 
+/// The time within which the streams must be set up. In a cluster, each reply waits for a quorum.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The synchronization of this server with its hub.
 #[derive(Debug)]
 pub struct Site {
@@ -84,8 +87,9 @@ impl Site {
         let connect =
             || Uplink::new(context, &site.name, message_bytes, site.link.subscribe(), ids.clone());
         let uplink = connect()?;
-        let prepared = prepare_streams(&uplink.client, &settings).now_or_never();
-        prepared.unwrap_or_else(|| Err(CopyError::unexpected_reply()))?;
+        let prepared =
+            context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
+        prepared.unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
         let SiteSettings { schedule, live_first, bandwidth, down, .. } = settings;
         let memory = context.memory("").ok_or(CopyError::TargetDeleted)?;
         let settings = UploadSettings { schedule, live_first, bandwidth };
@@ -279,8 +283,11 @@ async fn put_stream(
             dry_run: false,
         }),
     };
-    // The change takes effect at once, and only a rejection is answered at once.
-    match client.send(request).now_or_never() {
+    // The change takes effect at once, and a rejection is answered before a later read. Its commit is
+    // not awaited, because the workers of a single node are not running yet.
+    let reply = client.send(request);
+    find_partition(client, StreamRef::Name(name.into()), 0).await?;
+    match reply.now_or_never() {
         Some(Err(error)) => {
             Err(CopyError::other(format_args!("failed to set up the stream {name}: {error}")))
         }

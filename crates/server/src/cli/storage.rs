@@ -37,6 +37,8 @@ pub(super) enum StorageCommand {
     Verify(DataDirArgs),
     /// Quarantine corrupt, truncated and missing data, so that the server can start without it.
     Repair(DataDirArgs),
+    /// Turn the directory of a cluster node into that of a single node, after the quorum is lost.
+    Detach(ConfigArgs),
     /// Print records, or rows of a table.
     Dump(dump::DumpArgs),
 }
@@ -96,6 +98,7 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
         StorageCommand::Repair(DataDirArgs { config, format }) => {
             repair::run(config, sections, format, &mut out)
         }
+        StorageCommand::Detach(config) => repair::detach(config, sections, &mut out),
         StorageCommand::Dump(args) => {
             let (config, args) = args.split();
             open(config, sections).and_then(|(_, data_dir)| dump::run(&data_dir, &args, &mut out))

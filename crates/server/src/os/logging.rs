@@ -19,7 +19,7 @@ static FILTER: OnceLock<Handle<Targets, Registry>> = OnceLock::new();
 
 /// Starts logging. It must be called only once per process.
 pub fn start(format: LogFormat, filter: Targets) {
-    let (filter, handle) = reload::Layer::new(filter);
+    let (filter, handle) = reload::Layer::new(with_quiet_libraries(filter));
     let text = (format == LogFormat::Text).then(|| {
         tracing_subscriber::fmt::layer()
             .with_writer(|| SingleLineWriter(io::stderr()))
@@ -41,7 +41,15 @@ pub fn start(format: LogFormat, filter: Targets) {
 
 /// Replaces the log filter. Returns `false` if logging has not started.
 pub fn set_filter(filter: Targets) -> bool {
-    FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
+    FILTER.get().is_some_and(|handle| handle.reload(with_quiet_libraries(filter)).is_ok())
+}
+
+/// Limits the Raft library to errors, unless the filter names it. It reports every step at the level
+/// `info` and every lost heartbeat as a warning, and the cluster logs the events that matter.
+fn with_quiet_libraries(filter: Targets) -> Targets {
+    const RAFT: &str = "openraft";
+    let is_named = filter.iter().any(|(target, _)| target.starts_with(RAFT));
+    if is_named { filter } else { filter.with_target(RAFT, tracing::Level::ERROR) }
 }
 
 /// A writer that receives one event per write and escapes the line breaks within it.

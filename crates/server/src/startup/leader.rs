@@ -92,7 +92,7 @@ impl<'a> Leader<'a> {
                 return;
             }
             if let Some(epoch) = epoch {
-                tracing::info!(epoch, "this node is no longer the leader; closing the kernel");
+                tracing::info!(epoch, "closing the kernel");
                 self.close_kernel();
             }
         }
@@ -127,7 +127,7 @@ impl<'a> Leader<'a> {
         runtime.handle().spawn(announce(self.front.clone(), (broker, engine), sender));
         self.front.set_kernel(Some((status.clone(), runtime.serve(status, announcements))));
         let (epoch, took_ms) = (leadership.epoch(), began.elapsed().as_millis());
-        tracing::info!(epoch, "this node is the leader; opened the kernel in {took_ms} ms");
+        tracing::info!(epoch, "opened the kernel in {took_ms} ms");
         if !broker::Authenticator::has_users(&*kernel.auth, &kernel.tenants.first().policy()) {
             tracing::info!(
                 "no user exists, so clients that need a login are refused; `robust-ctl setup` creates one"

@@ -1,4 +1,5 @@
-//! `robust-server storage repair`: quarantines damage and prints what was lost.
+//! `robust-server storage repair`: quarantines damage and prints what was lost. Also `detach`, the
+//! other command that writes.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -63,5 +64,27 @@ pub(super) fn run(
         None => "ok; nothing to repair",
     };
     writeln!(out, "{name}: {result}")?;
+    Ok(true)
+}
+
+/// Removes the configured data directory from its cluster. Returns `true`.
+pub(super) fn detach(
+    config: ConfigArgs,
+    sections: &[ProtocolSection],
+    out: &mut impl Write,
+) -> Result<bool, CommandError> {
+    let (loaded, _) =
+        config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
+    let (path, name) = (&loaded.config.data_dir, loaded.config.data_dir.display());
+    let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+    // Check the path first, because opening it for writing would create it.
+    RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
+    let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
+    let options = journal_options(&loaded.config.storage).map_err(failed)?;
+    storage_journal::detach(Arc::new(files), options).map_err(|error| failed(error.to_string()))?;
+    writeln!(
+        out,
+        "{name}: belongs to no cluster; a single node can open it or found a cluster with it"
+    )?;
     Ok(true)
 }
