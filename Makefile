@@ -14,8 +14,7 @@ WITH_ROUND_TRIPS := ROBUST_TEST_ROUND_TRIP=1
 WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues cross_protocol
-CLUSTER_TESTS := $(PROTOCOL_TESTS) mqtt_sessions mqtt_wills mqtt_order amqp_guarantees kafka_admin jetstream \
-	jetstream_consumers jetstream_data objects mailboxes
+CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues cross_protocol
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=

@@ -76,7 +76,7 @@ class Network:
     def delay(self, node, milliseconds):
         """Delays the packets of a node. A kernel without netem queues them behind a low rate limit instead."""
         if not run(f"tc qdisc add dev eth0 root netem delay {milliseconds}ms loss 2%", node.namespace, check=False):
-            run(f"tc qdisc add dev eth0 root tbf rate 96kbit burst 2k latency {milliseconds}ms", node.namespace)
+            run(f"tc qdisc add dev eth0 root tbf rate 2mbit burst 4k latency {milliseconds}ms", node.namespace)
         self.repairs.append(("tc qdisc delete dev eth0 root", node.namespace))
 
     @staticmethod

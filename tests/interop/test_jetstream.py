@@ -123,6 +123,7 @@ def test_stream_lifecycle_with_nats_py(server, token, storage):
     with_nats(server.address("nats"), scenario)
 
 
+@pytest.mark.single_node("a cluster accepts three replicas")
 def test_create_is_idempotent_and_rejects_conflicts(js, token):
     assert js.create(token, max_msgs=5)["config"] == js.create(token, max_msgs=5)["config"]
     other = f"{token}x"
@@ -332,6 +333,7 @@ def test_key_is_always_found_while_it_is_overwritten(server, token):
     with_nats(server.address("nats"), scenario)
 
 
+@pytest.mark.single_node("a cluster keeps the records of a memory stream")
 def test_acknowledged_state_survives_kill(own_server):
     async def write(client):
         bucket = await client.jetstream().create_key_value(bucket="b", history=3)

@@ -151,6 +151,8 @@ impl Worker {
                 self.gateway.set_epoch(leadership.as_ref().map(Leadership::epoch));
                 self.leadership = leadership;
             }
+            WorkerEvent::Confirmed(_, false)
+                if self.process.world.planted == Some(PlantedFault::IgnoredEpochEnd) => {}
             WorkerEvent::Confirmed(round, is_leader) => {
                 self.gateway.on_confirmed(round, is_leader, sink);
             }

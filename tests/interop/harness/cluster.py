@@ -23,9 +23,9 @@ SETTLE_TIMEOUT = 40
 class Node(Server):
     """One process of a cluster. It keeps its ports for its whole life, and does not start by itself."""
 
-    def __init__(self, directory, name, host, roles=ALL_ROLES, namespace=None, **options):
+    def __init__(self, directory, name, host, roles=ALL_ROLES, namespace=None, settings=None, **options):
         self.name, self.host, self.roles, self.namespace = name, host, roles, namespace
-        self.peers, self.secret, self.is_clustered = [], SECRET, True
+        self.peers, self.secret, self.is_clustered, self.settings = [], SECRET, True, settings or {}
         sections = dict(options.pop("sections", None) or {})
         sections["node"] = [f'name = "{name}"', *sections.get("node", [])]
         directory.mkdir()
@@ -45,7 +45,7 @@ class Node(Server):
         if not self.ports:
             return
         settings = {"listen": self.cluster_address, "peers": self.peers, "roles": self.roles, "secret": self.secret}
-        section = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+        section = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (settings | self.settings).items())
         more = f"\n[cluster]\n{section}\n{self.more}" if self.is_clustered else self.more
         self.launch(more, env, ["nsenter", f"--net={self.namespace}"] if self.namespace else [])
 
@@ -185,7 +185,9 @@ class BalancedCluster:
     """
 
     def __init__(self, directory, workers=1, **options):
-        self.cluster = Cluster(directory, host=HOST, workers=workers, **options)
+        # These tests run in parallel and expect no failover of their own, so a busy machine must not cause one.
+        settings = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
+        self.cluster = Cluster(directory, host=HOST, workers=workers, settings=settings, **options)
         self.proxies = {}
         try:
             self.leader = self.cluster.found().settle()
