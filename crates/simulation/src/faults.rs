@@ -7,7 +7,7 @@ use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
 
 use crate::clock::wait_until;
-use crate::world::{Machine, NODES, STORAGE_NODES, World};
+use crate::world::{Machine, NODES, PlantedFault, STORAGE_NODES, World};
 use crate::{node, operator};
 
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,16 @@ const SEVERE: [Fault; 9] = [
 
 /// Applies one or two random faults, and returns when they have ended.
 pub(crate) async fn inject_random(world: &World) {
-    let first = if world.below(2) == 0 { world.choose(&MILD) } else { world.choose(&SEVERE) };
+    // A planted fault shows only under certain faults, so a run with one concentrates on those.
+    let first = match world.planted {
+        Some(PlantedFault::EarlyAcknowledgement) => Fault::PowerLossOfAll,
+        Some(PlantedFault::AppliedGap) => Fault::RefusedProposal,
+        Some(PlantedFault::IgnoredEpochEnd | PlantedFault::UnconfirmedRead) => {
+            world.choose(&[Fault::LeadershipTransfer, Fault::Isolation, Fault::Pause])
+        }
+        None if world.below(2) == 0 => world.choose(&MILD),
+        None => world.choose(&SEVERE),
+    };
     let second = async {
         if world.below(3) == 0 {
             sleep(world.millis(0..2_000)).await;

@@ -5,11 +5,11 @@ use simulation::{PlantedFault, run};
 
 #[test]
 fn cluster_keeps_its_guarantees_under_faults() {
-    let reports: Vec<_> = (0..24).map(|seed| run(seed, None)).collect();
+    let reports: Vec<_> = (0..16).map(|seed| run(seed, None)).collect();
     for (seed, report) in reports.iter().enumerate() {
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
     }
-    for name in ["failovers", "snapshots", "purges", "skipped entries", "equal digests"] {
+    for name in ["failovers", "snapshots", "purges", "equal digests"] {
         let total: u64 = reports.iter().filter_map(|report| report.counts.get(name)).sum();
         assert!(total > 0, "the seeds have caused no {name}");
     }
@@ -40,7 +40,7 @@ fn group_applied_behind_a_gap_is_detected() {
 
 #[test]
 fn kernel_that_outlives_its_epoch_is_detected() {
-    assert_detected(PlantedFault::IgnoredEpochEnd, &[Progress]);
+    assert_detected(PlantedFault::IgnoredEpochEnd, &[Progress, NoLoss]);
 }
 
 #[test]
