@@ -35,7 +35,8 @@ fn acknowledgement_before_sync_is_detected() {
 
 #[test]
 fn group_applied_behind_a_gap_is_detected() {
-    assert_detected(PlantedFault::AppliedGap, &[NoLoss, StableOffset, NoStaleRead]);
+    let mut failures = (0..30).flat_map(|seed| run(seed, Some(PlantedFault::AppliedGap)).failures);
+    assert!(failures.any(|failure| failure.contains("another digest")));
 }
 
 #[test]
