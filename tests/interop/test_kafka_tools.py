@@ -45,7 +45,7 @@ def test_the_command_line_tools_succeed(own_server):
     assert not failures, "\n".join(failures)
 
 
-def test_mirror_maker_copies_records_and_configs(own_server, server, tmp_path):
+def test_mirrormaker_copies_records_and_configs(own_server, server, tmp_path):
     topics = "org.apache.kafka.tools.TopicCommand"
     created = ["--create", "--topic", "mirrored", "--config", "segment.ms=3600000"]
     finish(java(topics, "--bootstrap-server", bootstrap(own_server), *created))

@@ -69,12 +69,15 @@ pub enum StartError {
     System(#[from] io::Error),
 }
 
+/// The thread of a node, and the sender whose drop stops it.
+type Thread = (oneshot::Sender<()>, JoinHandle<()>);
+
 /// This server's part in a cluster. The async methods work on any runtime.
 #[derive(Clone)]
 pub struct Node {
     state: Arc<NodeState>,
     runtime: Handle,
-    thread: Arc<Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>>,
+    thread: Arc<Mutex<Option<Thread>>>,
     /// Keeps the channel of a node without a replica open.
     _never_leads: watch::Sender<Option<Leadership>>,
 }

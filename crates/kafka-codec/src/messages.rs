@@ -6,6 +6,7 @@
     clippy::field_reassign_with_default,
     reason = "which fields are set depends on the version"
 )]
+#![allow(clippy::too_many_lines, reason = "some functions have an arm for each API")]
 
 pub mod alter_client_quotas_request;
 pub mod alter_client_quotas_response;

@@ -1,5 +1,7 @@
 //! The object tier on a simulated disk and a simulated object store.
 
+#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

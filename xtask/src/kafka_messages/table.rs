@@ -11,7 +11,8 @@ pub(crate) fn source(definitions: &[Definition]) -> String {
          //! Generated from Kafka's message definitions by `cargo xtask kafka-messages`; do not \
          edit.\n\n\
          #![allow(\nclippy::field_reassign_with_default,\nreason = \"which fields are set depends \
-         on the version\"\n)]\n\n"
+         on the version\"\n)]\n\
+         #![allow(clippy::too_many_lines, reason = \"some functions have an arm for each API\")]\n\n"
         .to_owned();
     for one in definitions {
         let _ = writeln!(out, "pub mod {};", snake(&one.body.name));

@@ -16,10 +16,11 @@ enum Entries<K, V> {
 }
 
 type Tree<K, V> = BTreeMap<K, Box<V>>;
+type Parts<'a, K, V> = (Option<(&'a K, &'a V)>, Option<&'a Tree<K, V>>);
 
 impl<K, V> LazyMap<K, V> {
     /// Returns the single entry, or the tree.
-    fn parts(&self) -> (Option<(&K, &V)>, Option<&Tree<K, V>>) {
+    fn parts(&self) -> Parts<'_, K, V> {
         match &self.0 {
             Entries::None => (None, None),
             Entries::One(one) => (Some((&one.0, &one.1)), None),

@@ -65,6 +65,16 @@ fn read(read: &protocol::Read) -> String {
     format!("read {}{rest}", first.join(", "))
 }
 
+fn declare(declare: &Declare) -> String {
+    match declare {
+        Declare::Stream(stream) => format!("declare stream {}", text(&stream.name)),
+        Declare::Exchange(exchange) => format!("declare exchange {}", text(&exchange.name)),
+        Declare::Queue(queue) => format!("declare queue {}", text(&queue.name)),
+        Declare::View(view) => format!("declare view {}", text(&view.name)),
+        Declare::Partitions(add) => format!("add partitions to stream {}", stream(&add.stream)),
+    }
+}
+
 pub(crate) fn request(request: &Request) -> String {
     match request {
         Request::Authenticate(auth) => authenticate(auth),
@@ -105,17 +115,7 @@ pub(crate) fn request(request: &Request) -> String {
         Request::Settle(settle) => {
             format!("settle {} deliveries: {:?}", settle.tags.len(), settle.outcome)
         }
-        Request::Declare(Declare::Stream(stream)) => {
-            format!("declare stream {}", text(&stream.name))
-        }
-        Request::Declare(Declare::Exchange(exchange)) => {
-            format!("declare exchange {}", text(&exchange.name))
-        }
-        Request::Declare(Declare::Queue(queue)) => format!("declare queue {}", text(&queue.name)),
-        Request::Declare(Declare::View(view)) => format!("declare view {}", text(&view.name)),
-        Request::Declare(Declare::Partitions(add)) => {
-            format!("add partitions to stream {}", stream(&add.stream))
-        }
+        Request::Declare(request) => declare(request),
         Request::Alter(alter) => format!("alter stream {}", stream(&alter.stream)),
         Request::Delete(Delete::Stream(of)) => format!("delete stream {}", stream(of)),
         Request::Delete(Delete::Exchange { name, .. }) => format!("delete exchange {}", text(name)),

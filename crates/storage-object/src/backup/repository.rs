@@ -15,6 +15,9 @@ use super::manifest::{self, BackupSummary, FileEntry, Manifest, ObjectEntry, Par
 use super::{BackupError, commit};
 use crate::RemoteStore;
 
+/// The id of a backup, and its summary or the reason why that cannot be read.
+type ListedBackup = (String, Result<BackupSummary, BackupError>);
+
 const MANIFESTS: &str = "backups/manifests";
 const DATA: &str = "backups/data";
 /// The size of the parts of a file.
@@ -51,7 +54,7 @@ impl Repository {
     /// # Errors
     ///
     /// Returns the error of the listing.
-    pub fn list(&self) -> Result<Vec<(String, Result<BackupSummary, BackupError>)>, ObjectError> {
+    pub fn list(&self) -> Result<Vec<ListedBackup>, ObjectError> {
         let summaries = || self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
         let summarize = |(id, object): (String, ObjectInfo)| {
             let known = summaries().get(&id).cloned();

@@ -72,9 +72,8 @@ fn write_files(
     let not_empty = || {
         BackupError::Refused("the data directory is not empty; restore into a new one".to_owned())
     };
-    let _lock = vfs.lock(LOCK_FILE).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => not_empty(),
-        _ => error.into(),
+    let _lock = vfs.lock(LOCK_FILE).map_err(|error| {
+        if error.kind() == std::io::ErrorKind::WouldBlock { not_empty() } else { error.into() }
     })?;
     let mut names = vfs.list("")?;
     names.retain(|name| name != LOCK_FILE && name != RESTORE_MARKER);

@@ -256,7 +256,8 @@ mod tests {
 
     fn error(settings: &[&str]) -> String {
         let set = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        let loaded = load(&ConfigSources { set, ..ConfigSources::default() }, &[]).unwrap();
+        let loaded =
+            load(&ConfigSources { set, ..ConfigSources::default() }, &[]).expect("valid keys");
         loaded.check_cluster().err().map(|error| error.message).unwrap_or_default()
     }
 
