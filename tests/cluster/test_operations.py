@@ -1,6 +1,7 @@
 """Changes of the members under load. The history checker shows that nothing is lost."""
 
 import os
+import shutil
 
 import pytest
 
@@ -62,6 +63,17 @@ def test_every_node_restarts_in_turn_under_load(cluster):
             node.start()
             cluster.settle()
             workload.await_progress()
+
+
+def test_copy_of_a_replica_is_refused(cluster):
+    original, copy = cluster.others(cluster.settle())[0], cluster.add()
+    assert original.stop() == 0
+    shutil.copytree(original.data, copy.data)
+    original.start()
+    leader = cluster.settle()
+    copy.start()
+    wait_until(lambda: "is a copy of" in copy.log(), "the copy is refused", 20)
+    assert voters(leader) == {"n1", "n2", "n3"}
 
 
 def test_wiped_leader_rejoins_under_load(cluster):

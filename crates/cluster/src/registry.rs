@@ -40,6 +40,17 @@ impl Registry {
             ));
         }
         drop(online);
+        // Two nodes with one replica id would share a vote, and each would have only some entries.
+        let is_copy =
+            |other: &NodeView| new.id.is_some() && other.id == new.id && other.name != new.name;
+        if let Some(other) = self.online(now).find(|other| is_copy(&other.node)) {
+            return Err(format!(
+                "its data directory is a copy of that of node \"{}\"; empty it to join",
+                other.node.name
+            ));
+        }
+        // The node was renamed.
+        self.reports.retain(|_, (_, other)| !is_copy(&other.node));
         if self.reports.len() >= NODES_MAX && !self.reports.contains_key(&new.name) {
             return Err(format!("the cluster has reached its limit of {NODES_MAX} nodes"));
         }
@@ -148,6 +159,22 @@ mod tests {
         assert_eq!(registry.record(report("a", "one:1"), start), Ok(()));
         assert!(registry.record(report("a", "two:1"), start + Duration::from_secs(1)).is_err());
         assert_eq!(registry.record(report("a", "two:1"), start + Duration::from_secs(2)), Ok(()));
+    }
+
+    #[test]
+    fn replica_id_is_refused_while_its_owner_is_online() {
+        let with_id = |name: &str, address: &str| {
+            let mut report = report(name, address);
+            report.node.id = Some(7);
+            report
+        };
+        let start = Instant::now();
+        let later = start + Duration::from_secs(2);
+        let mut registry = Registry::new(Duration::from_secs(2), start);
+        assert_eq!(registry.record(with_id("a", "one:1"), start), Ok(()));
+        assert!(registry.record(with_id("b", "two:1"), start).is_err());
+        assert_eq!(registry.record(with_id("b", "two:1"), later), Ok(()));
+        assert_eq!(registry.nodes(None, later).len(), 1);
     }
 
     #[test]
