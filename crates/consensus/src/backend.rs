@@ -59,6 +59,7 @@ impl<C: Runtime> Backend for RaftBackend<C> {
                 metrics.running_state.as_ref().err().map(ToString::to_string)
             }
         };
+        let failure = failure.or_else(|| self.local.failure.get().cloned());
         let members = metrics.membership_config.nodes();
         ShardStatus {
             term: metrics.current_term,

@@ -117,8 +117,11 @@ pub(crate) async fn run<C: Runtime>(
             }
             continue;
         }
+        // After a panic of the Raft task, its channels are closed and still show it as the leader.
         if leader_with_quorum(&metrics.borrow_watched(), local).is_none() {
-            C::sleep(QUORUM_POLL).await;
+            if let Ok(Err(_)) = C::timeout(QUORUM_POLL, roles.changed()).await {
+                return;
+            }
             continue;
         }
         match raft.client_write(Proposal::Epoch).await {
@@ -128,7 +131,9 @@ pub(crate) async fn run<C: Runtime>(
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
-                C::sleep(local.timing.heartbeat).await;
+                if let Ok(Err(_)) = C::timeout(local.timing.heartbeat, roles.changed()).await {
+                    return;
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use storage::replica::{Replica, ReplicaCallback};
 use tokio::sync::{oneshot, watch};
@@ -39,6 +39,8 @@ pub(crate) struct Local {
     pub(crate) snapshots_received: AtomicU64,
     /// Held while a snapshot is received.
     pub(crate) importing: tokio::sync::Mutex<()>,
+    /// The reason why the shard has stopped by itself.
+    pub(crate) failure: OnceLock<String>,
     pub(crate) is_stopped: watch::Sender<bool>,
 }
 
@@ -67,6 +69,7 @@ impl Local {
             snapshots_sent: AtomicU64::new(0),
             snapshots_received: AtomicU64::new(0),
             importing: tokio::sync::Mutex::new(()),
+            failure: OnceLock::new(),
             is_stopped: watch::Sender::new(false),
         };
         if stored.is_empty() {

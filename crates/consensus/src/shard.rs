@@ -203,7 +203,9 @@ async fn supervise<C: Runtime>(
     let running = Box::pin(async {
         tokio::select! {
             biased;
-            () = leadership::run(raft, local, &current) => backend.status().failure.unwrap_or_default(),
+            () = leadership::run(raft, local, &current) => {
+                backend.status().failure.unwrap_or_else(|| "the Raft task has panicked".to_owned())
+            }
             failure = housekeeping::run(&backend) => failure,
         }
     });
@@ -212,6 +214,7 @@ async fn supervise<C: Runtime>(
             "the replica of this node has stopped: {failure}; restart the node, or empty its data \
              directory so that it copies the data again"
         );
+        local.failure.get_or_init(|| failure);
         backend.shutdown().await;
     }
     // The channel stays open, so that a node with a failed replica can keep waiting on it.
