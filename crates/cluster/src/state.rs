@@ -110,13 +110,16 @@ impl NodeState {
         // A member that has never reported has the first level.
         let level = nodes.iter().filter(counts).map(|node| node.level.max(1)).min();
         let (term, committed) = status.map_or((0, None), |status| (status.term, status.committed));
+        // A replica reports its own progress, by which an operator selects the best one.
+        let commit_index =
+            if self.shard.is_some() { committed.unwrap_or(0) } else { before.commit_index };
         self.publish(ClusterView {
             id: id.map(|id| format!("{:032x}", u128::from_be_bytes(*id))),
             state,
             leader: epoch.map(|_| self.own.name.clone()),
             term: term.max(before.term),
             epoch: epoch.unwrap_or(0).max(before.epoch),
-            commit_index: committed.unwrap_or(0).max(before.commit_index),
+            commit_index,
             level: level.unwrap_or(LEVEL),
             nodes,
         })
