@@ -218,6 +218,8 @@ def test_status_and_metrics_work_without_a_quorum(tmp_path):
         assert last.status()["state"] == "no_leader" and not last.is_ready()
         assert last.http("/health/live")[0] == 200
         assert send(last, "GET", "/metrics", headers={"Authorization": "Bearer guess"}).status == 503
+        assert send(last, "GET", "/metrics").status == 503, "a wrong guess blocks its address for a second"
+        wait_until(lambda: send(last, "GET", "/metrics").status == 200, "the address is admitted again")
         assert Api(last, *ADMIN).request("GET", "streams")[0] == 503
 
 

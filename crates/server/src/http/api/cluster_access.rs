@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -28,16 +29,25 @@ pub(super) const AREA: &str = "cluster";
 const APPROVAL_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum number of approvals. Further ones are not remembered.
 const APPROVALS_MAX: usize = 1024;
+/// The time for which an address is refused after it has sent credentials without an approval.
+const GUESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of such addresses. While it is reached, all addresses are refused.
+const GUESSES_MAX: usize = 1024;
 /// The time within which the leader must decide. An authentication backend can take 5 seconds.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The digests of the credentials that the leader has allowed to read an area, and when it has.
+/// The credentials that a node accepts while there is no leader.
 #[derive(Debug, Default)]
-pub(in crate::http) struct Approvals(Mutex<HashMap<[u8; 32], Instant>>);
+pub(in crate::http) struct Approvals {
+    /// The digests of the credentials that the leader has allowed to read an area, and when it has.
+    approved: Mutex<HashMap<[u8; 32], Instant>>,
+    /// The addresses that have recently sent other credentials, and when they have.
+    guesses: Mutex<HashMap<IpAddr, Instant>>,
+}
 
 impl Approvals {
     fn lock(&self) -> MutexGuard<'_, HashMap<[u8; 32], Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.approved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record(&self, key: [u8; 32], is_approved: bool) {
@@ -48,8 +58,19 @@ impl Approvals {
         }
     }
 
-    fn contains(&self, key: &[u8; 32]) -> bool {
-        self.lock().get(key).is_some_and(|at| at.elapsed() < APPROVAL_LIFETIME)
+    /// Returns `true` if the credentials are approved. The answer reveals whether a password is
+    /// correct, so an address can make only one wrong attempt per [`GUESS_INTERVAL`].
+    fn admit(&self, key: &[u8; 32], address: IpAddr) -> bool {
+        let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+        guesses.retain(|_, at| at.elapsed() < GUESS_INTERVAL);
+        if guesses.contains_key(&address) || guesses.len() >= GUESSES_MAX {
+            return false;
+        }
+        let is_approved = self.lock().get(key).is_some_and(|at| at.elapsed() < APPROVAL_LIFETIME);
+        if !is_approved {
+            guesses.insert(address, Instant::now());
+        }
+        is_approved
     }
 }
 
@@ -119,12 +140,15 @@ pub(super) async fn authorize_read(
         return Ok(());
     }
     let (request, key) = (question(client, parts, area, None), approval_key(parts, area));
+    let address = client.address.ip().to_canonical();
     match decision(front.connect(&request).await).await {
+        // A leader that is losing its quorum has not decided, so an earlier approval remains.
+        Ok(Some(error)) if error.code == Code::Unavailable => Err(error.into()),
         Ok(denial) => {
             key.into_iter().for_each(|key| front.approvals.record(key, denial.is_none()));
             denial.map_or(Ok(()), |error| Err(error.into()))
         }
-        Err(_) if key.is_some_and(|key| front.approvals.contains(&key)) => Ok(()),
+        Err(_) if key.is_some_and(|key| front.approvals.admit(&key, address)) => Ok(()),
         Err(error) => Err(no_leader(front, &error)),
     }
 }
