@@ -66,7 +66,8 @@ services:
     volumes:
       - node3:/data
 
-  # Founds the cluster and creates the first user. It changes nothing on later starts.
+  # Founds the cluster and creates the first user. It changes nothing on later starts, unless the volume of node1 is
+  # empty. In that case, start node2 and node3 first, so that it does not found a second cluster.
   init:
     image: ${ROBUST_IMAGE:-robustmq}
     command: [init-cluster, "node1:8088"]
