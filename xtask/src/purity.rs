@@ -13,6 +13,7 @@ const IO_CRATES: &[&str] = &[
     "simulation",
     "storage-journal",
     "storage-object",
+    "storage-rocksdb",
     "consensus",
     "cluster",
     "driver",

@@ -46,7 +46,7 @@ const PROTOCOLS: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
 
 /// Paths in `model` that convert subjects and filters. Naming a text format there does not branch
 /// on a protocol.
-const FORMS: &[&str] = &["render::", "Filter::"];
+const FORMS: &[&str] = &["render::", "Filter::", "filter.to_"];
 
 /// Checks one file; `path` is relative to the repository, with `/`.
 pub(crate) fn findings(path: &str, source: &str) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! Accepts the connections of other nodes, and answers their control messages.
 
-use std::collections::HashMap;
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
 use crate::message::{
@@ -19,7 +20,8 @@ use crate::state::{NodeState, lock};
 use crate::stream::{PeerStream, within};
 use crate::view::ReplicaRole;
 
-/// The limits on connections that have not completed their handshake.
+/// The limits on connections that have not completed their handshake. Beyond them the oldest one is
+/// closed, so that idle connections cannot keep a node out.
 const HANDSHAKES_MAX: usize = 2048;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,7 +31,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 struct Acceptor {
     state: Arc<NodeState>,
     tls: TlsAcceptor,
-    handshakes: Mutex<HashMap<IpAddr, usize>>,
+    /// The handshakes in progress, oldest first. Dropping a sender ends its handshake.
+    handshakes: Mutex<VecDeque<(IpAddr, oneshot::Sender<()>)>>,
     warned_at: Mutex<Option<Instant>>,
 }
 
@@ -42,10 +45,10 @@ pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAc
     });
     loop {
         match listener.accept().await {
-            Ok((tcp, peer)) if acceptor.begin_handshake(peer.ip()) => {
-                tokio::spawn(acceptor.clone().serve(tcp, peer));
+            Ok((tcp, peer)) => {
+                let evicted = acceptor.begin_handshake(peer.ip());
+                tokio::spawn(acceptor.clone().serve(tcp, peer, evicted));
             }
-            Ok((_, peer)) => acceptor.reject(peer, "too many handshakes are in progress"),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection on the cluster port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -55,21 +58,19 @@ pub(crate) async fn run(state: Arc<NodeState>, listener: TcpListener, tls: TlsAc
 }
 
 impl Acceptor {
-    fn begin_handshake(&self, address: IpAddr) -> bool {
+    fn begin_handshake(&self, address: IpAddr) -> oneshot::Receiver<()> {
         let mut handshakes = lock(&self.handshakes);
-        let is_allowed = handshakes.values().sum::<usize>() < HANDSHAKES_MAX
-            && handshakes.get(&address).is_none_or(|count| *count < HANDSHAKES_PER_ADDRESS_MAX);
-        if is_allowed {
-            *handshakes.entry(address).or_default() += 1;
+        handshakes.retain(|(_, sender)| !sender.is_closed());
+        let is_own = |(other, _): &(IpAddr, _)| *other == address;
+        if handshakes.iter().filter(|one| is_own(one)).count() >= HANDSHAKES_PER_ADDRESS_MAX {
+            let oldest = handshakes.iter().position(is_own).unwrap_or_default();
+            handshakes.remove(oldest);
+        } else if handshakes.len() >= HANDSHAKES_MAX {
+            handshakes.pop_front();
         }
-        is_allowed
-    }
-
-    fn end_handshake(&self, address: IpAddr) {
-        let mut handshakes = lock(&self.handshakes);
-        if let Some(count) = handshakes.remove(&address).filter(|count| *count > 1) {
-            handshakes.insert(address, count - 1);
-        }
+        let (sender, evicted) = oneshot::channel();
+        handshakes.push_back((address, sender));
+        evicted
     }
 
     fn reject(&self, peer: SocketAddr, reason: &str) {
@@ -81,7 +82,12 @@ impl Acceptor {
         }
     }
 
-    async fn serve(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr) {
+    async fn serve(
+        self: Arc<Self>,
+        tcp: TcpStream,
+        peer: SocketAddr,
+        evicted: oneshot::Receiver<()>,
+    ) {
         let handshake = Box::pin(async {
             let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
             let hello: Hello = stream.receive().await?;
@@ -90,8 +96,10 @@ impl Acceptor {
             stream.peer_name = hello.name;
             Ok(welcome.ok().map(|_| (stream, hello.service)))
         });
-        let accepted = within(HANDSHAKE_TIMEOUT, handshake).await;
-        self.end_handshake(peer.ip());
+        let accepted = tokio::select! {
+            accepted = within(HANDSHAKE_TIMEOUT, handshake) => accepted,
+            _ = evicted => Err(io::Error::other("too many handshakes are in progress")),
+        };
         let state = &self.state;
         match accepted {
             // The peer logs the refusal.

@@ -59,6 +59,40 @@ async fn ask(state: &NodeState, address: &str) -> std::io::Result<ReportAnswer> 
     within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
 }
 
+/// Checks that the peers have no cluster, so that a node that has lost its data does not found a
+/// second one. An empty node needs that answer from a majority, which includes itself.
+async fn check_peers(state: &NodeState) -> OperationResult {
+    let mut silent = lock(&state.seeds).clone();
+    silent.remove(&state.own.address);
+    let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
+    let (mut answers, deadline) = (1, Instant::now() + LEADER_TIMEOUT);
+    loop {
+        for address in silent.clone() {
+            let Ok(answer) = ask(state, &address).await else { continue };
+            silent.remove(&address);
+            let name = answer.report.node.name;
+            if name != state.own.name && answer.cluster_id.is_some() {
+                return refused(format!(
+                    "node \"{name}\" already belongs to a cluster, which this node joins when it \
+                     has a leader"
+                ));
+            }
+            answers += usize::from(name != state.own.name);
+        }
+        if has_data || answers > silent.len() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return refused(format!(
+                "these peers do not answer and may already form a cluster: {}; start them, or \
+                 remove them from cluster.peers",
+                Vec::from_iter(silent).join(", ")
+            ));
+        }
+        tokio::time::sleep(state.timing.heartbeat).await;
+    }
+}
+
 async fn initialize(state: &NodeState) -> OperationResult {
     let Some(shard) = state.shard.as_ref().filter(|_| state.own.roles.meta) else {
         return refused("only a node with the meta role can found a cluster");
@@ -67,18 +101,7 @@ async fn initialize(state: &NodeState) -> OperationResult {
     if shard.status().last.is_some() || state.current_view().epoch > 0 {
         return refused("this node already belongs to a cluster");
     }
-    // A node that has lost its data must not found a second cluster beside its peers.
-    let seeds = lock(&state.seeds).clone();
-    for address in seeds.iter().filter(|address| **address != state.own.address) {
-        if let Ok(ReportAnswer { cluster_id: Some(_), report, .. }) = ask(state, address).await
-            && report.node.name != state.own.name
-        {
-            return refused(format!(
-                "node \"{}\" already belongs to a cluster, which this node joins when it has a leader",
-                report.node.name
-            ));
-        }
-    }
+    check_peers(state).await?;
     let mut fresh = [0; 16];
     getrandom::fill(&mut fresh).map_err(failed)?;
     let cluster_id = *state.dialer.cluster_id.get_or_init(|| fresh);

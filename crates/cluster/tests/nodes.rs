@@ -223,3 +223,21 @@ async fn only_nodes_with_an_accepted_secret_connect() {
     a.wait("rejections", |_| a.node.metrics().rejected_connections == 2).await;
     assert!(a.node.view().borrow().node("c").is_none());
 }
+
+#[tokio::test]
+async fn empty_node_founds_no_cluster_while_its_peers_are_down() {
+    let (b, c) = (start("b", ALL, &[]), start("c", ALL, &[]));
+    let a = start("a", ALL, &[&b, &c]);
+    drop((b, c));
+    assert!(matches!(a.node.execute(Operation::Initialize).await, Err(OperationError::Refused(_))));
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_keep_a_node_out() {
+    let a = start("a", ALL, &[]);
+    assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
+    let b = start("b", ALL, &[]);
+    let connect = |_| std::net::TcpStream::connect(&a.address).expect("the port is open");
+    let _idle: Vec<_> = (0..300).map(connect).collect();
+    assert_eq!(b.node.execute(Operation::Join { address: a.address.clone() }).await, Ok(()));
+}

@@ -939,6 +939,7 @@ mod tests {
     #[test]
     fn stream_row_round_trips_all_settings() {
         let retention = Retention {
+            rules: None,
             max_age_ms: Some(1),
             max_bytes: Some(2),
             max_records: Some(3),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{Engine, EngineStats};
+use crate::engine::{Engine, EngineStats};
 
 /// The position of an entry in the log, and the leader that has created it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
