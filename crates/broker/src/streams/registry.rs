@@ -83,6 +83,13 @@ pub(crate) fn can_access_stream(
     action: Action,
     name: &[u8],
 ) -> bool {
+    // A changelog shows the committed offsets of every group.
+    if action == Action::Consume
+        && !can_describe_all_groups(permissions)
+        && is_changelog(catalog, name)
+    {
+        return false;
+    }
     if permissions.allows_all_streams(action) {
         return true;
     }
@@ -91,6 +98,18 @@ pub(crate) fn can_access_stream(
     }
     !is_denied_under_other_name(catalog, permissions, action, name)
         && permissions.can_access_stream(action, name, catalog.stream(name))
+}
+
+/// Returns `true` if the named stream is the changelog of a coordinator.
+pub(crate) fn is_changelog(catalog: &Catalog, name: &[u8]) -> bool {
+    name != DEFAULT_STREAM && name != SPOOL && catalog.stream(name).is_some_and(|of| of.internal)
+}
+
+/// Returns `true` if every group can be described, which consuming it implies.
+fn can_describe_all_groups(permissions: &Permissions) -> bool {
+    permissions.allows_all(Action::Describe, ResourceKind::Group)
+        || (permissions.allows_all(Action::Consume, ResourceKind::Group)
+            && !permissions.has_deny(Action::Describe, ResourceKind::Group))
 }
 
 /// Returns `true` if the permissions allow an action on a filter view. Reading needs a grant for the

@@ -295,7 +295,8 @@ impl BrokerHandle {
         action: Action,
         stream: &StreamRef,
     ) -> Result<(), String> {
-        if permissions.allows_all_streams(action) {
+        // Reading a changelog also depends on the grants for groups.
+        if action != Action::Consume && permissions.allows_all_streams(action) {
             return Ok(());
         }
         let state = self.broker.lock();
