@@ -1,0 +1,151 @@
+"""Device data as Kafka topics, and the permissions of views, administration and the schema registry."""
+
+import json
+import re
+import struct
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry.error import SchemaRegistryError
+
+from harness.api import Api
+from harness.kafka import kcat
+from harness.mqtt_packets import text
+from harness.probes import KafkaProbe, MqttProbe, array_of_one, init_admin
+from harness.server import Server
+from harness.waiting import wait_until
+
+PASSWORD = "a password for tests"
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("kafka-views")
+    password = init_admin(directory)
+    server = Server(directory)
+    server.admin = Api(server, "admin", password)
+    add_user(server, "root", "allow all subject **", "allow all stream **", "allow all group **", "allow all schema **")
+    yield server
+    server.close()
+
+
+def add_user(server, name, *grants):
+    assert server.admin.request("PUT", f"users/{name}", {"grants": grants})[0] < 300
+    assert server.admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] < 300
+
+
+def login(user):
+    sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+    return sasl | {"sasl.username": user, "sasl.password": PASSWORD}
+
+
+def run(server, user, *arguments, given=None):
+    options = [word for name, value in login(user).items() for word in ("-X", f"{name}={value}")]
+    return kcat(server.address("kafka"), *options, *arguments, given=given)
+
+
+def topics(server, user):
+    return {topic["topic"] for topic in json.loads(run(server, user, "-L", "-J"))["topics"]}
+
+
+def read(server, user, topic):
+    """Returns the subject header and the value of each record."""
+    lines = run(server, user, "-C", "-t", topic, "-e", "-q", "-f", "%h %s\n")
+    return sorted(re.findall(r"robust\.subject=.*", lines))
+
+
+def probe(server, user):
+    return KafkaProbe(server.address("kafka"), user, PASSWORD)
+
+
+def test_subjects_are_listed_and_read_through_overlapping_views(broker):
+    for name, subjects in {"temps": "factory/+/temp", "line1": "factory/1/#"}.items():
+        assert broker.admin.request("PUT", f"views/{name}", {"filter": subjects})[0] == 201
+    device = MqttProbe(broker.address("mqtt"), "root", PASSWORD)
+    device.packet(0x30, text(b"factory/1/temp") + b"\0qos0")
+    assert device.publish("factory/2/temp") and device.publish("factory/1/speed") and device.publish("office/door")
+    first, second = "robust.subject=factory/1/temp qos0", "robust.subject=factory/2/temp x"
+    wait_until(lambda: read(broker, "root", "temps") == [first, second], "the view has both records")
+    assert read(broker, "root", "line1") == ["robust.subject=factory/1/speed x", first]
+    assert {"temps", "line1", "factory.2.temp", "office.door"} <= topics(broker, "root")
+
+    assert device.subscribe("factory/3/temp", keep=True)
+    run(broker, "root", "-P", "-t", "temps", "-H", "robust.subject=factory/3/temp", given="21\n")
+    kind, length = device.wire.read(2)
+    body = device.wire.read(length)
+    assert kind == 0x30 and body.startswith(text(b"factory/3/temp")) and body.endswith(b"21")
+    with pytest.raises(AssertionError, match="(?i)validate record"):
+        run(broker, "root", "-P", "-t", "temps", "-H", "robust.subject=office/door", given="open\n")
+
+    add_user(broker, "ada", "allow all subject factory/**", "allow all stream temps", "deny all subject factory/2/**")
+    listed = topics(broker, "ada")
+    assert "factory.1.speed" in listed and not listed & {"factory.2.temp", "office.door"}
+    assert read(broker, "ada", "line1") == ["robust.subject=factory/1/speed x", first]
+    assert not probe(broker, "ada").fetch("temps") and not probe(broker, "ada").fetch("factory.2.temp")
+    assert not MqttProbe(broker.address("mqtt"), "ada", PASSWORD, "replay").subscribe("$stream/temps@first")
+    with pytest.raises(AssertionError, match="(?i)authoriz"):
+        run(broker, "ada", "-P", "-t", "temps", "-H", "robust.subject=factory/2/temp", given="99\n")
+    assert read(broker, "root", "temps") == [first, second, "robust.subject=factory/3/temp 21"]
+
+
+@pytest.mark.parametrize(
+    ("grants", "is_allowed"),
+    [
+        (["allow consume stream __consumer_offsets", "allow describe group **"], True),
+        (["allow consume subject **", "allow describe group **"], False),
+        (["allow consume stream **", "allow all group own"], False),
+        (["allow consume stream **", "allow all group **", "deny describe group payroll"], False),
+    ],
+    ids=["monitor", "subjects", "one group", "denied group"],
+)
+def test_reading_consumer_offsets_requires_access_to_all_groups(broker, token, grants, is_allowed):
+    run(broker, "root", "-P", "-t", token, given="1\n")
+    address = "{}:{}".format(*broker.address("kafka"))
+    consumer = Consumer(login("root") | {"bootstrap.servers": address, "group.id": "payroll"})
+    consumer.commit(offsets=[TopicPartition(token, 0, 1)], asynchronous=False)
+    consumer.close()
+    add_user(broker, token, *grants)
+    assert probe(broker, token).fetch("__consumer_offsets") == is_allowed
+    assert (
+        MqttProbe(broker.address("mqtt"), token, PASSWORD, token).subscribe("$stream/__consumer_offsets") == is_allowed
+    )
+    assert (Api(broker, token, PASSWORD).request("GET", "streams/__consumer_offsets/records")[0] == 200) == is_allowed
+
+
+def test_administration_requires_permissions(broker):
+    run(broker, "root", "-P", "-t", "ledger", given="1\n")
+    add_user(broker, "eve", "allow all stream own", "allow all group own")
+    ledger, zero = text(b"ledger"), array_of_one(bytes(4))
+    for user, is_allowed in (("eve", False), ("root", True)):
+        client = probe(broker, user)
+        create_partitions = array_of_one(ledger + struct.pack(">ii", 2, -1)) + struct.pack(">ib", 1000, 0)
+        assert client.is_authorized(37, 0, create_partitions, 8 + len(ledger)) == is_allowed
+        epoch_end = array_of_one(ledger + array_of_one(struct.pack(">iii", 0, -1, 0)))
+        assert client.is_authorized(23, 2, epoch_end, 12 + len(ledger)) == is_allowed
+        assert client.is_authorized(47, 0, text(b"payroll") + array_of_one(ledger + zero), 0) == is_allowed
+        assert (b"ledger" in client.call(35, 1, struct.pack(">i", -1))) == is_allowed
+        retention = array_of_one(text(b"log.retention.ms") + b"\0" + text(b"1000"))
+        assert not client.is_authorized(44, 0, array_of_one(b"\x04" + text(b"") + retention) + b"\0", 8)
+
+
+def test_the_schema_registry_requires_permissions(broker):
+    url = "http://{}:{}/schema-registry".format(*broker.address("http"))
+    add_user(broker, "bob", "allow alter schema own")
+    root, bob = (
+        SchemaRegistryClient({"url": url, "basic.auth.user.info": f"{of}:{PASSWORD}"}) for of in ("root", "bob")
+    )
+    secret = root.register_schema("secret", Schema('"long"', "AVRO"))
+    bob.register_schema("own", Schema('"string"', "AVRO"))
+    assert bob.get_subjects() == ["own"]
+    for status, attempt in (
+        (401, SchemaRegistryClient({"url": url}).get_subjects),
+        (404, lambda: bob.get_schema(secret)),
+        (403, lambda: bob.get_latest_version("secret")),
+        (403, lambda: bob.register_schema("secret", Schema('"double"', "AVRO"))),
+        (403, lambda: bob.delete_subject("own")),
+        (403, lambda: bob.set_compatibility(level="NONE")),
+    ):
+        with pytest.raises(SchemaRegistryError) as rejection:
+            attempt()
+        assert rejection.value.http_status_code == status
