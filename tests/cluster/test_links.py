@@ -93,7 +93,8 @@ def test_ban_applies_to_the_real_address_of_a_remote_client(nodes):
         assert admin(leader).request("PUT", "bans/address:127.0.0.9", {})[0] == 200
         assert receive(open_client) == b""
     with connect() as new_client:
-        assert receive(new_client) == b""
+        # The session answers "server unavailable" if it has read the CONNECT before the leader's refusal arrives.
+        assert receive(new_client) in (b"", b"\x20\x02\0\x03")
 
 
 def test_port_of_a_follower_selects_its_tenant(nodes):
