@@ -5,6 +5,7 @@
 //! race.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -90,7 +91,12 @@ pub(super) struct StoredTask {
     /// The secret in the reply subject, which only the agent's message contains.
     token: String,
     deadline_ms: i64,
+    /// Orders the tasks that were created in the same millisecond.
+    #[serde(default)]
+    sequence: u64,
 }
+
+static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(0);
 
 impl StoredTask {
     fn id(&self) -> &str {
@@ -252,6 +258,7 @@ impl Tasks {
             message: Some(message.to_string()),
             token,
             deadline_ms,
+            sequence: NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed),
         })
     }
 
@@ -284,8 +291,9 @@ impl Tasks {
     /// Continues the tasks that were unfinished at the last shutdown.
     pub(super) fn resume(self: &Arc<Self>, mut unfinished: Vec<StoredTask>) {
         // The assigned tasks take their capacity before the queued ones get the rest.
-        unfinished
-            .sort_by_key(|task| (task.progress.assignee.is_none(), task.progress.task.created_ms));
+        unfinished.sort_by_key(|task| {
+            (task.progress.assignee.is_none(), task.progress.task.created_ms, task.sequence)
+        });
         for stored in unfinished {
             let Ok(caller) = self.env.restore_caller(&stored.caller) else {
                 tracing::warn!(task = stored.id(), "dropping a task whose caller is unreadable");
