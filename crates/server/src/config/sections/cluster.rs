@@ -103,13 +103,28 @@ impl LoadedConfig {
     pub(in crate::config) fn check_cluster(&self) -> Result<(), ConfigError> {
         let cluster = &self.config.cluster;
         if !cluster.is_enabled() {
-            let is_set = |key: &&String| key.starts_with("cluster.") && *key != "cluster.listen";
+            // The output of `config show` contains the defaults, and must be valid.
+            let default = ClusterConfig::default();
+            let changed = [
+                ("cluster.advertise", cluster.advertise != default.advertise),
+                ("cluster.peers", cluster.peers != default.peers),
+                ("cluster.roles", cluster.roles != default.roles),
+                ("cluster.secret", cluster.secret != default.secret),
+                ("cluster.previous_secret", cluster.previous_secret != default.previous_secret),
+                ("cluster.client_host", cluster.client_host != default.client_host),
+                (
+                    "cluster.heartbeat_interval",
+                    cluster.heartbeat_interval != default.heartbeat_interval,
+                ),
+                ("cluster.election_timeout", cluster.election_timeout != default.election_timeout),
+                (
+                    "cluster.retained_log_bytes",
+                    cluster.retained_log_bytes != default.retained_log_bytes,
+                ),
+            ];
             let message = "has no effect on a single node; set cluster.listen, or remove it";
-            return self
-                .origins
-                .keys()
-                .find(is_set)
-                .map_or(Ok(()), |key| Err(self.invalid(key, message)));
+            let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
+            return first.map_or(Ok(()), |(key, _)| Err(self.invalid(key, message)));
         }
         let Ok(listen) = cluster.listen.parse::<SocketAddr>() else {
             let message =
