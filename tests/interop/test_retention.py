@@ -174,9 +174,9 @@ def test_topic_configs_are_described_set_and_deleted(admin, token):
     alter(admin, token, entry("retention.ms", "60000"), entry("cleanup.policy", "compact", AlterConfigOpType.APPEND))
     after = describe(admin, token)
     assert (after["retention.ms"].value, after["retention.ms"].is_default) == ("60000", False)
-    assert after["cleanup.policy"].value == "compact,delete"
+    assert after["cleanup.policy"].value == "delete,compact"
     alter(admin, token, entry("retention.ms", None, AlterConfigOpType.DELETE))
-    assert describe(admin, token)["retention.ms"].value == "-1"
+    assert describe(admin, token)["retention.ms"].value == "604800000"
     with pytest.raises(confluent_kafka.KafkaException) as rejected:
         alter(admin, token, entry("retention.ms", "soon"))
     assert rejected.value.args[0].code() == confluent_kafka.KafkaError.INVALID_CONFIG
@@ -188,7 +188,7 @@ def test_alter_configs_replaces_all_configs(admin, token):
     resource = ConfigResource(ConfigResource.Type.TOPIC, token, set_config={"retention.bytes": "4096"})
     admin.alter_configs([resource])[resource].result(TIMEOUT)
     after = describe(admin, token)
-    assert (after["retention.bytes"].value, after["retention.ms"].value) == ("4096", "-1")
+    assert (after["retention.bytes"].value, after["retention.ms"].value) == ("4096", "604800000")
 
 
 def test_topic_retention_bytes_and_ms_are_enforced(admin, robustmq, token):

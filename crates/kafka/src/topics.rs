@@ -27,7 +27,7 @@ use crate::topic_config::TopicConfig;
 use crate::{error, topic_config};
 
 /// The maximum number of partitions of a topic.
-const PARTITIONS_MAX: i32 = 10_000;
+const PARTITIONS_MAX: i32 = 1024;
 
 type TopicError = (ErrorCode, String);
 
@@ -128,7 +128,7 @@ fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
             1..=PARTITIONS_MAX => Ok(u32::try_from(topic.num_partitions).unwrap_or_default()),
             _ => reject(
                 ErrorCode::InvalidPartitions,
-                "the number of partitions must be from 1 to 10000, or -1 for the default",
+                "the number of partitions must be from 1 to 1024, or -1 for the default",
             ),
         };
     }
