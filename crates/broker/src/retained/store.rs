@@ -110,6 +110,9 @@ impl RetainedStore {
         subject: &Subject,
         record: &Record,
     ) -> bool {
+        // The rows hold the messages, and they can grow by much between two periodic measurements.
+        let index = self.engine.index_memory(0);
+        self.budget.set_long_lived(MemoryClass::State, index.rows + index.subjects);
         let has_memory = |bytes| bytes <= available(&self.budget, Priority::Bulk);
         let is_clearing = record.payload().is_empty();
         if is_clearing && self.pending().contains_key(&subject_hash(exchange, subject)) {

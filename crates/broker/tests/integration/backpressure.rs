@@ -357,7 +357,7 @@ fn memory_usage_is_accounted_by_class() {
         broker.request(conn(n), Request::Publish(publish));
     }
     let after = measure(&mut broker);
-    for (index, least) in [200 * 600, 200 * 800, 200 * 400, 200 * 6].into_iter().enumerate() {
+    for (index, least) in [200 * 400, 200 * 800, 200 * 400, 200 * 6].into_iter().enumerate() {
         assert!(after[index] >= before[index] + least, "{index}: {before:?} {after:?}");
     }
 }

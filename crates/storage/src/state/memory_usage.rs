@@ -13,7 +13,7 @@ use crate::namespace::{tenant_of_log, tenant_of_row};
 const LOG: u64 = 200;
 const EXTENT: u64 = 56;
 const CURSOR: u64 = 240;
-const ROW: u64 = 24;
+const ROW: u64 = 16;
 const LARGE_ROW: u64 = 160;
 const SUBJECT: u64 = 64;
 const PRODUCER: u64 = 360;
