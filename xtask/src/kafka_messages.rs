@@ -93,7 +93,14 @@ fn has_word(text: &str, word: &str) -> bool {
 
 /// The struct and all structs in it, outermost first, each with the versions that can hold it.
 fn collect<'a>(body: &'a Struct, scope: Versions, out: &mut Vec<(&'a Struct, Versions)>) {
-    out.push((body, scope));
+    match out.iter_mut().find(|(known, _)| known.name == body.name) {
+        // A common struct has the versions of all its uses.
+        Some((_, known)) => {
+            let (first, last) = (known.first.min(scope.first), known.last.max(scope.last));
+            *known = Versions { first, last };
+        }
+        None => out.push((body, scope)),
+    }
     for field in &body.fields {
         if let Some(inner) = &field.inner {
             collect(inner, scope.and(field.versions), out);

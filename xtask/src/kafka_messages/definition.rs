@@ -233,8 +233,21 @@ fn definition(json: &Value) -> Result<Definition, String> {
         valid,
         last_unstable: json["latestVersionUnstable"].as_bool().unwrap_or(false),
         flexible: (!flexible.is_empty()).then_some(flexible.first),
-        body: structure(text(json, "name")?, String::new(), false, json, valid)?,
+        body: structure(text(json, "name")?, String::new(), false, &inlined(json, json), valid)?,
     })
+}
+
+/// Returns a copy of `node` in which each field whose type is one of the message's common structs
+/// has the fields of that struct.
+fn inlined(node: &Value, message: &Value) -> Value {
+    let name = node["type"].as_str().map(|name| name.trim_start_matches("[]"));
+    let mut common = message["commonStructs"].as_array().into_iter().flatten();
+    let source = common.find(|one| one["name"].as_str() == name).unwrap_or(node);
+    let mut node = node.clone();
+    if let Some(fields) = source["fields"].as_array() {
+        node["fields"] = fields.iter().map(|field| inlined(field, message)).collect();
+    }
+    node
 }
 
 fn structure(
