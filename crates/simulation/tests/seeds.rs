@@ -23,8 +23,9 @@ fn seed_replays_identically() {
 }
 
 /// Asserts that the history checker reports one of the guarantees for one of the first seeds.
+/// The search ends at the first report; about one seed in fifty reveals a read without a quorum.
 fn assert_detected(fault: PlantedFault, expected: &[Guarantee]) {
-    let mut violations = (0..30).flat_map(|seed| run(seed, Some(fault)).violations);
+    let mut violations = (0..400).flat_map(|seed| run(seed, Some(fault)).violations);
     assert!(violations.any(|violation| expected.contains(&violation.guarantee)));
 }
 
@@ -35,7 +36,7 @@ fn acknowledgement_before_sync_is_detected() {
 
 #[test]
 fn group_applied_behind_a_gap_is_detected() {
-    let mut failures = (0..30).flat_map(|seed| run(seed, Some(PlantedFault::AppliedGap)).failures);
+    let mut failures = (0..400).flat_map(|seed| run(seed, Some(PlantedFault::AppliedGap)).failures);
     assert!(failures.any(|failure| failure.contains("another digest")));
 }
 

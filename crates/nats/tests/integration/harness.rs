@@ -128,12 +128,13 @@ impl TestBroker {
     pub(crate) fn open(&mut self, name: &str) {
         let slot = u32::try_from(self.clients.len()).expect("few clients");
         let conn = ConnId { worker: 0, slot, generation: 0 };
-        let node = Node {
+        let mut node = Node {
             cluster_id: "AAAAAAAAAAAAAAAAAAAAAA".to_owned(),
             limits: self.limits,
             ..Node::default()
         };
         if self.is_clustered {
+            node.topology = protocol::CurrentTopology::pending();
             node.topology.set(protocol::Topology::default());
         }
         let peer = Peer {

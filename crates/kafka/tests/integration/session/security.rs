@@ -72,7 +72,7 @@ fn create_acls_adds_a_grant_and_rejects_unsupported_acls() {
         operation: READ,
         permission_type: ALLOW,
     };
-    let request = CreateAclsRequest { creations: vec![acl("10.0.0.1"), acl("*")] };
+    let request = CreateAclsRequest { creations: vec![acl("no address"), acl("*")] };
     let (submitted, response) =
         TestClient::new().exchange(request, 3, Reply::PolicyChanged(vec![Ok(())]));
     let Request::ChangePolicy(changes) = submitted else { panic!() };
@@ -220,9 +220,14 @@ fn describe_client_quotas_applies_filters() {
         0,
         "the default quota is not reported"
     );
-    let both = vec![component("user", 2, None), component("client-id", 2, None)];
-    assert_eq!(count(both, false), 0);
-    assert_eq!((count(Vec::new(), false), count(Vec::new(), true)), (1, 0));
+    assert_eq!(count(Vec::new(), true), 0);
+    // The quotas of client ids are stored separately, so an empty filter needs two requests.
+    let mut client = TestClient::new();
+    client.send(DescribeClientQuotasRequest { components: Vec::new(), strict: false }, 1).unwrap();
+    assert!(matches!(
+        client.requests[..],
+        [(_, Request::DescribePolicy), (_, Request::Coordinator(_))]
+    ));
 }
 
 #[test]

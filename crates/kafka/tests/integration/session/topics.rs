@@ -43,7 +43,7 @@ fn metadata_null_means_all_topics_and_empty_means_none() {
     let all = MetadataRequest { topics: None, ..Default::default() };
     let (submitted, response) =
         TestClient::new().exchange(all, 9, Reply::Streams(vec![stream("a", 2), stream("b", 1)]));
-    assert_eq!(described(submitted), (None, false), "listing creates no topic");
+    assert_eq!(described(submitted), (None, true), "the list includes the stored subjects");
     assert_eq!(metadata(response).topics.len(), 2);
 
     let mut client = TestClient::new();
