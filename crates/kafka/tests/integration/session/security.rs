@@ -220,14 +220,13 @@ fn describe_client_quotas_applies_filters() {
         0,
         "the default quota is not reported"
     );
-    assert_eq!(count(Vec::new(), true), 0);
-    // The quotas of client ids are stored separately, so an empty filter needs two requests.
+    assert_eq!((count(Vec::new(), false), count(Vec::new(), true)), (1, 0));
+    // No quota has both a user and a client id, so the users are not read.
+    let components = vec![component("user", 2, None), component("client-id", 2, None)];
     let mut client = TestClient::new();
-    client.send(DescribeClientQuotasRequest { components: Vec::new(), strict: false }, 1).unwrap();
-    assert!(matches!(
-        client.requests[..],
-        [(_, Request::DescribePolicy), (_, Request::Coordinator(_))]
-    ));
+    client.send(DescribeClientQuotasRequest { components, strict: false }, 1).unwrap();
+    let AnyResponse::DescribeClientQuotas(response) = client.response() else { panic!() };
+    assert_eq!(response.entries, Some(Vec::new()));
 }
 
 #[test]
