@@ -1,6 +1,7 @@
 //! Hosts the coordinators of protocols, such as Kafka's group coordinator. Each is a state machine
 //! with its own table and one timer.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,7 +24,12 @@ impl Coordinators {
         Self(
             coordinators
                 .into_iter()
-                .map(|coordinator| HostedCoordinator { coordinator, timer: None })
+                .map(|coordinator| HostedCoordinator {
+                    coordinator,
+                    timer: None,
+                    writes: VecDeque::new(),
+                    last_write: 0,
+                })
                 .collect(),
         )
     }
@@ -60,6 +66,17 @@ impl Coordinators {
     pub(crate) fn on_written(&mut self, index: usize, is_stored: bool) -> Option<&'static str> {
         self.0[index].coordinator.on_written(is_stored);
         self.0[index].coordinator.changelog_name()
+    }
+
+    /// Adds to a completed write the replies that no longer wait for any write.
+    pub(crate) fn release_replies(&mut self, event: &mut CoordinatorEvent) {
+        let writes = &mut self.0[event.index].writes;
+        if let Some(write) = writes.iter_mut().find(|write| write.number == event.number) {
+            write.is_complete = true;
+        }
+        while let Some(write) = writes.pop_front_if(|write| write.is_complete) {
+            event.released.extend(write.later_replies);
+        }
     }
 
     /// Estimates the memory of all coordinators in bytes.
@@ -143,12 +160,22 @@ impl Coordinators {
         effects: Effects,
     ) {
         let table = self.0[index].coordinator.name();
-        if effects.rows.is_empty() {
+        let hosted = &mut self.0[index];
+        if let Some(write) = hosted.writes.back_mut().filter(|_| effects.rows.is_empty()) {
+            // The replies can reveal a change that a crash or a failover would still undo.
+            write.later_replies.extend(effects.replies);
+        } else if effects.rows.is_empty() {
             for (to, answer) in effects.replies {
                 cx.sink().reply(to.conn, to.request_id, Reply::Coordinator(answer));
             }
         } else {
-            let coordinator = &self.0[index].coordinator;
+            hosted.last_write += 1;
+            let (coordinator, number) = (&hosted.coordinator, hosted.last_write);
+            hosted.writes.push_back(Write {
+                number,
+                is_complete: false,
+                later_replies: Vec::new(),
+            });
             let rows = effects.rows.iter();
             let records =
                 rows.filter_map(|(key, row)| coordinator.changelog_record(key, row.as_deref()));
@@ -158,7 +185,9 @@ impl Coordinators {
             // fail.
             cx.submit(ops, WriteMode::Durable, cx.worker(), move |result| CoordinatorEvent {
                 index,
+                number,
                 replies: effects.replies,
+                released: Vec::new(),
                 records,
                 error: result.err().map(|error| write_error(&error)),
             });
@@ -194,6 +223,17 @@ impl Coordinators {
 struct HostedCoordinator {
     coordinator: Box<dyn Coordinator>,
     timer: Option<TimerId>,
+    /// The oldest write in flight, and all later ones. Different workers can complete them.
+    writes: VecDeque<Write>,
+    last_write: u64,
+}
+
+/// A write of a coordinator.
+struct Write {
+    number: u64,
+    is_complete: bool,
+    /// The replies without a write of their own that were made before the next write.
+    later_replies: Vec<(Requester, Bytes)>,
 }
 
 /// The completion of a coordinator's write.
@@ -201,8 +241,11 @@ struct HostedCoordinator {
 pub(crate) struct CoordinatorEvent {
     /// The index of the coordinator.
     pub(crate) index: usize,
+    number: u64,
     /// The replies that wait for the write.
     pub(crate) replies: Vec<(Requester, Bytes)>,
+    /// The replies to other commands that have waited for the write.
+    released: Vec<(Requester, Bytes)>,
     /// The keys and values for the coordinator's changelog.
     pub(crate) records: Vec<(Bytes, Option<Bytes>)>,
     /// The error of the write, which the requests get instead of their replies.
@@ -212,8 +255,13 @@ pub(crate) struct CoordinatorEvent {
 impl CoordinatorEvent {
     /// Sends the replies that waited for the write.
     pub(crate) fn send_replies(self, cx: &mut impl Context) {
-        for (to, reply) in self.replies {
-            let reply = self.error.clone().map_or(Reply::Coordinator(reply), Reply::Error);
+        // Commands that write nothing must keep working while the disk is full.
+        let is_in_doubt = self.error == Some(RequestError::UnknownOutcome);
+        let own = self.replies.into_iter().map(|reply| (reply, true));
+        let released = self.released.into_iter().map(|reply| (reply, is_in_doubt));
+        for ((to, reply), can_fail) in own.chain(released) {
+            let error = self.error.clone().filter(|_| can_fail);
+            let reply = error.map_or(Reply::Coordinator(reply), Reply::Error);
             cx.sink().reply(to.conn, to.request_id, reply);
         }
     }

@@ -28,9 +28,10 @@ impl BrokerHandle {
     pub(crate) fn on_coordinator_event(
         &self,
         cx: &mut RequestContext<'_>,
-        event: CoordinatorEvent,
+        mut event: CoordinatorEvent,
     ) {
         let mut state = self.broker.lock();
+        state.coordinators.release_replies(&mut event);
         let is_stored = event.error.is_none();
         if let Some(name) = state.coordinators.on_written(event.index, is_stored)
             && is_stored
