@@ -172,8 +172,12 @@ impl<C: Runtime> RaftBackend<C> {
     }
 
     async fn set_voters(&self, voters: BTreeSet<NodeId>, retain: bool) -> Result<(), ShardError> {
+        // A voter that has just failed still counts as in sync, and the change would need it forever.
+        let interval = self.local.timing.heartbeat * 3;
+        C::sleep(interval).await;
         let status = self.leader_status()?;
-        let in_sync = |id: &&NodeId| status.member(**id).is_some_and(|member| member.is_in_sync);
+        let answers = |member: &MemberStatus| member.is_in_sync && member.silence <= Some(interval);
+        let in_sync = |id: &&NodeId| status.member(**id).is_some_and(answers);
         let in_sync = voters.iter().filter(in_sync).count();
         if in_sync * 2 <= voters.len() {
             return Err(ShardError::Refused(format!(
