@@ -646,11 +646,15 @@ impl Outbound {
 
     /// Sends a message once its state row is written.
     pub(crate) fn stored(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
-        let Some(index) = self.find(id) else { return };
-        if self.in_flight.get(index).is_some_and(|sent| sent.state == SendState::Storing) {
+        // A full disk rejects a row at once, while those of earlier messages are still being written.
+        let first_waiting = |this: &Self| {
+            let is_storing = |at: &usize| this.in_flight[*at].state == SendState::Storing;
+            (0..=this.find(id)?).rev().take_while(is_storing).last()
+        };
+        while let Some(index) = first_waiting(self) {
             self.publish(index, false, writer, cx);
-            self.pump(writer, cx);
         }
+        self.pump(writer, cx);
     }
 
     /// Checks that an acknowledgement for `qos` does not answer a message with the other QoS.
