@@ -21,6 +21,9 @@ use crate::retention::declaration;
 
 const TICK: Duration = Duration::from_secs(1);
 
+/// The only command for which the coordinator writes a row.
+const STORE: &[u8] = b"store";
+
 /// A coordinator with one group that has a committed offset per stream.
 #[derive(Default)]
 struct FakeCoordinator(BTreeMap<Bytes, u64>);
@@ -31,6 +34,9 @@ impl Coordinator for FakeCoordinator {
     }
     fn restore(&mut self, _: &[u8], _: &[u8]) {}
     fn on_command(&mut self, _: Now, from: Requester, key: Bytes, read: Bytes, out: &mut Effects) {
+        if read == STORE {
+            out.rows.push((key.clone(), Some(read.clone())));
+        }
         self.0.insert(key, u64::from(read[0]));
         out.replies.push((from, Bytes::new()));
     }
@@ -323,4 +329,22 @@ fn session_attached_on_full_disk_expires_after_crash() {
     assert_eq!(broker.stats().sessions, 1, "the expiry interval starts at the restart");
     broker.advance(TICK * 2);
     assert_eq!(broker.stats().sessions, 0);
+}
+
+#[test]
+fn coordinator_answers_only_after_its_earlier_writes() {
+    let (engine, mut broker) = setup();
+    engine.hold_writes(true);
+    let requests = [STORE, b"read"].map(|command| {
+        let (coordinator, key, command) = ("readers".into(), "t".into(), command.into());
+        let request = CoordinatorCommand { coordinator, key, operation: Operation::Use, command };
+        broker.start(conn(1), Request::Coordinator(request))
+    });
+    broker.run_until_idle();
+    assert!(requests.iter().all(|request| !broker.sink.replies.contains_key(request)));
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+    let replies = &broker.sink.replies;
+    assert!(requests.iter().all(|request| matches!(replies[request], Reply::Coordinator(_))));
 }
