@@ -48,7 +48,9 @@ def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_
     with cluster_in(tmp_path / "live", settings) as cluster:
         leader = cluster.found().settle()
         tier.create_stream(leader, "events")
-        writer = tier.Writer(leader, "events")
+        # librdkafka returns to its bootstrap servers when it has no connection, so they must survive a failover.
+        addresses = ",".join("{}:{}".format(*node.address("kafka")) for node in cluster.nodes)
+        writer = tier.Writer(leader, "events", **{"bootstrap.servers": addresses})
         writer.write(COUNT)
         await_eviction(cluster)
         assert all(tier.requests(node, "put") == 1 for node in cluster.others(leader)), "followers only test the store"
