@@ -5,7 +5,7 @@
 then with three data shards. It reports the CPU time per message and each leader's share of the records.
 
 `roles` runs three `meta` nodes, three `engine` nodes and one `broker` node with one, three and six data shards. It reports the
-CPU time per message, and the memory per connection and per partition, of each role.
+CPU time per message, per connect and per failover, and the memory per device and per partition, of each role.
 """
 
 import argparse
@@ -15,7 +15,9 @@ import functools
 import json
 import os
 import pathlib
+import re
 import signal
+import socket
 import statistics
 import sys
 import tempfile
@@ -32,10 +34,15 @@ PROTOCOLS = "http", "mqtt", "kafka", "nats", "amqp"
 COMBINED = {f"n{number}": ["broker", "meta", "engine"] for number in (1, 2, 3)}
 SEPARATE = {f"{role}{number}": [role] for role in ("meta", "engine") for number in (1, 2, 3)} | {"broker1": ["broker"]}
 PARTITIONS = 12
+# The number of devices that connect at a time, and the CONNACK and SUBACK that each expects.
+CONNECTING, DEVICE_REPLIES = 500, b"\x20\2\0\0\x90\3\0\1\1"
 # The title, the protocol, the arguments of robust-bench and the number of messages.
 MESSAGE_LOADS = [
-    ("Kafka produce, 1 KiB", "kafka", "publish --publishers 12 --size 1024", 300_000),
+    ("Kafka produce, 1 KiB", "kafka", "publish --publishers 12 --size 1024", 200_000),
+    ("Kafka produce and fetch, 1 KiB", "kafka", "pairs --publishers 12 --size 1024", 200_000),
     ("MQTT QoS 0, one receiver", "mqtt", "pairs --publishers 50", 1_000_000),
+    ("MQTT QoS 0, 1 KiB, one receiver", "mqtt", "pairs --publishers 50 --size 1024 --window 200", 300_000),
+    ("NATS, one receiver", "nats", "pairs --publishers 50", 1_000_000),
     ("MQTT QoS 1, one receiver", "mqtt", "pairs --publishers 50 --qos 1 --window 20", 200_000),
 ]
 SPREAD_LOAD = "MQTT QoS 1 into a spread stream", "mqtt", "publish --publishers 50 --qos 1 --window 20", 200_000
@@ -70,17 +77,20 @@ class Cluster(Group):
 
     def leaders(self):
         """Returns the name of the leader of each shard."""
-        view = self.call("GET", "cluster")
+        view = self.call("GET", "cluster", node=next(reversed(self.layout)))
         return {0: view["leader"]} | {shard["id"]: shard["leader"] for shard in view["shards"]}
+
+    def metric(self, node, name):
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.ports[node]['http']}/metrics", timeout=30) as response:
+            return float(re.search(rf"^{name} (\S+)", response.read().decode(), re.MULTILINE)[1])
 
     def is_balanced(self, data_shards):
         view = self.call("GET", "cluster")
         shards = [shard for shard in view["shards"] if shard["id"] and shard["leader"]]
-        voters = [view["nodes"], *(shard["replicas"] for shard in shards)]
         led = collections.Counter(shard["leader"] for shard in shards)
         return (
             len(shards) == data_shards
-            and all(sum(member["replica"] == "voter" for member in members) == 3 for members in voters)
+            and all(sum(replica["voter"] for replica in shard["replicas"]) == 3 for shard in view["shards"])
             and all(count <= -(-data_shards // 3) for count in led.values())
         )
 
@@ -149,16 +159,52 @@ def message_cost(cluster, load, options):
     return f"{title}, µs", cluster.growth(Launched.cpu_seconds, before, count / 1e6)
 
 
-def connection_cost(cluster, options):
-    count = raise_descriptor_limit(round(10_000 * options.scale))
-    for node in cluster.nodes.values():
-        node.reset_peak_rss()
+def connect_device(cluster, name):
+    """Starts a persistent MQTT 3.1.1 session with a will and a QoS 1 subscription, without waiting for the replies."""
+
+    def text(value):
+        return len(value).to_bytes(2, "big") + value.encode()
+
+    connect = text("MQTT") + b"\4\x0c\0\0" + text(name) + text(f"status/{name}") + text("offline")
+    subscribe = b"\0\1" + text(f"commands/{name}") + b"\1"
+    device = socket.create_connection(("127.0.0.1", cluster.ports["broker1"]["mqtt"]), 60)
+    device.sendall(bytes([0x10, len(connect)]) + connect + bytes([0x82, len(subscribe)]) + subscribe)
+    return device
+
+
+def device_costs(cluster, options):
+    count = raise_descriptor_limit(round(18_000 * options.scale))
     memory, cpu = cluster.sample(Launched.rss), cluster.sample(Launched.cpu_seconds)
-    loads.output(*bench_command(cluster, "mqtt", f"connections --connections {count} --duration 1", options))
-    return [
-        ("MQTT connection, bytes", cluster.growth(Launched.peak_rss, memory, count)),
-        ("Connect, subscribe and disconnect, µs", cluster.growth(Launched.cpu_seconds, cpu, count / 1e6)),
-    ]
+    with contextlib.ExitStack() as stack:
+        for first in range(0, count, CONNECTING):
+            names = (f"device-{number}" for number in range(first, min(first + CONNECTING, count)))
+            for device in [stack.enter_context(connect_device(cluster, name)) for name in names]:
+                with device.makefile("rb") as replies:
+                    if replies.read(len(DEVICE_REPLIES)) != DEVICE_REPLIES:
+                        raise loads.LoadError("the broker has refused a device")
+        return [
+            ("Device, bytes", cluster.growth(Launched.rss, memory, count)),
+            ("Connecting a device, µs", cluster.growth(Launched.cpu_seconds, cpu, count / 1e6)),
+            ("Failover, µs per device", failover_cost(cluster, count)),
+        ]
+
+
+def failover_cost(cluster, count):
+    """Kills the leader of shard 0, and measures until the broker has restored its devices on the next one."""
+    cluster.wait_until_idle()
+    leader = cluster.nodes.pop(cluster.leaders()[0])
+    before, began = cluster.sample(Launched.cpu_seconds), time.monotonic()
+    leader.process.kill()
+    leader.process.wait()
+
+    def is_restored():
+        # Each request for the metrics costs the broker some CPU time.
+        time.sleep(0.1)
+        return cluster.metric("broker1", "robust_cluster_failover_resumed_connections_total") >= count
+
+    retry(is_restored, "all devices have been restored", 20)
+    log_progress(f"{count} devices were restored {time.monotonic() - began:.1f} s after the failure")
+    return cluster.growth(Launched.cpu_seconds, before, count / 1e6)
 
 
 def partition_cost(cluster, options):
@@ -179,13 +225,14 @@ def idle_cost(cluster):
 
 def roles(options):
     rows = collections.defaultdict(list)
-    for data_shards in (1, 3, 6):
+    for data_shards in options.shards:
         log_progress(f"{data_shards} data shards")
         # Memory is measured in clusters of its own, because a load leaves free memory in the allocator.
         with running(SEPARATE, data_shards, options) as cluster:
             costs = [*idle_cost(cluster), partition_cost(cluster, options)]
         with running(SEPARATE, data_shards, options) as cluster:
-            costs += connection_cost(cluster, options)
+            costs += device_costs(cluster, options)
+        with running(SEPARATE, data_shards, options) as cluster:
             costs += [message_cost(cluster, load, options) for load in MESSAGE_LOADS]
         with running(SEPARATE, data_shards, options) as cluster:
             cluster.call("PUT", "streams/spread", {"partitions": PARTITIONS, "filters": ["bench/#"]})
@@ -205,6 +252,7 @@ def main():
     add("--server", help="a robust-server binary (default: ROBUST_SERVER_BIN, or else `make build` runs)")
     add("--bench", help="a robust-bench binary (default: the one beside the server)")
     add("--rounds", type=int, default=3, help="rounds of `spread` (default: 3)")
+    add("--shards", type=int, nargs="+", default=(1, 3, 6), help="numbers of data shards for `roles` (default: 1 3 6)")
     add("--scale", type=float, default=1, help="a factor for the numbers of messages and objects (default: 1)")
     add("--directory", help="where the servers store their data, about 6 GB (default: the temporary directory)")
     options = parser.parse_args()
