@@ -73,6 +73,8 @@ pub(crate) struct HostedAppend {
     pub(crate) log: LogId,
     /// The bytes that the append can make readable.
     pub(crate) bytes: usize,
+    /// The number of records, which is 0 for a marker.
+    pub(crate) count: usize,
     /// The timestamp of the records, if the broker has set it.
     pub(crate) append_time_ms: Option<i64>,
     pub(crate) result: Result<Committed, SubmitError>,

@@ -232,7 +232,10 @@ impl BrokerHandle {
             rules,
         });
         add(&cx.shared.counters.messages_in, checked.count as usize);
-        add(&cx.shared.counters.stored, checked.count as usize);
+        // The shard of a remote partition counts the transactional records that it stores.
+        if transactional.is_none() || !cx.shared.shards.is_relay_log(log) {
+            add(&cx.shared.counters.stored, checked.count as usize);
+        }
         add(&cx.shared.counters.bytes_in, batch.len());
         let queued = if route.queues.is_empty() { 0 } else { checked.count as usize };
         cx.sink.count_routed(reply_to.conn, checked.count as usize, queued);

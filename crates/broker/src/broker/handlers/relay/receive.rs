@@ -111,7 +111,9 @@ impl BrokerHandle {
                     true => &counters.relay_records_to_home,
                     false => &counters.relay_records_to_partitions,
                 };
-                add(relayed, usize::try_from(count).unwrap_or(usize::MAX));
+                let count = usize::try_from(count).unwrap_or(usize::MAX);
+                add(relayed, count);
+                add(&counters.stored, last.map_or(0, |_| count));
                 commits.extend(commits_of(deliveries, committed));
                 let is_full = !is_home && is_at_limit(cx.engine(), log);
                 RelayAck { log: log.0, position, is_refused: false, is_full }

@@ -175,6 +175,7 @@ impl BrokerState {
             id,
             log,
             bytes: if kind.is_marker() { 1 << 30 } else { bytes.len() },
+            count: if kind.is_marker() { 0 } else { header.count as usize },
             append_time_ms: header.log_append_time().then_some(header.max_timestamp_ms),
             result: Ok(Committed::default()),
         });
@@ -207,6 +208,7 @@ impl BrokerHandle {
         cx.shared.shards.send(done.channel, RelayMessage::Appended { id: done.id, reply });
         let appended = done.result.as_ref().ok().and_then(|committed| committed.appended.first());
         if let Some(stored) = appended.filter(|appended| !appended.duplicate) {
+            add(&cx.counters().stored, done.count);
             self.broker.lock().on_committed(cx, done.log, stored.last);
             self.wake_readers(cx, done.log, done.bytes);
         }
