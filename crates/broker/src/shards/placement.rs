@@ -39,6 +39,9 @@ pub(crate) fn home_setting(stream: &Stream) -> Option<&'static str> {
         (options.transform.is_some(), needs_home!("a subject transform")),
         (options.allow_schedules, needs_home!("scheduling messages")),
         (options.no_ack, needs_home!("storing without acknowledgements")),
+        // A relay log cannot count the records of a subject, and a partition cannot reject
+        // records that the home has acknowledged.
+        (options.discard_new_per_subject, needs_home!("rejecting messages per subject")),
         (stream.retention.interest_based, needs_home!("interest-based retention")),
     ];
     settings.into_iter().find_map(|(is_set, text)| is_set.then_some(text))

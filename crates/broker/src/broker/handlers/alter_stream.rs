@@ -61,11 +61,10 @@ impl BrokerState {
         let before = engine_limit(&old.retention, &old.options);
         let after = engine_limit(&new.retention, &new.options);
         let is_lowered = after.is_some_and(|after| before.is_none_or(|before| after < before));
-        // The last report of another shard can lack records. It is trusted only where the answer
-        // `true` would reject the change.
+        // The last report of another shard can lack records.
         let has_records = |log: &u64| {
-            let is_unknown = !cx.is_local(LogId(*log)) && !new.options.discard_new_per_subject;
-            is_unknown || cx.partition_bounds(LogId(*log)).is_some_and(|of| of.records > 0)
+            !cx.is_local(LogId(*log))
+                || cx.partition_bounds(LogId(*log)).is_some_and(|of| of.records > 0)
         };
         let has_uncounted = after.is_some()
             && (old.options.has_uncounted || is_lowered)
