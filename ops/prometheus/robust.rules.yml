@@ -211,6 +211,14 @@ groups:
         annotations:
           summary: "A data shard has no leader, so its partitions are unavailable"
           runbook_url: docs/operations/runbook.md#robustshardleader
+      - alert: RobustRelayBacklog
+        expr: robust_alarm{alarm="relay_backlog"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Records wait in one shard because another shard does not take them"
+          runbook_url: docs/operations/runbook.md#robustrelaybacklog
       - alert: RobustReplicaFault
         expr: robust_alarm{alarm="replica_fault"} == 1
         for: 0m

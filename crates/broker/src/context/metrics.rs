@@ -134,6 +134,8 @@ counters! {
     relay_backlog_to_partitions,
     /// Number of offsets in partitions that the home shards of their tenants still need, gauge.
     relay_backlog_to_home,
+    /// Number of partitions whose relay has not advanced for 15 seconds or is full, gauge.
+    relays_stalled,
     /// Bytes that are stored only because a session or queue has not consumed them, gauge.
     pinned_bytes,
     /// Number of streams, gauge.

@@ -17,6 +17,8 @@ const REMOVED_MARKS_MAX: usize = 8_192;
 /// The number of sweeps for which the demand stays after its receivers have gone. Their removal
 /// becomes durable meanwhile, and a client that subscribes again needs no new start.
 const LINGER_SWEEPS: u8 = 5;
+/// The number of sweeps without progress from which a relay counts as stalled. It covers a failover.
+const STALLED_SWEEPS: u8 = 15;
 
 /// The state of the step that an end sends. It ends with its channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +66,10 @@ pub(crate) struct RelayEnd {
     pub(crate) stored_floor: Option<KeptRecords>,
     /// The channel whose start has failed to be stored, so that the next sweep must confirm it.
     pub(crate) unconfirmed_start: Option<Channel>,
+    /// The position at the last sweep.
+    swept_position: u64,
+    /// The number of consecutive sweeps that have found unsent records at that position.
+    waiting_sweeps: u8,
 
     /// The first offset of the other end's log that this end has not received.
     pub(crate) received: u64,
@@ -108,6 +114,8 @@ impl RelayEnd {
             marks: VecDeque::new(),
             stored_floor: None,
             unconfirmed_start: None,
+            swept_position: 0,
+            waiting_sweeps: 0,
             received: 0,
             is_receiving: false,
             is_writing: false,
@@ -178,6 +186,15 @@ impl RelayEnd {
         ops.extend(floor_ops(log, self.is_kept.then_some(self.position)));
         ops.extend(self.marks.drain(..passed.min(REMOVED_MARKS_MAX)).map(|of| of.remove_op(log)));
         Some(ops)
+    }
+
+    /// Counts a sweep, and returns `true` if the other end has taken none of the unsent records for
+    /// a long time. A stream that is at its own limit is not a fault.
+    pub(crate) fn check_stall(&mut self, has_unsent: bool) -> bool {
+        let has_moved = std::mem::replace(&mut self.swept_position, self.position) != self.position;
+        let is_waiting = has_unsent && !has_moved && !self.is_peer_full;
+        self.waiting_sweeps = if is_waiting { self.waiting_sweeps.saturating_add(1) } else { 0 };
+        self.waiting_sweeps >= STALLED_SWEEPS
     }
 
     /// Raises the demand to the current one. Returns `true` if it has changed.

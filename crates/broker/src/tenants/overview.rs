@@ -97,6 +97,13 @@ impl Tenants {
         self.all().iter().map(of).sum()
     }
 
+    /// Returns the number of partitions whose relay makes no progress or is full.
+    pub fn stalled_relays(&self) -> u64 {
+        let of =
+            |broker: &Arc<Broker>| broker.shared.counters.relays_stalled.load(Ordering::Relaxed);
+        self.all().iter().map(of).sum()
+    }
+
     /// Returns the `limit` sessions and durable queues with the largest backlogs.
     pub fn largest_backlogs(&self, limit: usize) -> Vec<PerTenant<ConsumerBacklog>> {
         let mut all = Vec::new();

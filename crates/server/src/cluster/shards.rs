@@ -8,6 +8,8 @@ use cluster::ShardLoad;
 use driver::Links;
 use storage::Engine;
 
+use crate::monitor::{AlarmKind, AlarmSample};
+
 /// The links and the kernels of this node, by shard. Both include shard 0.
 #[derive(Debug, Default)]
 pub(crate) struct Shards {
@@ -67,6 +69,20 @@ impl Shards {
     /// Returns the open kernels, ordered by shard.
     pub(crate) fn kernels(&self) -> Vec<(u16, Arc<Tenants>)> {
         read(&self.kernels).iter().map(|(shard, tenants)| (*shard, tenants.clone())).collect()
+    }
+
+    /// Samples the alarm for the relays of the open kernels.
+    pub(crate) fn relay_sample(&self) -> AlarmSample {
+        let describe = |(shard, tenants): (u16, Arc<Tenants>)| {
+            let count = tenants.stalled_relays();
+            (count > 0).then(|| format!("{count} on shard {shard}"))
+        };
+        let stalled: Vec<_> = self.kernels().into_iter().filter_map(describe).collect();
+        let (load, message) = match stalled.join(", ") {
+            list if list.is_empty() => (0.0, "no relay is stalled".to_owned()),
+            list => (2.0, format!("the records of partitions wait for another shard: {list}")),
+        };
+        AlarmSample { kind: AlarmKind::RelayBacklog, load, message }
     }
 }
 

@@ -48,11 +48,13 @@ pub enum AlarmKind {
     ReplicaFault,
     /// A data shard has no leader that this node knows.
     ShardLeader,
+    /// Records wait in a shard that this node leads, because another shard does not take them.
+    RelayBacklog,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 15] = [
+    pub const ALL: [(Self, &'static str); 16] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -68,6 +70,7 @@ impl AlarmKind {
         (Self::ReplicaLag, "replica_lag"),
         (Self::ReplicaFault, "replica_fault"),
         (Self::ShardLeader, "shard_leader"),
+        (Self::RelayBacklog, "relay_backlog"),
     ];
 
     /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
@@ -83,6 +86,7 @@ impl AlarmKind {
                 | Self::ReplicaLag
                 | Self::ReplicaFault
                 | Self::ShardLeader
+                | Self::RelayBacklog
         )
     }
 

@@ -255,10 +255,11 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             }
             add_shards(&current);
             self.apply_topology(&current);
+            let mut samples = self.alarms.sample(Instant::now(), &current);
             if !current.shards.is_empty() {
                 self.save_announcement();
+                samples.push(self.front.shards.relay_sample());
             }
-            let samples = self.alarms.sample(Instant::now(), &current);
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);
             let is_draining = self.continue_drain();
             if !self.has_been_ready && self.front.availability().is_ok() {

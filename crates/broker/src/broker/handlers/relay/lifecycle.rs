@@ -125,7 +125,7 @@ impl BrokerState {
             self.sweep_demand(cx, stream);
         }
         self.confirm_started(cx);
-        let (is_home, mut backlog) = (cx.shared.shards.is_home(), 0);
+        let (is_home, mut backlog, mut stalled) = (cx.shared.shards.is_home(), 0, 0);
         for (&log, end) in &mut self.relays.ends {
             let Some(bounds) = cx.engine().bounds(log) else { continue };
             end.sending.take_if(|(_, sending)| *sending == Sending::Failed);
@@ -142,11 +142,13 @@ impl BrokerState {
                 }
                 Some(_) | None => {}
             }
+            let mut is_stalled = end.check_stall(unsent > 0);
             if is_home {
                 post_replies(cx, cx.shared.forwarding.sweep(log));
-                limit_backlog(cx, log, end, bounds);
+                is_stalled |= limit_backlog(cx, log, end, bounds);
                 trim(cx, log, end, bounds);
             }
+            stalled += usize::from(is_stalled);
         }
         let counters = cx.counters();
         let gauge = match is_home {
@@ -154,6 +156,7 @@ impl BrokerState {
             false => &counters.relay_backlog_to_home,
         };
         set(gauge, usize::try_from(backlog).unwrap_or(usize::MAX));
+        set(&counters.relays_stalled, stalled);
     }
 
     /// Adapts the relays of a stream to its receivers.
@@ -183,8 +186,9 @@ fn subjects_of(stream: &Stream) -> Vec<StreamSubjects> {
     stream.filters.iter().map(captured).chain(named).collect()
 }
 
-/// Rejects the publishes to a relay log while too many of its records are not forwarded.
-fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) {
+/// Rejects the publishes to a relay log while too many of its records are not forwarded. Returns
+/// `true` if that is the case.
+fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bounds) -> bool {
     let forwarding = &cx.shared.forwarding;
     let unsent = bounds.end.saturating_sub(end.position).min(bounds.records);
     let bytes = unsent.saturating_mul(bounds.bytes.div_ceil(bounds.records.max(1)));
@@ -203,6 +207,7 @@ fn limit_backlog(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd, bounds: Bo
              the shard has a leader and disk space; publishing resumes automatically"
         );
     }
+    is_over
 }
 
 /// Expires the forwarded records of a relay log. Sessions and queues pin those that they need.
