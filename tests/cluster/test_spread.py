@@ -214,8 +214,10 @@ def test_streams_work_while_the_meta_service_has_no_quorum(unfounded):
 @pytest.mark.slow
 def test_tenant_on_a_data_shard_survives_the_loss_of_leaders(unfounded):
     nodes = [unfounded.add() for _ in range(3)]
+    # The leader applies its own list to the connections of all nodes, so every node lists all ports.
+    ports = sorted({f"{node.ports[name]}=acme" for node in nodes for name in PROTOCOLS})
     for node in nodes:
-        node.more = f"[security]\nport_tenants = {json.dumps([f'{node.ports[name]}=acme' for name in PROTOCOLS])}\n"
+        node.more = f"[security]\nport_tenants = {json.dumps(ports)}\n"
     found(unfounded)
     assert Api(nodes[0]).request("POST", "setup", ADMIN)[0] == 201
     admin = Api(nodes[0], **ADMIN)
