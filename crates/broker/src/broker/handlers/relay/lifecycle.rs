@@ -74,7 +74,8 @@ impl BrokerState {
             cx.shared.router.update(|router| router.spread.remove(stream.logs[0]));
         }
         for log in stream.logs.iter().map(|log| LogId(*log)) {
-            if self.relays.ends.remove(&log).is_some() {
+            if let Some(end) = self.relays.ends.remove(&log) {
+                log_lost_records(cx, stream, log, &end);
                 self.relays.congested.remove(&log);
                 self.relays.transactions.remove_log(log);
                 post_replies(cx, cx.shared.forwarding.remove(log));
@@ -171,6 +172,27 @@ impl BrokerState {
                 cx.shared.shards.send(channel, RelayMessage::Stop { logs: vec![log.0] });
             }
         }
+    }
+}
+
+/// On a partition whose stream is being deleted, logs the records that its home will not get.
+fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, end: &RelayEnd) {
+    let bounds = cx.engine().bounds(log).filter(|_| !cx.shared.shards.is_home());
+    let Some(bounds) = bounds else { return };
+    let first = if end.is_kept { end.position.min(bounds.end) } else { bounds.end };
+    let offsets = first..bounds.end + bounds.unstable;
+    let cause = match bounds.unstable {
+        0 => "before the home of its tenant had confirmed its records",
+        _ => "during a transaction",
+    };
+    if !offsets.is_empty() {
+        tracing::warn!(
+            tenant = &*cx.shared.tenant,
+            stream = %String::from_utf8_lossy(&stream.name),
+            ?offsets,
+            "a stream was deleted {cause}; subscribers and queues may not get the records at these \
+             offsets, even if they were committed"
+        );
     }
 }
 
