@@ -77,6 +77,9 @@ pub(crate) struct RelayEnd {
     pub(crate) is_receiving: bool,
     /// The log can have received records that are not in `marks` yet.
     pub(crate) is_writing: bool,
+    /// The outcome of such a write is unknown. The next leader can still commit it, and this kernel
+    /// would then read its records without their mark, so it sends no more steps.
+    pub(crate) is_in_doubt: bool,
     /// A step that has arrived on a new channel before the previous one was finished.
     pub(crate) parked: Option<(Channel, RelayStep)>,
 
@@ -119,6 +122,7 @@ impl RelayEnd {
             received: 0,
             is_receiving: false,
             is_writing: false,
+            is_in_doubt: false,
             parked: None,
             demand,
             lower_sweeps: 0,
@@ -131,7 +135,7 @@ impl RelayEnd {
     /// Returns the channel on which a step can be sent now.
     pub(crate) fn idle_channel(&self) -> Option<Channel> {
         let is_idle = |channel: &Channel| self.sending.is_none_or(|(on, _)| on != *channel);
-        self.sends_on.filter(is_idle).filter(|_| !self.is_writing)
+        self.sends_on.filter(is_idle).filter(|_| !self.is_writing && !self.is_in_doubt)
     }
 
     /// Passes the received records at the position, and returns the next read if the log has

@@ -88,6 +88,13 @@ impl FaultyEngine {
         self.finish(write, done);
     }
 
+    /// Commits the oldest held write but reports an unknown outcome, as a deposed leader can.
+    pub fn release_one_in_doubt(&self) {
+        let first = self.pending_writes.lock().unwrap().pop_front();
+        let PendingWrite(write, done) = first.expect("a write is held");
+        self.finish(write, Box::new(move |_| done(Err(SubmitError::InDoubt))));
+    }
+
     /// Completes all held writes.
     pub fn release_all(&self) {
         let waiting = std::mem::take(&mut *self.pending_writes.lock().unwrap());

@@ -159,6 +159,27 @@ fn step_is_stored_once_if_its_acknowledgement_is_lost() {
 }
 
 #[test]
+fn step_is_not_sent_back_when_its_write_has_an_unknown_outcome() {
+    for receiver in [HOME, PARTITION] {
+        let mut relay = Relay::new();
+        relay.add_durable_receivers();
+        relay.engines[receiver].hold_writes(true);
+        match receiver {
+            HOME => relay.produce(&["a"]),
+            _ => drop(relay.publish("a")),
+        }
+        relay.engines[receiver].hold_writes(false);
+        relay.engines[receiver].release_one_in_doubt();
+        relay.cluster.settle();
+        relay.cluster.restart(receiver);
+        relay.cluster.heal();
+        relay.cluster.advance_seconds(2);
+        assert_eq!(relay.stored(), ["a"], "{receiver}");
+        assert_eq!(relay.received(), [["a"], ["a"]], "{receiver}");
+    }
+}
+
+#[test]
 fn every_reader_gets_each_record_once_and_in_order_under_random_faults() {
     for seed in 0..12 {
         let (mut relay, mut random) = (Relay::new(), Generator::new(seed));

@@ -99,6 +99,7 @@ impl BrokerHandle {
         let is_home = cx.shared.shards.is_home();
         if let Some(end) = self.broker.lock().relays.ends.get_mut(&log) {
             end.is_writing = false;
+            end.is_in_doubt |= matches!(result, Err(SubmitError::InDoubt));
             end.received = if result.is_ok() { position } else { end.received };
             let mark = |last: u64| Mark { offsets: last + 1 - count..last + 1, position };
             end.marks.extend(last.map(mark));
