@@ -1,6 +1,6 @@
 //! The replica of this node, with the state that the tasks of its shard share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -9,6 +9,7 @@ use storage::replica::{Replica, ReplicaCallback};
 use tokio::sync::{oneshot, watch};
 
 use crate::message::{WireVote, decode};
+use crate::raft_types::LogId;
 use crate::timing::Timing;
 use crate::transport::NodeId;
 
@@ -31,6 +32,8 @@ pub(crate) struct Local {
     pub(crate) needed_from: AtomicU64,
     /// The followers whose last answer has reported a full disk.
     pub(crate) full_followers: Mutex<BTreeSet<NodeId>>,
+    /// The last entry that each follower has acknowledged, if this node has created it as the leader.
+    pub(crate) acknowledged: Mutex<BTreeMap<NodeId, LogId>>,
     /// An index that was committed about a lease ago. A replica that lacks it is not in sync.
     pub(crate) in_sync_index: AtomicU64,
     pub(crate) appends_started: AtomicU64,
@@ -63,6 +66,7 @@ impl Local {
             metadata: Mutex::new(metadata),
             needed_from: AtomicU64::new(0),
             full_followers: Mutex::default(),
+            acknowledged: Mutex::default(),
             in_sync_index: AtomicU64::new(0),
             appends_started: AtomicU64::new(0),
             appends_synced: Arc::default(),

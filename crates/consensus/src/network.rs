@@ -72,7 +72,13 @@ impl Peer {
         &self,
         request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendEntriesResponse<C>, RPCError<C>>> + Send + use<C> {
-        let has_previous = request.prev_log_id.is_some();
+        let (previous, leader) = (request.prev_log_id, request.vote.leader_id);
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let own_last = last.filter(|last| last.leader_id == leader);
+        // A conflict proves a loss only if the acknowledgement has preceded the request.
+        let acknowledged = lock(&self.local.acknowledged).get(&self.target.id).copied();
+        let expected = acknowledged.filter(|it| it.leader_id == leader && previous <= Some(*it));
+        let node = expected.map(|_| self.target.member.name.clone());
         let response = self.appends.call(&Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
@@ -84,11 +90,23 @@ impl Peer {
         async move {
             match response.await.map_err(unreachable)? {
                 Response::Appended { is_full } => {
+                    lock(&local.acknowledged).extend(own_last.map(|last| (id, last)));
                     let mut full = lock(&local.full_followers);
                     let _ = if is_full { full.insert(id) } else { full.remove(&id) };
                     Ok(AppendEntriesResponse::Success)
                 }
-                Response::Conflict if has_previous => Ok(AppendEntriesResponse::Conflict),
+                Response::Conflict if previous.is_some() => {
+                    if node.is_some() && lock(&local.acknowledged).remove(&id).is_some() {
+                        tracing::error!(
+                            node,
+                            index = previous.map(|previous| previous.index),
+                            "a replica has lost entries that it had acknowledged, and gets them \
+                             again; check its disk, and that it does not run on an older copy of \
+                             its data directory"
+                        );
+                    }
+                    Ok(AppendEntriesResponse::Conflict)
+                }
                 Response::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
                 other @ (Response::Conflict
                 | Response::Voted { .. }

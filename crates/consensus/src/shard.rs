@@ -65,7 +65,9 @@ fn config(timing: Timing) -> Result<Config, ShardError> {
         quorum_loss_probe_interval: Some(millis(timing.stall())),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        allow_log_reversion: Some(false),
+        // Damage to a follower's newest write looks like a torn write, so it can lose entries that it
+        // has acknowledged (ADR 65). The leader then stops counting them and sends them again.
+        allow_log_reversion: Some(true),
         // The replica decides what to purge, by size.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
