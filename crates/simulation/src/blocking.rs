@@ -11,16 +11,17 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
+use protocol::ShardId;
 use storage::{
     Bounds, ClockFault, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats,
-    IndexMemory, LoadTask, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
+    IndexMemory, LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy,
     StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::clock::Reading;
-use crate::world::{PlantedFault, Process};
+use crate::world::{PlantedFault, Process, World};
 
 type WriteResult = Result<Committed, SubmitError>;
 
@@ -84,10 +85,13 @@ pub(crate) struct TurnTakingEngine {
     loads: Option<UnboundedSender<LoadTask>>,
     /// For [`PlantedFault::LostRelayPosition`].
     hides_relay: bool,
+    world: World,
+    /// `true` on the home of the clients' tenant.
+    is_home: bool,
 }
 
 impl TurnTakingEngine {
-    pub(crate) fn start(process: &Process, inner: Arc<dyn Engine>) -> Self {
+    pub(crate) fn start(process: &Process, shard: ShardId, inner: Arc<dyn Engine>) -> Self {
         let (loads, mut queue) = unbounded_channel::<LoadTask>();
         let (own, engine) = (process.clone(), inner.clone());
         process.spawn(async move {
@@ -96,8 +100,31 @@ impl TurnTakingEngine {
                 run(&own, &*engine, || storage::allow_blocking(task)).await;
             }
         });
-        let hides_relay = process.world.planted == Some(PlantedFault::LostRelayPosition);
-        Self { inner, loads: Some(loads).filter(|_| process.world.data_shards > 0), hides_relay }
+        let world = process.world.clone();
+        Self {
+            inner,
+            loads: Some(loads).filter(|_| world.data_shards > 0),
+            hides_relay: world.planted == Some(PlantedFault::LostRelayPosition),
+            is_home: shard == world.tenant_home.unwrap_or(ShardId::META),
+            world,
+        }
+    }
+
+    /// Counts the result of a write that stores a step of the relay. Only those have a mark.
+    fn count_relay_step(&self, write: &WriteBatch, done: CommitCallback) -> CommitCallback {
+        if !write.ops.iter().any(|op| matches!(op, Op::PutEnd { .. })) {
+            return done;
+        }
+        let (world, is_home) = (self.world.clone(), self.is_home);
+        Box::new(move |result| {
+            world.count(match &result {
+                Ok(_) if is_home => "relay steps to the home",
+                Ok(_) => "relay steps to partitions",
+                Err(SubmitError::InDoubt) => "relay steps with an unknown outcome",
+                Err(_) => "relay steps refused",
+            });
+            done(result);
+        })
     }
 }
 
@@ -111,6 +138,7 @@ macro_rules! delegate {
 
 impl Engine for TurnTakingEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
+        let done = self.count_relay_step(&write, done);
         CHANNELS.with_borrow(|channels| {
             let Some(channels) = channels else { return self.inner.submit(write, done) };
             let _ = channels.writes.send(write);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consensus::simulation::sleep;
 use protocol::ShardId;
+use storage::replica::Replica;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
 
@@ -58,6 +59,9 @@ const SEVERE: [Fault; 9] = [
 
 /// Applies one or two random faults, sometimes during rebalancing, and returns when they have ended.
 pub(crate) async fn inject_random(world: &World) {
+    if world.planted.is_none() && world.below(24) == 0 {
+        return forget_entries(world).await;
+    }
     // A planted fault shows only under certain faults, so a run with one concentrates on those.
     let first = match world.planted {
         Some(PlantedFault::EarlyAcknowledgement) => Fault::PowerLossOfAll,
@@ -155,6 +159,12 @@ async fn inject(world: &World, fault: Fault) {
             {
                 let result = leader.transfer_leadership(successor.id()).await;
                 world.note(format!("the transfer has ended: {result:?}"));
+                if result.is_ok() && leader.id() != successor.id() {
+                    world.count(match shard {
+                        ShardId::META => "leadership transfers",
+                        _ => "leadership transfers of data shards",
+                    });
+                }
             }
         }
         Fault::RefusedProposal => refuse_proposal(world, shard).await,
@@ -171,6 +181,46 @@ async fn refuse_proposal(world: &World, shard: ShardId) {
     // The consensus does not know of the loss, so a restart has to end the epoch.
     node::stop(world, leader, CrashModel::Kill);
     node::start(world, leader);
+}
+
+/// Restarts a follower without the last entries that it has acknowledged, as damage to its newest
+/// write does (ADR 65). Those entries lack a copy until the leader has sent them again, so no other
+/// fault may overlap.
+async fn forget_entries(world: &World) {
+    let is_complete = || operator::is_complete(world);
+    if !wait_until(Duration::from_secs(5), is_complete).await {
+        return;
+    }
+    let shard = world.choose(&Vec::from_iter(world.shards()));
+    let Some(leader) = operator::leading_replica(world, shard) else { return };
+    let node = world.choose(&world.nodes_of(shard));
+    let Some(follower) = world.raft(shard, node).filter(|it| it.id() != leader.id()) else {
+        return;
+    };
+    let Some(journal) = world.state().machines[node].replicas[shard].journal.clone() else {
+        return;
+    };
+    let older = world.state().machines[node].replicas[shard].disk.as_ref().map(|it| it.fork(0));
+    let before = journal.state();
+    let has_acknowledged_more = || {
+        let matched = leader.status().member(follower.id()).and_then(|member| member.matched);
+        matched > before.last.map(|last| last.index)
+    };
+    world.activity.notify_waiters();
+    let has_more = wait_until(Duration::from_secs(1), has_acknowledged_more).await;
+    // A vote is never forgotten here.
+    if has_more && journal.state().metadata == before.metadata {
+        world.note(format!("node {node} forgets the entries of {shard:?} after {:?}", before.last));
+        world.count("followers that forget entries");
+        node::stop(world, node, CrashModel::Kill);
+        world.state().machines[node].replicas[shard].disk = older;
+        node::start(world, node);
+        let last = leader.status().last;
+        let has_them = || world.raft(shard, node).is_some_and(|it| it.status().applied >= last);
+        if !wait_until(Duration::from_secs(20), has_them).await {
+            world.fail(format!("node {node} has not got the forgotten entries of {shard:?}"));
+        }
+    }
 }
 
 struct Target<'a> {

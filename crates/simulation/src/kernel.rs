@@ -134,7 +134,8 @@ async fn open(
 ) -> Result<(), OpenError> {
     let world = &process.world;
     let (seed, node, home) = (random_seed(world), settings(world), world.tenant_home);
-    let (host, turn_taking) = (host.clone(), TurnTakingEngine::start(process, engine.clone()));
+    let (host, turn_taking) =
+        (host.clone(), TurnTakingEngine::start(process, host.shard(), engine.clone()));
     let open = move || {
         let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.to_owned())));
         let options = Box::new(move || options(seed, node.clone()));

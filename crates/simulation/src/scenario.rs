@@ -59,8 +59,6 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     let (events, mut counts) = (std::mem::take(&mut state.events), state.counts.clone());
     let is_ok = |event: &&Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
     counts.insert("acknowledged messages", events.iter().filter(is_ok).count() as u64);
-    let is_commit = |event: &&Event| matches!(event, Event::Committed { outcome: Outcome::Ok, .. });
-    counts.insert("committed transactions", events.iter().filter(is_commit).count() as u64);
     counts.insert("skipped entries", state.shards.0.iter().map(|it| skipped(&it.committed)).sum());
     let failovers = state.shards.0.each_ref().map(|shard| shard.kernels.saturating_sub(1));
     counts.insert("failovers", failovers[0]);

@@ -3,25 +3,36 @@
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
 use simulation::{PlantedFault, run};
 
+/// The situations that the seeds must reach.
+const COVERAGE: [&str; 13] = [
+    "failovers",
+    "resumed connections",
+    "snapshots",
+    "purges",
+    "equal digests",
+    "followers that forget entries",
+    "failovers of data shards",
+    "leadership transfers of data shards",
+    "moved replicas",
+    "relay steps to partitions",
+    "relay steps to the home",
+    "transactions aborted across shards",
+    "transactions committed across shards and a failover",
+];
+
+/// Every change of the product changes the course of a seed, so their number is not fixed.
 #[test]
 fn cluster_keeps_its_guarantees_under_faults() {
-    let reports: Vec<_> = (0..16).map(|seed| run(seed, None)).collect();
-    for (seed, report) in reports.iter().enumerate() {
+    let mut missing = Vec::from(COVERAGE);
+    for seed in 0..200 {
+        let report = run(seed, None);
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
+        missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
+        if seed >= 15 && missing.is_empty() {
+            return;
+        }
     }
-    for name in [
-        "failovers",
-        "resumed connections",
-        "snapshots",
-        "purges",
-        "equal digests",
-        "failovers of data shards",
-        "moved replicas",
-        "committed transactions",
-    ] {
-        let total: u64 = reports.iter().filter_map(|report| report.counts.get(name)).sum();
-        assert!(total > 0, "the seeds have caused no {name}");
-    }
+    panic!("the seeds have caused no {missing:?}");
 }
 
 #[test]

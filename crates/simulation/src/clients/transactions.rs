@@ -19,6 +19,18 @@ const FENCED: [i16; 4] = [47, 48, 49, 90];
 /// OUT_OF_ORDER_SEQUENCE_NUMBER and UNKNOWN_PRODUCER_ID.
 const SEQUENCE_LOST: [i16; 2] = [45, 59];
 
+/// The counters of the transactions that have ended.
+const COMMITTED: [&str; 3] = [
+    "transactions committed on one shard",
+    "transactions committed across shards",
+    "transactions committed across shards and a failover",
+];
+const ABORTED: [&str; 3] = [
+    "transactions aborted on one shard",
+    "transactions aborted across shards",
+    "transactions aborted across shards and a failover",
+];
+
 enum Step<'a> {
     AddPartitions,
     Produce(Partition, &'a [u8]),
@@ -67,6 +79,12 @@ impl<'a> Instance<'a> {
         let (client, world) = (self.client, &self.client.world);
         let producer = || client.name.clone();
         world.record(Event::Begin { producer: producer() });
+        let kernels = world.kernels();
+        let count = |[single, sharded, interrupted]: [&'static str; 3]| match world.data_shards {
+            0 => world.count(single),
+            _ if world.kernels() == kernels => world.count(sharded),
+            _ => world.count(interrupted),
+        };
         let numbers = SUBJECTS.map(|_| client.send_to_one_of(&SUBJECTS, None));
         self.complete(Step::AddPartitions).await?;
         for number in numbers {
@@ -77,12 +95,16 @@ impl<'a> Instance<'a> {
         self.producer.sequence += 1;
         let is_healed = world.state().is_healed;
         match if is_healed { 2 } else { world.below(8) } {
-            0 => None,
-            1 => self.complete(Step::End { commits: false }).await,
+            0 => {
+                world.count("transactions abandoned");
+                None
+            }
+            1 => self.complete(Step::End { commits: false }).await.inspect(|()| count(ABORTED)),
             _ => {
                 world.record(Event::Commit { producer: producer() });
                 self.complete(Step::End { commits: true }).await?;
                 world.record(Event::Committed { producer: producer(), outcome: Outcome::Ok });
+                count(COMMITTED);
                 Some(())
             }
         }
