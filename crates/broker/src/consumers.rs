@@ -160,14 +160,6 @@ impl SharedConsumers {
         std::mem::take(&mut self.changed_subjects).into_iter().map(with_use).collect()
     }
 
-    /// Records that a consumer begins or ceases to push to a subject. Only the creator of a consumer
-    /// subscribes to its inbox, so inboxes are left out.
-    fn on_push_subject_changed(&mut self, subject: &Subject) {
-        if !subject.is_inbox() {
-            self.changed_subjects.insert(subject.clone());
-        }
-    }
-
     /// Tells the commit path whether a log's commits matter, and drops state that is not needed.
     fn update_partition(&mut self, log: LogId) {
         let partition = self.by_log.get(&log);

@@ -12,6 +12,7 @@
 
 pub(crate) mod confirmations;
 pub(crate) mod end;
+pub(crate) mod origins;
 pub(crate) mod progress;
 pub(crate) mod rows;
 pub(crate) mod step;
@@ -23,6 +24,7 @@ use protocol::ShardId;
 use storage::LogId;
 
 use self::end::RelayEnd;
+use self::origins::Origins;
 use self::transactions::RemoteTransactions;
 
 /// The estimated memory of an end, with its entries in the other tables of the relay.
@@ -37,12 +39,13 @@ pub(crate) struct Relays {
     /// The logs whose next step waits for a congested channel.
     pub(crate) congested: BTreeSet<LogId>,
     pub(crate) transactions: RemoteTransactions,
+    pub(crate) origins: Origins,
 }
 
 impl Relays {
     /// Estimates the memory in bytes. The marks count as rows of the storage engine.
     pub(crate) fn memory(&self) -> usize {
-        self.ends.len() * END_BYTES + self.transactions.memory()
+        self.ends.len() * END_BYTES + self.transactions.memory() + self.origins.memory()
     }
 
     /// Returns the logs whose other end is in `peer`.

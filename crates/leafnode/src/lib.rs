@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use nats_codec::leaf::{LeafDecoder, LeafOp};
-use protocol::{Now, Peer, Protocol, Session};
+use protocol::{Now, Peer, Protocol, Session, ShardRouting};
 
 pub use crate::links::{Link, LinkCounters, LinkEvent, LinkTotals, Links, RemoteStatus};
 pub use crate::options::{Dialed, LinkEnd, Login, RemoteOptions, Settings};
@@ -68,6 +68,14 @@ impl Protocol for Leafnode {
 
     fn tls_first_timeout(&self) -> Option<Duration> {
         Some(TLS_FIRST)
+    }
+
+    fn shard_routing(&self) -> ShardRouting {
+        ShardRouting {
+            publishes_directly: true,
+            receives_consumer_output: true,
+            works_without_home: false,
+        }
     }
 
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {

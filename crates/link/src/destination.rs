@@ -4,8 +4,8 @@ use bytes::Bytes;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::{
-    ApiCall, ConsumerOperation, PartitionRef, Request, ShardRequest, StreamDetail, StreamSelector,
-    WriteTarget,
+    AckLevel, ApiCall, ConsumerOperation, PartitionRef, Publish, Request, ShardRequest,
+    StreamDetail, StreamSelector, WriteTarget,
 };
 
 use crate::placements::StreamKey;
@@ -72,6 +72,7 @@ impl<'a> Destination<'a> {
             | Request::Tail(_)
             | Request::Subscribe(_)
             | Request::Unsubscribe(_)
+            | Request::Link(_)
             | Request::LimitSubscription { .. } => Self::Several,
             Request::Authenticate(_) | Request::SelectTenant(_) => Self::Login,
             Request::DescribePolicy | Request::ChangePolicy(_) => Self::Meta,
@@ -106,7 +107,6 @@ impl<'a> Destination<'a> {
             | Request::Coordinator(_)
             | Request::CallService(_)
             | Request::InitProducerId
-            | Request::Link(_)
             | Request::Shard(_) => Self::Home,
         }
     }
@@ -127,6 +127,19 @@ impl<'a> Destination<'a> {
 pub(crate) fn can_be_split(request: &Request) -> bool {
     matches!(request, Request::Tail(_))
         || matches!(request, Request::Read(of) if of.items.len() > 1)
+}
+
+/// Returns `true` if a request has messages that subscribers get.
+pub(crate) fn is_publish(request: &Request) -> bool {
+    matches!(request, Request::Publish(_))
+        || matches!(request, Request::WriteRecords(of) if matches!(of.target, WriteTarget::Publish(_)))
+}
+
+/// Returns `true` if a stream recognizes the repetition of a publish by its message id.
+pub(crate) fn is_deduplicated(publish: &Publish) -> bool {
+    let write = publish.stream_write.as_deref();
+    write.is_some_and(|write| write.message_id.is_some() && !write.reject_duplicate)
+        && publish.ack_level == AckLevel::Captured
 }
 
 /// Returns `true` if a request changes nothing, so that its loss leaves no doubt.

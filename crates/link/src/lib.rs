@@ -41,6 +41,7 @@ mod host;
 mod leader;
 mod messages;
 mod placements;
+mod push_subjects;
 mod resume;
 mod router;
 mod split;

@@ -1,13 +1,13 @@
 //! A router's copy of the placements: the shards of the streams that are not at their tenant's home.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::index::FilterIndex;
 use model::record::Exchange;
 use model::subject::Subject;
-use protocol::{PlacementChange, ShardId, StreamPlacement, StreamRef, partition_hash};
+use protocol::{PlacementChange, ShardId, StreamPlacement, StreamRef};
+
+use crate::push_subjects::PushSubjects;
 
 type StreamId = [u8; 16];
 
@@ -96,8 +96,7 @@ impl TenantPlacements {
 #[derive(Debug, Default)]
 pub(crate) struct Placements {
     tenants: HashMap<u32, TenantPlacements>,
-    /// The tenant, the hash of the subject and the shard of push consumers outside their home.
-    push_subjects: BTreeSet<(u32, u64, ShardId)>,
+    pub(crate) push_subjects: PushSubjects,
     version: u64,
     bytes: usize,
 }
@@ -109,7 +108,7 @@ impl Placements {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        self.bytes + self.push_subjects.len() * 2 * size_of::<(u32, u64, ShardId)>()
+        self.bytes + self.push_subjects.memory()
     }
 
     pub(crate) fn find(&self, tenant: u32, key: StreamKey<'_>) -> Option<&Placed> {
@@ -143,15 +142,9 @@ impl Placements {
         shards
     }
 
-    /// Returns the shards whose push consumers deliver to the subject with this hash.
-    pub(crate) fn pushing_to(&self, tenant: u32, hash: u64) -> impl Iterator<Item = ShardId> {
-        let range = (tenant, hash, ShardId::META)..=(tenant, hash, ShardId(u16::MAX));
-        self.push_subjects.range(range).map(|(.., shard)| *shard)
-    }
-
     /// Starts a new listing by a home. [`Placements::end_listing`] removes what it does not repeat.
     pub(crate) fn begin_listing(&mut self, home: ShardId) {
-        self.push_subjects.retain(|(.., shard)| *shard != home);
+        self.push_subjects.clear(home);
         let of_home = self.tenants.values_mut().filter(|tenant| tenant.home == home);
         of_home.flat_map(|tenant| tenant.by_id.values_mut()).for_each(|of| of.is_stale = true);
     }
@@ -178,11 +171,7 @@ impl Placements {
                 }
             }
             PlacementChange::PushSubject(subject, is_used) => {
-                let entry = (tenant, partition_hash(subject.as_bytes()), shard);
-                match is_used {
-                    true => self.push_subjects.insert(entry),
-                    false => self.push_subjects.remove(&entry),
-                };
+                self.push_subjects.set((tenant, shard), &subject, is_used);
             }
         }
     }

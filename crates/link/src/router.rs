@@ -41,6 +41,7 @@ use crate::error::LinkError;
 use crate::gateway::{Gateway, GatewayStats};
 use crate::host::{Host, Output};
 use crate::placements::Placements;
+use crate::push_subjects::SubscriptionIndex;
 
 /// The memory of all waiting requests above which the worker reads no more clients.
 const CONGESTED_BYTES: usize = 256 << 20;
@@ -71,8 +72,8 @@ pub struct Router {
     /// The connection that stands for each local client, by the client's shard and id.
     proxies: HashMap<(ShardId, ConnId), ConnId>,
     placements: Placements,
-    /// The recorded subscriptions to single subjects other than inboxes, by the subject's hash.
-    literals: BTreeSet<(u64, ConnId, u32)>,
+    /// The recorded subscriptions of all connections.
+    subscriptions: SubscriptionIndex,
     pipes: Vec<Pipe>,
     /// The requests that have moved and are sent again after a delay, oldest first.
     retries: VecDeque<Retry>,
@@ -82,7 +83,7 @@ pub struct Router {
     last_id: u64,
     /// The memory of the requests that have not been sent.
     waiting_bytes: usize,
-    /// The memory of the connections' subscriptions and split requests.
+    /// The memory of the connections' subscriptions, split requests and copies of publishes.
     state_bytes: usize,
     /// The time at which a shard's waiting requests or its pipes need another poll.
     poll_at: Option<Instant>,
@@ -105,7 +106,7 @@ impl Router {
             unrouted: 0,
             proxies: HashMap::new(),
             placements: Placements::default(),
-            literals: BTreeSet::new(),
+            subscriptions: SubscriptionIndex::default(),
             pipes: Vec::new(),
             retries: VecDeque::new(),
             timers: BTreeSet::new(),

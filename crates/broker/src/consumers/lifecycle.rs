@@ -277,7 +277,7 @@ impl SharedConsumers {
         consumer.holds_records = rules.consumption != Consumption::Limits;
         if let Some(push) = consumer.push_config() {
             self.by_subject.insert((push.to.subject.clone(), id));
-            self.on_push_subject_changed(&push.to.subject);
+            self.changed_subjects.insert(push.to.subject.clone());
         }
         self.by_name.insert(consumer.name.clone(), id);
         self.map.insert(id, consumer);
@@ -298,7 +298,7 @@ impl SharedConsumers {
         self.by_name.remove(&consumer.name);
         if let Some(push) = consumer.push_config() {
             self.by_subject.remove(&(push.to.subject.clone(), id));
-            self.on_push_subject_changed(&push.to.subject);
+            self.changed_subjects.insert(push.to.subject.clone());
         }
         let partition = self.by_log.get_mut(&consumer.log())?;
         partition.count -= 1;

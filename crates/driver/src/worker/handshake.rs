@@ -324,6 +324,7 @@ impl<R: BrokerApi> Worker<R> {
         let mut seed = protocol::Seed([0; 32]);
         getrandom::fill(&mut seed.0).ok()?;
         let node = Arc::clone(&self.table.shared.settings.node.get());
+        let handler = self.table.shared.settings.protocols.get(usize::from(protocol))?;
         let encrypted = outgoing.is_encrypted;
         let peer = Peer { remote, local, seed, conn, auth_required: false, encrypted, node };
         let new = NewConnection {
@@ -334,7 +335,7 @@ impl<R: BrokerApi> Worker<R> {
             requires_login: false,
             is_over_limit: false,
             is_resumable: false,
-            routing: protocol::ShardRouting::default(),
+            routing: handler.shard_routing(),
             identity: Some(outgoing.identity.clone()),
         };
         let is_accepted = self.broker.on_connect(self.now, conn, new);

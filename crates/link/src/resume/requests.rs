@@ -8,6 +8,8 @@ use protocol::{
 };
 use wire::Wire;
 
+use crate::destination::is_deduplicated;
+
 /// The handling of a request whose leader goes away before the reply.
 #[derive(Debug)]
 pub(super) enum Recovery {
@@ -84,9 +86,7 @@ fn can_repeat(publish: &Publish, has_session: bool) -> bool {
     if has_session {
         publish.record.guarantee < DeliveryGuarantee::ExactlyOnce || publish.session_state.is_some()
     } else {
-        let write = publish.stream_write.as_deref();
-        write.is_some_and(|write| write.message_id.is_some() && !write.reject_duplicate)
-            && publish.ack_level == AckLevel::Captured
+        is_deduplicated(publish)
     }
 }
 

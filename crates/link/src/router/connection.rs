@@ -25,6 +25,8 @@ pub(super) enum Waiter {
     None,
     /// The session waits for the reply to its request with this id.
     Session(RequestId),
+    /// Like `Session`, for a publish that a former leader may have stored.
+    Repeated(RequestId),
     /// The request is the part with this index of the split request with this number.
     Part(u64, usize),
     /// The request adds the subscription with this number, which is forgotten if that fails.
@@ -73,6 +75,18 @@ pub(super) struct Pending {
     pub(super) hops: u8,
     pub(super) is_query: bool,
     pub(super) is_essential: bool,
+    /// The copy of a publish that is sent again if its shard fails.
+    pub(super) copy: Option<Box<Publish>>,
+}
+
+impl Pending {
+    /// Returns the approximate memory of the copy in bytes.
+    #[inline]
+    pub(super) fn copy_bytes(&self) -> usize {
+        self.copy
+            .as_ref()
+            .map_or(0, |of| size_of::<Publish>() + of.to.memory() + of.record.memory())
+    }
 }
 
 /// A request that was split, and the replies to its parts.
@@ -158,6 +172,8 @@ pub(super) struct Connection {
     pub(super) subscriptions: BTreeMap<u32, Box<Subscribe>>,
     /// The numbers of the subscriptions that the home has yet to confirm.
     pub(super) subscribing: VecDeque<u32>,
+    /// A subscription must not get the connection's own messages.
+    pub(super) has_no_local: bool,
     /// The connection attaches to its home as soon as that is available.
     pub(super) awaits_home: bool,
     /// The shards other than the home that have these subscriptions while they are attached.
@@ -189,6 +205,7 @@ impl Connection {
             unflushed: Vec::new(),
             subscriptions: BTreeMap::new(),
             subscribing: VecDeque::new(),
+            has_no_local: false,
             awaits_home: false,
             mirrors: Vec::new(),
             waiting_bytes: 0,

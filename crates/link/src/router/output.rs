@@ -2,16 +2,29 @@
 
 use std::time::Duration;
 
-use protocol::{ConnId, Login, Notice, Reply, RequestError, RequestId, ShardId, ShardNotice};
+use protocol::{
+    ConnId, Login, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardNotice,
+};
 
 use super::Router;
 use super::connection::{Hold, Kind, Outgoing, Pending, Waiter};
 use super::path::{Context, Event, needs_router};
+use super::send::HOPS_MAX;
 use crate::destination::can_be_split;
 use crate::host::Output;
 
 /// The time after a refusal or a loss before which the router does not connect to a shard again.
 pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
+/// The reason why a connection leaves a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    /// The shard has executed none of its requests.
+    Refused,
+    /// The shard has lost its leader.
+    Failed,
+    TenantChanged,
+}
 
 impl Router {
     #[inline]
@@ -62,7 +75,9 @@ impl Router {
         reply: Reply,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let (waiter, hops, is_essential) = match connection.take_pending(id) {
+        let pending = connection.take_pending(id);
+        self.state_bytes -= pending.as_ref().map_or(0, Pending::copy_bytes);
+        let (waiter, hops, is_essential) = match pending {
             Some(Pending { waiter, hops, is_essential, .. }) => (waiter, hops, is_essential),
             None if id == RequestId::NONE => (Waiter::None, 0, false),
             None => return,
@@ -77,7 +92,7 @@ impl Router {
                 if !(matches!(waiter, Waiter::Part(..)) && can_be_split(&request)) =>
             {
                 let outgoing = Outgoing::for_waiter(waiter, *request);
-                self.on_moved(cx, conn, to, Outgoing { hops, is_essential, ..outgoing });
+                self.on_moved(cx, (shard, conn), to, Outgoing { hops, is_essential, ..outgoing });
             }
             reply => self.complete(cx, (shard, conn), waiter, reply),
         }
@@ -95,6 +110,13 @@ impl Router {
         match waiter {
             Waiter::None => {}
             Waiter::Session(id) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
+            Waiter::Repeated(id) => {
+                // Any other error would claim that the message is not stored.
+                if let Reply::Error(error) = &mut reply {
+                    *error = RequestError::UnknownOutcome;
+                }
+                self.paths.emit(cx, conn, Output::Reply(id, reply));
+            }
             Waiter::Part(number, index) => self.on_part(cx, conn, (number, index), reply),
             Waiter::Subscribe(id, number) => {
                 if let Some(connection) = self.connections.get_mut(conn)
@@ -187,7 +209,7 @@ impl Router {
         }
         for shard in others {
             match has_moved {
-                true => self.detach(cx, (shard, conn), true),
+                true => self.detach(cx, (shard, conn), End::TenantChanged),
                 false => self.adopt(cx, shard, conn),
             }
         }
@@ -263,7 +285,7 @@ impl Router {
         {
             cx.host.notice(conn, Notice::Interrupted);
         }
-        self.detach(cx, from, was_executing);
+        self.detach(cx, from, if was_executing { End::Failed } else { End::Refused });
         if is_restored {
             self.attach_later(cx, shard, conn);
         }
@@ -279,18 +301,33 @@ impl Router {
         }
     }
 
-    /// Removes a connection from a shard, and fails its requests in flight there.
-    fn detach(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), was_executing: bool) {
+    /// Removes a connection from a shard, and repeats or fails its requests in flight there.
+    fn detach(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), end: End) {
         let (shard, conn) = from;
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.attachments.retain(|attachment| attachment.shard != shard);
         let has_waiting = connection.waiting_bytes > 0;
         connection.unflushed.retain(|other| *other != shard || has_waiting);
         let lost = connection.take_pending_if(|pending| pending.shard == shard);
+        let can_repeat = end == End::Failed;
         self.paths.disconnect(cx, shard, conn);
         self.update_suspension(cx, conn);
-        for pending in lost {
-            self.fail(cx, conn, pending, was_executing);
+        let mut repeated = Vec::new();
+        for mut pending in lost {
+            self.state_bytes -= pending.copy_bytes();
+            match (pending.copy.take(), &pending.waiter) {
+                (Some(publish), Waiter::Session(id) | Waiter::Repeated(id))
+                    if can_repeat && pending.hops < HOPS_MAX =>
+                {
+                    let outgoing =
+                        Outgoing::for_waiter(Waiter::Repeated(*id), Request::Publish(*publish));
+                    repeated.push(Outgoing { hops: pending.hops + 1, ..outgoing });
+                }
+                _ => self.fail(cx, conn, pending, end != End::Refused),
+            }
+        }
+        if !repeated.is_empty() {
+            self.repeat(cx, from, repeated);
         }
     }
 
@@ -307,6 +344,7 @@ impl Router {
             _ if is_unknown && !is_query => Reply::Error(RequestError::UnknownOutcome),
             Waiter::None
             | Waiter::Session(_)
+            | Waiter::Repeated(_)
             | Waiter::Part(..)
             | Waiter::Any(..)
             | Waiter::Hold(_) => Reply::Error(RequestError::ShardUnavailable),

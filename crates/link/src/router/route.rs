@@ -8,9 +8,9 @@
 use protocol::{ConnId, Reply, Request, RequestId, ShardId, ShardRequest};
 
 use super::Router;
-use super::connection::{Hold, Outgoing, Waiter};
+use super::connection::{Hold, Kind, Outgoing, Waiter};
 use super::path::Context;
-use crate::destination::{Destination, copy_for_any};
+use crate::destination::{Destination, copy_for_any, is_publish};
 use crate::placements::Placed;
 
 /// The result of looking up a request.
@@ -64,8 +64,13 @@ impl Router {
         let connection = self.connections.get(conn)?;
         let destination = Destination::of(request, connection.routing.publishes_directly);
         let tenant = connection.tenant();
+        // The home must learn the publisher of a message, to keep it from its own subscriptions.
+        let passes_home = connection.has_no_local
+            && connection.kind != Kind::Proxy
+            && is_publish(request)
+            && self.paths.is_available(connection.home());
         let route = |placed: &Placed, shard: Option<ShardId>| {
-            shard.map(|shard| Route::Placed(shard, placed.version))
+            shard.filter(|_| !passes_home).map(|shard| Route::Placed(shard, placed.version))
         };
         Some(match destination {
             Destination::Login => Route::Shard(connection.entry, true),
@@ -179,6 +184,7 @@ impl Router {
         let hops = outgoing.hops;
         match (outgoing.request, id) {
             (Request::Subscribe(subscribe), _) => self.subscribe(cx, conn, id, subscribe),
+            (Request::Link(request), _) => self.link_request(cx, conn, id, request),
             (Request::Unsubscribe(number), _) => self.unsubscribe(cx, conn, id, number),
             (Request::LimitSubscription { number, remaining }, _) => {
                 self.limit_subscription(cx, conn, id, (number, remaining));

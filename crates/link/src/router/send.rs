@@ -8,7 +8,7 @@ use protocol::{ConnId, Notice, Reply, Request, RequestError, RequestId, ShardId,
 use super::Router;
 use super::connection::{Attachment, Kind, Outgoing, Pending, Waiter};
 use super::path::{Context, Event, WaitingRequest};
-use crate::destination::{can_be_split, is_query, request_bytes};
+use crate::destination::{can_be_split, is_deduplicated, is_query, request_bytes};
 use crate::host::Output;
 
 /// The time after the loss of a shard for which its requests wait. It covers an election.
@@ -33,7 +33,7 @@ const PER_POLL: usize = 1024;
 /// which it fails. The shards of a new stream can disagree for a moment.
 const PROMPT_HOPS: u8 = 2;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-const HOPS_MAX: u8 = 100;
+pub(super) const HOPS_MAX: u8 = 100;
 
 /// A request that has moved and is sent again after a delay.
 #[derive(Debug)]
@@ -99,7 +99,16 @@ impl Router {
         let id = (hops > 0 || !matches!(waiter, Waiter::None)).then(|| {
             self.last_id += 1;
             let (id, is_query) = (self.last_id, is_query(&request));
-            let pending = Pending { id, shard, waiter, hops, is_query, is_essential };
+            // The gateway of the home repeats publishes itself.
+            let is_repeatable = shard != connection.home()
+                && connection.kind == Kind::Resumable
+                && matches!(waiter, Waiter::Session(_) | Waiter::Repeated(_));
+            let publish =
+                if let Request::Publish(publish) = &request { Some(publish) } else { None };
+            let copy = publish.filter(|of| is_repeatable && is_deduplicated(of));
+            let copy = copy.cloned().map(Box::new);
+            let pending = Pending { id, shard, waiter, hops, is_query, is_essential, copy };
+            self.state_bytes += pending.copy_bytes();
             connection.pending.push_back(pending);
             RequestId(id)
         });
@@ -184,7 +193,15 @@ impl Router {
         {
             self.last_id += 1;
             let (id, hops) = (self.last_id, HOPS_MAX);
-            let pending = Pending { id, shard, waiter, hops, is_query: true, is_essential: false };
+            let pending = Pending {
+                id,
+                shard,
+                waiter,
+                hops,
+                is_query: true,
+                is_essential: false,
+                copy: None,
+            };
             connection.pending.push_back(pending);
             let reply = Output::Reply(RequestId(id), Reply::Error(RequestError::ShardUnavailable));
             self.paths.events.push_back((shard, conn, Event::Output(reply)));
@@ -200,11 +217,28 @@ impl Router {
         }
     }
 
-    /// Sends a request again that a kernel has returned. `to` is `None` for the home.
+    /// Queues the publishes that a failed shard has not answered, ahead of the connection's later
+    /// requests for it.
+    pub(super) fn repeat(
+        &mut self,
+        cx: &mut Context<'_>,
+        (shard, conn): (ShardId, ConnId),
+        mut repeated: Vec<Outgoing>,
+    ) {
+        repeated.iter_mut().for_each(|outgoing| self.begin_wait(cx, conn, outgoing));
+        let Some(path) = self.paths.get_mut(shard) else { return };
+        let since = cx.now.instant;
+        for outgoing in repeated.into_iter().rev() {
+            path.waiting.push_front(WaitingRequest { conn, outgoing, since });
+        }
+        self.poll_again_at(since + CONGESTION_INTERVAL);
+    }
+
+    /// Sends a request again that the kernel of `from` has returned. `to` is `None` for the home.
     pub(super) fn on_moved(
         &mut self,
         cx: &mut Context<'_>,
-        conn: ConnId,
+        (from, conn): (ShardId, ConnId),
         to: Option<ShardId>,
         mut outgoing: Outgoing,
     ) {
@@ -218,7 +252,9 @@ impl Router {
         if outgoing.hops >= PROMPT_HOPS || connection.retries > 0 {
             return self.delay(cx, conn, Some(shard), outgoing);
         }
-        outgoing.hops += 1;
+        // The first move from the home is not counted. A request without an id then stays without
+        // one, so that its sender still gets the notice of a denial.
+        outgoing.hops += u8::from(outgoing.hops > 0 || from != connection.home());
         self.send(cx, (shard, conn), outgoing);
     }
 
@@ -365,6 +401,7 @@ impl Router {
         self.flush_last_requests(cx, conn);
         let Some(mut connection) = self.connections.remove(conn) else { return };
         self.waiting_bytes -= connection.held.iter().map(|held| held.bytes).sum::<usize>();
+        self.state_bytes -= connection.pending.iter().map(Pending::copy_bytes).sum::<usize>();
         for (number, gather) in std::mem::take(&mut connection.gathers) {
             self.forget_gather(conn, number, &gather);
         }

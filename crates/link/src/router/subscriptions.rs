@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use model::subject::Subject;
 use protocol::{
-    ConnId, Reply, Request, RequestId, SendRetained, ShardId, Subscribe, partition_hash,
+    ConnId, LinkRequest, LinkSubscribe, Reply, Request, RequestId, SendRetained, ShardId,
+    Subscribe, SubscriptionGroup,
 };
 
 use super::Router;
@@ -21,11 +22,20 @@ fn memory(subscribe: &Subscribe) -> usize {
     2 * size_of::<Subscribe>() + subscribe.filter.memory()
 }
 
-/// Returns the hash of a subscription's only subject, unless that is an inbox. Only such a
-/// subscription can start a push consumer that its connection has not asked about.
-fn literal_hash(subscribe: &Subscribe) -> Option<u64> {
-    let subject = subscribe.filter.as_literal().filter(|subject| !subject.is_inbox())?;
-    Some(partition_hash(subject.as_bytes()))
+/// Returns the subscription that stands for one of a link on the shards other than the home.
+fn of_link(of: &LinkSubscribe) -> Subscribe {
+    Subscribe {
+        number: of.number,
+        exchange: of.exchange.clone(),
+        filter: of.filter.detached(),
+        group: of.group.clone().map(SubscriptionGroup::Named),
+        manual_ack: false,
+        durable: false,
+        no_local: true,
+        exclusive: false,
+        send_retained: SendRetained::Never,
+        options_blob: Bytes::new(),
+    }
 }
 
 /// Returns a copy of a subscription that keeps no buffer alive and asks for no retained messages.
@@ -56,37 +66,58 @@ impl Router {
         subscribe: Subscribe,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let (home, number, no_local) = (connection.home(), subscribe.number, subscribe.no_local);
+        let (home, number) = (connection.home(), subscribe.number);
         if !connection.routing.receives_consumer_output || subscribe.durable {
             let outgoing = Outgoing::new(id, Request::Subscribe(subscribe));
             return self.send(cx, (home, conn), Outgoing { is_essential: true, ..outgoing });
         }
+        connection.has_no_local |= subscribe.no_local;
+        self.record(cx, conn, copy_subscription(&subscribe));
+        let request = Request::Subscribe(subscribe);
+        let id = self.answer_without_home(cx, conn, id, Reply::Subscribed);
+        if let Some(connection) = self.connections.get_mut(conn)
+            && id.is_some()
+            && connection.routing.publishes_directly
+        {
+            connection.subscribing.push_back(number);
+        }
+        self.send_to_home(cx, conn, Outgoing::for_waiter(Waiter::Subscribe(id, number), request));
+    }
+
+    /// Sends a request of a link to the home, and records its subscriptions like those of a client.
+    pub(super) fn link_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        id: Option<RequestId>,
+        request: Box<LinkRequest>,
+    ) {
+        let Some(connection) = self.connections.get_mut(conn) else { return };
+        connection.has_no_local = true;
+        let (home, mut waiter) = (connection.home(), id.map_or(Waiter::None, Waiter::Session));
+        if let LinkRequest::Subscribe(subscribe) = &*request {
+            waiter = Waiter::Subscribe(id, subscribe.number);
+            self.record(cx, conn, of_link(subscribe));
+        }
+        let outgoing = Outgoing::for_waiter(waiter, Request::Link(request));
+        self.send(cx, (home, conn), Outgoing { is_essential: true, ..outgoing });
+    }
+
+    /// Records a subscription, and passes it on to the shards that need it.
+    fn record(&mut self, cx: &mut Context<'_>, conn: ConnId, subscribe: Subscribe) {
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         for shard in connection.attached_mirrors() {
             let request = Request::Subscribe(copy_subscription(&subscribe));
             self.paths.request(cx, (shard, conn), None, request);
         }
-        let copy = Box::new(copy_subscription(&subscribe));
-        let (tenant, hash) = (connection.tenant(), literal_hash(&copy));
-        self.state_bytes += memory(&copy);
-        if let Some(replaced) = connection.subscriptions.insert(number, copy) {
+        let (number, filter) = (subscribe.number, subscribe.filter.clone());
+        let shards = self.placements.push_subjects.shards_for(connection.tenant(), &filter);
+        self.state_bytes += memory(&subscribe);
+        if let Some(replaced) = connection.subscriptions.insert(number, Box::new(subscribe)) {
             self.unindex(conn, &replaced);
         }
-        if let Some(hash) = hash {
-            self.literals.insert((hash, conn, number));
-            for shard in self.placements.pushing_to(tenant, hash).collect::<Vec<_>>() {
-                self.mirror_soon(cx, shard, conn);
-            }
-        }
-        let request = Request::Subscribe(subscribe);
-        let id = self.answer_without_home(cx, conn, id, Reply::Subscribed);
-        if let Some(connection) = self.connections.get_mut(conn) {
-            // The home cannot tell who has published a record that it gets from a partition.
-            connection.routing.publishes_directly &= !no_local;
-            if id.is_some() && connection.routing.publishes_directly {
-                connection.subscribing.push_back(number);
-            }
-        }
-        self.send_to_home(cx, conn, Outgoing::for_waiter(Waiter::Subscribe(id, number), request));
+        self.subscriptions.insert(&filter, (conn, number));
+        shards.into_iter().for_each(|shard| self.mirror_soon(cx, shard, conn));
     }
 
     /// Answers a request about a subscription at once if the home is unavailable, so that the client
@@ -185,9 +216,7 @@ impl Router {
     /// Removes the index entry and the memory charge of a subscription that is no longer recorded.
     pub(super) fn unindex(&mut self, conn: ConnId, subscribe: &Subscribe) {
         self.state_bytes -= memory(subscribe);
-        if let Some(hash) = literal_hash(subscribe) {
-            self.literals.remove(&(hash, conn, subscribe.number));
-        }
+        self.subscriptions.remove(&subscribe.filter, (conn, subscribe.number));
     }
 
     /// Lets the subscribers of a subject get the output of a shard's push consumers.
@@ -197,14 +226,15 @@ impl Router {
         shard: ShardId,
         (tenant, subject): (u32, &Subject),
     ) {
-        let hash = partition_hash(subject.as_bytes());
-        let first = (hash, ConnId { worker: 0, slot: 0, generation: 0 }, 0);
-        let entries = self.literals.range(first..).take_while(|(of, ..)| *of == hash);
-        for conn in entries.map(|(_, conn, _)| *conn).collect::<Vec<_>>() {
-            if self.connections.get(conn).is_some_and(|connection| connection.tenant() == tenant) {
-                self.mirror_soon(cx, shard, conn);
-            }
-        }
+        let is_missing = |(conn, number): &(ConnId, u32)| {
+            self.connections.get(*conn).is_some_and(|of| {
+                of.tenant() == tenant
+                    && !of.mirrors.contains(&shard)
+                    && of.subscriptions.get(number).is_some_and(|it| it.filter.matches(subject))
+            })
+        };
+        let missing: Vec<_> = self.subscriptions.candidates(subject).filter(is_missing).collect();
+        missing.into_iter().for_each(|(conn, _)| self.mirror_soon(cx, shard, conn));
     }
 
     /// Makes a shard mirror the subscriptions, and attaches the connection to it if necessary.

@@ -11,7 +11,7 @@ use protocol::{
     AckLevel, ApiCall, Append, ConnId, ConsumerName, ConsumerOperation, ConsumerRequest, Isolation,
     Login, Notice, Now, PartitionOffset, PlacementChange, Publish, Read, ReadItem, ReadOutcome,
     Reply, Request, RequestError, RequestId, ShardId, ShardNotice, ShardRequest, ShardRouting,
-    StartPosition, StreamPlacement, StreamRef, Tail, TailBatch,
+    StartPosition, StreamPlacement, StreamRef, StreamWrite, Tail, TailBatch,
 };
 
 use crate::frame::{ToBroker, ToLeader};
@@ -354,6 +354,40 @@ fn loss_of_a_data_shard_leaves_the_connection_open() {
     assert!(matches!(fixture.only(1), (Some(_), Request::Append(_))));
 }
 
+fn publish_with_id(value: &'static str) -> Request {
+    let Request::Publish(publish) = publish(value) else { panic!("not a publish") };
+    let write = StreamWrite { message_id: Some(value.into()), ..StreamWrite::default() };
+    let (stream_write, ack_level) = (Some(Box::new(write)), AckLevel::Captured);
+    Request::Publish(Publish { stream_write, ack_level, ..publish })
+}
+
+#[test]
+fn publish_with_a_message_id_is_repeated_after_a_failover() {
+    let mut fixture = Fixture::new();
+    fixture.place(&[1]);
+    fixture.request(Some(1), publish_with_id("first"));
+    fixture.request(Some(2), publish("without an id"));
+    fixture.lose(1);
+    fixture.request(Some(3), publish_with_id("second"));
+    assert!(matches!(fixture.replies()[..], [(2, Reply::Error(RequestError::UnknownOutcome))]));
+    fixture.link(1);
+    let sent = fixture.sent(1);
+    assert_eq!(values(&sent), ["first", "second"]);
+    sent.into_iter().for_each(|(id, _)| fixture.reply(1, id, Reply::Done));
+    assert!(matches!(fixture.replies()[..], [(1, Reply::Done), (3, Reply::Done)]));
+    assert_eq!((fixture.router.state_bytes, fixture.router.waiting_bytes), (0, 0));
+}
+
+#[test]
+fn repeated_publish_has_an_unknown_outcome_when_its_shard_stays_unavailable() {
+    let mut fixture = Fixture::new();
+    fixture.place(&[1]);
+    fixture.request(Some(1), publish_with_id("first"));
+    fixture.lose(1);
+    fixture.advance(5_000);
+    assert!(matches!(fixture.replies()[..], [(1, Reply::Error(RequestError::UnknownOutcome))]));
+}
+
 #[test]
 fn waiting_requests_suspend_their_connection_until_they_fail() {
     let mut fixture = Fixture::new();
@@ -443,5 +477,5 @@ fn subscriber_of_a_push_subject_is_mirrored_without_a_request() {
     fixture.send_to(2, watcher, &ToBroker::Notice(notice.into()));
     assert!(matches!(fixture.only(2), (None, Request::Subscribe(_))));
     fixture.router.disconnect(fixture.now, fixture.conn, &mut fixture.worker);
-    assert!(fixture.router.literals.is_empty() && fixture.router.state_bytes == 0);
+    assert!(fixture.router.subscriptions.is_empty() && fixture.router.state_bytes == 0);
 }

@@ -64,6 +64,9 @@ pub(crate) enum AdminRequest {
     Audit { client: HttpClient, change: String },
     /// Returns the usage of the tenants on one shard.
     Usage,
+    /// Returns whether mailboxes or agents of a tenant belong to a user name, or why that is unknown.
+    #[cfg(feature = "mq9")]
+    IsOwner { tenant: String, user: String },
     /// Sends announcements.
     Watch,
 }

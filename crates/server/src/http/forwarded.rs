@@ -114,6 +114,12 @@ async fn serve_stream(
             let usage = tokio::task::spawn_blocking(move || super::usage::of_kernel(&tenants));
             send(&mut stream, &usage.await?).await
         }
+        #[cfg(feature = "mq9")]
+        AdminRequest::IsOwner { tenant, user } => {
+            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            let is_owner = services.running.mq9.is_owner(&tenant, &user).await;
+            send(&mut stream, &is_owner.map_err(|error| error.message)).await
+        }
         AdminRequest::Watch => loop {
             let current = announcements.borrow_and_update().clone();
             if let Some(announcement) = current {

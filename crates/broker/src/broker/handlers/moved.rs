@@ -2,7 +2,7 @@
 //!
 //! The check precedes the authorization, which the other shard performs. Only routers see its result.
 
-use model::record::Address;
+use model::record::{Address, Record};
 use protocol::{
     AckLevel, ApiCall, ConnId, InspectStreams, PartitionRef, Publish, Reply, Request, RequestId,
     ShardId, StartPosition, StreamRef, StreamSelector, Tail, WriteRecords, WriteTarget,
@@ -10,6 +10,7 @@ use protocol::{
 use storage::LogId;
 
 use super::publish::persist::{can_be_stored, partition_of};
+use super::publish::records::check_publish_address;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
@@ -31,9 +32,32 @@ impl BrokerHandle {
         if shard == shards.own() {
             return Some(request);
         }
+        if shards.is_home() && !cx.shared.is_in_process(conn) {
+            self.remember_origins(cx, conn, &request);
+        }
         let reply = Reply::Moved(Some(shard).filter(|to| *to != shards.home()), Box::new(request));
         cx.sink.reply(conn, request_id.unwrap_or(RequestId::NONE), reply);
         None
+    }
+
+    /// Records the publisher of the messages that the relay will bring back for their receivers.
+    fn remember_origins(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) {
+        let mut remember = |to: &Address, record: &Record| {
+            let permissions = self.permissions.get(&cx.shared.authorizer, conn);
+            if let Address::Subject(_, subject) = to
+                && check_publish_address(&permissions, to).is_ok()
+                && self.route(cx, to).receivers() > 0
+            {
+                self.broker.lock().relays.origins.remember(conn, subject, record);
+            }
+        };
+        if let Request::Publish(publish) = request {
+            remember(&publish.to, &publish.record);
+        } else if let Request::WriteRecords(write) = request
+            && matches!(write.target, WriteTarget::Publish(_))
+        {
+            write.records.iter().for_each(|new| remember(&new.to, &new.record));
+        }
     }
 
     /// Returns the shard that must execute a request.

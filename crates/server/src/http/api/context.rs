@@ -284,6 +284,12 @@ impl ApiContext {
         self.status.services.get().ok_or_else(HttpError::not_ready)
     }
 
+    /// Returns the way to the leaders of the shards, if this is a cluster node.
+    #[cfg(all(feature = "cluster", feature = "mq9"))]
+    pub(super) fn cluster(&self) -> Option<&crate::http::ClusterFront> {
+        self.status.cluster.get().map(|front| &**front)
+    }
+
     /// Returns the broker of the selected tenant.
     pub(super) fn broker(&self) -> &Arc<Broker> {
         &self.broker

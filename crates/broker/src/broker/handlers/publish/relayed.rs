@@ -90,6 +90,7 @@ impl BrokerHandle {
         plan: &mut RelayPlan<'_>,
     ) -> Result<Option<u64>, protocol::RequestError> {
         let log = plan.step.log;
+        let has_origins = !self.broker.lock().relays.origins.is_empty();
         for (offset, timestamp_ms, tail) in records {
             if plan.credit == 0 {
                 return Ok(Some(offset));
@@ -100,6 +101,9 @@ impl BrokerHandle {
             };
             let (address, record) = storage::record::decode(subject, &view, true);
             let mut message = Message::new(address, record, None);
+            if has_origins {
+                self.broker.lock().relays.origins.restore(&mut message);
+            }
             let route = self.route(cx, &message.address);
             let (queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
             // A record that the stream does not capture is a copy, and copies are not routed.

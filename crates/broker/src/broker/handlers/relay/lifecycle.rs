@@ -126,6 +126,7 @@ impl BrokerState {
             self.sweep_demand(cx, stream);
         }
         self.confirm_started(cx);
+        self.relays.origins.sweep();
         let (is_home, mut backlog, mut stalled) = (cx.shared.shards.is_home(), 0, 0);
         for (&log, end) in &mut self.relays.ends {
             let Some(bounds) = cx.engine().bounds(log) else { continue };
