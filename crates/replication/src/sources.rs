@@ -14,15 +14,17 @@ mod local;
 mod reader;
 mod remote;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use model::record::Record;
 use protocol::{
-    FIND_MIRROR, REFRESH_SOURCES, SOURCES_SERVICE, ServiceCall, StreamRef, StreamSelector,
+    FIND_MIRROR, REFRESH_SOURCES, RequestError, SOURCES_SERVICE, ServiceCall, StreamRef,
+    StreamSelector,
 };
 use security::{Action, ResourceKind};
 use serde_json::{Value, json};
@@ -33,6 +35,9 @@ use self::copier::{Copier, Counters, Plan};
 pub(crate) use self::headers::SOURCE_HEADER;
 use crate::error::CopyError;
 use crate::requests::{find_partition, inspect, lock, stream_id};
+
+/// The time after which a stream whose shard was unavailable is looked up again.
+const REFRESH_DELAY: Duration = Duration::from_millis(500);
 
 /// The name of a tenant and of one of its streams.
 type StreamKey = (Arc<str>, Bytes);
@@ -72,6 +77,8 @@ pub struct SourceService {
     streams: Mutex<BTreeMap<StreamKey, Vec<RunningSource>>>,
     /// Held from reading a definition to applying it, so that an older one cannot win.
     refreshing: tokio::sync::Mutex<()>,
+    /// The streams whose definition could not be read, and is about to be read again.
+    postponed: Mutex<BTreeSet<StreamKey>>,
     counters: Arc<Counters>,
 }
 
@@ -82,6 +89,7 @@ impl SourceService {
             context,
             streams: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
+            postponed: Mutex::default(),
             counters: Arc::default(),
         });
         let own = service.clone();
@@ -142,10 +150,24 @@ impl SourceService {
         };
         match plans {
             Ok(plans) => self.apply(key, plans),
+            // The alarm of that shard tells the operator.
+            Err(error) if error.is(&RequestError::ShardUnavailable) => self.postpone(key),
             Err(error) => {
                 let name = String::from_utf8_lossy(&key.1);
                 tracing::warn!("failed to apply the sources of stream {name}: {error}");
             }
+        }
+    }
+
+    /// Refreshes a stream after a delay, unless that is planned already.
+    fn postpone(self: &Arc<Self>, key: &StreamKey) {
+        if lock(&self.postponed).insert(key.clone()) {
+            let (service, key) = (self.clone(), key.clone());
+            self.context.spawn(async move {
+                tokio::time::sleep(REFRESH_DELAY).await;
+                lock(&service.postponed).remove(&key);
+                service.refresh_later(key);
+            });
         }
     }
 
