@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import resource
+import select
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,16 +18,30 @@ import pytest
 from devices import Devices
 from harness import amqp, kafka, mqtt, nats
 from harness.api import Api
-from harness.cluster import SETTLE_TIMEOUT
+from harness.certificates import CertificateAuthority
+from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.scram import Scram
 from harness.waiting import let_time_pass, wait_until
 from operations import nats_request
 
 SERVER_SHUTTING_DOWN, SESSION_TAKEN_OVER, ADMINISTRATIVE_ACTION = 0x8B, 0x8E, 0x98
 REQUEST_TIMED_OUT = 7
 PINGREQ, PINGRESP = b"\xc0\0", (0xD0, b"")
-PASSWORD = "correct horse"
+PASSWORD, SCRAM = "correct horse", "SCRAM-SHA-256"
 # In seconds: the pause between two messages of a client, a node's wait for a leader, and a leader's wait for a client.
 PACE, WAIT_FOR_LEADER, WAIT_FOR_CLIENT = 0.01, 15, 30
+
+
+@pytest.fixture(params=["cluster", "sharded"])
+def any_cluster(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def patient(empty):
+    """Three voters that start no election of their own on a busy machine."""
+    empty.options["settings"] = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
+    return empty.found()
 
 
 def failover_metric(node, name):
@@ -180,7 +196,31 @@ def traffic(first, second):
         [each.result() for each in running.values()]
 
 
-def test_clients_survive_a_killed_leader_and_a_transfer(cluster):
+def test_idle_clients_survive_a_killed_leader(patient):
+    first, second = patient.others(patient.settle())
+    with (
+        watching_wills(first) as wills,
+        with_will(second, "device", clean=False, expiry=600) as device,
+        nats.RawClient(second.address("nats")) as core,
+        kafka.RawClient(first.address("kafka")) as wire,
+    ):
+        device.subscribe("plant", 2)
+        core.send("SUB plant 1\r\n").ping()
+        kafka.create_topic(wire, "orders")
+        began = time.monotonic()
+        patient.fail_over()
+        await_resumed([first, second])
+        if time.monotonic() - began > WAIT_FOR_LEADER and any(failover_metric(of, "closed") for of in (first, second)):
+            pytest.skip("the election took longer than a node waits for a leader")
+        device.publish("plant", "hello", 2)
+        assert (device.next().payload, core.message()[-1], wills()) == (b"hello", b"hello", [])
+        assert kafka.produce(wire, "orders", kafka.batch([(None, b"x", [])])).error_code == 0
+        assert device.ended.empty()
+
+
+@pytest.mark.slow
+def test_clients_survive_a_killed_leader_and_a_transfer(any_cluster):
+    cluster = any_cluster
     first, second = survivors = cluster.others(cluster.settle())
     with (
         watching_wills(first) as wills,
@@ -227,13 +267,17 @@ def test_clients_survive_a_paused_leader_on_every_node(cluster):
             assert (live.next().payload, wills()) == (b"alive", [])
 
 
-@pytest.fixture
-def broker(cluster):
-    """A node without a replica, which a test can pause without losing the quorum."""
+def add_broker(cluster):
+    """Starts a node without a replica, which a test can pause without losing the quorum."""
     node = cluster.add(roles=("broker",))
     node.start()
     cluster.settle()
     return node
+
+
+@pytest.fixture
+def broker(cluster):
+    return add_broker(cluster)
 
 
 @contextlib.contextmanager
@@ -299,6 +343,95 @@ def test_login_is_restored_unless_its_user_has_changed(cluster, broker):
         assert kept.next().payload == b"hello"
 
 
+class Logins:
+    """Opens connections that have logged in. Each method returns a function that tells whether one is still served."""
+
+    def __init__(self, stack, node, admin, authority):
+        self.stack, self.node, self.admin, self.authority = stack, node, admin, authority
+
+    def create_user(self, name, tenant):
+        grants = [f"allow all {kind} **" for kind in ("subject", "stream")]
+        assert self.admin.request("PUT", f"users/{name}", {"tenant": tenant, "grants": grants})[0] == 200
+        assert self.admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
+
+    def mqtt(self, client, name):
+        self.stack.enter_context(client).subscribe(name, 0)
+
+        def is_served():
+            client.paho.publish(name, "hello")
+            wait_until(lambda: client.messages.qsize() or client.ended.qsize(), f"{name} is answered", SETTLE_TIMEOUT)
+            return client.ended.empty() and client.next().payload == b"hello"
+
+        return is_served
+
+    def password(self, name):
+        client = mqtt.Client(self.node.address("mqtt"))
+        client.paho.username_pw_set(name, PASSWORD)
+        return self.mqtt(client, name)
+
+    def certificate(self, name):
+        client = mqtt.Client(self.node.address("mqtt tls"))
+        client.paho.tls_set_context(self.authority.context(*self.authority.sign(name, name)))
+        return self.mqtt(client, name)
+
+    def token(self, name):
+        status, created = Api(self.node, name, PASSWORD).request("POST", "tokens", {"name": "laptop"})
+        assert status == 201, created
+        client = self.stack.enter_context(nats.RawClient(self.node.address("nats"), auth_token=created["token"]))
+        client.send(f"SUB {name} 1\r\n").ping()
+        return lambda: (client.send(f"PUB {name} 0\r\n\r\n").next_line() or b"").startswith(b"MSG ")
+
+    def scram(self, name):
+        wire, scram = (
+            self.stack.enter_context(kafka.RawClient(self.node.address("kafka"))),
+            Scram(SCRAM, name, PASSWORD),
+        )
+        assert wire.call("SaslHandshake", 1, mechanism=SCRAM).error_code == 0
+        challenge = wire.call("SaslAuthenticate", 1, auth_bytes=scram.first).auth_bytes
+        assert scram.verify_server(wire.call("SaslAuthenticate", 1, auth_bytes=scram.final(challenge)).auth_bytes)
+        kafka.create_topic(wire, name)
+
+        def is_served():
+            if select.select([wire.socket], [], [], 0)[0]:
+                return False
+            return kafka.produce(wire, name, kafka.batch([(None, b"x", [])])).error_code == 0
+
+        return is_served
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("data_shards", [0, 3])
+def test_every_kind_of_login_survives_unless_its_user_is_removed(tmp_path, data_shards):
+    authority = CertificateAuthority(tmp_path / "certificates")
+    certificate, key = authority.sign("server", "localhost", *(f"IP:127.0.0.{number}" for number in range(1, 5)))
+    more = f'[security]\nanonymous = "never"\ncertificate_user = "common_name"\n[tls]\nkeys = ["{key}"]\n'
+    more += f'certificates = ["{certificate}"]\nclient_ca_file = "{authority.ca}"\nclient_certificates = "optional"\n'
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(
+            contextlib.closing(Cluster(tmp_path, data_shards=data_shards, more=more, tls=True))
+        )
+        stack.callback(lambda: print(cluster.log()))
+        broker = add_broker(cluster.found())
+        setup = {"user": "admin", "password": PASSWORD}
+        assert Api(broker).request("POST", "setup", setup, {"Cluster-Secret": broker.secret})[0] == 201
+        logins, kept, removed = Logins(stack, broker, Api(broker, "admin", PASSWORD), authority), {}, {}
+        assert logins.admin.request("PUT", "tenants/acme")[0] == 200
+        for login, tenant in itertools.product(
+            (logins.password, logins.scram, logins.token, logins.certificate), ("", "acme")
+        ):
+            for group, clients in (("kept", kept), ("removed", removed)):
+                name = f"{group}-{login.__name__}{tenant}"
+                logins.create_user(name, tenant)
+                clients[name] = login(name)
+        with missed_failover(cluster, broker) as leader:
+            admin = Api(leader, "admin", PASSWORD)
+            assert {admin.request("DELETE", f"users/{name}")[0] for name in removed} == {204}
+        wait_until(lambda: failover_metric(broker, "resumed") >= len(kept), "the logins are restored", SETTLE_TIMEOUT)
+        cluster.settle()
+        await_resumed([broker])
+        assert [name for name, is_served in (kept | removed).items() if is_served()] == list(kept)
+
+
 @contextlib.contextmanager
 def without_quorum(cluster, broker):
     """Kills the leader and pauses a voter. Returns when the broker has noticed."""
@@ -360,8 +493,8 @@ def test_waiting_pull_is_ended_and_mailbox_subscription_continues(cluster, broke
 
 
 @pytest.mark.performance
-def test_10_000_durable_sessions_survive_killed_leaders(cluster, request):
-    count = request.config.getoption("--connections")
+def test_10_000_durable_sessions_survive_killed_leaders(any_cluster, request):
+    cluster, count = any_cluster, request.config.getoption("--connections")
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     brokers = [cluster.add(roles=("broker",)) for _ in range(2)]
     for broker in brokers:

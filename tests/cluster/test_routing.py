@@ -1,12 +1,17 @@
 """The way of requests to the shards of their partitions, with stock clients (ADR 90)."""
 
 import asyncio
+import json
+import shutil
 
 import nats
 import pytest
 
 from harness import kafka
 from harness.api import Api
+from harness.cluster import SETTLE_TIMEOUT
+from harness.waiting import wait_until
+from operations import nats_request
 
 pytestmark = pytest.mark.slow
 
@@ -17,6 +22,11 @@ async def connect(node):
 
 async def receive(subscription, count):
     return [(await subscription.next_msg(30)).data for _ in range(count)]
+
+
+def shard_of(node, stream):
+    (partition,) = Api(node).get(f"streams/{stream}")["partition_details"]
+    return partition["shard"]
 
 
 def test_fetch_over_three_shards_returns_when_one_has_records(sharded):
@@ -54,22 +64,42 @@ def test_jetstream_client_stays_connected_when_its_data_shard_fails_over(sharded
         first = await connect(sharded.nodes[0])
         await first.jetstream(timeout=20).add_stream(name="orders", subjects=["orders.>"])
         await first.close()
-        (partition,) = Api(sharded.nodes[0]).get("streams/orders")["partitions"]
-        leader = sharded.shard_leader(partition["shard"])
+        leader = sharded.shard_leader(shard_of(sharded.nodes[0], "orders"))
         connection = await connect(next(node for node in sharded.nodes if node is not leader))
         streams = connection.jetstream(timeout=20)
         pushed = await streams.subscribe("orders.>", durable="billing", manual_ack=True)
         await streams.publish("orders.new", b"before")
         await (await pushed.next_msg(20)).ack_sync(20)
+        # The paused leader cannot answer, so the publish is in flight when its shard fails.
+        leader.pause()
+        publish = asyncio.create_task(streams.publish("orders.new", b"after", 60, headers={"Nats-Msg-Id": "after"}))
+        await asyncio.sleep(0.2)
         leader.kill()
-        async with asyncio.timeout(60):
-            while True:
-                try:
-                    await streams.publish("orders.new", b"after", timeout=2, headers={"Nats-Msg-Id": "after"})
-                    break
-                except (nats.errors.TimeoutError, nats.js.errors.NoStreamResponseError):
-                    await asyncio.sleep(0.1)
+        assert (await publish).seq == 2
         assert await receive(pushed, 1) == [b"after"] and connection.is_connected
         await connection.close()
 
     asyncio.run(scenario())
+
+
+def test_mirror_starts_when_the_shard_of_its_stream_is_back(sharded):
+    first, second, third = sharded.nodes
+    nats_request(first, "$JS.API.STREAM.CREATE.a", json.dumps({"name": "a", "subjects": ["a"]}))
+    nats_request(first, "$JS.API.STREAM.CREATE.copy", json.dumps({"name": "copy", "mirror": {"name": "a"}}))
+    directory = f"shards/{shard_of(first, 'copy')}"
+    for node in sharded.nodes:
+        node.kill()
+    # Without its replica on the second node, the shard of the mirror has no majority.
+    shutil.rmtree(second.data / directory)
+    first.start()
+    second.start()
+
+    def has_failed():
+        return any("its shard is unavailable" in node.log() for node in (first, second))
+
+    wait_until(has_failed, "the service has failed to reach the shard", SETTLE_TIMEOUT, interval=0.1)
+    third.start()
+    sharded.settle()
+    nats_request(first, "a", "x")
+    # A JetStream request about the mirror would start it.
+    wait_until(lambda: Api(first).get("streams/copy")["records"] == 1, "the mirror has the record", SETTLE_TIMEOUT)

@@ -91,3 +91,12 @@ def test_sessions_and_services_run_at_the_home_and_survive_its_failover(sharded,
         assert client.next().payload == b"kept"
     status, page = api.request("GET", "mailboxes", headers=ACME)
     assert (status, len(page["items"]), api.get("mailboxes")["items"]) == (200, 1, [])
+
+
+def test_new_user_does_not_inherit_mailboxes_at_another_home(sharded, admin):
+    grants = {"grants": ["allow create mailbox **"], "tenant": "acme"}
+    assert admin.request("PUT", "users/ada", grants)[0] == 200
+    assert Api(sharded.nodes[0], "ada", "secret").request("POST", "mailboxes", {})[0] < 300
+    assert admin.request("DELETE", "users/ada")[0] == 204
+    paths = ("users/ada", "users/bob", "users/ada?adopt=true")
+    assert [admin.request("PUT", path, grants)[0] for path in paths] == [409, 200, 200]

@@ -18,8 +18,9 @@ from harness import amqp, kafka
 from harness.api import Api
 from harness.mqtt import Client
 from harness.nats import RawClient, flush_fully, with_nats
-from harness.probes import init_admin, set_password
+from harness.probes import set_password
 from harness.server import Server
+from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, wait_until
 
 PROTOCOL = "nats"
@@ -516,8 +517,7 @@ def test_pipelined_requests_are_all_answered(js, token):
 
 
 def test_grants_and_denies_apply_to_the_api(tmp_path):
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
     try:
         admin_api, admin = Api(server, "admin", password), JetStream(server, **{"user": "admin", "pass": password})
 

@@ -7,6 +7,7 @@ import pytest
 from harness.api import Api
 from harness.probes import init_admin, set_password
 from harness.server import Server
+from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 from test_jetstream_consumers import MILLISECOND, Wire
@@ -110,8 +111,7 @@ def test_tenant_is_an_account_with_its_quota(start, tmp_path):
 
 
 def test_deny_for_the_direct_get_subject_applies(tmp_path):
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
     try:
         admin = JetStream(server, **{"user": "admin", "pass": password})
         admin.create("s", allow_direct=True)

@@ -14,8 +14,8 @@ from nats.js.errors import NotFoundError
 from harness import kafka
 from harness.api import Api
 from harness.nats import RawClient, with_nats
-from harness.probes import init_admin, set_password
-from harness.server import Server
+from harness.probes import set_password
+from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, wait_until
 
 PROTOCOL = "nats"
@@ -175,6 +175,36 @@ def test_push_consumer_sends_headers_only_and_heartbeats(wire, token):
     assert wire.next()[:2] == ("100 Idle Heartbeat", ["Nats-Last-Consumer: 1", "Nats-Last-Stream: 1"])
 
 
+@pytest.mark.parametrize("prefix", ["out", "_INBOX"])
+@pytest.mark.parametrize("is_first", [True, False], ids=["subscribed_first", "created_first"])
+def test_push_consumer_delivers_to_another_connection(server, wire, token, prefix, is_first):
+    subject = f"{prefix}.{token}.x"
+    wire.stream(token, messages=1)
+    with RawClient(server.address("nats")) as subscriber, RawClient(server.address("nats")) as observer:
+        observer.send(f"SUB {prefix}.{token}.* 1\r\n").ping()
+        if is_first:
+            subscriber.send(f"SUB {subject} 1\r\n").ping()
+        assert "error" not in wire.put(token, deliver_subject=subject, ack_wait=100 * MILLISECOND)
+        if not is_first:
+            subscriber.send(f"SUB {subject} 1\r\n")
+        # In a cluster, the observer can miss the first delivery, and gets a later one.
+        assert subscriber.message()[-1] == observer.message()[-1] == b"0"
+    wire.ok(f"STREAM.DELETE.{token}")
+
+
+def test_client_without_echo_does_not_get_its_own_stored_messages(server, wire, token):
+    wire.stream(token)
+    with RawClient(server.address("nats"), echo=False) as silent:
+        silent.send(f"PUB {token}.first 0\r\n\r\n").ping()
+        wait_until(lambda: wire.count(token), "the first message is stored")
+        silent.send(f"SUB {token}.a 1\r\nSUB {token}.a workers 2\r\nSUB _INBOX.{token} 3\r\n")
+        silent.send(f"PUB {token}.a 5\r\nplain\r\nPUB {token}.a _INBOX.{token} 5\r\nacked\r\n")
+        _, sid, _, _, acknowledgement = silent.message()
+        assert (sid, json.loads(acknowledgement)["seq"]) == (b"3", 3)
+        wire.request(f"{token}.a", b"other")
+        assert [silent.message()[-1] for _ in range(2)] == [b"other", b"other"]
+
+
 def test_queue_group_shares_a_push_consumer(server, token):
     async def scenario(first, second):
         js = first.jetstream()
@@ -320,8 +350,7 @@ def test_ephemeral_consumer_expires_with_its_backlog(server, token):
 
 
 def test_grants_and_denies_apply_to_consumers(tmp_path):
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
     try:
         admin_api, admin = Api(server, "admin", password), Wire(server, **{"user": "admin", "pass": password})
 
@@ -363,8 +392,7 @@ TEMPORARY = {"mem_storage": True, "inactive_threshold": 600_000 * MILLISECOND}
 @pytest.fixture
 def users(tmp_path):
     """Yields the clients of an administrator and of ada, and a function that replaces ada's grants."""
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
     try:
         admin_api = Api(server, "admin", password)
 

@@ -10,8 +10,9 @@ from harness import kafka
 from harness.api import Api
 from harness.mqtt import Client
 from harness.nats import RawClient
-from harness.probes import init_admin, set_password
+from harness.probes import set_password
 from harness.server import Server
+from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 
@@ -297,8 +298,7 @@ def test_backup_and_restore_need_little_memory(tmp_path):
 
 
 def test_republish_batches_and_snapshots_need_permissions(tmp_path):
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
     try:
         admin = JetStream(server, **{"user": "admin", "pass": password})
         grants = ["allow create stream own*", "allow consume subject own/**", "allow publish subject s/open"]

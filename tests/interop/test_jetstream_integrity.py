@@ -8,8 +8,8 @@ import pytest
 from harness import amqp
 from harness.api import Api
 from harness.mqtt import Client
-from harness.probes import init_admin, set_password
-from harness.server import Server
+from harness.probes import set_password
+from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 from test_jetstream_data import batch, cli, message
@@ -27,8 +27,7 @@ def metric(server, name):
 @pytest.fixture
 def secured(tmp_path):
     """A server with authentication, its administrator's client and password, and a function that adds a user."""
-    password = init_admin(tmp_path)
-    server = Server(tmp_path)
+    server, password = start_with_admin(tmp_path), ADMIN_PASSWORD
 
     def add_user(name, *grants):
         assert Api(server, "admin", password).request("PUT", f"users/{name}", {"grants": list(grants)})[0] < 300

@@ -17,6 +17,7 @@ from harness.certificates import CertificateAuthority
 from harness.ctl import Ctl
 from harness.links import Client, Network, RawLink, leafs, settle
 from harness.server import HOST, reserve_port
+from harness.servers import IS_CLUSTER
 from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 KINDS = [("robustmq", "robustmq"), ("robustmq", "nats"), ("nats", "robustmq")]
@@ -38,12 +39,18 @@ def network(request, tmp_path):
 
 @pytest.fixture(scope="module", params=KINDS, ids=IDS)
 def linked(request, tmp_path_factory):
-    """A hub and its leaf node. The link is compressed, which is the default of nats-server."""
+    """A hub and its leaf node. The link is compressed, which is the default of nats-server.
+
+    With INTEROP_CLUSTER=1, a cluster takes the place of the first RobustMQ server.
+    """
     network = Network(tmp_path_factory.mktemp("links"))
     try:
-        hub = getattr(network, request.param[0])("hub")
-        options = {"compression": True} if request.param[1] == "robustmq" else {}
-        leaf = getattr(network, request.param[1])("leaf", hub.leaf_port, **options)
+        kinds = list(request.param)
+        if IS_CLUSTER:
+            kinds[kinds.index("robustmq")] = "cluster"
+        hub = getattr(network, kinds[0])("hub")
+        options = {"compression": True} if kinds[1] == "robustmq" else {}
+        leaf = getattr(network, kinds[1])("leaf", hub.leaf_port, **options)
         settle(Client(hub), Client(leaf))
         yield hub, leaf
     finally:
@@ -132,7 +139,7 @@ def test_message_for_a_local_queue_member_does_not_reach_a_remote_one(ends, toke
 
 
 def test_client_uses_the_streams_of_the_other_domain(ends, token):
-    domain = ends[1].log_path.parent.name
+    domain = ends[1].domain
 
     async def scenario(client):
         js = client.jetstream(domain=domain, timeout=TIMEOUT)
@@ -153,6 +160,23 @@ def test_client_uses_the_streams_of_the_other_domain(ends, token):
     run(scenario, ends[0])
 
 
+def test_stored_message_does_not_return_over_its_link(ends, token):
+    async def create(client):
+        await client.jetstream(timeout=TIMEOUT).add_stream(name=token, subjects=[f"{token}.>"])
+
+    run(create, ends[1])
+    near, far = map(Client, ends)
+    far.send(f"SUB {token}.> 1\r\n")
+    settle(far, near)
+    near.send(f"SUB {token}.> 1\r\n")
+    settle(near, far)
+    near.publish(f"{token}.plain").publish(f"{token}.acknowledged", reply=f"_INBOX.{token}")
+    subjects = [f"{token}.plain".encode(), f"{token}.acknowledged".encode()]
+    assert [far.message()[0] for _ in subjects] == subjects
+    far.publish(f"{token}.end")
+    assert [message[0] for message in near.until(f"{token}.end")] == subjects
+
+
 def test_counters_and_atomic_batches_are_stored_across_a_link(ends, token):
     async def scenario(client):
         async def call(subject, body=b"", **headers):
@@ -161,7 +185,7 @@ def test_counters_and_atomic_batches_are_stored_across_a_link(ends, token):
 
         for name, feature in ((f"{token}c", "allow_msg_counter"), (f"{token}b", "allow_atomic")):
             config = json.dumps({"name": name, "subjects": [name], feature: True}).encode()
-            assert "error" not in await call(f"$JS.{ends[1].log_path.parent.name}.API.STREAM.CREATE.{name}", config)
+            assert "error" not in await call(f"$JS.{ends[1].domain}.API.STREAM.CREATE.{name}", config)
         assert [(await call(f"{token}c", Incr="+2"))["val"] for _ in range(2)] == ["2", "4"]
         assert await call(f"{token}b", Batch_Id="b", Batch_Sequence="1") == {}
         assert (await call(f"{token}b", Batch_Id="b", Batch_Sequence="2", Batch_Commit="1"))["count"] == 2

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import queue
+import re
 import socket
 import subprocess
 import threading
@@ -12,6 +13,7 @@ import urllib.request
 import uuid
 from pathlib import Path
 
+from .cluster import BalancedCluster
 from .nats import RawClient
 from .server import HOST, Server, reserve_port
 from .waiting import TIMEOUT, wait_until
@@ -27,7 +29,7 @@ class NatsServer:
     is_robustmq = False
 
     def __init__(self, directory, name, leafnodes, more=""):
-        self.ports = {"nats": reserve_port(), "http": reserve_port()}
+        self.domain, self.ports = name, {"nats": reserve_port(), "http": reserve_port()}
         self.log_path = directory / "server.log"
         config = directory / "nats.conf"
         config.write_text(
@@ -74,8 +76,17 @@ class Network:
         lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
         more = f'[jetstream]\ndomain = "{name}"\n[leafnode]\n{lines}{more}'
         server = Server(self._directory(name), 2, more, sections={"node": [f'name = "{name}"']})
-        server.leaf_port = port
+        server.domain, server.leaf_port = name, port
         self.servers[name] = server
+        return server
+
+    def cluster(self, name, hub=None):
+        """Starts three nodes of RobustMQ. `leaf_port` is that of a follower, and `hub` is the port of their hub."""
+        more = f'[jetstream]\ndomain = "{name}"\n[leafnode]\nlisten = ["{HOST}:0"]\n'
+        more += f'urls = ["nats-leaf://{HOST}:{hub}"]\n' if hub else ""
+        self.servers[name] = server = BalancedCluster(self._directory(name), 2, more=more)
+        follower = server.cluster.others(server.leader)[0]
+        server.domain, server.leaf_port = name, int(re.search(r"listening leafnode \S+:(\d+)", follower.log())[1])
         return server
 
     def nats(self, name, hub=None, remote="", listener="", more=""):
