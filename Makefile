@@ -15,6 +15,8 @@ WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-serve
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management cross_protocol rocketmq
+SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity scenarios schedules sources) objects \
+	leafnode mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=
@@ -28,7 +30,7 @@ SEEDS ?= 0..1000
 FAULTS ?= 20
 
 TEST_STEPS := test-build lint unit interop console-test crash-smoke cluster-smoke
-FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster build interop-release natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
+FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -102,6 +104,9 @@ interop-jvm: test-build clients ## Kafka's tools, Streams, Connect and MirrorMak
 interop-cluster: test-build clients ## the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (0) data shards
 	INTEROP_CLUSTER=1 INTEROP_DATA_SHARDS=$(DATA_SHARDS) $(WITH_TEST_BUILD) $(PYTEST) $(CLUSTER_TESTS:%=tests/interop/test_%.py) \
 		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
+
+interop-shards: ## the same with three data shards, and more tests of streams
+	$(MAKE) interop-cluster DATA_SHARDS=3 CLUSTER_TESTS="$(SHARD_TESTS)"
 
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
