@@ -4,8 +4,8 @@ use bytes::Bytes;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use protocol::{
-    AckLevel, ApiCall, ConsumerOperation, PartitionRef, Publish, Request, ShardRequest,
-    StreamDetail, StreamSelector, WriteTarget,
+    ApiCall, ConsumerOperation, PartitionRef, Request, ShardRequest, StreamDetail, StreamSelector,
+    WriteTarget,
 };
 
 use crate::placements::StreamKey;
@@ -133,13 +133,6 @@ pub(crate) fn can_be_split(request: &Request) -> bool {
 pub(crate) fn is_publish(request: &Request) -> bool {
     matches!(request, Request::Publish(_))
         || matches!(request, Request::WriteRecords(of) if matches!(of.target, WriteTarget::Publish(_)))
-}
-
-/// Returns `true` if a stream recognizes the repetition of a publish by its message id.
-pub(crate) fn is_deduplicated(publish: &Publish) -> bool {
-    let write = publish.stream_write.as_deref();
-    write.is_some_and(|write| write.message_id.is_some() && !write.reject_duplicate)
-        && publish.ack_level == AckLevel::Captured
 }
 
 /// Returns `true` if a request changes nothing, so that its loss leaves no doubt.

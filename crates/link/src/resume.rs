@@ -19,6 +19,7 @@ use protocol::{ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, Sett
 
 use self::connection::{Failure, Numbered, Phase, Resumable};
 use self::requests::is_unacknowledged;
+pub(crate) use self::requests::repeatable_copy;
 use crate::client::Client;
 use crate::host::{Host, Output};
 

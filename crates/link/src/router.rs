@@ -83,7 +83,7 @@ pub struct Router {
     last_id: u64,
     /// The memory of the requests that have not been sent.
     waiting_bytes: usize,
-    /// The memory of the connections' subscriptions, split requests and copies of publishes.
+    /// The memory of the connections' subscriptions, split requests and copies of requests.
     state_bytes: usize,
     /// The time at which a shard's waiting requests or its pipes need another poll.
     poll_at: Option<Instant>,

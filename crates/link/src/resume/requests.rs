@@ -8,8 +8,6 @@ use protocol::{
 };
 use wire::Wire;
 
-use crate::destination::is_deduplicated;
-
 /// The handling of a request whose leader goes away before the reply.
 #[derive(Debug)]
 pub(super) enum Recovery {
@@ -80,13 +78,22 @@ impl Recovery {
     }
 }
 
+/// Returns a copy of a request that can be executed twice without a session, and its memory.
+pub(crate) fn repeatable_copy(request: &Request) -> Option<(Box<Request>, usize)> {
+    let Recovery::Repeat(copy) = Recovery::of(request, false) else { return None };
+    let bytes = request_memory(&copy);
+    Some((copy, bytes))
+}
+
 /// Returns `true` if a session's message can be delivered twice, or if a receipt or a message id
 /// absorbs the repetition.
 fn can_repeat(publish: &Publish, has_session: bool) -> bool {
     if has_session {
         publish.record.guarantee < DeliveryGuarantee::ExactlyOnce || publish.session_state.is_some()
     } else {
-        is_deduplicated(publish)
+        let write = publish.stream_write.as_deref();
+        write.is_some_and(|write| write.message_id.is_some() && !write.reject_duplicate)
+            && publish.ack_level == AckLevel::Captured
     }
 }
 

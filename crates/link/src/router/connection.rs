@@ -25,7 +25,7 @@ pub(super) enum Waiter {
     None,
     /// The session waits for the reply to its request with this id.
     Session(RequestId),
-    /// Like `Session`, for a publish that a former leader may have stored.
+    /// Like `Session`, for a change that a former leader may have made.
     Repeated(RequestId),
     /// The request is the part with this index of the split request with this number.
     Part(u64, usize),
@@ -75,17 +75,15 @@ pub(super) struct Pending {
     pub(super) hops: u8,
     pub(super) is_query: bool,
     pub(super) is_essential: bool,
-    /// The copy of a publish that is sent again if its shard fails.
-    pub(super) copy: Option<Box<Publish>>,
+    /// The copy that is sent again if the shard fails, and its memory.
+    pub(super) copy: Option<(Box<Request>, usize)>,
 }
 
 impl Pending {
     /// Returns the approximate memory of the copy in bytes.
     #[inline]
     pub(super) fn copy_bytes(&self) -> usize {
-        self.copy
-            .as_ref()
-            .map_or(0, |of| size_of::<Publish>() + of.to.memory() + of.record.memory())
+        self.copy.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 }
 

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use protocol::{
-    ConnId, Login, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardNotice,
-};
+use protocol::{ConnId, Login, Notice, Reply, RequestError, RequestId, ShardId, ShardNotice};
 
 use super::Router;
 use super::connection::{Hold, Kind, Outgoing, Pending, Waiter};
@@ -111,7 +109,7 @@ impl Router {
             Waiter::None => {}
             Waiter::Session(id) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
             Waiter::Repeated(id) => {
-                // Any other error would claim that the message is not stored.
+                // Any other error would claim that the request had no effect.
                 if let Reply::Error(error) = &mut reply {
                     *error = RequestError::UnknownOutcome;
                 }
@@ -316,11 +314,12 @@ impl Router {
         for mut pending in lost {
             self.state_bytes -= pending.copy_bytes();
             match (pending.copy.take(), &pending.waiter) {
-                (Some(publish), Waiter::Session(id) | Waiter::Repeated(id))
+                (Some((request, _)), &(Waiter::Session(id) | Waiter::Repeated(id)))
                     if can_repeat && pending.hops < HOPS_MAX =>
                 {
-                    let outgoing =
-                        Outgoing::for_waiter(Waiter::Repeated(*id), Request::Publish(*publish));
+                    let waiter =
+                        if pending.is_query { Waiter::Session(id) } else { Waiter::Repeated(id) };
+                    let outgoing = Outgoing::for_waiter(waiter, *request);
                     repeated.push(Outgoing { hops: pending.hops + 1, ..outgoing });
                 }
                 _ => self.fail(cx, conn, pending, end != End::Refused),

@@ -8,8 +8,9 @@ use protocol::{ConnId, Notice, Reply, Request, RequestError, RequestId, ShardId,
 use super::Router;
 use super::connection::{Attachment, Kind, Outgoing, Pending, Waiter};
 use super::path::{Context, Event, WaitingRequest};
-use crate::destination::{can_be_split, is_deduplicated, is_query, request_bytes};
+use crate::destination::{can_be_split, is_query, request_bytes};
 use crate::host::Output;
+use crate::resume::repeatable_copy;
 
 /// The time after the loss of a shard for which its requests wait. It covers an election.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -99,14 +100,13 @@ impl Router {
         let id = (hops > 0 || !matches!(waiter, Waiter::None)).then(|| {
             self.last_id += 1;
             let (id, is_query) = (self.last_id, is_query(&request));
-            // The gateway of the home repeats publishes itself.
+            // The gateway of the home repeats requests itself. A client that does not publish
+            // directly follows the leaders of its partitions, so it must hear of the failure.
             let is_repeatable = shard != connection.home()
                 && connection.kind == Kind::Resumable
+                && connection.routing.publishes_directly
                 && matches!(waiter, Waiter::Session(_) | Waiter::Repeated(_));
-            let publish =
-                if let Request::Publish(publish) = &request { Some(publish) } else { None };
-            let copy = publish.filter(|of| is_repeatable && is_deduplicated(of));
-            let copy = copy.cloned().map(Box::new);
+            let copy = is_repeatable.then(|| repeatable_copy(&request)).flatten();
             let pending = Pending { id, shard, waiter, hops, is_query, is_essential, copy };
             self.state_bytes += pending.copy_bytes();
             connection.pending.push_back(pending);
@@ -217,7 +217,7 @@ impl Router {
         }
     }
 
-    /// Queues the publishes that a failed shard has not answered, ahead of the connection's later
+    /// Queues the requests that a failed shard has not answered, ahead of the connection's later
     /// requests for it.
     pub(super) fn repeat(
         &mut self,

@@ -379,6 +379,18 @@ fn publish_with_a_message_id_is_repeated_after_a_failover() {
 }
 
 #[test]
+fn query_is_repeated_after_a_failover_and_keeps_its_error() {
+    let mut fixture = Fixture::new();
+    fixture.place(&[1]);
+    fixture.request(Some(1), describe_consumer());
+    fixture.lose(1);
+    fixture.link(1);
+    let (id, _) = fixture.only(1);
+    fixture.reply(1, id, Reply::Error(RequestError::NotFound));
+    assert!(matches!(fixture.replies()[..], [(1, Reply::Error(RequestError::NotFound))]));
+}
+
+#[test]
 fn repeated_publish_has_an_unknown_outcome_when_its_shard_stays_unavailable() {
     let mut fixture = Fixture::new();
     fixture.place(&[1]);
@@ -410,7 +422,7 @@ fn subscriptions_are_mirrored_again_after_a_failover() {
     fixture.lose(1);
     fixture.link(1);
     fixture.advance(100);
-    assert!(matches!(fixture.only(1), (None, Request::Subscribe(_))));
+    assert!(matches!(fixture.sent(1)[..], [(_, Request::Subscribe(_)), (_, Request::Consumer(_))]));
 }
 
 #[test]
