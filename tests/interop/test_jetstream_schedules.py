@@ -3,6 +3,8 @@
 import json
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from harness.api import Api
 from harness.probes import init_admin, set_password
 from harness.server import Server
@@ -51,6 +53,7 @@ def test_replaced_purged_and_stopped_schedules_do_not_run(server, token):
     assert subjects(js, token) == {f"{token}.stop": 1, f"{token}.done": 1}
 
 
+@pytest.mark.without_shards("a spread stream cannot allow schedules later")
 def test_invalid_schedule_is_rejected(server, token):
     js = JetStream(server)
     js.create(token)

@@ -119,8 +119,10 @@ def test_unstorable_results_become_dead_letters(configured):
     streams = stream("in") + stream("dead") + table("stream", name="out", filters=["out/+"], max_message_bytes=200)
     pipeline = table("pipeline", name="p", from_="in/#", group_by="value.to", to="out/{group}", dead_letter="dead/p")
     server = configured(streams + pipeline)
+    # In a new cluster, the pipeline can have failed before the shards of its streams had leaders.
+    failures = wait_for_status(server, "pipelines/p", state="running")["failures"]
     send(server, [("in/a", {"to": to, "pad": "x" * pad}) for to, pad in (("a", 300), ("b/c", 0), ("#", 0), ("d", 0))])
-    wait_for_status(server, "pipelines/p", sent=1, dead_lettered=3, failures=0)
+    wait_for_status(server, "pipelines/p", sent=1, dead_lettered=3, failures=failures)
     assert [one["to"] for one in results(server)] == ["d"]
     reasons = " ".join(headers(record)["Robust-Error"] for record in records(server, "dead"))
     assert all(part in reasons for part in ("size limit", "another stream", "invalid output subject"))

@@ -227,6 +227,7 @@ impl Broker {
             unsubscribing: hashbrown::HashMap::new(),
             authenticating: HashSet::new(),
             direct_publishers: HashSet::new(),
+            restricted_writers: HashSet::new(),
             unmeasured_bytes: 0,
             decoded_for_views: None,
         }

@@ -129,12 +129,6 @@ pub(crate) fn can_be_split(request: &Request) -> bool {
         || matches!(request, Request::Read(of) if of.items.len() > 1)
 }
 
-/// Returns `true` if a request has messages that subscribers get.
-pub(crate) fn is_publish(request: &Request) -> bool {
-    matches!(request, Request::Publish(_))
-        || matches!(request, Request::WriteRecords(of) if matches!(of.target, WriteTarget::Publish(_)))
-}
-
 /// Returns `true` if a request changes nothing, so that its loss leaves no doubt.
 pub(crate) fn is_query(request: &Request) -> bool {
     use ConsumerOperation::{AwaitAvailable, Describe, Export, List};

@@ -38,6 +38,14 @@ pub(crate) fn restricts_routes(permissions: &Permissions) -> bool {
     has_deny(permissions, Action::Publish) || permissions.has_key_deny(Action::Publish)
 }
 
+/// Returns `true` if a deny for publishing can apply to an exchange or a queue that is bound to a
+/// subject. A stream queue also has the name of a stream.
+pub(crate) fn restricts_bindings(permissions: &Permissions) -> bool {
+    let named = [ResourceKind::Queue, ResourceKind::Exchange, ResourceKind::Stream];
+    named.into_iter().any(|kind| permissions.has_deny(Action::Publish, kind))
+        || permissions.has_key_deny(Action::Publish)
+}
+
 /// Fails if a grant denies the permission.
 pub(crate) fn check_name(
     permissions: &Permissions,

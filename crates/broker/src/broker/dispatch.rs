@@ -10,11 +10,11 @@ use protocol::{
 
 use super::handle::BrokerHandle;
 use super::handlers::admission::Lifetime;
+use super::handlers::authorize::reject_denied;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
 use crate::context::Context;
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
-use crate::context::message::detached_address;
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
@@ -67,13 +67,7 @@ impl BrokerHandle {
             request = kept;
         }
         if let Err(error) = self.authorize(cx, conn, &request) {
-            if request_id.is_none()
-                && let Request::Publish(publish) = &request
-            {
-                let to = detached_address(&publish.to);
-                return cx.sink.notice(conn, Notice::PublishDenied(to));
-            }
-            return cx.reject(reply_to, error);
+            return reject_denied(cx, reply_to, &request, error);
         }
         // A settlement needs no order with the publishes, because it can overtake queued writes.
         if !matches!(request, Request::Publish(_) | Request::Settle(_)) {

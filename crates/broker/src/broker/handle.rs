@@ -34,6 +34,9 @@ pub struct BrokerHandle {
     pub(crate) authenticating: HashSet<ConnId>,
     /// The connections whose publishes go straight to the shards of their partitions.
     pub(crate) direct_publishers: HashSet<ConnId>,
+    /// Outside the home, the connections whose writes the home must authorize. They stay here, because
+    /// a later write must not overtake one that is on its way through the home.
+    pub(crate) restricted_writers: HashSet<ConnId>,
     /// The bytes that this worker's publishes may have added to the engine's index since it last
     /// measured the index.
     pub(crate) unmeasured_bytes: usize,

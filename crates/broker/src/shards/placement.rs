@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use meta::{Catalog, Stream, StreamRow};
-use protocol::{ShardId, StreamPlacement};
+use protocol::{Request, ShardId, StreamPlacement, WriteTarget};
 use storage::{LogId, Op};
 
 use super::Shards;
@@ -161,6 +161,13 @@ fn distribute(placed: &[ShardId], total: usize, loads: &[(ShardId, u64)]) -> Vec
         shards.push(*shard);
     }
     shards
+}
+
+/// Returns `true` for a write whose records go on to subscribers and queues. A router and the
+/// kernels must agree on these, because the home authorizes them before it returns them.
+pub fn is_routed_write(request: &Request) -> bool {
+    matches!(request, Request::Publish(_) | Request::Append(_))
+        || matches!(request, Request::WriteRecords(of) if matches!(of.target, WriteTarget::Publish(_)))
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ const IDLE_CAPACITY: usize = 16;
 pub(super) enum Waiter {
     /// The reply is not needed.
     None,
+    /// Like `None`, for a publish to this address that has an id only because it has moved.
+    Unacknowledged(Box<Address>),
     /// The session waits for the reply to its request with this id.
     Session(RequestId),
     /// Like `Session`, for a change that a former leader may have made.
@@ -48,6 +50,8 @@ pub(super) struct Outgoing {
     pub(super) hops: u8,
     /// The connection cannot continue if the request cannot be sent.
     pub(super) is_essential: bool,
+    /// The home has authorized and returned the request.
+    pub(super) is_authorized: bool,
     /// The memory that is charged while it waits.
     pub(super) bytes: usize,
 }
@@ -61,7 +65,7 @@ impl Outgoing {
 
     #[inline]
     pub(super) fn for_waiter(waiter: Waiter, request: Request) -> Self {
-        Self { waiter, request, hops: 0, is_essential: false, bytes: 0 }
+        Self { waiter, request, hops: 0, is_essential: false, is_authorized: false, bytes: 0 }
     }
 }
 

@@ -165,8 +165,9 @@ impl Router {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let home = connection.home();
         let mut shards = std::mem::take(&mut connection.unflushed);
+        let needs_home = of.1 == 0 || shards.contains(&home);
         shards.retain(|shard| *shard != home);
-        if self.paths.is_available(home) && of.1 == 0 {
+        if self.paths.is_available(home) && needs_home {
             shards.push(home);
         }
         let parts = shards.into_iter().map(|shard| (shard, ShardRequest::Barrier.into()));
@@ -311,8 +312,7 @@ impl Router {
                     let outgoing = Outgoing::new(Some(id), ShardRequest::Barrier.into());
                     return self.submit(cx, conn, outgoing);
                 }
-                let has_moved = connection.unflushed.iter().any(|of| *of != connection.home());
-                if has_moved && attempts < ATTEMPTS_MAX {
+                if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
                     return self.barrier(cx, conn, (id, attempts + 1));
                 }
                 Reply::Done

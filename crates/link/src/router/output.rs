@@ -89,6 +89,8 @@ impl Router {
             Reply::Moved(to, request)
                 if !(matches!(waiter, Waiter::Part(..)) && can_be_split(&request)) =>
             {
+                let waiter =
+                    if let Waiter::Unacknowledged(_) = waiter { Waiter::None } else { waiter };
                 let outgoing = Outgoing::for_waiter(waiter, *request);
                 self.on_moved(cx, (shard, conn), to, Outgoing { hops, is_essential, ..outgoing });
             }
@@ -106,7 +108,12 @@ impl Router {
         mut reply: Reply,
     ) {
         match waiter {
-            Waiter::None => {}
+            Waiter::Unacknowledged(to)
+                if matches!(reply, Reply::Error(RequestError::PermissionDenied)) =>
+            {
+                self.paths.emit(cx, conn, Output::Notice(Notice::PublishDenied(*to)));
+            }
+            Waiter::None | Waiter::Unacknowledged(_) => {}
             Waiter::Session(id) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
             Waiter::Repeated(id) => {
                 // Any other error would claim that the request had no effect.
@@ -343,6 +350,7 @@ impl Router {
             _ if is_unknown && !is_query => Reply::Error(RequestError::UnknownOutcome),
             Waiter::None
             | Waiter::Session(_)
+            | Waiter::Unacknowledged(_)
             | Waiter::Repeated(_)
             | Waiter::Part(..)
             | Waiter::Any(..)

@@ -10,7 +10,7 @@ use protocol::{ConnId, Reply, Request, RequestId, ShardId, ShardRequest};
 use super::Router;
 use super::connection::{Hold, Kind, Outgoing, Waiter};
 use super::path::Context;
-use crate::destination::{Destination, copy_for_any, is_publish};
+use crate::destination::{Destination, copy_for_any};
 use crate::placements::Placed;
 
 /// The result of looking up a request.
@@ -67,7 +67,7 @@ impl Router {
         // The home must learn the publisher of a message, to keep it from its own subscriptions.
         let passes_home = connection.has_no_local
             && connection.kind != Kind::Proxy
-            && is_publish(request)
+            && broker::is_routed_write(request)
             && self.paths.is_available(connection.home());
         let route = |placed: &Placed, shard: Option<ShardId>| {
             shard.filter(|_| !passes_home).map(|shard| Route::Placed(shard, placed.version))

@@ -95,7 +95,10 @@ impl Router {
         }
         self.prepare(cx, (shard, conn), &mut outgoing);
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        let Outgoing { waiter, request, hops, is_essential, .. } = outgoing;
+        let Outgoing { mut waiter, request, hops, is_essential, .. } = outgoing;
+        if let (Waiter::None, Request::Publish(publish), 1..) = (&waiter, &request, hops) {
+            waiter = Waiter::Unacknowledged(Box::new(publish.to.clone()));
+        }
         // A request that has moved needs an id, so that its hops are counted.
         let id = (hops > 0 || !matches!(waiter, Waiter::None)).then(|| {
             self.last_id += 1;
@@ -121,7 +124,9 @@ impl Router {
         let (shard, conn) = to;
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_home = shard == connection.home();
-        if matches!(outgoing.request, Request::Publish(_)) {
+        if outgoing.is_authorized && !is_home && broker::is_routed_write(&outgoing.request) {
+            self.paths.request(cx, to, None, ShardRequest::PublishDirectly.into());
+        } else if matches!(outgoing.request, Request::Publish(_)) {
             if is_home
                 && connection.routing.publishes_directly
                 && let Some(attachment) = connection.attachment(shard)
@@ -245,6 +250,7 @@ impl Router {
         let Some(connection) = self.connections.get(conn) else { return };
         self.stats.moved += 1;
         let shard = to.unwrap_or(connection.home());
+        outgoing.is_authorized = from == connection.home();
         if can_be_split(&outgoing.request) {
             // Its partitions can be on several shards, so it waits for their placement.
             return self.delay(cx, conn, None, outgoing);
@@ -252,8 +258,7 @@ impl Router {
         if outgoing.hops >= PROMPT_HOPS || connection.retries > 0 {
             return self.delay(cx, conn, Some(shard), outgoing);
         }
-        // The first move from the home is not counted. A request without an id then stays without
-        // one, so that its sender still gets the notice of a denial.
+        // The first move from the home is not counted, so that a request stays without an id.
         outgoing.hops += u8::from(outgoing.hops > 0 || from != connection.home());
         self.send(cx, (shard, conn), outgoing);
     }

@@ -179,6 +179,7 @@ impl BrokerHandle {
         self.permissions.invalidate(conn);
         self.authenticating.remove(&conn);
         self.direct_publishers.remove(&conn);
+        self.restricted_writers.remove(&conn);
         let shared = &self.broker.shared;
         shared.authorizer.on_disconnect(conn);
         if let Some(authenticator) = &shared.authenticator {

@@ -21,6 +21,9 @@ use crate::auth::permissions::{
     PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of, symbols,
 };
 use crate::broker::handle::BrokerHandle;
+use crate::context::Context;
+use crate::context::message::detached_address;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
@@ -30,6 +33,20 @@ use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::target::{is_private, is_queue_stream, subject_of_stream};
 use crate::streams::registry::{can_access_stream, is_denied_under_other_name, stream_name};
 use crate::streams::sources::unchanged;
+
+/// Tells a connection that its request is denied. For a publish without an id, that is a notice.
+pub(crate) fn reject_denied(
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    request: &Request,
+    error: RequestError,
+) {
+    if let (None, Request::Publish(publish)) = (reply_to.request_id, request) {
+        let notice = protocol::Notice::PublishDenied(detached_address(&publish.to));
+        return cx.sink.notice(reply_to.conn, notice);
+    }
+    cx.reject(reply_to, error);
+}
 
 impl BrokerHandle {
     /// Checks the permissions that a request needs, and records a denial in the audit log.

@@ -122,12 +122,9 @@ impl BrokerHandle {
             }
             Address::Queue(_) => (&[][..], false),
         };
-        let has_deny = |kind| permissions.has_deny(Action::Publish, kind);
-        let named = [ResourceKind::Queue, ResourceKind::Exchange, ResourceKind::Stream];
         if !is_declared
             && matches!(address, Address::Subject(..))
-            && !named.into_iter().any(has_deny)
-            && !permissions.has_key_deny(Action::Publish)
+            && !denies::restricts_bindings(permissions)
         {
             return Ok(());
         }

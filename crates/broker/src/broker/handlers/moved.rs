@@ -1,21 +1,25 @@
 //! Finds the requests that another shard must execute (ADR 91).
 //!
-//! The check precedes the authorization, which the other shard performs. Only routers see its result.
+//! The check precedes the authorization, which the other shard performs. Only the home knows the
+//! bindings, so it also authorizes the writes that it returns (ADR 94). Only routers see the result.
 
 use model::record::{Address, Record};
 use protocol::{
     AckLevel, ApiCall, ConnId, InspectStreams, PartitionRef, Publish, Reply, Request, RequestId,
-    ShardId, StartPosition, StreamRef, StreamSelector, Tail, WriteRecords, WriteTarget,
+    ShardId, StartPosition, StreamRef, StreamSelector, Tail, WRITE_RECORDS_MAX, WriteRecords,
+    WriteTarget,
 };
 use storage::LogId;
 
+use super::authorize::reject_denied;
 use super::publish::persist::{can_be_stored, partition_of};
-use super::publish::records::check_publish_address;
+use crate::auth::denies;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::request_context::RequestContext;
+use crate::shards::placement::is_routed_write;
 use crate::streams::registry::{find_filter_view, stream_name};
 use crate::streams::source::PartitionSource;
 
@@ -24,15 +28,31 @@ impl BrokerHandle {
     pub(crate) fn keep_or_move(
         &mut self,
         cx: &mut RequestContext<'_>,
-        ReplyTo { conn, request_id }: ReplyTo,
+        reply_to: ReplyTo,
         request: Request,
     ) -> Option<Request> {
-        let shard = self.shard_of(cx, conn, &request);
-        let shards = &cx.shared.shards;
+        let (ReplyTo { conn, request_id }, shards) = (reply_to, &cx.shared.shards);
+        let mut shard = self.shard_of(cx, conn, &request);
+        if !shards.is_home() && is_routed_write(&request) {
+            // Here the mark of a direct publisher covers one write, which the home has authorized.
+            let is_authorized = self.direct_publishers.remove(&conn);
+            if !is_authorized
+                && shard == shards.own()
+                && (self.restricted_writers.contains(&conn)
+                    || self.needs_bindings(cx, conn, &request))
+            {
+                self.restricted_writers.insert(conn);
+                shard = shards.home();
+            }
+        }
         if shard == shards.own() {
             return Some(request);
         }
-        if shards.is_home() && !cx.shared.is_in_process(conn) {
+        if shards.is_home() && is_routed_write(&request) {
+            if let Err(error) = self.authorize(cx, conn, &request) {
+                reject_denied(cx, reply_to, &request, error);
+                return None;
+            }
             self.remember_origins(cx, conn, &request);
         }
         let reply = Reply::Moved(Some(shard).filter(|to| *to != shards.home()), Box::new(request));
@@ -40,23 +60,36 @@ impl BrokerHandle {
         None
     }
 
+    /// Returns `true` if a deny grant can apply to a write through a binding, which only the home
+    /// knows. A partition whose records the home does not take has no bindings.
+    fn needs_bindings(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) -> bool {
+        if !denies::restricts_bindings(&self.permissions.get(&cx.shared.authorizer, conn)) {
+            return false;
+        }
+        let mut logs = Vec::new();
+        for (to, _) in messages_of(request) {
+            logs.extend(self.route(cx, to).stream.iter().flat_map(|of| of.logs.iter().copied()));
+        }
+        let state = self.broker.lock();
+        if let Request::Append(append) = request {
+            let name = stream_name(&state.catalog, &append.stream);
+            // The log of a view can change, so a view is always checked.
+            let Some(stream) = name.and_then(|name| state.catalog.stream(name)) else {
+                return true;
+            };
+            logs.extend(stream.logs.get(append.partition as usize).copied().map(LogId));
+        }
+        logs.iter().any(|log| state.relays.ends.get(log).is_some_and(|end| end.is_kept))
+    }
+
     /// Records the publisher of the messages that the relay will bring back for their receivers.
     fn remember_origins(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) {
-        let mut remember = |to: &Address, record: &Record| {
-            let permissions = self.permissions.get(&cx.shared.authorizer, conn);
+        for (to, record) in messages_of(request).filter(|_| !cx.shared.is_in_process(conn)) {
             if let Address::Subject(_, subject) = to
-                && check_publish_address(&permissions, to).is_ok()
                 && self.route(cx, to).receivers() > 0
             {
                 self.broker.lock().relays.origins.remember(conn, subject, record);
             }
-        };
-        if let Request::Publish(publish) = request {
-            remember(&publish.to, &publish.record);
-        } else if let Request::WriteRecords(write) = request
-            && matches!(write.target, WriteTarget::Publish(_))
-        {
-            write.records.iter().for_each(|new| remember(&new.to, &new.record));
         }
     }
 
@@ -252,6 +285,13 @@ impl BrokerState {
             None => self.catalog.view(name).is_some().into(),
         }
     }
+}
+
+/// Returns the messages of a routed write, unless it is a batch.
+fn messages_of(request: &Request) -> impl Iterator<Item = (&Address, &Record)> {
+    let one = if let Request::Publish(of) = request { Some((&of.to, &of.record)) } else { None };
+    let many = if let Request::WriteRecords(of) = request { &of.records[..] } else { &[] };
+    one.into_iter().chain(many.iter().take(WRITE_RECORDS_MAX).map(|new| (&new.to, &new.record)))
 }
 
 /// Returns the first shard that is not `own`, or else `own`.
