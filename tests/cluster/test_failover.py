@@ -352,14 +352,18 @@ class Logins:
     def create_user(self, name, tenant):
         grants = [f"allow all {kind} **" for kind in ("subject", "stream")]
         assert self.admin.request("PUT", f"users/{name}", {"tenant": tenant, "grants": grants})[0] == 200
-        assert self.admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
+        # A user with a password cannot log in with a certificate.
+        if "certificate" not in name:
+            assert self.admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
 
     def mqtt(self, client, name):
         self.stack.enter_context(client).subscribe(name, 0)
 
         def is_served():
-            client.paho.publish(name, "hello")
-            wait_until(lambda: client.messages.qsize() or client.ended.qsize(), f"{name} is answered", SETTLE_TIMEOUT)
+            number = client.paho.publish(name, "hello", 1).mid
+            wait_until(
+                lambda: number in client.published or client.ended.qsize(), f"{name} is answered", SETTLE_TIMEOUT
+            )
             return client.ended.empty() and client.next().payload == b"hello"
 
         return is_served
@@ -404,16 +408,20 @@ class Logins:
 def test_every_kind_of_login_survives_unless_its_user_is_removed(tmp_path, data_shards):
     authority = CertificateAuthority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", *(f"IP:127.0.0.{number}" for number in range(1, 5)))
-    more = f'[security]\nanonymous = "never"\ncertificate_user = "common_name"\n[tls]\nkeys = ["{key}"]\n'
-    more += f'certificates = ["{certificate}"]\nclient_ca_file = "{authority.ca}"\nclient_certificates = "optional"\n'
+    more = f'[tls]\nkeys = ["{key}"]\ncertificates = ["{certificate}"]\n'
+    more += f'client_ca_file = "{authority.ca}"\nclient_certificates = "optional"\n'
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(
-            contextlib.closing(Cluster(tmp_path, data_shards=data_shards, more=more, tls=True))
-        )
+        cluster = Cluster(tmp_path, data_shards=data_shards, more=more, tls=True)
+        stack.callback(cluster.close)
         stack.callback(lambda: print(cluster.log()))
-        broker = add_broker(cluster.found())
-        setup = {"user": "admin", "password": PASSWORD}
-        assert Api(broker).request("POST", "setup", setup, {"Cluster-Secret": broker.secret})[0] == 201
+        assert Api(cluster.found().nodes[0]).request("POST", "setup", {"user": "admin", "password": PASSWORD})[0] == 201
+        # The setup is refused once certificates can name users.
+        cluster.options["more"] += '[security]\nanonymous = "never"\ncertificate_user = "common_name"\n'
+        for node in cluster.nodes:
+            node.kill()
+            node.more = cluster.options["more"]
+            node.start()
+        broker = add_broker(cluster)
         logins, kept, removed = Logins(stack, broker, Api(broker, "admin", PASSWORD), authority), {}, {}
         assert logins.admin.request("PUT", "tenants/acme")[0] == 200
         for login, tenant in itertools.product(
