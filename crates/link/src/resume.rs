@@ -92,6 +92,8 @@ pub(crate) struct Resumption {
     bytes: usize,
     queued_bytes: usize,
     stats: FailoverStats,
+    /// Whether [`Self::close_other`] ends a client's connection. With data shards, the router decides that.
+    pub(crate) counts_others: bool,
     log: LogThrottle,
     /// The time of the last poll, for the log.
     unix_ms: i64,
@@ -109,6 +111,7 @@ impl Resumption {
             bytes: 0,
             queued_bytes: 0,
             stats: FailoverStats::default(),
+            counts_others: true,
             log: LogThrottle::new(4),
             unix_ms: 0,
         }
@@ -190,7 +193,7 @@ impl Resumption {
 
     /// Closes a connection that cannot survive a failover, because its brokers are gone.
     pub(crate) fn close_other(&mut self, conn: ConnId, host: &mut dyn Host) {
-        self.stats.closed += 1;
+        self.stats.closed += u64::from(self.counts_others);
         host.notice(conn, Notice::BrokerClosed);
     }
 

@@ -94,6 +94,8 @@ pub struct Router {
     charged_bytes: usize,
     log: LogThrottle,
     stats: RouterStats,
+    /// The number of connections that the loss of a shard has closed, and that no gateway counts.
+    closed: u64,
 }
 
 impl Router {
@@ -120,6 +122,7 @@ impl Router {
             charged_bytes: 0,
             log: LogThrottle::new(1),
             stats: RouterStats::default(),
+            closed: 0,
         }
     }
 
@@ -127,6 +130,7 @@ impl Router {
     pub fn add_shard(&mut self, shard: ShardId, dispatcher: HostedDispatcher) {
         let gateway = Gateway::new(self.worker, dispatcher, self.budget.clone());
         self.paths.add(shard, gateway.for_shard(shard));
+        self.paths.iter_mut().for_each(|path| path.gateway.stop_counting_closed());
     }
 
     /// Returns the shards in ascending order.
@@ -573,6 +577,7 @@ impl Router {
     /// Returns the counters of all gateways. The connections are those of shard 0.
     pub fn stats(&self) -> GatewayStats {
         let mut sum = self.paths.meta().stats();
+        sum.failover.closed += self.closed;
         for other in self.gateways().skip(1).map(Gateway::stats) {
             sum.messages_sent += other.messages_sent;
             sum.deliveries_sent += other.deliveries_sent;

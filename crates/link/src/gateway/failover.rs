@@ -24,6 +24,11 @@ impl Gateway {
         is_accepted
     }
 
+    /// Leaves it to the router to count the connections that close because they cannot be restored.
+    pub(crate) fn stop_counting_closed(&mut self) {
+        self.resumption.counts_others = false;
+    }
+
     /// Records that these connections have lost their brokers.
     pub(super) fn lose(&mut self, conns: Vec<ConnId>) {
         self.resumption.lose_brokers();

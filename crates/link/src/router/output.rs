@@ -269,6 +269,9 @@ impl Router {
             Kind::Plain | Kind::Resumable => true,
         };
         if !can_continue {
+            let is_counted = connection.attachment(shard).is_some_and(|of| of.is_resumable);
+            self.closed +=
+                u64::from(was_executing && !is_counted && connection.kind != Kind::Closing);
             connection.attachments.retain(|attachment| attachment.shard != shard);
             self.paths.disconnect(cx, shard, conn);
             return self.close(cx, conn);
