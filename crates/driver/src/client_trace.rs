@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use protocol::{ConnId, Credentials, Request};
+use protocol::{ConnId, Credentials, Request, ShardId, ShardRequest};
 
 /// Selects the events of a trace: by client, by subject filter, or by both.
 #[derive(Debug)]
@@ -73,6 +73,11 @@ impl TraceFilter {
         let is_client = if let Request::Authenticate(auth) = request {
             is(&auth.client)
                 || matches!(&auth.credentials, Credentials::Password { user, .. } if is(user))
+        } else if let Request::Shard(request) = request
+            && let ShardRequest::Adopt(login) = &**request
+        {
+            let user = login.identity.as_ref().map(|identity| identity.user.as_bytes());
+            is(&login.client) || user == Some(&client.name[..])
         } else {
             matches!(request, Request::AttachSession(claim) if is(&claim.name))
         };
@@ -95,8 +100,16 @@ impl TraceFilter {
     }
 }
 
-/// The active traces, each with the local client that receives its events.
-pub(crate) type ClientTraces = Arc<[(ConnId, Arc<TraceFilter>)]>;
+/// The local client that receives the events of a trace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TraceReceiver {
+    /// The shard whose brokers the client uses.
+    pub(crate) shard: ShardId,
+    pub(crate) conn: ConnId,
+}
+
+/// The active traces.
+pub(crate) type ClientTraces = Arc<[(TraceReceiver, Arc<TraceFilter>)]>;
 
 #[cfg(test)]
 mod tests {

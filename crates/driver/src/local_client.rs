@@ -82,8 +82,8 @@ impl LocalState {
             WorkerMessage::Disconnected(conn) => {
                 sink.notify_watchers(|| LocalEvent::Disconnected(conn))
             }
-            WorkerMessage::Trace(conn, event) => {
-                if let Some(client) = sink.find(conn) {
+            WorkerMessage::Trace(receiver, event) => {
+                if let Some(client) = sink.find(receiver.conn) {
                     let bytes = trace_event_size(&event);
                     client.push(LocalEvent::Trace(event), bytes);
                 }
@@ -599,14 +599,11 @@ impl LocalSink {
 
     /// Publishes the current set of client traces to the workers.
     fn update_traces(&self) {
-        if self.shard != ShardId::META {
-            return;
-        }
         let trace = |(slot, entry): (u32, &ClientSlot)| {
             let conn = ConnId { worker: self.worker, slot, generation: entry.generation };
             Some((conn, entry.client.as_ref()?.trace.clone()?))
         };
-        self.mailboxes.set_traces((0..).zip(&self.slots).filter_map(trace).collect());
+        self.mailboxes.set_traces(self.shard, (0..).zip(&self.slots).filter_map(trace));
     }
 
     /// Sends an event to every client that watches connections.

@@ -11,7 +11,7 @@ use mio::{Poll, Token, Waker};
 use protocol::{ConnId, Delivery, Notice, Reply, ShardId};
 use tokio::sync::Notify;
 
-use crate::client_trace::{ClientTraces, TraceEvent};
+use crate::client_trace::{ClientTraces, TraceEvent, TraceFilter, TraceReceiver};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::limits::memory::MemoryLimit;
 #[cfg(feature = "cluster")]
@@ -47,7 +47,7 @@ pub(crate) enum WorkerMessage<C> {
     /// A connection was closed.
     Disconnected(ConnId),
     /// A client trace event for a local client.
-    Trace(ConnId, Box<TraceEvent>),
+    Trace(TraceReceiver, Box<TraceEvent>),
     Deliver(ConnId, Delivery),
     Reply(ConnId, protocol::RequestId, Box<Reply>),
     Notice(ConnId, Notice),
@@ -78,7 +78,7 @@ impl<C> WorkerMessage<C> {
         {
             return *shard;
         }
-        ShardId::META
+        if let Self::Trace(receiver, _) = self { receiver.shard } else { ShardId::META }
     }
 
     /// Returns the receiver and its shard, if the message needs no acknowledgement.
@@ -90,7 +90,7 @@ impl<C> WorkerMessage<C> {
         if let Self::Deliver(conn, delivery) = self {
             return delivery.is_live().then_some((ShardId::META, *conn));
         }
-        if let Self::Trace(conn, _) = self { Some((ShardId::META, *conn)) } else { None }
+        if let Self::Trace(to, _) = self { Some((to.shard, to.conn)) } else { None }
     }
 
     /// Returns the message for the output of a shard, and the bytes that are charged for it.
@@ -182,10 +182,17 @@ impl<C> Mailboxes<C> {
         self.watched.load(Ordering::Relaxed)
     }
 
-    /// Replaces the set of active client traces.
-    pub(crate) fn set_traces(&self, traces: ClientTraces) {
+    /// Replaces the active client traces of one shard's local clients.
+    pub(crate) fn set_traces(
+        &self,
+        shard: ShardId,
+        own: impl Iterator<Item = (ConnId, Arc<TraceFilter>)>,
+    ) {
+        let mut traces = self.traces.write().unwrap_or_else(PoisonError::into_inner);
+        let others = traces.iter().filter(|(receiver, _)| receiver.shard != shard).cloned();
+        let own = own.map(|(conn, trace)| (TraceReceiver { shard, conn }, trace));
+        *traces = others.chain(own).collect();
         self.traced.store(!traces.is_empty(), Ordering::Relaxed);
-        *self.traces.write().unwrap_or_else(PoisonError::into_inner) = traces;
     }
 
     /// Returns `true` if a client trace is active.

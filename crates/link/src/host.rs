@@ -81,6 +81,8 @@ pub enum Activity<'a> {
     },
     /// The connection has ended.
     Disconnected,
+    /// The connection no longer uses a data shard. It has had no [`Self::Connected`] there.
+    Detached,
 }
 
 /// One item of a broker's output for a connection.

@@ -169,6 +169,7 @@ pub struct ServerStatus {
     /// The memory of the requests of all listeners.
     requests: Arc<MemoryPool>,
     dropped: Arc<DroppedConnections>,
+    other_shards: metrics::totals::OtherShards,
     #[cfg(feature = "objects")]
     objects: metrics::ObjectCounters,
     #[cfg(feature = "management")]
@@ -195,6 +196,7 @@ impl ServerStatus {
             responses: api::ResponseMemory::new(budget),
             requests: MemoryPool::new(budget, listener::REQUESTS_PERCENT),
             dropped: Arc::default(),
+            other_shards: metrics::totals::OtherShards::new(started_ms),
             #[cfg(feature = "objects")]
             objects: metrics::ObjectCounters::default(),
             #[cfg(feature = "management")]
@@ -372,6 +374,7 @@ async fn serve_metrics(
     }
     if let Some(services) = status.services() {
         shards::refresh(&services.broker).await;
+        metrics::totals::refresh(&status).await;
     }
     let query = parts.uri.query().unwrap_or_default();
     let system = query.split('&').find_map(|part| part.strip_prefix("compat="));

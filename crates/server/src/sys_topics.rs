@@ -71,7 +71,7 @@ pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     let mut peak_clients = 0;
     loop {
         ticks.tick().await;
-        let numbers = sys_topic_values(&status, services);
+        let numbers = sys_topic_values(&status, services).await;
         peak_clients = peak_clients.max(find(&numbers, "clients/connected").unwrap_or(0));
         let mut extra = loads(&numbers, &mut averages, every);
         extra.push(("$SYS/broker/clients/maximum".to_owned(), peak_clients.to_string()));

@@ -31,6 +31,11 @@ macro_rules! counters {
                 Self { $($name: self.$name + other.$name,)* }
             }
 
+            /// Creates a snapshot with the value that `read` returns for each metric.
+            pub fn from_fn(read: impl Fn(&StatEntry) -> u64) -> Self {
+                Self { $($name: read(&StatEntry::new(stringify!($name), concat!($($help),+), 0)),)* }
+            }
+
             /// Returns the name, help text and value of every metric.
             pub fn entries(&self) -> Vec<StatEntry> {
                 vec![$(StatEntry::new(stringify!($name), concat!($($help),+), self.$name),)*]
@@ -158,9 +163,35 @@ counters! {
     publishes_blocked,
 }
 
+impl BrokerStats {
+    /// Returns the figures of a host that the home of its tenant does not count too. The home has
+    /// those of [`Counters::of_traffic`], the streams, the subscriptions and the transactions.
+    pub(crate) fn of_host(self) -> Self {
+        Self {
+            messages_in: 0,
+            bytes_in: 0,
+            deliveries: 0,
+            fetched_records: 0,
+            bytes_out: 0,
+            publishes_rejected: 0,
+            purged: 0,
+            compacted: 0,
+            tail_reader_resets: 0,
+            stream_api_calls: 0,
+            stream_api_errors: 0,
+            streams: 0,
+            subscriptions: 0,
+            transactions_committed: 0,
+            transactions_aborted: 0,
+            transactions_open: 0,
+            ..self
+        }
+    }
+}
+
 impl Counters {
     /// Returns the counters that a host reports to the home of its tenant. The order is part of the
-    /// messages between shards.
+    /// messages between shards. [`BrokerStats::of_host`] omits them.
     pub(crate) fn of_traffic(&self) -> [&AtomicU64; 11] {
         [
             &self.messages_in,

@@ -23,6 +23,8 @@ pub type PerTenant<T> = (Arc<str>, T);
 pub struct TenantStats {
     /// The sums of the counters and gauges.
     pub stats: BrokerStats,
+    /// The part of `stats` that no other shard counts too, so that the shards can be added up.
+    pub exclusive: BrokerStats,
     /// Publishing is blocked because of the shared storage engine or the memory budget.
     pub publishing_blocked: bool,
     /// The number of queue messages that are ready for delivery.
@@ -72,7 +74,10 @@ impl Tenants {
         let mut all = TenantStats { publishing_blocked, ..TenantStats::default() };
         for broker in self.all() {
             let name = || broker.tenant().clone();
-            all.stats = all.stats.plus(broker.stats());
+            let stats = broker.stats();
+            all.stats = all.stats.plus(stats);
+            all.exclusive =
+                all.exclusive.plus(if broker.is_home() { stats } else { stats.of_host() });
             let depths = broker.queue_depths(limit);
             all.ready += depths.ready;
             all.pending += depths.pending;
@@ -123,9 +128,10 @@ impl Tenants {
     }
 
     /// Returns the streams whose names continue `prefix`, with their sizes in bytes, largest first.
+    /// Only the home of a tenant lists them.
     pub fn stream_sizes(&self, prefix: &[u8]) -> Vec<PerTenant<(Bytes, u64)>> {
         let mut all = Vec::new();
-        for broker in self.all() {
+        for broker in self.all().into_iter().filter(|broker| broker.is_home()) {
             let sizes = broker.stream_sizes(prefix).into_iter();
             all.extend(sizes.map(|size| (broker.tenant().clone(), size)));
         }
@@ -133,9 +139,9 @@ impl Tenants {
         all
     }
 
-    /// Returns the schema registry of each tenant, if the server has registries.
+    /// Returns the schema registry of each tenant whose home is this kernel, if the server has any.
     pub fn schema_registries(&self) -> Vec<Arc<dyn protocol::SchemaRegistry>> {
-        self.all().iter().filter_map(|broker| broker.schemas()).collect()
+        self.all().iter().filter(|of| of.is_home()).filter_map(|broker| broker.schemas()).collect()
     }
 
     /// Returns the `limit` tenants that use the most memory.

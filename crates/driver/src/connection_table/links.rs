@@ -80,7 +80,10 @@ impl<C> ConnectionTable<C> {
             let description = match activity {
                 Activity::Request(request) => {
                     trace.identify(conn, request);
-                    trace.matches(conn, format::subject(request)).then(|| format::request(request))
+                    // The requests of routers are not the client's.
+                    let is_shown = !matches!(request, protocol::Request::Shard(_))
+                        && trace.matches(conn, format::subject(request));
+                    is_shown.then(|| format::request(request))
                 }
                 Activity::Output(Output::Reply(_, reply)) => {
                     format::reply(reply).filter(|_| trace.matches(conn, None))
@@ -89,7 +92,9 @@ impl<C> ConnectionTable<C> {
                     let matches = trace.matches(conn, delivery.message.subject());
                     matches.then(|| format::delivery(delivery))
                 }
-                Activity::Disconnected => trace.remove(conn).then(|| "closed".to_owned()),
+                Activity::Disconnected | Activity::Detached => {
+                    trace.remove(conn).then(|| "closed".to_owned())
+                }
                 Activity::Output(Output::Notice(_))
                 | Activity::Connected { .. }
                 | Activity::Routed { .. }
@@ -98,7 +103,7 @@ impl<C> ConnectionTable<C> {
             let Some(description) = description else { continue };
             let event = Box::new(TraceEvent { time_ms: self.now.unix_ms, conn, description });
             let bytes = trace_event_size(&event);
-            self.post(usize::from(tracer.worker), WorkerMessage::Trace(*tracer, event), bytes);
+            self.post(usize::from(tracer.conn.worker), WorkerMessage::Trace(*tracer, event), bytes);
         }
     }
 }
@@ -203,7 +208,10 @@ impl<C> Host for ConnectionTable<C> {
                 }
             }
             Activity::Disconnected => self.notify_disconnected(conn),
-            Activity::Connected { .. } | Activity::Request(_) | Activity::Output(_) => {}
+            Activity::Connected { .. }
+            | Activity::Detached
+            | Activity::Request(_)
+            | Activity::Output(_) => {}
         }
     }
 }

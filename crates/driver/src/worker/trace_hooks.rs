@@ -4,7 +4,7 @@
 use protocol::{ConnId, Reply, Request, RequestId};
 
 use crate::broker_api::BrokerApi;
-use crate::client_trace::{TraceEvent, format};
+use crate::client_trace::{TraceEvent, TraceReceiver, format};
 use crate::connection::{Inbox, InboxEvent};
 use crate::mailbox::{WorkerMessage, trace_event_size};
 use crate::transport::close::CloseReason;
@@ -89,9 +89,13 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
-    fn emit_trace_event(&mut self, tracer: ConnId, conn: ConnId, description: String) {
+    fn emit_trace_event(&mut self, tracer: TraceReceiver, conn: ConnId, description: String) {
         let event = Box::new(TraceEvent { time_ms: self.now.unix_ms, conn, description });
         let bytes = trace_event_size(&event);
-        self.table.post(usize::from(tracer.worker), WorkerMessage::Trace(tracer, event), bytes);
+        self.table.post(
+            usize::from(tracer.conn.worker),
+            WorkerMessage::Trace(tracer, event),
+            bytes,
+        );
     }
 }

@@ -335,7 +335,9 @@ impl Host for ShardHost<'_> {
         // A client connects once, however many shards it uses.
         let is_hidden = matches!(activity, Activity::Connected { client, .. }
             if client.is_internal() || self.shard != ShardId::META);
-        if !is_hidden {
+        if matches!(activity, Activity::Disconnected) && self.shard != ShardId::META {
+            self.host.observe(conn, Activity::Detached);
+        } else if !is_hidden {
             self.host.observe(conn, activity);
         }
     }

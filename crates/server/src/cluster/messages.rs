@@ -8,7 +8,10 @@
 //!  Http             true, then HTTP/1.1 in both directions
 //!  Authorize        true, then null or the error
 //!  Audit            true, then null
+//!  Record           true, then null
 //!  Usage            true, then the usage of each tenant on that shard
+//!  Totals           true, then the statistics of that shard
+//!  Connections      true, then the connections that the shard has found
 //!  Watch            true, then an Announcement after each change and every second
 //! ```
 //!
@@ -16,7 +19,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -53,6 +56,16 @@ pub(crate) struct Authorize {
     pub(crate) change: Option<String>,
 }
 
+/// Identifies a client's connection on all shards, each of which gives it another id.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct ConnectionKey {
+    /// The name of the node that has the socket.
+    pub(crate) node: String,
+    pub(crate) protocol: String,
+    /// The client's address and port.
+    pub(crate) address: Option<String>,
+}
+
 /// The first message of a connection.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminRequest {
@@ -62,11 +75,17 @@ pub(crate) enum AdminRequest {
     Authorize(Authorize),
     /// Records a change that the node has authorized itself.
     Audit { client: HttpClient, change: String },
+    /// Records a change that a user has made on a data shard.
+    Record { user: String, address: Option<IpAddr>, change: String },
     /// Returns the usage of the tenants on one shard.
     Usage,
     /// Returns whether mailboxes or agents of a tenant belong to a user name, or why that is unknown.
     #[cfg(feature = "mq9")]
     IsOwner { tenant: String, user: String },
+    /// Returns the statistics of one shard.
+    Totals,
+    /// Describes these connections as one shard knows them.
+    Connections(Vec<ConnectionKey>),
     /// Sends announcements.
     Watch,
 }

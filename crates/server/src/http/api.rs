@@ -79,6 +79,8 @@ use openapi::serve;
 #[cfg(not(feature = "openapi"))]
 use openapi_disabled::serve;
 pub(super) use response_memory::ResponseMemory;
+#[cfg(feature = "cluster")]
+pub(super) use routes::connections::home::find as find_connections;
 use routes::resources;
 
 /// The prefix of all paths.

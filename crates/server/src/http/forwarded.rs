@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use broker::Actor;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::api::cluster_access;
+use super::api::{cluster_access, find_connections};
 use super::listener::forwarded::ForwardedListener;
+use super::metrics::totals;
 use super::{Peer, ServerStatus, router};
 use crate::cluster::messages::{
     AdminRequest, AdminStream, Announcement, HttpClient, receive, send,
@@ -108,6 +110,18 @@ async fn serve_stream(
         AdminRequest::Audit { client, change } => {
             cluster_access::audit(&status, client, change).await;
             send(&mut stream, &()).await
+        }
+        AdminRequest::Record { user, address, change } => {
+            cluster_access::record(&status, Actor { address, ..Actor::from(&*user) }, change).await;
+            send(&mut stream, &()).await
+        }
+        AdminRequest::Totals => {
+            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            send(&mut stream, &totals::of_kernel(&status, services)).await
+        }
+        AdminRequest::Connections(keys) => {
+            let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
+            send(&mut stream, &find_connections(services, keys).await).await
         }
         AdminRequest::Usage => {
             let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();

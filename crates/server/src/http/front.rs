@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use cluster::{ClusterState, Purpose};
 use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -29,6 +30,8 @@ use crate::cluster::shards::Shards;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// The time within which a leader must accept a request.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time within which a leader must answer a question.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time without an announcement after which the leader counts as lost.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -210,6 +213,16 @@ impl ClusterFront {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Makes one attempt to get the answer of a shard's leader.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        shard: u16,
+        request: &AdminRequest,
+    ) -> io::Result<T> {
+        let mut stream = self.connect(shard, request).await?;
+        timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
     }
 
     /// Receives the announcements of whichever node is the leader. Never returns.

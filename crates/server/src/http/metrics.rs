@@ -22,6 +22,7 @@ mod management;
 mod object_storage;
 #[cfg(feature = "objects")]
 mod objects;
+mod recording;
 #[cfg(feature = "replication")]
 mod replication;
 #[cfg(feature = "schemas")]
@@ -30,6 +31,7 @@ mod schemas;
 mod shards;
 #[cfg(feature = "pipelines")]
 mod tasks;
+pub(super) mod totals;
 mod usage;
 
 use std::cmp::Reverse;
@@ -39,7 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{ConsumerLag, ConsumerLoads, PerTenant, StatEntry, TenantStats};
+use broker::{BrokerStats, ConsumerLag, ConsumerLoads, PerTenant, StatEntry, TenantStats};
 use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS};
 use model::budget::MemoryClass;
 use prometheus_client::collector::Collector;
@@ -159,30 +161,43 @@ impl Collector for ServerCollector {
         shared_consumers(out, &kernels)?;
         usage::encode(out, &kernels)?;
         tenant_memory(out, &kernels)?;
+        let help = "1 while publishing is blocked by insufficient disk space or memory.";
+        out.gauge("publishing_blocked", help, tenants.publishing_blocked)?;
         // In a cluster, only the leader of shard 0 has the remaining metrics.
         let Some(services) = status.services() else { return Ok(()) };
-        broker(out, &tenants)?;
-        #[cfg(feature = "schemas")]
-        schemas::encode(out, services)?;
-        #[cfg(feature = "objects")]
-        status.objects.encode(out, services)?;
         #[cfg(feature = "management")]
         status.management.encode(out)?;
-        #[cfg(feature = "agent-gateway")]
-        gateway::encode(out, &status.gateway)?;
-        #[cfg(feature = "mq9")]
-        mailboxes::encode(out, services.running.mq9.metrics())?;
-        #[cfg(feature = "mq9")]
-        agents::encode(out, &services.running.mq9)?;
-        #[cfg(feature = "replication")]
-        replication::encode(out, &services.running.replication)?;
-        Ok(())
+        totals::encode(out, status, services)
     }
 }
 
-/// Adds the queues and consumers of another kernel. The broker statistics stay those of the first,
-/// because each kernel has series of its own.
+/// Emits the metrics that are added up over all shards.
+fn summed(
+    out: &mut MetricsEncoder<'_>,
+    (status, services): (&ServerStatus, &Services),
+    stats: &BrokerStats,
+) -> fmt::Result {
+    broker(out, stats)?;
+    #[cfg(feature = "schemas")]
+    schemas::encode(out, services)?;
+    #[cfg(feature = "objects")]
+    status.objects.encode(out, services)?;
+    #[cfg(feature = "agent-gateway")]
+    gateway::encode(out, &status.gateway)?;
+    #[cfg(feature = "mq9")]
+    mailboxes::encode(out, services.running.mq9.metrics())?;
+    #[cfg(feature = "mq9")]
+    agents::encode(out, &services.running.mq9)?;
+    #[cfg(feature = "replication")]
+    replication::encode(out, &services.running.replication)?;
+    // A build can have none of these services.
+    let _ = (status, services);
+    Ok(())
+}
+
+/// Adds the queues and consumers of another kernel.
 fn merge(mut all: TenantStats, other: TenantStats) -> TenantStats {
+    all.publishing_blocked |= other.publishing_blocked;
     all.ready += other.ready;
     all.pending += other.pending;
     all.consumers += other.consumers;
@@ -277,8 +292,8 @@ pub(super) fn broker_metric_name(entry: &StatEntry) -> String {
     format!("{prefix}{}{suffix}", entry.name)
 }
 
-fn broker(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
-    for entry in tenants.stats.entries() {
+fn broker(out: &mut MetricsEncoder<'_>, stats: &BrokerStats) -> fmt::Result {
+    for entry in stats.entries() {
         let name = broker_metric_name(&entry);
         if entry.is_gauge {
             out.gauge(&name, &entry.help, entry.value)?;
@@ -286,8 +301,7 @@ fn broker(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
             out.counter(&name, &entry.help, entry.value)?;
         }
     }
-    let help = "1 while publishing is blocked by insufficient disk space or memory.";
-    out.gauge("publishing_blocked", help, tenants.publishing_blocked)
+    Ok(())
 }
 
 fn queues(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
@@ -467,8 +481,6 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
 
 #[cfg(test)]
 mod tests {
-    use broker::BrokerStats;
-
     use super::*;
 
     #[test]

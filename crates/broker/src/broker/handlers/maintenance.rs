@@ -16,7 +16,7 @@ use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::limits::LimitEvent;
-use crate::limits::resources::{log_blocked_change, stored_bytes};
+use crate::limits::resources::{STORAGE_FAILED, log_blocked_change, stored_bytes};
 use crate::pending::PendingFlush;
 use crate::pins::{PinEvent, scan};
 use crate::request_context::RequestContext;
@@ -87,7 +87,10 @@ impl BrokerState {
         resources.set_over_quota(over_quota, owner_over_quota || has_full_streams);
         let reason = resources.blocked_reason();
         if reason != self.blocked_reason {
-            log_blocked_change(self.blocked_reason, reason, resources.budget());
+            // Writes also fail when a leader steps down. A replica logs its real failures itself.
+            if reason != Some(STORAGE_FAILED) || !cx.shared.shards.pipes.is_cluster() {
+                log_blocked_change(self.blocked_reason, reason, resources.budget());
+            }
             self.blocked_reason = reason;
             resources.set_publishing_blocked(reason.is_some());
             // Each worker notifies its own connections.

@@ -168,6 +168,12 @@ impl LoadedConfig {
         if cluster.has_storage() && self.config.storage.engine != EngineKind::Journal {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
         }
+        #[cfg(feature = "object-storage")]
+        if cluster.data_shards > 0 && !self.config.backup_url.is_empty() {
+            let message = "a cluster with data shards cannot make backups; remove this key, or set \
+                           cluster.data_shards to 0 before the first shard is created";
+            return Err(self.invalid("backup.url", message));
+        }
         let heartbeat = cluster.heartbeat_interval.0;
         self.within(&[
             ("cluster.data_shards", cluster.data_shards.into(), 0..=DATA_SHARDS_MAX),
@@ -280,7 +286,7 @@ pub(in crate::config) const KEYS: &[Key<crate::config::Config>] = &[
         cluster.data_shards,
         "Smallest number of data shards, over which the partitions of new streams are spread. From \
          three on, the cluster also adds one for each node with the role `engine`. Shards cannot be \
-         removed, and a cluster that has any makes no backups."
+         removed. A cluster that has any makes no backups, so `backup.url` must be empty."
     ),
 ];
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{Actor, Broker};
+use broker::Actor;
 use protocol::{
     BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation, Request,
     StreamRef,
@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::encoding::text;
+use crate::http::ServerStatus;
 
 /// How long a response waits for its audit event. The wait makes the event visible to the caller's
 /// next request, and the limit keeps a stalled disk from blocking the response.
@@ -22,16 +23,16 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// An action in progress. It is also recorded when it is dropped, because it may take effect
 /// although the caller disconnects before the response.
 pub(super) struct AuditedAction {
-    broker: Arc<Broker>,
+    status: Arc<ServerStatus>,
     actor: Actor,
     /// `None` once the action has been recorded or rejected.
     action: Option<String>,
 }
 
 impl AuditedAction {
-    /// Starts an action. `broker` holds the audit log.
-    pub(super) fn new(broker: Arc<Broker>, actor: Actor, action: String) -> Self {
-        Self { broker, actor, action: Some(action) }
+    /// Starts an action on the kernel that has this status.
+    pub(super) fn new(status: Arc<ServerStatus>, actor: Actor, action: String) -> Self {
+        Self { status, actor, action: Some(action) }
     }
 
     /// Records the action, unless it was rejected.
@@ -47,13 +48,30 @@ impl AuditedAction {
 
     fn write(&mut self) -> Option<JoinHandle<()>> {
         let action = self.action.take()?;
-        let (broker, actor) = (self.broker.clone(), self.actor.clone());
+        let (broker, actor) = (self.status.services()?.broker.clone(), self.actor.clone());
+        #[cfg(feature = "cluster")]
+        if let Some(front) = self.status.cluster.get().filter(|_| !broker.is_home()) {
+            return Some(tokio::spawn(send_to_shard_0(front.clone(), actor, action)));
+        }
         let now = driver::read_clocks().unix_ms;
         Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = broker.record_audit(actor, now, &action) {
                 tracing::warn!(%error, "failed to write audit event");
             }
         }))
+    }
+}
+
+/// Records an action of a data shard on shard 0, which has the audit log.
+#[cfg(feature = "cluster")]
+async fn send_to_shard_0(front: Arc<crate::http::ClusterFront>, actor: Actor, action: String) {
+    use crate::cluster::messages::{AdminRequest, receive};
+
+    let (user, address) = (&*actor.identity.user, actor.address);
+    let request = AdminRequest::Record { user: user.to_owned(), address, change: action.clone() };
+    let sent = async { receive::<()>(&mut front.connect_patiently(0, &request).await?).await };
+    if let Err(error) = sent.await {
+        tracing::warn!(%error, user, ?address, action, "failed to send an audit event to shard 0");
     }
 }
 

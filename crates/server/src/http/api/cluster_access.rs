@@ -223,9 +223,13 @@ async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> 
 }
 
 /// Records on the leader a change that another node has authorized without a user.
-pub(in crate::http) async fn audit(status: &ServerStatus, client: HttpClient, change: String) {
-    let Some(services) = status.services() else { return };
+pub(in crate::http) async fn audit(status: &Arc<ServerStatus>, client: HttpClient, change: String) {
     let identity = Arc::new(service::privileged_identity("cluster"));
     let actor = Actor { identity, address: Some(client.address.ip().to_canonical()) };
-    AuditedAction::new(services.broker.clone(), actor, change).end(false).await;
+    record(status, actor, change).await;
+}
+
+/// Records a change in the audit log of the leader.
+pub(in crate::http) async fn record(status: &Arc<ServerStatus>, actor: Actor, change: String) {
+    AuditedAction::new(status.clone(), actor, change).end(false).await;
 }

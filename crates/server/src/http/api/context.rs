@@ -290,6 +290,11 @@ impl ApiContext {
         self.status.cluster.get().map(|front| &**front)
     }
 
+    /// Returns the status of the kernel that serves the request.
+    pub(super) fn status(&self) -> &ServerStatus {
+        &self.status
+    }
+
     /// Returns the broker of the selected tenant.
     pub(super) fn broker(&self) -> &Arc<Broker> {
         &self.broker
@@ -399,7 +404,7 @@ impl ApiContext {
 
     /// Starts an action that is recorded in the audit log when it ends.
     pub(super) fn begin_audit(&self, action: String) -> Result<AuditedAction, HttpError> {
-        Ok(AuditedAction::new(self.services()?.broker.clone(), self.actor(), action))
+        self.services().map(|_| AuditedAction::new(self.status.clone(), self.actor(), action))
     }
 
     /// Records an action in the audit log. A failed write does not fail the request, so that an

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use admin_api::{Code, EventQuery};
 use axum::extract::{ConnectInfo, FromRequestParts, Query, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue};
+use axum::http::{HeaderName, HeaderValue, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
@@ -18,13 +18,14 @@ use protocol::{Notice, ShardId};
 use security::Identity;
 
 use super::context::{ApiContext, Authenticated, Delegated};
+use super::routes::connections::{home::id_at, read_id_on};
 use super::{ApiResult, HttpError, ROOT, cluster_access};
 use crate::cluster::messages::{AdminRequest, HttpClient};
 use crate::http::{ClusterFront, Peer, ServerStatus, Services, front};
 
 const IDENTITY: HeaderName = HeaderName::from_static("robust-identity");
 
-/// The first path segments of the resources that are stored at a tenant's home.
+/// The first path segments of the resources that can be at a tenant's home.
 const RESOURCES: &[&str] = &[
     "a2a",
     "agent-pipelines",
@@ -35,6 +36,7 @@ const RESOURCES: &[&str] = &[
     "agents",
     "bindings",
     "buckets",
+    "connections",
     "connectors",
     "consumers",
     "events",
@@ -102,11 +104,47 @@ fn sent_identity(parts: &Parts) -> Option<Identity> {
 }
 
 fn home_of(cx: &ApiContext, services: &Services, parts: &Parts) -> ShardId {
-    // A browser cannot set a header on a WebSocket, so this route has the tenant in its query.
-    let is_events = resource(parts.uri.path()) == "events";
-    let query = Query::<EventQuery>::try_from_uri(&parts.uri).ok().filter(|_| is_events);
-    let named = query.and_then(|query| query.0.tenant).filter(|name| !name.is_empty());
-    named.and_then(|name| services.tenants.broker(&name)).as_ref().unwrap_or(cx.broker()).home()
+    let path = parts.uri.path();
+    match resource(path) {
+        // Shard 0 lists all connections, but the id of a single one can name another shard.
+        "connections" => {
+            let named = path.rsplit('/').next().and_then(read_id_on).map(|(shard, _)| shard);
+            let topology = services.config.node().topology.get().unwrap_or_default();
+            let exists = |shard: &ShardId| topology.shards.iter().any(|of| of.id == *shard);
+            named.filter(exists).unwrap_or(ShardId::META)
+        }
+        // Only the messages are at the home. A browser cannot set a header on a WebSocket, so this
+        // route has the tenant in its query.
+        "events" => {
+            let query = Query::<EventQuery>::try_from_uri(&parts.uri).ok();
+            let Some(Query(query)) = query.filter(|query| query.tail.is_some()) else {
+                return ShardId::META;
+            };
+            let named = query.tenant.filter(|name| !name.is_empty());
+            let named = named.and_then(|name| services.tenants.broker(&name));
+            named.as_ref().unwrap_or(cx.broker()).home()
+        }
+        _ => cx.broker().home(),
+    }
+}
+
+/// Replaces the id that shard 0 has given a connection in a query with its id at the home.
+async fn translate_connection(cx: &ApiContext, home: ShardId, uri: &mut Uri) -> ApiResult<()> {
+    let (prefix, area) = match resource(uri.path()) {
+        "subscriptions" => ("connection=", "connections"),
+        "trace" => ("client=", "trace"),
+        _ => return Ok(()),
+    };
+    let mut pairs: Vec<_> = uri.query().unwrap_or_default().split('&').map(str::to_owned).collect();
+    let Some(pair) = pairs.iter_mut().find(|pair| pair.starts_with(prefix)) else { return Ok(()) };
+    let Some((ShardId::META, conn)) = read_id_on(&pair[prefix.len()..]) else { return Ok(()) };
+    cx.require_describe(area)?;
+    if let Some(id) = id_at(cx, home, conn).await? {
+        *pair = format!("{prefix}{id}");
+        let translated = format!("{}?{}", uri.path(), pairs.join("&")).parse();
+        *uri = translated.map_err(|_| HttpError::unexpected_reply())?;
+    }
+    Ok(())
 }
 
 async fn forward(
@@ -114,6 +152,7 @@ async fn forward(
     (cx, ShardId(home)): (ApiContext, ShardId),
     mut request: Request,
 ) -> ApiResult<Response> {
+    translate_connection(&cx, ShardId(home), request.uri_mut()).await?;
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0);
     let Peer { address, encrypted, has_cluster_secret, .. } =
         peer.ok_or_else(HttpError::unexpected_reply)?;

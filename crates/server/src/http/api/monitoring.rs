@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 use super::extract::PlainQuery;
 use super::routes::{ConnectionScan, client_infos};
 use super::{ApiContext, ApiResult, HttpError, authorize_metrics};
+use crate::http::metrics::totals;
 use crate::http::{ServerStatus, Services};
 use crate::os::process;
 use crate::registry::protocols;
@@ -135,6 +136,7 @@ async fn varz(
     // Authorization is skipped during startup, so this check must come first.
     let services = status.services().ok_or_else(HttpError::not_ready)?;
     authorize_metrics(&mut request.into_parts().0, &status).await?;
+    let subscriptions = totals::current(&status, services).await.stats.subscriptions;
     let index = protocol_index(services);
     let (totals, now_ms) = (&services.counters.protocols[index], read_clocks().unix_ms);
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -161,7 +163,7 @@ async fn varz(
         out_bytes: read(&totals.sent_bytes),
         slow_consumers: totals.closed(CloseLabel::Slow),
         stale_connections: totals.closed(CloseLabel::Timeout),
-        subscriptions: services.tenants.overview(0).stats.subscriptions,
+        subscriptions,
     }))
 }
 

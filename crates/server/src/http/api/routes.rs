@@ -12,7 +12,7 @@ mod buckets;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod config;
-mod connections;
+pub(super) mod connections;
 #[cfg(feature = "connectors")]
 mod connectors;
 pub(super) mod consumers;

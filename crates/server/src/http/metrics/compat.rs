@@ -15,7 +15,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
 
 use super::encoder::{Family, MetricsEncoder};
-use super::lag_seconds;
+use super::{lag_seconds, totals};
 use crate::http::{ServerStatus, Services};
 use crate::os::process;
 use crate::registry::protocols;
@@ -109,7 +109,7 @@ impl<'a> MetricsSnapshot<'a> {
             version: status.version,
             services,
             totals: services.counters.protocols.get(index)?,
-            all: services.tenants.overview(0),
+            all: totals::last(status, services),
             lags: services.broker.consumer_lags(LAGS),
             ends: services.broker.log_bounds(PARTITIONS),
         })
@@ -594,10 +594,11 @@ fn sys_row(topic: &str) -> Option<fn(&MetricsSnapshot<'_>) -> u64> {
 }
 
 /// Returns the `$SYS` topics with their current values.
-pub(crate) fn sys_topic_values(
+pub(crate) async fn sys_topic_values(
     status: &ServerStatus,
     services: &Services,
 ) -> Vec<(&'static str, u64)> {
+    totals::refresh(status).await;
     let system = SYSTEMS.iter().find(|system| system.name == "mosquitto");
     let Some(snapshot) = system.and_then(|system| MetricsSnapshot::new(status, services, system))
     else {

@@ -9,6 +9,8 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use storage::HistogramSnapshot;
 
+use super::recording::{RecordedFamily, Recording};
+
 /// The value of a sample.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value {
@@ -37,11 +39,15 @@ impl From<f64> for Value {
 }
 
 /// Emits the metric families of one collector. Names are given in full, including `_total`.
-pub(super) struct MetricsEncoder<'a>(DescriptorEncoder<'a>);
+pub(super) enum MetricsEncoder<'a> {
+    Text(DescriptorEncoder<'a>),
+    /// Keeps counters and gauges in memory. It takes only integers, and no histograms.
+    Recording(&'a mut Recording),
+}
 
 impl<'a> MetricsEncoder<'a> {
     pub(super) fn new(encoder: DescriptorEncoder<'a>) -> Self {
-        Self(encoder)
+        Self::Text(encoder)
     }
 
     /// Starts a family of counters.
@@ -91,7 +97,8 @@ impl<'a> MetricsEncoder<'a> {
             (bound, total.saturating_sub(std::mem::replace(&mut previous, total)))
         };
         let buckets: Vec<_> = histogram.buckets.iter().map(per_bucket).collect();
-        self.0
+        let Self::Text(encoder) = self else { return Err(fmt::Error) };
+        encoder
             .encode_descriptor(name, histogram.help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(histogram.sum, histogram.count, &buckets, None)
     }
@@ -103,14 +110,36 @@ impl<'a> MetricsEncoder<'a> {
         kind: MetricType,
     ) -> Result<Family<'s>, fmt::Error> {
         let is_counter = matches!(kind, MetricType::Counter);
-        Ok(Family { encoder: self.0.encode_descriptor(name, help, None, kind)?, is_counter })
+        Ok(match self {
+            Self::Text(encoder) => Family::Text {
+                encoder: encoder.encode_descriptor(name, help, None, kind)?,
+                is_counter,
+            },
+            Self::Recording(recording) => {
+                let name = if is_counter { format!("{name}_total") } else { name.to_owned() };
+                Family::Recording(recording.family(&name, help, is_counter))
+            }
+        })
+    }
+
+    /// Emits the metrics of a recording.
+    pub(super) fn replay(&mut self, recording: &Recording) -> fmt::Result {
+        for RecordedFamily { name, help, is_counter, samples } in recording.families() {
+            let mut family =
+                if *is_counter { self.counters(name, help)? } else { self.gauges(name, help)? };
+            for (labels, value) in samples {
+                let labels: Vec<_> = labels.iter().map(|(name, text)| (&**name, &**text)).collect();
+                family.sample(&labels, *value)?;
+            }
+        }
+        Ok(())
     }
 }
 
 /// A metric family whose samples are being emitted.
-pub(super) struct Family<'a> {
-    encoder: MetricEncoder<'a>,
-    is_counter: bool,
+pub(super) enum Family<'a> {
+    Text { encoder: MetricEncoder<'a>, is_counter: bool },
+    Recording(&'a mut RecordedFamily),
 }
 
 impl Family<'_> {
@@ -121,8 +150,16 @@ impl Family<'_> {
         value: impl Into<Value>,
     ) -> fmt::Result {
         let labels: Vec<_> = labels.iter().copied().filter(|(_, text)| !text.is_empty()).collect();
-        let mut encoder = self.encoder.encode_family(&labels)?;
-        match (self.is_counter, value.into()) {
+        let (mut encoder, is_counter) = match self {
+            Self::Text { encoder, is_counter } => (encoder.encode_family(&labels)?, *is_counter),
+            Self::Recording(family) => {
+                let Value::Integer(value) = value.into() else { return Err(fmt::Error) };
+                let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
+                family.add(labels.iter().map(owned).collect(), value);
+                return Ok(());
+            }
+        };
+        match (is_counter, value.into()) {
             (true, Value::Integer(value)) => {
                 encoder.encode_counter::<NoLabelSet, _, u64>(&value, None)
             }

@@ -3,6 +3,9 @@
 //! There is no central connection list. The workers are queried in small batches, so that none of
 //! them stalls and idle connections need no extra memory.
 
+#[cfg(feature = "cluster")]
+pub(in crate::http) mod home;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -14,7 +17,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{ClientInfo, PerTenant};
 use driver::ConnectionSnapshot;
-use protocol::ConnId;
+use protocol::{ConnId, ShardId};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
@@ -42,6 +45,22 @@ pub(super) fn read_id(id: &str) -> Option<ConnId> {
         generation: parts.next()?.parse().ok()?,
     };
     (id_of(conn) == id).then_some(conn)
+}
+
+/// Formats the id that a connection has on a shard. Each shard numbers its connections separately,
+/// so an id of a data shard ends with the shard.
+pub(super) fn id_on(shard: ShardId, conn: ConnId) -> String {
+    if shard == ShardId::META { id_of(conn) } else { format!("{}-{}", id_of(conn), shard.0) }
+}
+
+/// Parses the result of [`id_on`].
+pub(in crate::http::api) fn read_id_on(id: &str) -> Option<(ShardId, ConnId)> {
+    if let Some(conn) = read_id(id) {
+        return Some((ShardId::META, conn));
+    }
+    let (conn, shard) = id.rsplit_once('-')?;
+    let (shard, conn) = (ShardId(shard.parse().ok()?), read_id(conn)?);
+    (id_on(shard, conn) == id).then_some((shard, conn))
 }
 
 /// A batched scan over all connections, ordered by worker and slot.
@@ -97,6 +116,16 @@ async fn list(
     cx: ApiContext,
     request: ListQuery<ConnectionFilter>,
 ) -> ApiResult<Json<Page<Connection>>> {
+    let page = scan_page(&cx, request).await?;
+    #[cfg(feature = "cluster")]
+    let page = home::add_consumers(&cx, page).await?;
+    Ok(Json(page))
+}
+
+async fn scan_page(
+    cx: &ApiContext,
+    request: ListQuery<ConnectionFilter>,
+) -> ApiResult<Page<Connection>> {
     let services = cx.require_describe(AREA)?;
     let paginator = Paginator::of(request.page)?;
     let with_channels = request.filter.channels == Some(true);
@@ -123,15 +152,15 @@ async fn list(
             }
         }
         if items.len() > paginator.limit {
-            return Ok(Json(paginator.cut(items, |connection| connection.id.clone())));
+            return Ok(paginator.cut(items, |connection| connection.id.clone()));
         }
         if budget.spend(driver::QUERY_PAGE_SIZE) {
             // The next page continues after the scanned range, including connections that did not
             // match.
-            return Ok(Json(Page { items, next: scan.cursor() }));
+            return Ok(Page { items, next: scan.cursor() });
         }
     }
-    Ok(Json(Page { items, next: None }))
+    Ok(Page { items, next: None })
 }
 
 /// Disconnects a client. To prevent it from reconnecting, disable its user or ban it.
@@ -145,7 +174,8 @@ async fn list(
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let services = cx.require_alter(AREA)?;
     let none = || HttpError::not_found("connection", &id);
-    let conn = read_id(&id).ok_or_else(none)?;
+    let own = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
+    let (_, conn) = own.ok_or_else(none)?;
     let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
     let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
     let (_, info) = client_infos(services, found).pop().unwrap_or_default();
@@ -210,7 +240,7 @@ fn view(
 ) -> Connection {
     let protocol = services.protocols.get(usize::from(one.protocol)).copied();
     Connection {
-        id: id_of(one.conn),
+        id: id_on(services.tenants.shard(), one.conn),
         node: one
             .node
             .as_deref()
@@ -267,5 +297,8 @@ mod tests {
         for other in ["", "1", "1-2", "1-2-3-4", "01-2-3", "a-2-3", "+1-2-3", "1-2-99999999999"] {
             assert_eq!(read_id(other), None, "{other}");
         }
+        assert_eq!(read_id_on("1-22-3"), Some((ShardId::META, conn)));
+        assert_eq!(read_id_on("1-22-3-4"), Some((ShardId(4), conn)));
+        assert_eq!(read_id_on("1-22-3-0"), None);
     }
 }

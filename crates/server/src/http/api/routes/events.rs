@@ -13,11 +13,12 @@ use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broker::TenantStats;
 use bytes::Bytes;
 use driver::{PROTOCOL_COUNTERS, read_clocks};
 use model::filter::Filter;
 use model::record::Exchange;
-use protocol::{Delivery, Notice, Request, SendRetained, Subscribe};
+use protocol::{Delivery, Notice, Request, SendRetained, ShardId, Subscribe};
 use tokio::time::MissedTickBehavior;
 
 use super::connections::id_of;
@@ -25,7 +26,7 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
 use crate::http::api::encoding::{content_type_of, filter, headers_of, spelled, to_content};
 use crate::http::api::extract::PlainQuery;
-use crate::http::metrics::broker_metric_name;
+use crate::http::metrics::{broker_metric_name, totals};
 
 /// Maximum number of payload bytes in an event.
 const PAYLOAD_MAX: usize = 64 * 1024;
@@ -65,7 +66,10 @@ async fn events(
         cx.require_describe("metrics")?;
     }
     if request.connections {
-        cx.require_describe("connections")?;
+        if cx.require_describe("connections")?.tenants.shard() != ShardId::META {
+            let text = "the tenant's home is a data shard, which has no events of connections";
+            return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
+        }
     }
     let filter = request.tail.as_deref().map(filter).transpose()?;
     if let Some(filter) = filter {
@@ -131,7 +135,7 @@ impl EventStream {
                     {
                         break;
                     }
-                    match self.tick() {
+                    match self.tick().await {
                         Some(frames) => frames,
                         None => break,
                     }
@@ -191,14 +195,15 @@ impl EventStream {
 
     /// Returns the frames that are due each second, or `None` if the caller has lost a required
     /// permission.
-    fn tick(&mut self) -> Option<Vec<Event>> {
+    async fn tick(&mut self) -> Option<Vec<Event>> {
         self.remaining = self.rate;
         let mut frames = Vec::new();
         if self.dropped > 0 {
             frames.push(Event::Dropped { messages: std::mem::take(&mut self.dropped) });
         }
         if self.metrics {
-            frames.push(metrics(self.cx.require_describe("metrics").ok()?));
+            let services = self.cx.require_describe("metrics").ok()?;
+            frames.push(metrics(services, &totals::current(self.cx.status(), services).await));
         }
         if self.cx.is_watching_connections() {
             self.cx.require_describe("connections").ok()?;
@@ -226,7 +231,7 @@ fn message(delivery: &Delivery) -> Option<Event> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "JSON numbers are floating point")]
-fn metrics(services: &Services) -> Event {
+fn metrics(services: &Services, tenants: &TenantStats) -> Event {
     let totals = &services.counters.protocols;
     let mut values = BTreeMap::new();
     let open: u64 = totals.iter().map(|totals| totals.open()).sum();
@@ -238,9 +243,9 @@ fn metrics(services: &Services) -> Event {
     let rejected = services.counters.rejected.load(Ordering::Relaxed);
     values.insert("connections_rejected_total".to_owned(), rejected as f64);
     values.insert("memory_budget_bytes".to_owned(), services.budget.limit() as f64);
-    let stats = services.engine.stats();
+    let stats = services.storage.stats();
     values.insert("storage_disk_bytes".to_owned(), stats.disk_bytes as f64);
-    for entry in services.tenants.overview(0).stats.entries() {
+    for entry in tenants.stats.entries() {
         values.insert(broker_metric_name(&entry), entry.value as f64);
     }
     Event::Metrics { time_ms: read_clocks().unix_ms, values }

@@ -11,6 +11,7 @@ use driver::{GuaranteeLabel, ProtocolTotals, read_clocks};
 use super::storage::health_name;
 use super::{ApiContext, ApiResult, Routes, routes};
 use crate::http::ServerStatus;
+use crate::http::metrics::totals;
 use crate::monitor::AlarmKind;
 use crate::os::process;
 
@@ -46,6 +47,7 @@ async fn show(
     cx: ApiContext,
 ) -> ApiResult<Json<Overview>> {
     let services = cx.require_describe("metrics")?;
+    let tenants = totals::current(&status, services).await;
     let totals = &services.counters.protocols;
     // The protocol of links is shown once it is used.
     let each = services.protocols.iter().zip(totals).filter(|(name, totals)| {
@@ -53,8 +55,7 @@ async fn show(
     });
     let mut protocols: Vec<_> = each.map(|(name, totals)| traffic(name, totals)).collect();
     protocols.push(traffic("http", services.local_clients.totals()));
-    let (tenants, storage) = (services.tenants.overview(0), services.engine.stats());
-    let stats = tenants.stats;
+    let (stats, storage) = (tenants.stats, services.storage.stats());
     let (disk_free_bytes, disk_size_bytes) = services.monitor.disk();
     let not_ready_reason = status.readiness().err().map(str::to_owned);
     let alarms = AlarmKind::ALL.iter().filter(|(kind, _)| services.monitor.alarms.is_raised(*kind));

@@ -187,13 +187,12 @@ async fn change(
     if !tenant.tenant().is_empty() {
         action += &format!(" of tenant {}", tenant.tenant());
     }
-    commit_change(cx, move |first, actor, now| {
+    let audited = cx.begin_audit(action)?;
+    let changed = commit_change(cx, move |_, _, _| {
         tenant.change_resource_policy((&name, is_operator), policy, driver::read_clocks())?;
-        // The change has taken effect, so a failed audit write does not fail the request.
-        if let Err(error) = first.record_audit(actor, now, &action) {
-            tracing::warn!(%error, "failed to write audit event");
-        }
         Ok(())
     })
-    .await
+    .await;
+    audited.end(changed.is_err()).await;
+    changed
 }

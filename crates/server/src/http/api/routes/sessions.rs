@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::SessionStatus;
-use protocol::Expiry;
+use protocol::{Expiry, ShardId};
 
-use super::connections::id_of;
+use super::connections::id_on;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::api::extract::ListQuery;
 use crate::http::api::pagination::Paginator;
@@ -47,7 +47,7 @@ async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Js
                 && session.lag >= min_lag
                 && session.unacked >= min_unacked.unwrap_or(0)
         };
-        items.extend(found.into_iter().map(view).filter(is_match));
+        items.extend(found.into_iter().map(|one| view(broker.home(), one)).filter(is_match));
         if slowest {
             items.sort_by_key(|session| Reverse(session.lag));
             items.truncate(paginator.limit);
@@ -88,12 +88,12 @@ pub(super) fn ids_scanned(after: u64, next: u64) -> usize {
     usize::try_from(next - after).unwrap_or(0)
 }
 
-fn view(session: SessionStatus) -> Session {
+fn view(shard: ShardId, session: SessionStatus) -> Session {
     Session {
         id: session.id,
         client: String::from_utf8_lossy(&session.name).into_owned(),
         user: session.user.as_deref().unwrap_or_default().to_owned(),
-        connection: session.owner.map(id_of),
+        connection: session.owner.map(|conn| id_on(shard, conn)),
         expiry_ms: match session.expiry {
             Expiry::After(ms) => Some(ms),
             Expiry::Never => None,

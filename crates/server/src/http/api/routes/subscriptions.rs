@@ -5,9 +5,9 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{Broker, SubscriptionStatus};
-use protocol::ConnId;
+use protocol::{ConnId, ShardId};
 
-use super::connections::{ConnectionScan, id_of, read_id};
+use super::connections::{ConnectionScan, id_of, id_on, read_id, read_id_on};
 use super::sessions::ids_scanned;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::Services;
@@ -51,6 +51,7 @@ impl Subscriber {
 /// Collects the items of one page.
 struct PageBuilder<'a> {
     paginator: &'a Paginator,
+    shard: ShardId,
     after: Option<(Subscriber, u32)>,
     items: Vec<Subscription>,
 }
@@ -71,7 +72,7 @@ impl PageBuilder<'_> {
                 continue;
             }
             let (connection, session) = match subscriber {
-                Subscriber::Connection(conn) => (Some(id_of(conn)), None),
+                Subscriber::Connection(conn) => (Some(id_on(self.shard, conn)), None),
                 Subscriber::Session(session) => (None, Some(session)),
             };
             self.items.push(Subscription {
@@ -108,12 +109,16 @@ async fn list(
         "" => None,
         id => Some(Subscriber::read(id).ok_or_else(|| HttpError::not_found("subscription", id))?),
     };
-    let mut page = PageBuilder { paginator: &paginator, after, items: Vec::new() };
+    let shard = services.tenants.shard();
+    let mut page = PageBuilder { paginator: &paginator, shard, after, items: Vec::new() };
     let next = match (request.filter.connection, request.filter.session) {
         (None, None) => collect_all(services, cx.broker(), &mut page).await,
         (Some(id), None) => {
-            let conn = read_id(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
-            page.add(Subscriber::Connection(conn), cx.broker().live_subscriptions(conn));
+            let (of, conn) =
+                read_id_on(&id).ok_or_else(|| HttpError::not_found("connection", &id))?;
+            if of == shard {
+                page.add(Subscriber::Connection(conn), cx.broker().live_subscriptions(conn));
+            }
             None
         }
         (None, Some(id)) => {

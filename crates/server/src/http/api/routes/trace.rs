@@ -8,10 +8,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use driver::{LocalEvent, TraceFilter, read_clocks};
 use futures_util::StreamExt as _;
-use protocol::Notice;
+use protocol::{Notice, ShardId};
 use tokio::time::{Instant, timeout_at};
 
-use super::connections::{ConnectionScan, client_infos, id_of};
+use super::connections::{ConnectionScan, client_infos, id_on};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::http::api::encoding::filter;
 use crate::http::api::extract::PlainQuery;
@@ -51,12 +51,12 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     cx.audit(format!("trace{}", target.collect::<String>())).await?;
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
     cx.add_trace(trace.clone());
-    let mut connected = Vec::new();
+    let (shard, mut connected) = (services.tenants.shard(), Vec::new());
     if let Some(client) = &request.client {
         let mut scan = ConnectionScan::from(services, 0, 0);
         while let Some(seen) = scan.next().await {
             for (one, (_, info)) in seen.iter().zip(client_infos(services, &seen)) {
-                if [info.client, info.user, id_of(one.conn)].contains(client) {
+                if [info.client, info.user, id_on(shard, one.conn)].contains(client) {
                     trace.add(one.conn);
                     connected.push(one.conn);
                 }
@@ -65,7 +65,8 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     }
     let time_ms = read_clocks().unix_ms;
     let first = connected.into_iter().filter_map(move |conn| {
-        line(driver::TraceEvent { time_ms, conn, description: "is connected".to_owned() }, 0)
+        let description = "is connected".to_owned();
+        line(shard, driver::TraceEvent { time_ms, conn, description }, 0)
     });
     let end = Instant::now() + Duration::from_secs(seconds.into());
     let events = futures_util::stream::unfold((cx, 0), move |(cx, dropped)| async move {
@@ -76,8 +77,8 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
 }
 
 /// Serializes a trace event as one line.
-fn line(event: driver::TraceEvent, dropped: u64) -> Option<Bytes> {
-    let (connection, description) = (id_of(event.conn), event.description);
+fn line(shard: ShardId, event: driver::TraceEvent, dropped: u64) -> Option<Bytes> {
+    let (connection, description) = (id_on(shard, event.conn), event.description);
     ndjson::line(&TraceEvent { time_ms: event.time_ms, connection, description, dropped })
 }
 
@@ -95,7 +96,9 @@ async fn next(cx: &ApiContext, end: Instant, mut dropped: u64) -> Option<(Bytes,
         };
         match event {
             LocalEvent::Dropped(more) => dropped += more,
-            LocalEvent::Trace(event) => return Some((line(*event, dropped)?, 0)),
+            LocalEvent::Trace(event) => {
+                return Some((line(cx.broker().home(), *event, dropped)?, 0));
+            }
             LocalEvent::Notice(Notice::Kicked | Notice::BrokerClosed | Notice::Draining) => {
                 return None;
             }
