@@ -2,13 +2,14 @@
 
 import collections
 import contextlib
+import json
 import threading
 import time
 
 import confluent_kafka
 import pytest
 
-from harness import kafka, tier
+from harness import kafka, mqtt, nats, tier
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
 from harness.s3 import S3, to_toml
@@ -67,17 +68,87 @@ class Load:
 
     def check(self):
         """Asserts that each partition has exactly its numbers, in order."""
-        options = {"group.id": "unused", "enable.auto.commit": False, "log_level": 0}
-        consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap(self.cluster)} | options)
-        consumer.assign([confluent_kafka.TopicPartition(self.topic, number, 0) for number in range(PARTITIONS)])
-        read, count, end = [[] for _ in range(PARTITIONS)], 0, time.monotonic() + SETTLE_TIMEOUT
-        with contextlib.closing(consumer):
-            while count < self.sent and time.monotonic() < end:
-                for message in consumer.consume(1000, 0.2):
-                    if not message.error():
-                        read[message.partition()].append(int(message.value()))
-                        count += 1
+        read = read_numbers(self.cluster, self.topic, PARTITIONS, self.sent)
         assert read == [list(range(number, self.sent, PARTITIONS)) for number in range(PARTITIONS)]
+
+
+def read_numbers(cluster, topic, partitions, count):
+    """Reads until `count` different numbers have arrived, and returns the numbers of each partition."""
+    options = {"group.id": "unused", "enable.auto.commit": False, "log_level": 0}
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap(cluster)} | options)
+    consumer.assign([confluent_kafka.TopicPartition(topic, number, 0) for number in range(partitions)])
+    read, end = [[] for _ in range(partitions)], time.monotonic() + SETTLE_TIMEOUT
+    with contextlib.closing(consumer):
+        while len(set().union(*read)) < count and time.monotonic() < end:
+            for message in consumer.consume(1000, 0.2):
+                if not message.error():
+                    read[message.partition()].append(int(message.value()))
+    return read
+
+
+class RetryingPublisher:
+    """Publishes the numbers from 0 to one node until the block ends, and repeats each until it is acknowledged."""
+
+    def __init__(self, node, subject):
+        self.node, self.subject, self.acknowledged, self.retries, self.longest_wait = node, subject, 0, 0, 0
+        self.stop, self.thread, self.error = threading.Event(), threading.Thread(target=self.run), None
+
+    def __enter__(self):
+        self.thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.stop.set()
+        self.thread.join()
+        assert self.error is None, self.error
+
+    def __str__(self):
+        return f"{self.acknowledged} messages, {self.retries} retries, longest wait {self.longest_wait:.1f} s"
+
+    def run(self):
+        try:
+            with self.connect() as client:
+                while not self.stop.wait(0.01):
+                    began = time.monotonic()
+                    while not self.publish(client, b"%d" % self.acknowledged):
+                        assert time.monotonic() - began < SETTLE_TIMEOUT, f"{self.subject} accepts no message"
+                        self.retries += 1
+                        time.sleep(0.05)
+                    self.longest_wait = max(self.longest_wait, time.monotonic() - began)
+                    self.acknowledged += 1
+        except Exception as error:
+            self.error = error
+
+
+class MqttPublisher(RetryingPublisher):
+    """Uses QoS 1 and a durable session. Its messages reach their partition through the relay."""
+
+    def connect(self):
+        return mqtt.Client(self.node.address("mqtt"), client_id="publisher", clean=False, expiry=600)
+
+    def publish(self, client, number):
+        return not client.publish(self.subject, number, 1).is_failure
+
+
+class JetStreamPublisher(RetryingPublisher):
+    """Gives each message an id, so that the stream discards a repetition."""
+
+    def connect(self):
+        client = nats.RawClient(self.node.address("nats"))
+        client.send(b"SUB acks.* 1\r\n")
+        client.socket.settimeout(2)
+        return client
+
+    def publish(self, client, number):
+        headers, reply = b"NATS/1.0\r\nNats-Msg-Id: %s\r\n\r\n" % number, b"acks." + number
+        sizes = (len(headers), len(headers) + len(number))
+        client.send(b"HPUB %s %s %d %d\r\n%s%s\r\n" % (self.subject.encode(), reply, *sizes, headers, number))
+        with contextlib.suppress(TimeoutError):
+            while True:
+                subject, *_, payload = client.message()
+                if subject == reply:
+                    return payload.startswith(b"{") and "error" not in json.loads(payload)
+        return False
 
 
 def await_shards(cluster, condition, what):
@@ -100,12 +171,15 @@ def test_new_node_gets_partitions_and_its_share_of_the_replicas(sharded, tmp_pat
         new, began = sharded.add(), time.monotonic()
         new.start()
         await_shards(sharded, lambda shards: shards[-1]["id"] == 4 and shards[-1]["active"], "a fourth shard exists")
-        sharded.settle()
-        create_topic(new, "new", 2)
+        wait_until(new.is_ready, "the new node serves clients", SETTLE_TIMEOUT)
+        for topic in ("one", "two"):
+            create_topic(sharded.nodes[0], topic, 1)
+        tier.Writer(new, "one").write(1)
+        print(f"the new node has stored a record {time.monotonic() - began:.1f} s after its start")
         shards = await_shards(sharded, lambda shards: shards[3]["partitions"] == 2, "it has the new partitions")
-        print(f"the new node had partitions after {time.monotonic() - began:.1f} s")
         assert shards[3]["leader"] == new.name
         await_shards(sharded, lambda shards: set(replica_counts(shards).values()) == {3}, "the replicas are even")
+        print(f"the replicas were even after {time.monotonic() - began:.1f} s")
         wait_until(
             lambda: all(len(stored_shards(node)) == 3 for node in sharded.nodes), "moved replicas are deleted", 20
         )
@@ -119,9 +193,17 @@ def test_new_node_gets_partitions_and_its_share_of_the_replicas(sharded, tmp_pat
 
 
 def test_drained_and_removed_node_loses_nothing_under_load(sharded):
-    create_topic(sharded.nodes[0], "orders")
-    with Load(sharded, "orders") as load:
-        old, other = sharded.nodes[:2]
+    # The drained node leads shard 0 and the shard of one partition of each topic.
+    old = sharded.settle()
+    other = sharded.others(old)[0]
+    create_topic(other, "orders")
+    for topic in ("devices", "events"):
+        create_topic(other, topic, 3)
+    with (
+        Load(sharded, "orders") as load,
+        MqttPublisher(other, "devices") as devices,
+        JetStreamPublisher(other, "events") as events,
+    ):
         other.operate(f"/nodes/{old.name}/drain")
 
         def has_handed_over(shards):
@@ -139,9 +221,15 @@ def test_drained_and_removed_node_loses_nothing_under_load(sharded):
         # The shards of a node that is lost for good keep their other two replicas.
         new.kill()
         other.operate(f"/nodes/{new.name}", method="DELETE")
-        assert replica_counts(sharded.shards()) == {"n2": 3, "n3": 3}
+        assert replica_counts(sharded.shards()) == {node.name: 3 for node in sharded.running()}
         load.await_progress()
+    print(f"Kafka: {load.sent} records\nMQTT: {devices}\nJetStream: {events}")
     load.check()
+    stored = sum(read_numbers(sharded, "events", 3, events.acknowledged), [])
+    assert sorted(stored) == list(range(events.acknowledged))
+    # QoS 1 allows repetitions.
+    stored = sum(read_numbers(sharded, "devices", 3, devices.acknowledged), [])
+    assert set(stored) == set(range(devices.acknowledged))
 
 
 def test_data_shards_survive_a_restart_of_all_nodes(sharded):
@@ -236,7 +324,9 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
             old.kill()
             cluster.settle()
             assert stored_shards(new) == [1, 2]
-            assert new.metric("robust_cluster_replication_received_bytes_total") < count * tier.RECORD_BYTES
+            received = new.metric("robust_cluster_replication_received_bytes_total")
+            print(f"the new node received {received:.0f} bytes for {2 * count * tier.RECORD_BYTES} bytes of records")
+            assert received < count * tier.RECORD_BYTES
             for shard in (1, 2):
                 first.operate("/transfer-leader", {"shard": shard, "node": new.name})
             for topic in ("one", "two"):
@@ -245,3 +335,17 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
             ctl = Ctl(tmp_path, first)
             ctl.run("setup", "--password-stdin", text="admin-password\n")
             assert "cannot back up a cluster with data shards" in ctl.run("backup", "create", code=6)
+
+
+def test_backups_and_data_shards_exclude_each_other(tmp_path):
+    more = f'[backup]\nurl = "file://{tmp_path}/backups"\n'
+    (tmp_path / "backups").mkdir()
+    with contextlib.closing(Cluster(tmp_path, more=more)) as cluster:
+        node = cluster.found(1).settle()
+        status, body = node.request("POST", "/shards", {})
+        assert status == 409 and "backups are configured" in body["error"]["message"]
+        assert node.stop() == 0
+        node.settings = {"data_shards": 1}
+        node.start()
+        assert node.process.wait(SETTLE_TIMEOUT) != 0
+        assert "a cluster with data shards cannot make backups" in node.log()

@@ -1,19 +1,28 @@
 """Tenants whose home is a data shard: their clients, the admin API, services and usage (ADR 89)."""
 
+import contextlib
 import json
 
+import pika
 import pytest
 
 from harness import amqp, mqtt
 from harness.api import Api
+from harness.cluster import SETTLE_TIMEOUT, STEADY, Cluster
 from harness.ctl import Ctl
 from harness.management import Management
 from harness.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "session")]
 ACME = {"Tenant": "acme"}
+
+
+@pytest.fixture
+def sharded(tmp_path):
+    """Three nodes with three data shards, whose leaders change only if a test kills one."""
+    with contextlib.closing(Cluster(tmp_path, data_shards=3, settings=STEADY)) as cluster:
+        yield cluster.found()
+        print(cluster.log())
 
 
 @pytest.fixture
@@ -39,6 +48,7 @@ def names(api, path, headers=None):
     return [item["name"] for item in page["items"]]
 
 
+@pytest.mark.slow
 def test_new_tenants_go_to_the_shard_with_the_fewest(admin):
     assert [admin.request("PUT", f"tenants/{name}")[1]["home_shard"] for name in ("b", "c", "acme")] == [1, 3, 2]
     assert admin.request("PUT", "tenants/acme?shard=1")[0] == 409
@@ -63,6 +73,7 @@ def test_admin_api_follows_the_tenant_to_its_home(sharded, admin):
     management.call("PUT", ("queues", "acme", "managed"), {"durable": True})
     assert [queue["name"] for queue in management.get("queues", "acme")] == ["jobs", "managed"]
 
+    wait_until(lambda: admin.get("overview")["queues"] == 2, "the overview counts the queues", SETTLE_TIMEOUT)
     assert admin.request("DELETE", "queues/jobs", headers=ACME)[0] == 204
     wait_until(lambda: "delete queue jobs of tenant acme" in json.dumps(admin.get("audit")), "shard 0 has the event")
 
@@ -75,6 +86,76 @@ def test_admin_api_follows_the_tenant_to_its_home(sharded, admin):
     assert usage()["local_bytes"] >= 1000
 
 
+@pytest.mark.slow
+def test_management_api_works_in_a_virtual_host_on_a_data_shard(sharded, admin):
+    for node in sharded.nodes:
+        api, queue = Management.of(node, "admin", "admin-password"), f"jobs-{node}"
+        api.put("exchanges", "acme", "logs", type="direct")
+        api.put("queues", "acme", queue)
+        api.post("bindings", "acme", "e", "logs", "q", queue, routing_key=queue)
+        assert api.post("exchanges", "acme", "logs", "publish", routing_key=queue, payload="x", properties={})["routed"]
+        for mode in ("ack_requeue_true", "ack_requeue_false"):
+            assert [got["payload"] for got in api.post("queues", "acme", queue, "get", ackmode=mode)] == ["x"]
+        assert api.get("queues", "acme", queue)["messages"] == 0
+
+        connection = amqp.connect(node.address("amqp"), "ada", "secret", vhost="acme")
+        connection.channel().basic_consume(queue, lambda *_: None, consumer_tag="tag")
+        [consumer] = api.get("queues", "acme", queue)["consumer_details"]
+        assert consumer["consumer_tag"] == "tag"
+        api.delete("connections", consumer["channel_details"]["connection_name"])
+        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
+            connection.sleep(SETTLE_TIMEOUT)
+    api.put("policies", "acme", "short", pattern="jobs", definition={"max-length": 1})
+    wait_until(lambda: "put policy short of tenant acme" in json.dumps(admin.get("audit")), "shard 0 has the event")
+
+
+@pytest.mark.slow
+def test_connection_is_inspected_traced_and_closed_at_its_home(sharded, admin, tmp_path):
+    ctl = Ctl(tmp_path, sharded.nodes[0])
+    for node in sharded.nodes:
+        with ada(node, client_id=node.name) as client:
+            client.subscribe("plant/#")
+            [listed] = admin.get(f"connections?match={node}")["items"]
+            [subscription] = admin.request("GET", f"subscriptions?connection={listed['id']}", headers=ACME)[1]["items"]
+            [session] = admin.request("GET", f"sessions?match={node}", headers=ACME)[1]["items"]
+            assert (subscription["filter"], subscription["connection"]) == ("plant/#", session["connection"])
+
+            with ctl.start("--tenant", "acme", "trace", listed["id"], "--for", "30s", "-o", "json") as trace:
+                events = (json.loads(line)["description"] for line in trace.stdout)
+                assert next(events) == "is connected"
+                client.publish("other", b"12345")
+                assert next(events) == "publish other, 5 bytes"
+                trace.kill()
+            assert admin.request("DELETE", f"connections/{session['connection']}")[0] == 204
+            client.ended.get(timeout=SETTLE_TIMEOUT)
+
+
+@pytest.mark.slow
+def test_totals_count_all_shards_once_and_survive_a_failover(sharded, admin):
+    leader, before = sharded.settle(), admin.get("overview")
+    assert admin.request("PUT", "streams/plant", {"filters": ["plant/#"], "partitions": 3}, ACME)[0] < 300
+    assert admin.get("overview")["streams"] == before["streams"] + 1
+    assert admin.request("POST", "mailboxes", {}, ACME)[0] < 300
+    schema = {"format": "AVRO", "schema": '"string"'}
+    assert admin.request("POST", "schemas/s", schema, ACME)[0] < 300
+    with ada(sharded.nodes[0]) as client:
+        client.subscribe("other")
+        client.publish("status", b"up", 1, retain=True)
+        after = admin.get("overview")
+        assert [after[name] - before[name] for name in ("sessions", "retained_messages")] == [1, 1]
+        assert after["subscriptions"] > before["subscriptions"]
+        status, varz = leader.http("/varz", admin.headers)
+        assert (status, json.loads(varz)["subscriptions"]) == (200, after["subscriptions"])
+    assert [leader.metric(f"robust_{name}") for name in ("mailboxes", "schemas", "retained_messages")] == [1, 1, 1]
+
+    received = leader.metric("robust_broker_messages_in_total")
+    successor = sharded.others(sharded.shard_leader(2))[0]
+    leader.operate("/transfer-leader", {"shard": 2, "node": successor.name})
+    wait_until(lambda: admin.request("GET", "queues", headers=ACME)[0] == 200, "the new home answers")
+    assert leader.metric("robust_broker_messages_in_total") >= received > 0
+
+
+@pytest.mark.slow
 def test_sessions_and_services_run_at_the_home_and_survive_its_failover(sharded, admin):
     home = sharded.shard_leader(2)
     other = sharded.others(home)[0]
