@@ -120,7 +120,7 @@ def test_connection_is_inspected_traced_and_closed_at_its_home(sharded, admin, t
             [session] = admin.request("GET", f"sessions?match={node}", headers=ACME)[1]["items"]
             assert (subscription["filter"], subscription["connection"]) == ("plant/#", session["connection"])
 
-            with ctl.start("--tenant", "acme", "trace", listed["id"], "--for", "30s", "-o", "json") as trace:
+            with ctl.start("--in", "acme", "trace", listed["id"], "--for", "30s", "-o", "json") as trace:
                 events = (json.loads(line)["description"] for line in trace.stdout)
                 assert next(events) == "is connected"
                 client.publish("other", b"12345")

@@ -197,15 +197,28 @@ def test_cluster_resources_are_valid(values):
             kubernetes_validate.validate(document, KUBERNETES, strict=True)
 
 
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ("cluster.dataShards=3", "needs cluster.enabled"),
+        ("cluster.enabled=true,cluster.dataShards=13", "at most 12 shards"),
+        ("cluster.enabled=true,cluster.dataShards=3,config=[backup]", "cannot make backups"),
+    ],
+)
+def test_unusable_data_shards_are_rejected(values, reason):
+    done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", f"--set={values}")
+    assert done.returncode != 0 and reason in done.stderr
+
+
 @pytest.mark.parametrize("workload", [("StatefulSet", "mq-storage"), ("Deployment", "mq-broker")])
 def test_server_accepts_the_settings_of_a_cluster_node(workload):
-    documents = cluster()
+    documents = cluster("cluster.dataShards=12")
     (container,) = documents[workload]["spec"]["template"]["spec"]["containers"]
     variables = {"ROBUST_SERVER_NODE_NAME": "pod", "POD_IP": "10.0.0.1", "ROBUST_SERVER_CLUSTER_SECRET": "s" * 32}
     for variable in filter(lambda one: "value" in one, container["env"]):
         variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], variable["value"])
     done = subprocess.run([binary(), "config", "check"], env=variables, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr, variables["ROBUST_SERVER_CLUSTER_DATA_SHARDS"]) == (0, "", "12")
     has_disk = "data" in [mount["name"] for mount in container["volumeMounts"]]
     assert has_disk == (workload[0] == "StatefulSet")
     assert documents["Service", "mq"]["spec"]["selector"]["app.kubernetes.io/component"] == "broker"

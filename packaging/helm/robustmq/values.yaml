@@ -12,7 +12,8 @@ cluster:
   # The nodes that store the data and vote. Before you lower this, remove the last ones with `robust-ctl cluster remove`.
   replicas: 3
   # The smallest number of data shards, which spread the partitions of streams over the storage nodes. They cannot be
-  # removed, they need larger volumes and more memory, and a cluster with any makes no backups.
+  # removed, and each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes. A cluster with data shards
+  # makes no backups, so `config` must not have [backup].
   dataShards: 0
   port: 7400
   # A Secret with at least 32 random characters under the key `secret`. Empty = generate one.

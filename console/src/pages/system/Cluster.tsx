@@ -51,7 +51,7 @@ const shardColumns: Column<Schema<"ClusterShard">>[] = [
   { header: text.replica, cell: ({ replicas }) => <Badges values={[...new Set(replicas.map(({ node }) => node))]} /> },
   backlogColumn(text.lag, ({ replicas }) => Math.max(0, ...replicas.map((replica) => replica.lag_entries))),
   countColumn(text.partitions, ({ partitions }) => partitions),
-  { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes) },
+  { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number" },
   countColumn(text.appended, (shard) => shard.appended_records),
 ];
 
