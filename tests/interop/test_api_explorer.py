@@ -272,6 +272,7 @@ def test_ctl_explores_subjects_and_republishes(api, robustmq, dead_letters, toke
     assert "kafka" in ctl.run("overview")
 
 
+@pytest.mark.single_node("each node counts the traffic of its own clients")
 def test_overview_counts_traffic_by_protocol_and_path(own_server):
     api = Api(own_server)
     assert api.request("PUT", "queues/q", {})[0] == 200

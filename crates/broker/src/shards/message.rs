@@ -189,7 +189,8 @@ pub(crate) enum Query {
     /// Looks up the time of the batch at an offset of a log. Answer: `Number`, or `Done` without one.
     TimestampAt(u64, u64),
     /// Lists up to `limit` subjects, log by log. Answer: `Subjects`.
-    Subjects { logs: Vec<u64>, filter: Filter, after: Option<Subject>, limit: usize },
+    /// `after` is the text of a subject or the end of a subtree, which is not a valid subject.
+    Subjects { logs: Vec<u64>, filter: Filter, after: Option<Bytes>, limit: usize },
     /// Reads a partition from an offset, or else its last records. Answer: `Records`.
     Records { stream: StreamRef, partition: u32, from: Option<u64>, limit: usize, max_bytes: usize },
     /// Reads the records of a subject between its first and last offset.

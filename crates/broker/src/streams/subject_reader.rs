@@ -61,7 +61,8 @@ impl SubjectIndex {
                 found => found.map_err(|error| read_error(&error)),
             };
         }
-        let (logs, filter, after) = (vec![log.0], filter.clone(), after.cloned());
+        let (logs, filter, after) =
+            (vec![log.0], filter.clone(), after.map(Subject::bytes).cloned());
         let query = Query::Subjects { logs, filter, after, limit };
         let Answer::Subjects(all) = self.shards.query_blocking(log, query)? else {
             return Err(RequestError::ShardUnavailable);

@@ -4,6 +4,9 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use bytes::Bytes;
+use model::subject::Subject;
+use model::tree::subtree_end;
 use protocol::{Publish, RequestError};
 use storage::{LogId, SubjectSpan};
 
@@ -169,6 +172,14 @@ impl BrokerHandle {
     }
 }
 
+/// Restores the subject, or the end of a subtree, after which a scan continues.
+fn scan_position(text: Bytes) -> Result<Subject, RequestError> {
+    match text.strip_suffix(subtree_end(b"").as_bytes()) {
+        Some(prefix) => Ok(subtree_end(prefix)),
+        None => Subject::from_canonical(text).map_err(|_| RequestError::NotFound),
+    }
+}
+
 impl Broker {
     /// Executes a query of the home. It can wait for the disk.
     fn run_query(&self, query: Query) -> Result<Answer, RequestError> {
@@ -183,6 +194,7 @@ impl Broker {
                 Ok(found.value.map_or(Answer::Done, Answer::Number))
             }
             Query::Subjects { logs, filter, after, limit } => {
+                let after = after.map(scan_position).transpose()?;
                 let mut all = Vec::new();
                 for log in logs {
                     let left = limit.saturating_sub(all.len());

@@ -65,11 +65,9 @@ async fn events(
     if request.metrics {
         cx.require_describe("metrics")?;
     }
-    if request.connections {
-        if cx.require_describe("connections")?.tenants.shard() != ShardId::META {
-            let text = "the tenant's home is a data shard, which has no events of connections";
-            return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
-        }
+    if request.connections && cx.require_describe("connections")?.tenants.shard() != ShardId::META {
+        let text = "the tenant's home is a data shard, which has no events of connections";
+        return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
     }
     let filter = request.tail.as_deref().map(filter).transpose()?;
     if let Some(filter) = filter {
