@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Measures how the work of a local cluster is divided among its shards and roles, in about five minutes.
+"""Measures how the work of a local cluster is divided among its shards and roles, in about ten minutes.
 
 `spread` runs Kafka's producer against three nodes with all roles and a topic of 12 partitions, first with a single shard and
 then with three data shards. It reports the CPU time per message and each leader's share of the records.
 
 `roles` runs three `meta` nodes, three `engine` nodes and one `broker` node with one, three and six data shards. It reports the
-CPU time per message, per connect and per failover, and the memory per device and per partition, of each role.
+CPU time per message, per connect and per failover, and the memory per device and per partition, of each role. The CPU
+times exclude the load of an idle node, which has its own row.
 """
 
 import argparse
@@ -67,6 +68,7 @@ class Cluster(Group):
         self.port = self.ports[next(reversed(layout))]["kafka"]
         self.call("POST", "cluster/init", {})
         retry(functools.partial(self.is_balanced, data_shards), "all shards are replicated and balanced")
+        self.measure_idle_load()
 
     def call(self, method, path, body=None, node=None):
         url = f"http://127.0.0.1:{self.ports[node or next(iter(self.layout))]['http']}/api/v1/{path}"
@@ -96,6 +98,18 @@ class Cluster(Group):
 
     def sample(self, measure):
         return {name: measure(node) for name, node in self.nodes.items()}
+
+    def measure_idle_load(self):
+        """Records the share of a core that each node needs for its heartbeats."""
+        self.wait_until_idle()
+        before, began = self.sample(Launched.cpu_seconds), time.monotonic()
+        time.sleep(2)
+        elapsed = time.monotonic() - began
+        self.idle_load = {name: (node.cpu_seconds() - before[name]) / elapsed for name, node in self.nodes.items()}
+
+    def work_seconds(self, node):
+        """Returns a clock of a node's CPU time without its idle load."""
+        return node.cpu_seconds() - self.idle_load[node.name] * time.monotonic()
 
     def growth(self, measure, before, count):
         """Returns the growth per object on the Meta leader, on all meta and all engine nodes, and on the broker."""
@@ -152,11 +166,11 @@ def message_cost(cluster, load, options):
     title, protocol, arguments, count = load
     count = round(count * options.scale)
     for messages in (count // 4, count):
-        before = cluster.sample(Launched.cpu_seconds)
+        before = cluster.sample(cluster.work_seconds)
         command = bench_command(cluster, protocol, f"{arguments} --messages {messages} --duration 100", options)
         loads.output(*command, "--fail-if", "lost>0")
         cluster.wait_until_idle(1)
-    return f"{title}, µs", cluster.growth(Launched.cpu_seconds, before, count / 1e6)
+    return f"{title}, µs", cluster.growth(cluster.work_seconds, before, count / 1e6)
 
 
 def connect_device(cluster, name):
@@ -174,7 +188,7 @@ def connect_device(cluster, name):
 
 def device_costs(cluster, options):
     count = raise_descriptor_limit(round(18_000 * options.scale))
-    memory, cpu = cluster.sample(Launched.rss), cluster.sample(Launched.cpu_seconds)
+    memory, cpu = cluster.sample(Launched.rss), cluster.sample(cluster.work_seconds)
     with contextlib.ExitStack() as stack:
         for first in range(0, count, CONNECTING):
             names = (f"device-{number}" for number in range(first, min(first + CONNECTING, count)))
@@ -184,7 +198,7 @@ def device_costs(cluster, options):
                         raise loads.LoadError("the broker has refused a device")
         return [
             ("Device, bytes", cluster.growth(Launched.rss, memory, count)),
-            ("Connecting a device, µs", cluster.growth(Launched.cpu_seconds, cpu, count / 1e6)),
+            ("Connecting a device, µs", cluster.growth(cluster.work_seconds, cpu, count / 1e6)),
             ("Failover, µs per device", failover_cost(cluster, count)),
         ]
 
@@ -193,7 +207,7 @@ def failover_cost(cluster, count):
     """Kills the leader of shard 0, and measures until the broker has restored its devices on the next one."""
     cluster.wait_until_idle()
     leader = cluster.nodes.pop(cluster.leaders()[0])
-    before, began = cluster.sample(Launched.cpu_seconds), time.monotonic()
+    before, began = cluster.sample(cluster.work_seconds), time.monotonic()
     leader.process.kill()
     leader.process.wait()
 
@@ -204,7 +218,7 @@ def failover_cost(cluster, count):
 
     retry(is_restored, "all devices have been restored", 20)
     log_progress(f"{count} devices were restored {time.monotonic() - began:.1f} s after the failure")
-    return cluster.growth(Launched.cpu_seconds, before, count / 1e6)
+    return cluster.growth(cluster.work_seconds, before, count / 1e6)
 
 
 def partition_cost(cluster, options):
@@ -215,11 +229,10 @@ def partition_cost(cluster, options):
 
 
 def idle_cost(cluster):
-    before = cluster.sample(Launched.cpu_seconds)
-    time.sleep(2)
+    zero = collections.defaultdict(int)
     return [
-        ("Idle, % of a core", cluster.growth(Launched.cpu_seconds, before, 2 / 100)),
-        ("Idle, MB", cluster.growth(Launched.rss, collections.defaultdict(int), 1e6)),
+        ("Idle, % of a core", cluster.growth(lambda node: cluster.idle_load[node.name], zero, 0.01)),
+        ("Idle, MB", cluster.growth(Launched.rss, zero, 1e6)),
     ]
 
 
