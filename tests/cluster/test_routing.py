@@ -82,6 +82,20 @@ def test_jetstream_client_stays_connected_when_its_data_shard_fails_over(sharded
     asyncio.run(scenario())
 
 
+def test_mirror_continues_at_once_when_its_origin_changes_the_leader(sharded):
+    node = sharded.nodes[0]
+    nats_request(node, "$JS.API.STREAM.CREATE.a", json.dumps({"name": "a", "subjects": ["a"]}))
+    nats_request(node, "$JS.API.STREAM.CREATE.copy", json.dumps({"name": "copy", "mirror": {"name": "a"}}))
+    shard = shard_of(node, "a")
+    for count in (1, 2):
+        if count == 2:
+            successor = sharded.others(sharded.shard_leader(shard))[0]
+            node.operate("/transfer-leader", {"node": successor.name, "shard": shard})
+        nats_request(node, "a", "x")
+        # A pull that is lost without notice is sent again after 35 seconds.
+        wait_until(lambda count=count: Api(node).get("streams/copy")["records"] == count, "the mirror is current", 20)
+
+
 def test_mirror_starts_when_the_shard_of_its_stream_is_back(sharded):
     first, second, third = sharded.nodes
     nats_request(first, "$JS.API.STREAM.CREATE.a", json.dumps({"name": "a", "subjects": ["a"]}))

@@ -286,12 +286,15 @@ impl Router {
             connection.entry = ShardId::META;
         }
         let has_partitions = is_home || shard != ShardId::META;
-        if was_executing
-            && has_partitions
-            && connection.kind != Kind::Proxy
-            && (routing.works_without_home || routing.receives_consumer_output)
-        {
-            cx.host.notice(conn, Notice::Interrupted);
+        let is_affected = match connection.kind {
+            // Only the pulls of a local client end without a reply.
+            Kind::Proxy => is_restored,
+            Kind::Plain | Kind::Resumable | Kind::Closing => {
+                routing.works_without_home || routing.receives_consumer_output
+            }
+        };
+        if was_executing && has_partitions && is_affected {
+            self.paths.emit(cx, conn, Output::Notice(Notice::Interrupted));
         }
         self.detach(cx, from, if was_executing { End::Failed } else { End::Refused });
         if is_restored {
