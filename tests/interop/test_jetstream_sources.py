@@ -10,7 +10,7 @@ from harness import kafka
 from harness.api import Api
 from harness.links import Client
 from harness.probes import set_password
-from harness.servers import ADMIN_PASSWORD, start_with_admin
+from harness.servers import IS_CLUSTER, ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream_consumers import Wire, error_code
 from test_jetstream_data import cli
@@ -131,11 +131,14 @@ def test_source_is_not_copied_again_after_purge_restart_and_updates(own_server):
         assert "error" not in js.update("S", sources=[source, {"name": "B"}], max_msgs=limit)
     js.publish("A.a", "updated")
     js.await_payloads("S", ["restarted", "updated"])
+    # On a data shard, the consumer from before the restart stays until it has been idle for 30 seconds.
+    before = js.info("A")["state"]["consumer_count"]
+    assert before == 1 or (before == 2 and IS_CLUSTER)
     assert "error" not in js.update("S", sources=[{"name": "B"}])
     js.publish("A.a", "removed")
     js.publish("B.a", "last")
     js.await_payloads("S", ["restarted", "updated", "last"])
-    assert js.info("A")["state"]["consumer_count"] == 0
+    assert js.info("A")["state"]["consumer_count"] < before
 
 
 @pytest.mark.parametrize("retention", ["workqueue", "interest"])
