@@ -305,6 +305,7 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
     (tmp_path / "s3").mkdir()
     with contextlib.closing(S3(tmp_path / "s3")) as s3:
         prefix, settings = s3.settings()
+        del settings["backup.url"]
         with contextlib.closing(Cluster(tmp_path, data_shards=2, more=to_toml(settings | tier.SMALL))) as cluster:
             first, count = cluster.found().settle(), 512
             for topic in ("one", "two"):

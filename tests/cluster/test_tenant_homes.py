@@ -8,7 +8,7 @@ import pytest
 
 from harness import amqp, mqtt
 from harness.api import Api
-from harness.cluster import SETTLE_TIMEOUT, STEADY, Cluster
+from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
 from harness.management import Management
 from harness.waiting import wait_until
@@ -20,8 +20,15 @@ ACME = {"Tenant": "acme"}
 @pytest.fixture
 def sharded(tmp_path):
     """Three nodes with three data shards, whose leaders change only if a test kills one."""
-    with contextlib.closing(Cluster(tmp_path, data_shards=3, settings=STEADY)) as cluster:
-        yield cluster.found()
+    with contextlib.closing(Cluster(tmp_path, data_shards=3, settings={"election_timeout": "2s"})) as cluster:
+
+        def is_balanced():
+            return len({shard["leader"] for shard in cluster.shards()} - {None}) == 3
+
+        cluster.found()
+        wait_until(is_balanced, "each node leads one data shard", SETTLE_TIMEOUT, interval=0.1)
+        cluster.settle()
+        yield cluster
         print(cluster.log())
 
 

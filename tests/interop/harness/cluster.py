@@ -19,8 +19,6 @@ SECRET = "a secret for tests, with more than 32 characters"
 ALL_ROLES = ("broker", "meta", "engine")
 # In seconds. Tests of the failover time have their own limit.
 SETTLE_TIMEOUT = 40
-# The settings for tests that expect no failover of their own. A busy machine must not cause one.
-STEADY = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
 
 
 class Node(Server):
@@ -225,8 +223,10 @@ class BalancedCluster:
     """
 
     def __init__(self, directory, workers=1, **options):
+        # These tests run in parallel and expect no failover of their own, so a busy machine must not cause one.
+        settings = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
         options.setdefault("data_shards", int(os.environ.get("INTEROP_DATA_SHARDS") or 0))
-        self.cluster = Cluster(directory, host=HOST, workers=workers, settings=STEADY, **options)
+        self.cluster = Cluster(directory, host=HOST, workers=workers, settings=settings, **options)
         self.proxies = {}
         try:
             self.leader = self.cluster.found().settle()
