@@ -59,9 +59,6 @@ const SEVERE: [Fault; 9] = [
 
 /// Applies one or two random faults, sometimes during rebalancing, and returns when they have ended.
 pub(crate) async fn inject_random(world: &World) {
-    if world.planted.is_none() && world.below(24) == 0 {
-        return forget_entries(world).await;
-    }
     // A planted fault shows only under certain faults, so a run with one concentrates on those.
     let first = match world.planted {
         Some(PlantedFault::EarlyAcknowledgement) => Fault::PowerLossOfAll,
@@ -186,17 +183,17 @@ async fn refuse_proposal(world: &World, shard: ShardId) {
 /// Restarts a follower without the last entries that it has acknowledged, as damage to its newest
 /// write does (ADR 65). Those entries lack a copy until the leader has sent them again, so no other
 /// fault may overlap.
-async fn forget_entries(world: &World) {
+pub(crate) async fn forget_entries(world: &World) {
     let is_complete = || operator::is_complete(world);
     if !wait_until(Duration::from_secs(5), is_complete).await {
         return;
     }
     let shard = world.choose(&Vec::from_iter(world.shards()));
     let Some(leader) = operator::leading_replica(world, shard) else { return };
-    let node = world.choose(&world.nodes_of(shard));
-    let Some(follower) = world.raft(shard, node).filter(|it| it.id() != leader.id()) else {
-        return;
-    };
+    let mut followers = world.nodes_of(shard);
+    followers.retain(|node| world.raft(shard, *node).is_some_and(|it| it.id() != leader.id()));
+    let node = world.choose(&followers);
+    let Some(follower) = world.raft(shard, node) else { return };
     let Some(journal) = world.state().machines[node].replicas[shard].journal.clone() else {
         return;
     };

@@ -17,6 +17,8 @@ use crate::{clients, disk, faults, node, operator};
 const FAULT_PHASE: Duration = Duration::from_secs(8);
 /// The limit for each step of the recovery.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+/// In one of this many seeds, the last fault is a follower that forgets entries.
+const FORGETTING_INTERVAL: u64 = 9;
 
 /// The result of a run. Two runs with the same arguments have equal reports.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,7 +47,7 @@ impl Report {
 /// Simulates a cluster on the calling thread.
 pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     let world = World::new(seed, planted);
-    let result = catch_unwind(AssertUnwindSafe(|| simulation::run(seed, scenario(&world))));
+    let result = catch_unwind(AssertUnwindSafe(|| simulation::run(seed, scenario(&world, seed))));
     clock::leave();
     // The machines refer to the world, so they would never be freed.
     let machines = std::mem::take(&mut world.state().machines);
@@ -73,7 +75,7 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     }
 }
 
-async fn scenario(world: &World) {
+async fn scenario(world: &World, seed: u64) {
     let before = Reading::new(0).enter();
     sleep(Duration::from_millis(1)).await;
     let passed = Reading::new(0).enter().instant - before.instant;
@@ -94,6 +96,9 @@ async fn scenario(world: &World) {
     while elapsed() < end {
         sleep(world.millis(0..1_200)).await;
         faults::inject_random(world).await;
+    }
+    if seed % FORGETTING_INTERVAL == 1 && world.planted.is_none() {
+        faults::forget_entries(world).await;
     }
     world.record(Event::Healed);
     world.state().is_healed = true;

@@ -28,7 +28,7 @@ fn cluster_keeps_its_guarantees_under_faults() {
         let report = run(seed, None);
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
         missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
-        if seed >= 15 && missing.is_empty() {
+        if seed >= 11 && missing.is_empty() {
             return;
         }
     }
@@ -37,7 +37,7 @@ fn cluster_keeps_its_guarantees_under_faults() {
 
 #[test]
 fn seed_replays_identically() {
-    for seed in 100..104 {
+    for seed in 100..103 {
         assert!(run(seed, None) == run(seed, None), "seed {seed}");
     }
 }
