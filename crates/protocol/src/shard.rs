@@ -88,7 +88,7 @@ pub enum PlacementChange {
     /// Removes the placement with this id, if there is one.
     Remove([u8; 16]),
     /// A push consumer on the sending shard has begun (`true`) or ceased to deliver to this subject.
-    /// Inboxes and the consumers of the tenant's home are not reported.
+    /// The consumers of the tenant's home are not reported.
     PushSubject(Subject, bool),
 }
 
@@ -138,6 +138,7 @@ pub enum ShardRequest {
     Adopt(Box<Login>),
     /// Marks a connection whose router sends its publishes to the shards that store them, until the
     /// connection changes its tenant. The home then answers `Moved` instead of relaying one.
+    /// On any other shard, it says that the home has authorized the connection's next write (ADR 94).
     PublishDirectly,
     /// Completes the connection's delayed `Read` with this id now. It has no reply.
     EndRead(crate::RequestId),
