@@ -141,7 +141,7 @@ def produce(data_shards, options):
         # The API reports the offsets of other shards with a short delay.
         time.sleep(1)
         leaders, records = cluster.leaders(), collections.Counter()
-        for partition in cluster.call("GET", f"streams/{loads.KAFKA_TOPIC}")["partitions"]:
+        for partition in cluster.call("GET", f"streams/{loads.KAFKA_TOPIC}")["partition_details"]:
             records[leaders[partition.get("shard") or 0]] += partition["end_offset"]
         return cost, max(records.values()) / records.total()
 
