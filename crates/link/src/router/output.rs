@@ -65,6 +65,7 @@ impl Router {
     }
 
     #[inline]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other replies are final")]
     fn on_reply(
         &mut self,
         cx: &mut Context<'_>,
