@@ -50,7 +50,7 @@ pub struct LocalClients {
     totals: Arc<ProtocolTotals>,
     /// The clients of the data shards' brokers, if these are the clients of shard 0.
     #[cfg(feature = "cluster")]
-    shards: Mutex<HashMap<ShardId, Arc<LocalClients>>>,
+    shards: Mutex<HashMap<ShardId, Arc<Self>>>,
 }
 
 #[derive(Debug)]

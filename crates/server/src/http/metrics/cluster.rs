@@ -25,6 +25,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     for node in view.nodes.iter().filter(|node| !matches!(node.replica, ReplicaRole::None)) {
         family.sample(&[("node", &node.name)], node.lag_entries)?;
     }
+    encode_traffic(out, front)?;
+    super::shards::encode(out, front, &view)
+}
+
+/// Emits the metrics of this node's links, replication and failovers.
+fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
     let (node, links) = (front.node.metrics(), front.links.stats());
     let gauges = [
         ("links", "Open links between the workers of broker nodes and the leader.", links.links),
@@ -114,5 +120,5 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     for (name, help, value) in counters {
         out.counter(&format!("cluster_{name}_total"), help, value)?;
     }
-    super::shards::encode(out, front, &view)
+    Ok(())
 }
