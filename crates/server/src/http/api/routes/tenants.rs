@@ -74,8 +74,11 @@ fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiRe
     let names = tenants.names("", usize::MAX);
     let homes: Vec<_> =
         names.iter().filter_map(|name| Some(tenants.broker(name)?.home())).collect();
-    let load = |shard: &ShardId| homes.iter().filter(|home| *home == shard).count();
-    Ok(asked.or_else(|| shards.into_iter().min_by_key(load)).unwrap_or(ShardId::META))
+    let load = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
+    // The home never changes, so a shard without a leader is the last choice.
+    let candidates = topology.iter().flat_map(|it| &it.shards);
+    let best = candidates.min_by_key(|it| (it.leader.is_none(), load(it.id)));
+    Ok(asked.or_else(|| Some(best?.id)).unwrap_or(ShardId::META))
 }
 
 /// Changes the tenants on behalf of the caller and audits the change.
