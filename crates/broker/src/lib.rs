@@ -96,4 +96,5 @@ pub use streams::subject_reader::{SubjectIndex, SubjectPage, SubjectReader};
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
+pub use tenants::reconcile::{ShardEngines, reconcile_shards};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

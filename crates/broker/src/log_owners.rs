@@ -33,11 +33,15 @@ impl std::fmt::Display for LogOwner {
     }
 }
 
-/// Returns a log id that is greater than that of every log in the engine.
-pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
+pub(crate) fn load_catalog(engine: &dyn Engine) -> Result<Catalog, OpenError> {
     let mut catalog = Catalog::new();
     each_row(engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
-    Ok(catalog.allocate_log_id().0)
+    Ok(catalog)
+}
+
+/// Returns a log id that is greater than that of every log in the engine.
+pub(crate) fn next_log(engine: &dyn Engine) -> Result<u64, OpenError> {
+    Ok(load_catalog(engine)?.allocate_log_id().0)
 }
 
 /// Returns the owner of each log, given the rows of the catalog table. Rows that this version

@@ -9,6 +9,7 @@ pub(crate) mod dispatcher;
 pub(crate) mod host;
 mod meta_copy;
 pub(crate) mod overview;
+pub(crate) mod reconcile;
 
 use std::collections::BTreeMap;
 use std::fmt;

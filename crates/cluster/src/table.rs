@@ -20,6 +20,17 @@ pub fn has_data_shards(engine: &dyn Engine) -> bool {
     engine.get(TABLE, KEY).is_some()
 }
 
+/// Returns the data shards that can have data, according to this storage of shard 0.
+///
+/// # Errors
+///
+/// Fails if the list of shards cannot be decoded.
+pub fn used_data_shards(engine: &dyn Engine) -> io::Result<Vec<u16>> {
+    let table = ShardTable::load(engine, ClusterId::default())?;
+    let is_used = |plan: &&ShardPlan| matches!(plan.phase, Phase::Active | Phase::Recovering);
+    Ok(table.plans().filter(is_used).map(|plan| plan.id).collect())
+}
+
 /// The stage in the life of a data shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub(crate) enum Phase {

@@ -83,23 +83,50 @@ pub(super) fn detach(
     let options = journal_options(&loaded.config.storage).map_err(failed)?;
     storage_journal::detach(Arc::new(files), options).map_err(|error| failed(error.to_string()))?;
     #[cfg(feature = "cluster")]
-    {
-        let shards = crate::registry::shard_directories::ShardDirectories::new(&loaded.config);
-        for shard in
-            cluster::ShardStorage::list(&shards).map_err(|error| failed(one_line(error)))?
-        {
-            let failed = |reason: String| failed(format!("shard {shard}: {reason}"));
-            let files =
-                RealFs::open(shards.path(shard)).map_err(|error| failed(one_line(error)))?;
-            let options = journal_options(&loaded.config.storage).map_err(failed)?;
-            storage_journal::detach(Arc::new(files), options)
-                .map_err(|error| failed(error.to_string()))?;
-            writeln!(out, "{name}: detached the replica of shard {shard}")?;
-        }
+    for line in detach_data_shards(&loaded.config).map_err(failed)? {
+        writeln!(out, "{name}: {line}")?;
     }
     writeln!(
         out,
         "{name}: belongs to no cluster; a single node can open it or found a cluster with it"
     )?;
     Ok(true)
+}
+
+/// Detaches the replicas of the data shards, and reconciles them with each other and with shard 0,
+/// which is already detached. Returns the lines of the report.
+#[cfg(feature = "cluster")]
+fn detach_data_shards(config: &crate::config::Config) -> Result<Vec<String>, String> {
+    use protocol::ShardId;
+
+    let open = |path: &std::path::Path| -> Result<Arc<dyn Engine>, String> {
+        let files = Arc::new(RealFs::open(path).map_err(one_line)?);
+        let options = || journal_options(&config.storage);
+        storage_journal::detach(files.clone(), options()?).map_err(|error| error.to_string())?;
+        let engine = storage_journal::JournalEngine::open_inline(files, options()?);
+        Ok(Arc::new(engine.map_err(|error| error.to_string())?))
+    };
+    let directories = crate::registry::shard_directories::ShardDirectories::new(config);
+    let present = cluster::ShardStorage::list(&directories).map_err(one_line)?;
+    let meta = open(&config.data_dir)?;
+    let used = cluster::used_data_shards(&*meta).map_err(one_line)?;
+    if let Some(shard) = used.into_iter().find(|shard| !present.contains(shard)) {
+        meta.close();
+        return Err(format!(
+            "it has no replica of shard {shard}; copy a surviving one to {}, or create that \
+             directory empty to continue without the shard's data, and run this command again",
+            directories.path(shard).display()
+        ));
+    }
+    let (mut engines, mut lines) = (broker::ShardEngines::from([(ShardId::META, meta)]), vec![]);
+    for shard in present {
+        let engine = open(&directories.path(shard));
+        engines.insert(ShardId(shard), engine.map_err(|error| format!("shard {shard}: {error}"))?);
+        lines.push(format!("detached the replica of shard {shard}"));
+    }
+    if engines.len() > 1 {
+        lines.extend(broker::reconcile_shards(&engines).map_err(one_line)?);
+    }
+    engines.values().for_each(|engine| engine.close());
+    Ok(lines)
 }
