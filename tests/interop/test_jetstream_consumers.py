@@ -455,6 +455,8 @@ def test_temporary_consumer_that_affects_retention_needs_a_group_grant(users, re
 def test_consumer_does_not_deliver_to_the_inbox_of_another_user(users):
     admin, ada, grant = users
     admin.stream("s", messages=1)
+    # A data shard learns the inboxes of a connection when that first uses one of its consumers.
+    assert error_code(admin.put("s", "own", **TEMPORARY)) is None
     assert error_code(ada.put("s", "push", deliver_subject=admin.inbox, **TEMPORARY)) == 403
     assert error_code(ada.put("s", "pull", **TEMPORARY)) is None
     ada.pull("s", "pull", to=admin.inbox, batch=1)
