@@ -44,9 +44,10 @@ def write(node, stream, tag, count):
     assert producer.flush(30) == 0 and not any(errors), errors
     client = mqtt.Client(node.address("mqtt"))
     client.paho.username_pw_set(USER, PASSWORD)
-    with contextlib.closing(client.connect()):
-        for number, value in enumerate(values[count:]):
-            assert not client.publish(f"{stream}/{number}", value, 1).is_failure
+    client.connect()
+    for number, value in enumerate(values[count:]):
+        assert not client.publish(f"{stream}/{number}", value, 1).is_failure
+    client.disconnect()
     return set(values)
 
 

@@ -487,6 +487,11 @@ fn tenant_row(name: &[u8], number: Option<(u32, ShardId)>) -> Op {
     }
 }
 
+/// Returns the key of the row with the newest epoch of an initiator.
+fn epoch_key(peer: ShardId) -> Vec<u8> {
+    format!("epoch/{peer}").into()
+}
+
 fn check_name(name: &str) -> Result<(), TenantError> {
     let possible = (1..=255).contains(&name.len())
         && !name.chars().any(char::is_control)

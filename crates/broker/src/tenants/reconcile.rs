@@ -11,7 +11,7 @@ use meta::Catalog;
 use protocol::ShardId;
 use storage::{Engine, LogId, Op, TenantEngine};
 
-use super::{DELETING, NEXT, TenantId, read_tenant_row, tenant_row};
+use super::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row, tenant_row};
 use crate::context::tables::{
     OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
 };
@@ -37,6 +37,10 @@ pub type ShardEngines = BTreeMap<ShardId, Arc<dyn Engine>>;
 pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError> {
     let mut losses = Vec::new();
     let Some(meta) = engines.get(&ShardId::META) else { return Ok(losses) };
+    // The epochs of the new cluster start again. These rows also mark an empty shard as a survivor.
+    let reset = |peer: &ShardId| row_op(table::NODE, &epoch_key(*peer), Some(&0_u64.to_be_bytes()));
+    let epochs: Vec<_> = engines.keys().map(reset).collect();
+    engines.values().try_for_each(|engine| write_pages(&**engine, &epochs))?;
     let mut tenants = reconcile_tenants(&**meta, engines, &mut losses)?;
     tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::META));
     for (name, (number, home)) in tenants {

@@ -20,6 +20,7 @@ use crate::shards::feed::{FeedSource, row_op};
 use crate::shards::message::{CopiedTable, Frame, Scope};
 use crate::shards::pipe::{PipeId, PipeKey};
 use crate::tenants::TenantId;
+use crate::tenants::epoch_key;
 use crate::tenants::meta_copy::ReceivedRows;
 
 /// The number of handled bytes for which the other end of a pipe gets credit at once.
@@ -371,9 +372,4 @@ impl TenantDispatcher {
             }
         }
     }
-}
-
-/// Returns the key of the row with the newest epoch of an initiator.
-fn epoch_key(peer: ShardId) -> Vec<u8> {
-    format!("epoch/{peer}").into()
 }
