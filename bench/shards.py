@@ -133,11 +133,13 @@ def produce(data_shards, options):
     """Returns the CPU time per message in microseconds, and the highest share of the records that one leader has."""
     with running(COMBINED, data_shards, options) as cluster:
         cluster.call("PUT", f"streams/{loads.KAFKA_TOPIC}", {"partitions": PARTITIONS})
-        load, count = loads.KafkaProduce("", 0), round(400_000 * options.scale)
-        load.run(cluster, count)
+        # A round lets each of three shards flush its write-ahead log once. The warm-up also prepares their segments.
+        load, count = loads.KafkaProduce("", 0), round(750_000 * options.scale)
+        load.run(cluster, 2 * count)
         cluster.wait_until_idle()
         load.counts[cluster] = count
-        cost = statistics.median(1e6 / load.measure(cluster, options)["per_cpu"] for _ in range(options.rounds))
+        # Only some rounds include a merge of data files, which a median would leave out.
+        cost = statistics.mean(1e6 / load.measure(cluster, options)["per_cpu"] for _ in range(options.rounds))
         # The API reports the offsets of other shards with a short delay.
         time.sleep(1)
         leaders, records = cluster.leaders(), collections.Counter()
@@ -267,7 +269,7 @@ def main():
     add("--rounds", type=int, default=3, help="rounds of `spread` (default: 3)")
     add("--shards", type=int, nargs="+", default=(1, 3, 6), help="numbers of data shards for `roles` (default: 1 3 6)")
     add("--scale", type=float, default=1, help="a factor for the numbers of messages and objects (default: 1)")
-    add("--directory", help="where the servers store their data, about 6 GB (default: the temporary directory)")
+    add("--directory", help="where the servers store their data, about 20 GB (default: the temporary directory)")
     options = parser.parse_args()
     if options.rounds < 1 or options.scale < 0.01:
         parser.error("--rounds must be at least 1 and --scale at least 0.01")
