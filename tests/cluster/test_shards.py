@@ -333,6 +333,16 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
             for topic in ("one", "two"):
                 tier.check_kafka(new, topic, count)
 
+            cluster.settle()
+            for node in reversed(cluster.running()):
+                assert node.stop() == 0
+            done = run_cli("storage", "detach", "--config", first.config, timeout=60)
+            assert done.returncode == 0, done.stderr
+            first.start()
+            cluster.initialize(first)
+            for topic in ("one", "two"):
+                tier.check_kafka(first, topic, count)
+
             ctl = Ctl(tmp_path, first)
             ctl.run("setup", "--password-stdin", text="admin-password\n")
             assert "cannot back up a cluster with data shards" in ctl.run("backup", "create", code=6)
