@@ -1,6 +1,7 @@
 """Runs the programs in docs/examples and compares their output with the pages that include them."""
 
 import os
+import select
 import shutil
 import subprocess
 
@@ -8,6 +9,7 @@ import pytest
 
 from harness.config import PROTOCOLS
 from harness.server import Server
+from harness.waiting import wait_until
 from pages import DOCS, INCLUDE, blocks, pages
 from terminal import to_free_ports
 
@@ -57,6 +59,29 @@ def test_example_prints_expected_output(protocol, language, cache, tmp_path):
         )
         assert (done.returncode, done.stdout.strip()) == (0, EXPECTED_OUTPUT[protocol]), done.stderr
     finally:
+        server.close()
+
+
+def test_share_group_example_gets_an_order_of_the_transaction_example(cache, tmp_path):
+    server = Server(tmp_path)
+
+    def program(name):
+        source = to_free_ports((EXAMPLES / name / "example.py").read_text(), server.ports)
+        return [cache / "venv/bin/python", "-u", "-c", source]
+
+    consumer = subprocess.Popen(program("kafka-share-group"), stdout=subprocess.PIPE, text=True)
+
+    def has_output():
+        # The group gets only the records that follow its start.
+        subprocess.run(program("kafka-transactions"), check=True, timeout=60)
+        return select.select([consumer.stdout], [], [], 2)[0]
+
+    try:
+        wait_until(has_output, "the share group has a record", 60)
+        assert consumer.stdout.readline().strip() in ("b'one shirt' 1", "b'two hats' 1")
+    finally:
+        consumer.kill()
+        consumer.wait()
         server.close()
 
 
