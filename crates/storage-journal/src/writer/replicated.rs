@@ -113,6 +113,18 @@ impl WalWriter {
 
     /// Records the commit index and syncs the WAL. Unlike [`Self::close`], it changes no state.
     pub(crate) fn close_replica(&mut self) {
+        // A commit marker is skipped if the segment is full, and no later group would replace it.
+        let mut group = GroupBuilder::new();
+        self.push_commit_index(&mut group);
+        if self.commit_index.is_some()
+            && self.status.health_state.health() == Health::Good
+            && self.wal.wants_roll(group.length())
+        {
+            match self.roll(AllocPriority::Control) {
+                Ok(()) => self.commit_marker_at = Some(Instant::now()),
+                Err(error) => tracing::warn!(%error, "failed to record the commit index at shutdown"),
+            }
+        }
         self.write_commit_marker();
         self.sync();
         self.durable_mark.update(&self.wal);

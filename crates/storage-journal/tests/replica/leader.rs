@@ -87,6 +87,16 @@ fn threaded_replicas_agree_after_pipelined_writes_and_a_snapshot() {
 }
 
 #[test]
+fn close_records_the_commit_index_when_the_segment_is_full() {
+    let node = Node::new(1);
+    let engine = node.fill(1);
+    node.commit(engine.as_ref(), record(100_000)).expect("appends");
+    let before = node.digest();
+    node.replica.close();
+    assert_eq!(node.crash(CrashModel::Power).digest(), before);
+}
+
+#[test]
 fn group_costs_one_write_and_one_sync() {
     let large = Options { segment_bytes: 8 << 20, ..options() };
     let (leader, follower) = (Node::open(SimFs::new(1), large), Node::open(SimFs::new(2), large));
