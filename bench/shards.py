@@ -7,6 +7,9 @@ then with three data shards. It reports the CPU time per message and each leader
 `roles` runs three `meta` nodes, three `engine` nodes and one `broker` node with one, three and six data shards. It reports the
 CPU time per message, per connect and per failover, and the memory per device and per partition, of each role. The CPU
 times exclude the load of an idle node, which has its own row.
+
+`direct` runs three storage nodes and one `broker` node with live messages, without and with direct routes. It reports the CPU time
+per message of the home's leader and of the broker.
 """
 
 import argparse
@@ -52,14 +55,14 @@ SPREAD_LOAD = "MQTT QoS 1 into a spread stream", "mqtt", "publish --publishers 5
 class Cluster(Group):
     """Nodes with the given roles. The first one founds the cluster."""
 
-    def start(self, binary, layout, data_shards):
+    def start(self, binary, layout, data_shards, settings=()):
         self.layout, self.ports = layout, {}
         addresses = [f"127.0.0.1:{port}" for port in servers.free_ports(len(layout))]
         for (name, roles), address in zip(layout.items(), addresses):
             ports = self.ports[name] = dict(zip(PROTOCOLS, servers.free_ports(len(PROTOCOLS))))
             lines = [f'data_dir = "{self.scratch / name}"', "[node]", f'name = "{name}"', 'log_level = "warn"']
             lines += ["[cluster]", f'listen = "{address}"', f"peers = {json.dumps(addresses[:3])}"]
-            lines += [f'secret = "{SECRET}"', f"roles = {json.dumps(roles)}", f"data_shards = {data_shards}"]
+            lines += [f'secret = "{SECRET}"', f"roles = {json.dumps(roles)}", f"data_shards = {data_shards}", *settings]
             lines += [f'[{section}]\nlisten = ["127.0.0.1:{port}"]' for section, port in ports.items()]
             config = self.scratch / f"{name}.toml"
             config.write_text("\n".join(lines) + "\n")
@@ -119,11 +122,11 @@ class Cluster(Group):
 
 
 @contextlib.contextmanager
-def running(layout, data_shards, options):
+def running(layout, data_shards, options, settings=()):
     with tempfile.TemporaryDirectory(prefix="robustmq-bench-", dir=options.directory) as scratch:
         cluster = Cluster(pathlib.Path(scratch))
         try:
-            cluster.start(options.server, layout, data_shards)
+            cluster.start(options.server, layout, data_shards, settings)
             yield cluster
         finally:
             cluster.stop()
@@ -260,10 +263,21 @@ def roles(options):
     return [header, "|---" * 6 + "|", *(line for lines in rows.values() for line in lines)]
 
 
+def direct(options):
+    layout = {f"engine{number}": ["meta", "engine"] for number in (1, 2, 3)} | {"broker1": ["broker"]}
+    rows = []
+    for setting in ("false", "true"):
+        with running(layout, 1, options, [f"direct_routes = {setting}"]) as cluster:
+            for load in (load for load in MESSAGE_LOADS if load[1] != "kafka" and "--qos" not in load[2]):
+                title, (home, *_, broker) = message_cost(cluster, load, options)
+                rows.append(f"| {title} | {setting} | {home:.2f} | {broker:.2f} |")
+    return ["| Cost | Direct routes | Leader of the home | Broker |", "|---" * 4 + "|", *sorted(rows)]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--only", choices=("spread", "roles"), help="run one of the measurements")
+    add("--only", choices=("spread", "roles", "direct"), help="run one of the measurements")
     add("--server", help="a robust-server binary (default: ROBUST_SERVER_BIN, or else `make build` runs)")
     add("--bench", help="a robust-bench binary (default: the one beside the server)")
     add("--rounds", type=int, default=3, help="rounds of `spread` (default: 3)")
@@ -276,7 +290,7 @@ def main():
     build(options)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print(machine())
-    for measure in (spread, roles):
+    for measure in (spread, roles, direct):
         if options.only in (None, measure.__name__):
             print("", *measure(options), sep="\n", flush=True)
 

@@ -56,7 +56,7 @@ use crate::routing::cache::RouteCache;
 use crate::routing::large::SliceSize;
 use crate::routing::member_limits::MemberLimits;
 use crate::routing::reply_alias::ReplyAliases;
-use crate::routing::router::SharedRouter;
+use crate::routing::shared_router::SharedRouter;
 use crate::routing::target::{TargetStream, target_stream_of};
 use crate::shards::Shards;
 use crate::shards::pipes::Pipes;
@@ -256,6 +256,7 @@ impl Broker {
         let counters = &self.shared.counters;
         set(&counters.retained_messages, self.shared.retained.len());
         set(&counters.subscriptions, self.shared.router.read().len());
+        set(&counters.direct_routes, self.shared.router.read().direct.len());
         let state = self.lock();
         set(&counters.streams, state.catalog.stream_count());
         set(&counters.queues, state.queues.len());

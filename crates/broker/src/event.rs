@@ -121,6 +121,12 @@ pub(crate) enum EventKind {
         reply_to: ReplyTo,
         retained: Option<Box<RetainedDelivery>>,
     },
+    /// A request has waited for revoked direct routes. Its reply precedes the retained messages.
+    Confirmed {
+        reply_to: ReplyTo,
+        reply: Reply,
+        retained: Option<Box<RetainedDelivery>>,
+    },
     /// A write has completed, so this reply can be sent.
     Reply {
         reply_to: ReplyTo,

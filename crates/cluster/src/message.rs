@@ -20,6 +20,8 @@ pub enum Purpose {
     Link,
     /// Requests to the admin API.
     Admin,
+    /// A link for direct routes. The number that follows it is that of a worker instead of a shard.
+    Direct,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]

@@ -69,7 +69,7 @@ pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};
 #[cfg(feature = "cluster")]
-pub use link_state::{Confirm, LinkStats};
+pub use link_state::{Confirm, LinkStats, PeerDial};
 #[cfg(feature = "cluster")]
 pub use links::{DataShard, Links};
 pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, PendingReply};

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker::HostedDispatcher;
-use link::FailoverStats;
-use protocol::{ConnId, Login, Request, RequestId};
-use tokio::sync::Notify;
+use link::{FailoverStats, LinkId};
+use protocol::{ConnId, Login, Request, RequestId, WorkerAddress};
+use tokio::sync::{Notify, mpsc};
 
 use crate::transport::link_stream::LinkStream;
 
@@ -41,6 +41,21 @@ pub(crate) enum LinkCommand {
     AddShard(Box<HostedDispatcher>, Arc<LinkReports>),
     /// A local client of the shard uses other shards.
     Proxy(ConnId, ProxyCommand),
+    /// The worker may use direct routes. Contains the name of this node.
+    EnableDirect(String, mpsc::UnboundedSender<PeerDial>),
+    /// A link for direct routes from the node with this name.
+    AcceptPeer(String, LinkStream),
+    /// The stream that a [`PeerDial`] has asked for.
+    AttachPeer(LinkId, LinkStream),
+}
+
+/// A worker's request for a link to another worker, for direct routes (ADR 95).
+#[derive(Debug)]
+pub struct PeerDial {
+    /// The worker to connect to.
+    pub to: WorkerAddress,
+    pub(crate) worker: u16,
+    pub(crate) link: LinkId,
 }
 
 /// A step of the connection that stands for a local client on a worker.
@@ -82,6 +97,12 @@ pub struct LinkStats {
     pub moved_requests: u64,
     /// The number of requests that have failed or were dropped, because their shard was unavailable.
     pub unavailable_requests: u64,
+    /// The number of direct routes that this node's publishers have asked for.
+    pub direct_routes_requested: u64,
+    /// The number of those that have begun to carry messages.
+    pub direct_routes_opened: u64,
+    /// The number of messages that were published on them.
+    pub direct_messages: u64,
 }
 
 impl std::ops::Add for LinkStats {
@@ -103,6 +124,9 @@ impl std::ops::Add for LinkStats {
             failover: self.failover + other.failover,
             moved_requests: self.moved_requests + other.moved_requests,
             unavailable_requests: self.unavailable_requests + other.unavailable_requests,
+            direct_routes_requested: self.direct_routes_requested + other.direct_routes_requested,
+            direct_routes_opened: self.direct_routes_opened + other.direct_routes_opened,
+            direct_messages: self.direct_messages + other.direct_messages,
         }
     }
 }

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
 use protocol::ShardId;
+use tokio::sync::mpsc;
 
 use crate::broker_api::TenantEvent;
-use crate::link_state::{Confirm, LinkCommand, LinkReports, LinkStats, Quorum};
+use crate::link_state::{Confirm, LinkCommand, LinkReports, LinkStats, PeerDial, Quorum};
 use crate::local_client::LocalClients;
 use crate::mailbox::{MESSAGE_OVERHEAD, Mailboxes, WorkerMessage};
 use crate::transport::link_stream::LinkStream;
@@ -123,6 +124,26 @@ impl Links {
         report.attaching += 1;
         drop(report);
         self.send(worker, LinkCommand::Attach(leader.to_owned(), stream));
+    }
+
+    /// Lets the workers of the node with this name use direct routes. The caller must connect the
+    /// links that they ask for, and pass them to [`Self::attach_peer`]. A failure needs no answer.
+    pub fn enable_direct_routes(&self, node: &str) -> mpsc::UnboundedReceiver<PeerDial> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.send_to_all(|| LinkCommand::EnableDirect(node.to_owned(), sender.clone()));
+        receiver
+    }
+
+    /// Passes a link for direct routes to the worker that has asked for it.
+    pub fn attach_peer(&self, dial: &PeerDial, stream: LinkStream) {
+        self.send(dial.worker, LinkCommand::AttachPeer(dial.link, stream));
+    }
+
+    /// Passes a link for direct routes from the node with this name to a worker, if that exists.
+    pub fn accept_peer(&self, worker: u16, node: &str, stream: LinkStream) {
+        if worker < self.local_clients.workers() {
+            self.send(worker, LinkCommand::AcceptPeer(node.to_owned(), stream));
+        }
     }
 
     /// Ends the links to any other node than this one, without waiting for their timeout.

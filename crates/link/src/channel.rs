@@ -26,6 +26,11 @@ impl LinkId {
     /// The difference between two successive ids of a shard. The lower bits hold the shard.
     pub(crate) const STEP: u64 = 1 << u16::BITS;
 
+    /// Returns `true` if the link joins two workers for direct routes, and has no shard.
+    pub fn is_direct(self) -> bool {
+        self.shard() == crate::peers::NO_SHARD
+    }
+
     /// Returns the shard to whose leader the link goes.
     pub fn shard(self) -> ShardId {
         ShardId((self.0 % Self::STEP) as u16)
@@ -43,7 +48,7 @@ pub struct ClosedLink {
     pub error: LinkError,
     /// `true` if the leader had accepted the link.
     pub was_open: bool,
-    /// The number of client connections that end with the link.
+    /// The number of client connections, or of direct routes, that end with the link.
     pub connections: usize,
 }
 

@@ -31,6 +31,9 @@ pub enum LinkError {
     /// A frame that concerns the whole link cannot be decoded.
     #[error("failed to decode a frame: {0}")]
     Decode(#[from] wire::DecodeError),
+    /// No direct route has used the link for a while.
+    #[error("the link is no longer used")]
+    Unused,
     /// The bytes that wait on the link exceed their limit.
     #[error("the backlog of the link exceeds its limit")]
     Backlog,

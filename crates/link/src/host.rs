@@ -33,6 +33,11 @@ pub trait Host: ConnectionSink {
     /// Reports that a transient message for a connection of this worker was dropped on its way.
     fn on_overflow(&mut self, _conn: ConnId) {}
 
+    /// Returns `true` while an operator traces clients on this node.
+    fn is_traced(&self) -> bool {
+        false
+    }
+
     /// Returns the state of a connection of this worker, or `None` if it is closed.
     fn describe(&mut self, _conn: ConnId) -> Option<ConnectionDetails> {
         None

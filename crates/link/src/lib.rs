@@ -22,6 +22,7 @@
 //! | `resume` | The state with which connections survive the loss of their leader (ADR 88) |
 //! | `leader` | The connections that the local brokers serve, and the scheduling of remote requests |
 //! | `uplink`, `downlink` | The end of a link on the broker node, and on the leader |
+//! | `peers` | The links between workers that carry direct routes (ADR 95) |
 //! | `gate` | Output that waits until a quorum has confirmed the leader |
 //! | `messages` | The table through which a message crosses a link once |
 //! | `channel` | The byte queues, keep-alives and timeouts of one link |
@@ -40,6 +41,7 @@ mod gateway;
 mod host;
 mod leader;
 mod messages;
+mod peers;
 mod placements;
 mod push_subjects;
 mod resume;

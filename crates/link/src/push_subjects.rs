@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use model::filter::{Filter, FilterToken};
+use model::filter::Filter;
 use model::subject::Subject;
 use protocol::{ConnId, ShardId, partition_hash};
 
@@ -14,14 +14,6 @@ const COMPARED_MAX: usize = 64;
 
 /// The approximate memory of a subject in its set, without its bytes.
 const ENTRY_BYTES: usize = 2 * size_of::<Bytes>();
-
-/// Returns the tokens of a filter before its first wildcard, in their canonical form.
-fn prefix_of(filter: &Filter) -> Vec<u8> {
-    let literals = filter
-        .tokens()
-        .map_while(|token| if let FilterToken::Literal(text) = token { Some(text) } else { None });
-    literals.collect::<Vec<_>>().join(&b'/')
-}
 
 /// The subjects of the push consumers outside their tenant's home.
 #[derive(Debug, Default)]
@@ -59,7 +51,7 @@ impl PushSubjects {
     /// Returns the shards whose push consumers can deliver to a filter.
     pub(crate) fn shards_for(&self, tenant: u32, filter: &Filter) -> Vec<ShardId> {
         let of_tenant = self.subjects.range((tenant, ShardId::META)..=(tenant, ShardId(u16::MAX)));
-        let prefix = prefix_of(filter);
+        let prefix = filter.literal_prefix();
         let has_match = |subjects: &BTreeSet<Bytes>| {
             let rest = subjects.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded));
             let mut candidates = rest.take_while(|of| of.starts_with(&prefix)).enumerate();
@@ -75,11 +67,11 @@ pub(crate) struct SubscriptionIndex(BTreeSet<(u64, ConnId, u32)>);
 
 impl SubscriptionIndex {
     pub(crate) fn insert(&mut self, filter: &Filter, (conn, number): (ConnId, u32)) {
-        self.0.insert((partition_hash(&prefix_of(filter)), conn, number));
+        self.0.insert((partition_hash(&filter.literal_prefix()), conn, number));
     }
 
     pub(crate) fn remove(&mut self, filter: &Filter, (conn, number): (ConnId, u32)) {
-        self.0.remove(&(partition_hash(&prefix_of(filter)), conn, number));
+        self.0.remove(&(partition_hash(&filter.literal_prefix()), conn, number));
     }
 
     #[cfg(test)]

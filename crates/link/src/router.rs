@@ -10,6 +10,7 @@
 //! them before it returns.
 
 mod connection;
+mod direct;
 mod gather;
 mod output;
 mod path;
@@ -31,11 +32,12 @@ use model::log_throttle::LogThrottle;
 use protocol::{ConnId, Login, Now, Request, RequestId, ShardId};
 
 use self::connection::{Connection, Connections, Outgoing};
+use self::direct::DirectState;
 use self::path::{Context, ShardPaths};
 use self::pipes::Pipe;
 use self::send::Retry;
 pub use self::subscriptions::copy_subscription;
-use crate::channel::{ClosedLink, LinkId};
+use crate::channel::{Channel, ClosedLink, LinkId};
 use crate::client::Client;
 use crate::error::LinkError;
 use crate::gateway::{Gateway, GatewayStats};
@@ -59,6 +61,12 @@ pub struct RouterStats {
     pub moved: u64,
     /// The number of requests that have failed or were dropped, because their shard was unavailable.
     pub unavailable: u64,
+    /// The number of direct routes that publishers have asked for.
+    pub direct_routes_requested: u64,
+    /// The number of those that have begun to carry messages.
+    pub direct_routes_opened: u64,
+    /// The number of messages that were published on them.
+    pub direct_messages: u64,
 }
 
 /// One worker's way to all shards. Without data shards, it passes each call on to one gateway.
@@ -75,6 +83,9 @@ pub struct Router {
     /// The recorded subscriptions of all connections.
     subscriptions: SubscriptionIndex,
     pipes: Vec<Pipe>,
+    direct: DirectState,
+    /// The links of direct routes that end with the next poll.
+    failed_peers: Vec<(LinkId, LinkError)>,
     /// The requests that have moved and are sent again after a delay, oldest first.
     retries: VecDeque<Retry>,
     /// The times at which split requests stop waiting, each with its connection and its number.
@@ -110,6 +121,8 @@ impl Router {
             placements: Placements::default(),
             subscriptions: SubscriptionIndex::default(),
             pipes: Vec::new(),
+            direct: DirectState::default(),
+            failed_peers: Vec::new(),
             retries: VecDeque::new(),
             timers: BTreeSet::new(),
             last_id: 0,
@@ -264,11 +277,18 @@ impl Router {
     /// See [`Gateway::receive`].
     pub fn receive(&mut self, now: Now, link: LinkId, bytes: &[u8], host: &mut dyn Host) {
         let cx = &mut Context { now, host };
+        if link.is_direct() {
+            self.receive_from_peer(cx, link, bytes);
+            return self.handle_events(cx);
+        }
         self.call(cx, link.shard(), |gateway, host| gateway.receive(now, link, bytes, host));
     }
 
     /// See [`Gateway::output`].
     pub fn output(&self, link: LinkId) -> &[u8] {
+        if link.is_direct() {
+            return self.direct.links.channel(link).map_or(&[], Channel::output);
+        }
         self.gateway(link.shard()).map_or(&[], |gateway| gateway.output(link))
     }
 
@@ -276,6 +296,8 @@ impl Router {
     pub fn consume(&mut self, link: LinkId, count: usize) {
         if let Some(gateway) = self.gateway_mut(link.shard()) {
             gateway.consume(link, count);
+        } else {
+            self.direct.links.consume(link, count);
         }
     }
 
@@ -283,12 +305,15 @@ impl Router {
     pub fn close_link(&mut self, link: LinkId, error: LinkError) {
         if let Some(gateway) = self.gateway_mut(link.shard()) {
             gateway.close_link(link, error);
+        } else if link.is_direct() {
+            self.failed_peers.push((link, error));
         }
     }
 
     /// See [`Gateway::take_closed`].
     pub fn take_closed(&mut self) -> Vec<ClosedLink> {
-        self.paths.iter_mut().flat_map(|path| path.gateway.take_closed()).collect()
+        let of_shards = self.paths.iter_mut().flat_map(|path| path.gateway.take_closed());
+        of_shards.chain(self.direct.closed.drain(..)).collect()
     }
 
     /// Registers a connection of this worker. See [`Gateway::connect`].
@@ -349,6 +374,10 @@ impl Router {
         connection.is_paused = paused;
         for attachment in &connection.attachments {
             self.paths.call(cx, attachment.shard, call);
+        }
+        if paused {
+            // Only the home can prefer the other members of a group.
+            self.leave_incoming(cx, conn, true);
         }
         self.handle_events(cx);
     }
@@ -429,6 +458,9 @@ impl Router {
     /// Slows down a publisher that is on another node. `source` is the shard of the link on which
     /// the publisher's message has arrived, if it has.
     pub fn pace(&mut self, source: ShardId, publisher: ConnId) {
+        if self.pace_directly(publisher) {
+            return;
+        }
         let is_on_leader = crate::messages::publisher_on_leader(publisher).is_some();
         for path in self.paths.iter_mut().filter(|path| !is_on_leader || path.shard == source) {
             path.gateway.pace(publisher);
@@ -515,6 +547,7 @@ impl Router {
     /// gateways. Pass the bytes that have arrived to [`Router::receive`] first.
     pub fn poll(&mut self, now: Now, host: &mut dyn Host) {
         let cx = &mut Context { now, host };
+        self.poll_direct(cx);
         if self.paths.is_sharded() {
             self.poll_at = None;
             self.poll_paths(cx);
@@ -536,6 +569,7 @@ impl Router {
         let bytes = self.waiting_bytes
             + self.state_bytes
             + self.connections.memory()
+            + self.direct.memory()
             + self.placements.memory();
         let bytes = bytes.next_multiple_of(CHARGE_BYTES);
         if std::mem::replace(&mut self.charged_bytes, bytes) != bytes {
@@ -546,7 +580,8 @@ impl Router {
     /// Returns the time at which [`Router::poll`] must be called.
     pub fn link_deadline(&self) -> Option<Instant> {
         let retry = self.retries.front().map(|retry| retry.at);
-        let own = [self.poll_at, retry, self.timers.first().map(|(at, ..)| *at)];
+        let timer = self.timers.first().map(|(at, ..)| *at);
+        let own = [self.poll_at, retry, timer, self.direct.deadline()];
         self.gateways().map(Gateway::link_deadline).chain(own).flatten().min()
     }
 
@@ -567,6 +602,8 @@ impl Router {
     pub fn has_work(&self) -> bool {
         let is_sharded = self.paths.is_sharded();
         self.paths.iter().any(|path| path.gateway.has_work() || (is_sharded && path.has_work()))
+            || !self.failed_peers.is_empty()
+            || self.can_unblock()
     }
 
     /// Returns the time at which [`Router::step`] must be called.

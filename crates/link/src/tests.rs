@@ -26,7 +26,7 @@ use crate::framing::{Target, write_with};
 use crate::{Client, Gateway, Host, LinkError, LinkId, Output};
 
 #[derive(Default)]
-struct Events(Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
+pub(crate) struct Events(pub(crate) Mutex<VecDeque<(u16, (TenantId, BrokerEvent))>>);
 
 impl TenantEventSender for Events {
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent) {
@@ -149,7 +149,7 @@ struct Cluster {
     bytes_to_broker: usize,
 }
 
-fn options(now: Now) -> BrokerOptions {
+pub(crate) fn options(now: Now) -> BrokerOptions {
     BrokerOptions {
         node: protocol::Node::default().into(),
         seed: protocol::Seed([1; 32]),

@@ -303,6 +303,15 @@ impl Filter {
         !self.text.iter().any(|byte| matches!(byte, b'+' | b'#'))
     }
 
+    /// Returns the tokens before the first wildcard in their canonical form. Every matching subject
+    /// begins with these bytes.
+    #[must_use]
+    pub fn literal_prefix(&self) -> Vec<u8> {
+        let literal =
+            |token| if let FilterToken::Literal(text) = token { Some(text) } else { None };
+        self.tokens().map_while(literal).collect::<Vec<_>>().join(&b'/')
+    }
+
     /// Returns the only matching subject, or `None` if the filter has a wildcard.
     #[must_use]
     pub fn as_literal(&self) -> Option<Subject> {

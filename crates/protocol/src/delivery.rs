@@ -172,6 +172,21 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Creates an at-most-once delivery to live subscriptions.
+    #[inline]
+    pub fn live(message: Arc<Message>, matched: Matched) -> Self {
+        Self {
+            message,
+            matched,
+            tag: None,
+            redelivered: false,
+            deliveries: None,
+            retained: false,
+            settled: false,
+            queued: false,
+        }
+    }
+
     /// Returns `true` for an at-most-once delivery, which can be dropped if the receiver is too
     /// slow.
     pub fn is_live(&self) -> bool {

@@ -22,6 +22,7 @@ mod consumer;
 mod coordinator;
 mod delivery;
 mod detach;
+mod direct;
 mod exchange;
 mod group_admin;
 mod handover;
@@ -65,6 +66,10 @@ pub use consumer::{
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use detach::{detach, detach_record, detached, detached_address};
+pub use direct::{
+    DIRECT_SUBJECTS_MAX, DirectGrant, DirectInvitation, DirectNotice, DirectRequest, DirectRouteId,
+    DirectTargets, DirectTraffic, WorkerAddress,
+};
 pub use exchange::{
     EXCHANGE_HEADER, EXTRA_ADDRESSES_MAX, ExchangeOptions, ROUTING_KEY_HEADER, Selector,
 };

@@ -144,6 +144,8 @@ pub enum ShardRequest {
     EndRead(crate::RequestId),
     /// Reply: `Done`, after the earlier requests of the connection have been started or have moved.
     Barrier,
+    /// A request about a direct route (ADR 95).
+    Direct(crate::DirectRequest),
 }
 
 /// A notice for a router.
@@ -164,6 +166,8 @@ pub enum ShardNotice {
     /// The connection's login. If data shards exist, it precedes each successful reply to
     /// `Authenticate` and `SelectTenant` that changes the login.
     Login(Login),
+    /// A notice about a direct route (ADR 95).
+    Direct(crate::DirectNotice),
 }
 
 impl From<ShardRequest> for crate::Request {

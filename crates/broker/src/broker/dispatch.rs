@@ -187,6 +187,13 @@ impl BrokerHandle {
             EventKind::Subscribed { reply_to, retained } => {
                 broker.lock().confirm_subscription(cx, reply_to, retained)
             }
+            EventKind::Confirmed { reply_to, reply, retained } => {
+                broker.lock().confirm(cx, (reply_to, reply), retained)
+            }
+            // A stream can have begun to capture the subjects of direct routes.
+            EventKind::Reply { reply_to, reply: reply @ Reply::Declared(_) } => {
+                broker.lock().reply_after_revocations(cx, (reply_to, reply), None)
+            }
             EventKind::Reply { reply_to, reply } => cx.reply(reply_to, reply),
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)
@@ -251,6 +258,7 @@ impl BrokerHandle {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         self.finish_unsubscribe(&mut cx, conn);
+        self.close_direct_route(&mut cx, conn);
         let mut state = broker.lock();
         if state.has_will(conn) {
             // The will keeps its place among the client's messages, as after a detach request.

@@ -19,6 +19,7 @@ pub(crate) mod commit;
 pub(crate) mod connection;
 pub(crate) mod dead_letter;
 pub(crate) mod deadline;
+pub(crate) mod direct_route;
 pub(crate) mod expire;
 pub(crate) mod fetch;
 pub(crate) mod filter_view;

@@ -7,6 +7,7 @@
 //! that stores nothing takes only the router's read lock, and only if its route is not cached. No
 //! lock is taken while that of a partition's state is held.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use meta::Catalog;
@@ -74,6 +75,9 @@ pub(crate) struct BrokerState {
     pub(super) transactions: OpenTransactions,
     pub(super) relays: Relays,
     pub(super) confirmations: Confirmations<EventKind>,
+    /// The events that complete requests once the direct routes up to a revocation are closed, each
+    /// with its worker.
+    pub(super) after_revocations: VecDeque<(u64, u16, EventKind)>,
     pub(super) retention: AgeRetention,
     pub(super) expiry: RecordExpiry,
     pub(super) compactor: Compactor,
@@ -129,6 +133,7 @@ impl BrokerState {
             transactions: OpenTransactions::default(),
             relays: Relays::default(),
             confirmations: Confirmations::default(),
+            after_revocations: VecDeque::new(),
             retention: AgeRetention::default(),
             expiry: RecordExpiry::new(partitions.clone()),
             compactor: Compactor::default(),

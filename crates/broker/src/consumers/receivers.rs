@@ -23,7 +23,8 @@ use crate::auth::principal::Principal;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::routing::groups::group_key;
-use crate::routing::router::{RouteTarget, SharedRouter};
+use crate::routing::router::RouteTarget;
+use crate::routing::shared_router::SharedRouter;
 use crate::routing::target::is_queue_stream;
 use crate::streams::registry::{can_access_stream, is_changelog, is_denied_under_other_name};
 

@@ -131,6 +131,8 @@ counters! {
     sessions_expired,
     /// Changes of streams or permissions that were answered before a data shard had applied them.
     shard_changes_late,
+    /// Live messages that have gone from broker to broker on direct routes.
+    direct_messages,
     /// Records that the relay has moved from the home shards of tenants to partitions.
     relay_records_to_partitions,
     /// Records that the relay has moved from partitions to receivers in the home shards of tenants.
@@ -151,6 +153,8 @@ counters! {
     sessions,
     /// Number of subscriptions and bindings, gauge.
     subscriptions,
+    /// Number of publishers that have a direct route, gauge.
+    direct_routes,
     /// Number of retained messages, gauge.
     retained_messages,
     /// Number of in-memory timers, gauge.

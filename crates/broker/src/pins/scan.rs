@@ -33,7 +33,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::routing::router::SharedRouter;
+use crate::routing::shared_router::SharedRouter;
 use crate::sessions::Sessions;
 use crate::sessions::cursor::SessionCursor;
 use crate::streams::commits::CommitOffsets;

@@ -9,7 +9,8 @@ use model::budget::{MemoryAccount, MemoryClass, PressureLevel, heap_bytes, slot_
 use model::record::Exchange;
 use model::subject::Subject;
 
-use super::router::{Route, SharedRouter};
+use super::router::Route;
+use super::shared_router::SharedRouter;
 use crate::context::ids::QueueId;
 
 /// Maximum number of cached routes per worker.

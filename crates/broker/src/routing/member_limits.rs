@@ -25,6 +25,10 @@ impl MemberLimits {
         self.count.store(all.len(), Ordering::Relaxed);
     }
 
+    pub(crate) fn contains(&self, member: &GroupMember) -> bool {
+        self.count.load(Ordering::Relaxed) > 0 && self.lock().contains_key(member)
+    }
+
     pub(crate) fn remove(&self, member: &GroupMember) {
         let mut all = self.lock();
         all.remove(member);

@@ -3,8 +3,8 @@
 
 use std::hash::BuildHasher;
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
@@ -14,10 +14,10 @@ use model::index::{FilterIndex, Items};
 use model::record::Exchange;
 use model::sorted_set::SortedSet;
 use model::subject::Subject;
-use protocol::{Binding, ConnId, ExchangeOptions, LinkOpened, Matched, Message, OpenLink};
-use security::Permissions;
+use protocol::{Binding, ConnId, ExchangeOptions, Matched, Message, OpenLink};
 
 use super::cost::{CostEntry, MatchCost};
+use super::direct::DirectRoutes;
 use super::exchange_rules::{
     BindingDestination, ConditionalBinding, ExchangeRules, FollowedBindings, implicit_bindings,
 };
@@ -295,7 +295,7 @@ pub(crate) struct Router {
     /// The total cost of those exchanges, because one message can pass through all of them.
     chained_steps: u64,
     /// The estimated memory of the indexes, the live subscriptions and the leases in bytes.
-    memory: usize,
+    pub(super) memory: usize,
     rules: ExchangeRules,
     streams: HashMap<u64, Arc<TargetStream>>,
     leases: HashMap<Subject, Arc<AtomicI64>>,
@@ -305,8 +305,9 @@ pub(crate) struct Router {
     random: AtomicU64,
     pub(crate) slice_size: SliceSize,
     /// The counts that links announce. It is `None` while there is no link.
-    interest: Option<Box<InterestTable>>,
+    pub(super) interest: Option<Box<InterestTable>>,
     pub(crate) spread: SpreadDemand,
+    pub(crate) direct: DirectRoutes,
 }
 
 impl Router {
@@ -327,6 +328,7 @@ impl Router {
             return false;
         }
         self.spread.count(exchange, filter, demand, 1);
+        self.direct.on_change(exchange, filter);
         if let Some((table, contribution)) = self.interest.as_mut().zip(contribution) {
             table.count((exchange, filter), &contribution, true);
         }
@@ -356,6 +358,7 @@ impl Router {
             return false;
         }
         self.spread.count(exchange, filter, target.demand(), -1);
+        self.direct.on_change(exchange, filter);
         if let Some(table) = &mut self.interest {
             table.count((exchange, filter), &target.contribution(), false);
         }
@@ -424,7 +427,7 @@ impl Router {
     }
 
     /// Counts all entries for the first link.
-    fn count_interest(&self, open: &OpenLink, may_publish: MayPublish) -> InterestTable {
+    pub(super) fn count_interest(&self, open: &OpenLink, may_publish: MayPublish) -> InterestTable {
         let mut table = InterestTable::new(open, may_publish);
         for exchange in [&Exchange::SHARED, &open.private] {
             let Some(routes) = self.exchanges.get(exchange) else { continue };
@@ -512,6 +515,7 @@ impl Router {
             return None;
         }
         let lease = Arc::new(AtomicI64::new(0));
+        self.direct.revoke_subject(subject);
         self.memory += lease_memory(subject);
         self.leases.insert(subject.detached(), lease.clone());
         Some(lease)
@@ -519,6 +523,7 @@ impl Router {
 
     /// Starts or ends the storing of the non-persistent messages that a filter view presents.
     pub(crate) fn set_view_filter(&mut self, view: &meta::Stream, is_active: bool) {
+        view.filters.iter().for_each(|filter| self.direct.on_change(&Exchange::SHARED, filter));
         self.view_filters.set(view, is_active);
     }
 
@@ -830,108 +835,6 @@ impl RouteBuilder {
             })
             .collect();
         Route { groups, queues, conditional, ..subscribers }
-    }
-}
-
-/// The router of a tenant behind its lock, with the epoch that tells cached routes when to expire.
-#[derive(Debug)]
-pub(crate) struct SharedRouter {
-    router: RwLock<Router>,
-    /// Incremented when the router changes or a queue is deleted. Routes of other epochs are stale.
-    epoch: AtomicU64,
-    /// A copy of the router's memory estimate, which can be read without the lock.
-    memory: AtomicUsize,
-    /// Whether a link exists, and whether the interest has changed since it was announced.
-    has_links: AtomicBool,
-    has_interest_changes: AtomicBool,
-}
-
-impl SharedRouter {
-    pub(crate) fn new() -> Self {
-        Self {
-            router: RwLock::default(),
-            epoch: AtomicU64::new(1),
-            memory: AtomicUsize::new(0),
-            has_links: AtomicBool::new(false),
-            has_interest_changes: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Router> {
-        self.router.read().expect("the router lock is not poisoned")
-    }
-
-    /// Changes the router and invalidates all cached routes.
-    pub(crate) fn update<R>(&self, change: impl FnOnce(&mut Router) -> R) -> R {
-        let mut router = self.router.write().expect("the router lock is not poisoned");
-        let result = change(&mut router);
-        self.summarize(&mut router);
-        self.invalidate();
-        result
-    }
-
-    /// Drops an unused interest table, and updates the values that are read without the lock.
-    fn summarize(&self, router: &mut Router) {
-        router.interest.take_if(|table| table.is_unused());
-        let table = router.interest();
-        let memory = router.memory + table.map_or(0, InterestTable::memory);
-        self.memory.store(memory, Ordering::Relaxed);
-        self.has_links.store(table.is_some(), Ordering::Relaxed);
-        let has_changes = table.is_some_and(InterestTable::has_changes);
-        self.has_interest_changes.store(has_changes, Ordering::Relaxed);
-    }
-
-    /// Adds a link and returns its current interest.
-    pub(crate) fn open_link(
-        &self,
-        conn: ConnId,
-        identity: (Arc<str>, Arc<Permissions>),
-        open: &OpenLink,
-        may_publish: MayPublish,
-    ) -> LinkOpened {
-        let mut router = self.router.write().expect("the router lock is not poisoned");
-        let table = router.interest.take();
-        let table = table.unwrap_or_else(|| Box::new(router.count_interest(open, may_publish)));
-        let opened = router.interest.insert(table).open(conn, identity, open);
-        self.summarize(&mut router);
-        opened
-    }
-
-    /// Changes the interest table, if there is one. Cached routes stay valid.
-    pub(crate) fn with_interest<R>(&self, act: impl FnOnce(&mut InterestTable) -> R) -> Option<R> {
-        let mut router = self.router.write().expect("the router lock is not poisoned");
-        let result = router.interest.as_deref_mut().map(act);
-        self.summarize(&mut router);
-        result
-    }
-
-    /// Returns `true` if a connection is an open link.
-    pub(crate) fn is_link(&self, conn: ConnId) -> bool {
-        self.has_links.load(Ordering::Relaxed)
-            && self.read().interest().is_some_and(|table| table.is_open(conn))
-    }
-
-    pub(crate) fn has_interest_changes(&self) -> bool {
-        self.has_interest_changes.load(Ordering::Relaxed)
-    }
-
-    /// Invalidates all cached routes.
-    pub(crate) fn invalidate(&self) {
-        self.epoch.fetch_add(1, Ordering::Release);
-    }
-
-    pub(crate) fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
-    }
-
-    /// Estimates the memory of the indexes, the live subscriptions and the leases in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
-    }
-
-    /// Returns the stream that currently captures `subject`.
-    pub(crate) fn target_stream(&self, subject: &Subject) -> Option<Arc<TargetStream>> {
-        self.read().target_stream(&Exchange::SHARED, subject)
     }
 }
 

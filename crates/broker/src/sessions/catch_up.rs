@@ -30,7 +30,8 @@ use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::{Context, EventContext};
-use crate::routing::router::{SharedRouter, matched};
+use crate::routing::router::matched;
+use crate::routing::shared_router::SharedRouter;
 use crate::streams::commits::CommitOffsets;
 
 /// Maximum bytes per read.

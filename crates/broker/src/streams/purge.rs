@@ -19,7 +19,7 @@ use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
-use crate::routing::router::SharedRouter;
+use crate::routing::shared_router::SharedRouter;
 
 /// Maximum number of records deleted per write.
 const PAGE: usize = 4_096;

@@ -12,7 +12,7 @@ use storage::{Engine, LogId, NonBlocking, ReadError, ReadLimits, StoredBatch};
 
 use super::retention::max_age;
 use crate::context::loader::{Loader, Lookup};
-use crate::routing::router::SharedRouter;
+use crate::routing::shared_router::SharedRouter;
 use crate::streams::{filter_views, views};
 
 /// The time for which a reply waits for the object store, if it can do without the result.

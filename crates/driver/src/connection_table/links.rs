@@ -148,6 +148,10 @@ impl<C> Host for ConnectionTable<C> {
         }
     }
 
+    fn is_traced(&self) -> bool {
+        Self::is_traced(self)
+    }
+
     fn describe(&mut self, conn: ConnId) -> Option<ConnectionDetails> {
         let snapshot = ConnectionSnapshot::new(conn, 0, self.slab.find(conn)?);
         Some(ConnectionDetails {

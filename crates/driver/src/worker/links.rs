@@ -12,9 +12,10 @@ use link::{ClosedLink, LinkError, LinkId, Output, Router};
 use mio::Token;
 use mio::event::Event;
 use protocol::ShardId;
+use tokio::sync::mpsc;
 
 use crate::broker_api::BrokerApi;
-use crate::link_state::{LinkCommand, LinkReports, LinkStats, ProxyCommand, Quorum};
+use crate::link_state::{LinkCommand, LinkReports, LinkStats, PeerDial, ProxyCommand, Quorum};
 use crate::mailbox::WorkerMessage;
 use crate::transport::link_stream::LinkStream;
 use crate::transport::listener::ListenerInfo;
@@ -59,6 +60,8 @@ pub(super) struct WorkerLinks {
     shards: BTreeMap<ShardId, ShardLinks>,
     /// The connections that wait for a leader, each with the end of its wait.
     waiting: VecDeque<(Instant, Accepted)>,
+    /// The receiver of the requests for links to other workers.
+    dialer: Option<mpsc::UnboundedSender<PeerDial>>,
     stats: LinkStats,
 }
 
@@ -96,6 +99,7 @@ impl WorkerLinks {
             buffer: vec![0; READ_BYTES],
             shards: BTreeMap::from([(ShardId::META, ShardLinks::new(reports))]),
             waiting: VecDeque::new(),
+            dialer: None,
             stats: LinkStats::default(),
         }
     }
@@ -125,7 +129,13 @@ impl WorkerLinks {
         for ClosedLink { link, peer, error, was_open, connections } in router.take_closed() {
             self.sockets.remove(&link);
             self.stats.links_lost += u64::from(was_open);
-            if connections > 0 || matches!(error, LinkError::Version(_)) {
+            if link.is_direct() && connections > 0 {
+                tracing::warn!(
+                    node = %peer,
+                    routes = connections,
+                    "a link of direct routes has ended, and the live messages in flight on it are lost: {error}"
+                );
+            } else if connections > 0 || matches!(error, LinkError::Version(_)) {
                 tracing::warn!(node = %peer, connections, "link ended while it had connections: {error}");
             } else if was_open {
                 tracing::info!(node = %peer, "link ended: {error}");
@@ -140,6 +150,9 @@ impl WorkerLinks {
         let stats = LinkStats {
             moved_requests: routing.moved,
             unavailable_requests: routing.unavailable,
+            direct_routes_requested: routing.direct_routes_requested,
+            direct_routes_opened: routing.direct_routes_opened,
+            direct_messages: routing.direct_messages,
             links: self.sockets.len() as u64,
             remote_connections: of_router.remote_connections as u64,
             waiting_connections: self.waiting.len() as u64,
@@ -233,6 +246,13 @@ impl<R: BrokerApi> Worker<R> {
             LinkCommand::Attach(leader, stream) => {
                 links.shards.entry(shard).and_modify(|of| of.attached += 1);
                 (router.dial(self.now, shard, &leader), stream)
+            }
+            LinkCommand::AcceptPeer(node, stream) => (router.accept_peer(self.now, &node), stream),
+            LinkCommand::AttachPeer(id, stream) if router.is_dialing(id) => (id, stream),
+            LinkCommand::AttachPeer(..) => return,
+            LinkCommand::EnableDirect(node, dialer) => {
+                links.dialer = Some(dialer);
+                return router.enable_direct_routes(&node);
             }
             LinkCommand::Leader(leader) => return router.set_leader(shard, &leader),
             LinkCommand::Epoch(epoch) => {
@@ -399,6 +419,10 @@ impl<R: BrokerApi> Worker<R> {
             if let Some(quorum) = links.shards.get(&shard).and_then(|of| of.quorum.as_ref()) {
                 self.table.confirm(quorum, (shard, round));
             }
+        }
+        while let Some(((link, to), dialer)) = router.take_dial().zip(links.dialer.as_ref()) {
+            // The receiver ends only at shutdown.
+            let _ = dialer.send(PeerDial { to, worker: self.table.worker, link });
         }
         links.write(router);
         links.report(self.table.worker, router);

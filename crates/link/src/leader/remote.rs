@@ -6,7 +6,9 @@
 use std::borrow::Cow;
 
 use model::budget::PressureLevel;
-use protocol::{ConnId, Notice, Now, Request};
+use protocol::{
+    ConnId, DirectNotice, DirectRequest, DirectRouteId, Notice, Now, Request, ShardRequest,
+};
 use security::Quota;
 
 use super::Leader;
@@ -251,6 +253,16 @@ impl Leader {
         else {
             return Some(1);
         };
+        // A trace sees only the messages that pass the leader.
+        if let Request::Shard(of) = &request
+            && let ShardRequest::Direct(
+                DirectRequest::Open(DirectRouteId { number, .. }, _)
+                | DirectRequest::Report(number, _),
+            ) = &**of
+            && host.is_traced()
+        {
+            connections.send(conn, Output::Notice(DirectNotice::Revoked(*number).into()), host);
+        }
         let is_light = matches!(request, Request::Publish(_) | Request::Settle(_));
         let before = connections.delivered;
         host.observe(conn, Activity::Request(&request));

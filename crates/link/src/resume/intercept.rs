@@ -116,6 +116,10 @@ impl Host for Intercept<'_> {
         self.host.on_overflow(conn);
     }
 
+    fn is_traced(&self) -> bool {
+        self.host.is_traced()
+    }
+
     fn describe(&mut self, conn: ConnId) -> Option<ConnectionDetails> {
         self.host.describe(conn)
     }

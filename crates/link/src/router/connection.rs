@@ -9,6 +9,7 @@ use protocol::{
     ConnId, Login, Publish, Reply, Request, RequestId, ShardId, ShardRouting, Subscribe,
 };
 
+use super::direct::Streak;
 use crate::client::Client;
 use crate::split::Merge;
 
@@ -133,6 +134,8 @@ pub(super) enum Hold {
     Login,
     /// Earlier requests may still come back from the home, or are needed there first.
     Barrier,
+    /// The receivers of a new direct route have yet to join it.
+    Route,
 }
 
 /// The kind of a connection.
@@ -182,6 +185,7 @@ pub(super) struct Connection {
     pub(super) mirrors: Vec<ShardId>,
     /// The memory of the requests that have not been sent.
     pub(super) waiting_bytes: usize,
+    pub(super) streak: Streak,
     pub(super) is_paused: bool,
     /// The worker has been told to suspend the requests.
     pub(super) is_suspended: bool,
@@ -211,6 +215,7 @@ impl Connection {
             awaits_home: false,
             mirrors: Vec::new(),
             waiting_bytes: 0,
+            streak: Streak::default(),
             is_paused: false,
             is_suspended: false,
         }

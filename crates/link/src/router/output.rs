@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use protocol::{ConnId, Login, Notice, Reply, RequestError, RequestId, ShardId, ShardNotice};
+use protocol::{
+    ConnId, DirectNotice, DirectRequest, Login, Notice, Reply, RequestError, RequestId, ShardId,
+    ShardNotice,
+};
 
 use super::Router;
 use super::connection::{Hold, Kind, Outgoing, Pending, Waiter};
@@ -29,8 +32,16 @@ impl Router {
     pub(super) fn handle_events(&mut self, cx: &mut Context<'_>) {
         while let Some((shard, conn, event)) = self.paths.events.pop_front() {
             if self.connections.get(conn).is_some() {
-                self.on_connection_event(cx, (shard, conn), event);
+                if let Some(event) = self.delay_output((shard, conn), event) {
+                    self.on_connection_event(cx, (shard, conn), event);
+                }
             } else if let Some(event) = self.on_internal_event(cx, (shard, conn), event) {
+                if let Event::Output(Output::Notice(Notice::Shard(notice))) = &event
+                    && let ShardNotice::Direct(DirectNotice::Invited(of)) = &**notice
+                {
+                    let request = DirectRequest::Decline(of.publisher, of.route.number).into();
+                    self.paths.request(cx, (shard, conn), None, request);
+                }
                 on_unrouted_event(cx, (shard, conn), event);
             }
         }
@@ -164,13 +175,15 @@ impl Router {
             Notice::BrokerClosed => return self.on_lost(cx, from, true),
             Notice::Interrupted => return self.on_interrupted(cx, from),
             Notice::Shard(notice) => {
-                if let ShardNotice::Login(login) = *notice
-                    && shard == connection.entry
-                    && !is_proxy
-                {
-                    self.on_login(cx, conn, login);
-                }
-                return;
+                return match *notice {
+                    ShardNotice::Login(login) if shard == connection.entry && !is_proxy => {
+                        self.on_login(cx, conn, login);
+                    }
+                    ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
+                    ShardNotice::Login(_)
+                    | ShardNotice::Pipe(_)
+                    | ShardNotice::Placement { .. } => {}
+                };
             }
             Notice::ConsumerCancelled(number) => {
                 if is_home {
@@ -219,6 +232,7 @@ impl Router {
                 false => self.adopt(cx, shard, conn),
             }
         }
+        self.leave_direct_routes(cx, conn);
         self.release_held(cx, conn);
     }
 
@@ -242,6 +256,7 @@ impl Router {
         for pending in connection.take_pending_if(need_not_wait) {
             self.fail(cx, conn, pending, false);
         }
+        self.leave_direct_routes(cx, conn);
     }
 
     /// Handles the end of an attachment. `was_executing` is `false` if the shard has refused the
@@ -300,6 +315,9 @@ impl Router {
         self.detach(cx, from, if was_executing { End::Failed } else { End::Refused });
         if is_restored {
             self.attach_later(cx, shard, conn);
+        }
+        if is_home {
+            self.leave_direct_routes(cx, conn);
         }
     }
 

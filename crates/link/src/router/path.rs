@@ -10,6 +10,7 @@ use protocol::{ConnId, Delivery, Notice, Now, Reply, Request, RequestError, Requ
 use security::Quota;
 
 use super::connection::Outgoing;
+use super::direct::Delayed;
 use crate::client::{Client, ConnectionDetails};
 use crate::gateway::Gateway;
 use crate::host::{Activity, Host, Output};
@@ -98,12 +99,15 @@ pub(super) struct ShardPaths {
     pub(super) events: VecDeque<(ShardId, ConnId, Event)>,
     /// The local client for which each proxy stands.
     pub(super) owners: HashMap<ConnId, (ShardId, ConnId)>,
+    /// The connections whose output waits for the end of direct routes.
+    pub(super) delayed: HashMap<ConnId, Delayed>,
 }
 
 impl ShardPaths {
     pub(super) fn new(worker: u16, meta: Gateway) -> Self {
         let paths = vec![ShardPath::new(ShardId::META, meta)];
-        Self { worker, paths, events: VecDeque::new(), owners: HashMap::new() }
+        let (events, owners, delayed) = Default::default();
+        Self { worker, paths, events, owners, delayed }
     }
 
     pub(super) fn add(&mut self, shard: ShardId, gateway: Gateway) {
@@ -190,10 +194,10 @@ impl ShardPaths {
         call: impl FnOnce(&mut Gateway, &mut dyn Host) -> R,
     ) -> R {
         let is_sharded = self.is_sharded();
-        let Self { worker, paths, events, owners } = self;
+        let Self { worker, paths, events, owners, delayed } = self;
         let ShardPath { shard, gateway, .. } = &mut paths[at];
         let (worker, shard, host) = (*worker, *shard, &mut *cx.host);
-        call(gateway, &mut ShardHost { worker, shard, is_sharded, events, owners, host })
+        call(gateway, &mut ShardHost { worker, shard, is_sharded, events, owners, delayed, host })
     }
 
     pub(super) fn connect(
@@ -251,6 +255,7 @@ struct ShardHost<'a> {
     is_sharded: bool,
     events: &'a mut VecDeque<(ShardId, ConnId, Event)>,
     owners: &'a HashMap<ConnId, (ShardId, ConnId)>,
+    delayed: &'a HashMap<ConnId, Delayed>,
     host: &'a mut dyn Host,
 }
 
@@ -271,7 +276,8 @@ impl ShardHost<'_> {
 
 impl ConnectionSink for ShardHost<'_> {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
-        let can_pass = self.owners.is_empty() || !self.owners.contains_key(&conn);
+        let can_pass = (self.owners.is_empty() || !self.owners.contains_key(&conn))
+            && (self.delayed.is_empty() || !self.delayed.contains_key(&conn));
         self.output(conn, Output::Delivery(delivery), can_pass);
     }
 
@@ -321,6 +327,10 @@ impl Host for ShardHost<'_> {
 
     fn on_overflow(&mut self, conn: ConnId) {
         self.host.on_overflow(conn);
+    }
+
+    fn is_traced(&self) -> bool {
+        self.host.is_traced()
     }
 
     fn describe(&mut self, conn: ConnId) -> Option<ConnectionDetails> {

@@ -94,8 +94,19 @@ impl Router {
 
     /// Sends a request to its shard. No earlier request of the connection may be held.
     #[inline]
-    pub(super) fn route(&mut self, cx: &mut Context<'_>, conn: ConnId, mut outgoing: Outgoing) {
+    pub(super) fn route(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: Outgoing) {
         let Some(route) = self.find_route(conn, &outgoing.request) else { return };
+        // The records of a partition have no order with live messages.
+        let outgoing = match route {
+            Route::Placed(..) => Some(outgoing),
+            Route::Shard(..)
+            | Route::Unplaced
+            | Route::Any
+            | Route::Monitoring
+            | Route::Several
+            | Route::Unknown => self.route_directly(cx, conn, outgoing),
+        };
+        let Some(mut outgoing) = outgoing else { return };
         let version = self.placements.version();
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let home = connection.home();
@@ -131,15 +142,28 @@ impl Router {
         }
     }
 
-    /// Makes a request, and the later ones, wait for the home or for the login.
-    fn hold(&mut self, cx: &mut Context<'_>, conn: ConnId, hold: Hold, mut outgoing: Outgoing) {
+    /// Makes a request, and the later ones, wait.
+    pub(super) fn hold_first(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        hold: Hold,
+        mut outgoing: Outgoing,
+    ) {
         self.begin_wait(cx, conn, &mut outgoing);
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        connection.held.push_front(outgoing);
-        connection.hold = Some(hold);
+        if let Some(connection) = self.connections.get_mut(conn) {
+            connection.held.push_front(outgoing);
+            connection.hold = Some(hold);
+        }
+    }
+
+    /// Makes a request, and the later ones, wait for the home or for the login.
+    fn hold(&mut self, cx: &mut Context<'_>, conn: ConnId, hold: Hold, outgoing: Outgoing) {
+        self.hold_first(cx, conn, hold, outgoing);
+        let Some(connection) = self.connections.get(conn) else { return };
         let (shard, request) = match hold {
             Hold::Login => (connection.entry, ShardRequest::DescribeLogin),
-            Hold::Barrier => (connection.home(), ShardRequest::Barrier),
+            Hold::Barrier | Hold::Route => (connection.home(), ShardRequest::Barrier),
         };
         let outgoing = Outgoing::for_waiter(Waiter::Hold(hold), request.into());
         self.send(cx, (shard, conn), Outgoing { is_essential: hold == Hold::Login, ..outgoing });
@@ -150,6 +174,7 @@ impl Router {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         match connection.hold.take_if(|current| *current == hold) {
             Some(Hold::Barrier) => connection.pass_barrier(),
+            Some(Hold::Route) => {}
             // The kernel has not described the login.
             Some(Hold::Login) => return self.close(cx, conn),
             None => return,

@@ -319,6 +319,7 @@ impl Router {
     pub(super) fn update_suspension(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_suspended = connection.waiting_bytes >= SUSPEND_BYTES
+            || connection.streak.is_blocked
             || connection.attachments.iter().any(|attachment| attachment.is_suspended);
         if std::mem::replace(&mut connection.is_suspended, is_suspended) != is_suspended {
             cx.host.suspend_requests(conn, is_suspended);
@@ -403,6 +404,9 @@ impl Router {
     /// Removes a closed connection. Its last requests are sent now if their shards are available,
     /// because the worker can use its id again.
     pub(super) fn remove(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        self.flush_last_requests(cx, conn);
+        self.remove_direct_state(cx, conn);
+        // The request that closes a direct route can have to wait too.
         self.flush_last_requests(cx, conn);
         let Some(mut connection) = self.connections.remove(conn) else { return };
         self.waiting_bytes -= connection.held.iter().map(|held| held.bytes).sum::<usize>();

@@ -27,6 +27,36 @@ pub(crate) fn accept(node: &Node, shards: Arc<Shards>) {
     node.set_handler(Purpose::Link, Arc::new(accept));
 }
 
+/// Accepts and dials the links of direct routes (ADR 95). Returns when the workers have stopped.
+pub(crate) async fn serve_direct_routes(node: Node, links: Links) {
+    let workers = links.clone();
+    let accept = move |stream: PeerStream| {
+        let worker = stream.shard();
+        match into_link(stream) {
+            Ok((name, stream)) => workers.accept_peer(worker, &name, stream),
+            Err(error) => tracing::warn!(%error, "failed to accept a link for direct routes"),
+        }
+    };
+    node.set_handler(Purpose::Direct, Arc::new(accept));
+    let mut dials = links.enable_direct_routes(node.name());
+    while let Some(dial) = dials.recv().await {
+        let (node, links) = (node.clone(), links.clone());
+        tokio::spawn(async move {
+            let connected = node.connect(&dial.to.node, Purpose::Direct, dial.to.worker).await;
+            match connected.and_then(into_link) {
+                Ok((_, stream)) => links.attach_peer(&dial, stream),
+                Err(error) => tracing::warn!(
+                    %error,
+                    node = dial.to.node,
+                    "failed to connect to a broker for direct routes, so its live messages pass the \
+                     home shard; open the cluster port between brokers, or set \
+                     cluster.direct_routes to false"
+                ),
+            }
+        });
+    }
+}
+
 /// Like [`dial`] for shard 0. A node without clients needs links only if there are data shards.
 pub(crate) async fn dial_meta(node: Node, links: Links, serves_clients: bool) {
     let mut view = node.view();

@@ -88,6 +88,9 @@ pub(super) fn run(
     process.start_monitor(&services)?;
     let is_broker = config.cluster.has_role("broker");
     process.runtime.spawn(links::dial_meta(node.clone(), meta_links.clone(), is_broker));
+    if is_broker && config.cluster.direct_routes {
+        process.runtime.spawn(links::serve_direct_routes(node.clone(), meta_links.clone()));
+    }
     let front = ClusterFront::new((node.clone(), meta_links), services, &secrets, is_broker);
     links::accept(&node, front.shards.clone());
     process.runtime.spawn(front.clone().watch_leader());

@@ -122,7 +122,9 @@ impl WalWriter {
         {
             match self.roll(AllocPriority::Control) {
                 Ok(()) => self.commit_marker_at = Some(Instant::now()),
-                Err(error) => tracing::warn!(%error, "failed to record the commit index at shutdown"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to record the commit index at shutdown")
+                }
             }
         }
         self.write_commit_marker();

@@ -23,12 +23,14 @@ use crate::routing::cost::CostEntry;
 const NAME_MAX: usize = 512;
 
 impl BrokerHandle {
-    /// Tells the links of the changes that a request, an event or a timer has caused.
+    /// Tells the links, and the publishers with direct routes, of the changes that a request, an event
+    /// or a timer has caused.
     #[inline]
     pub(crate) fn announce_interest(&self, cx: &mut RequestContext<'_>) {
         if cx.shared.router.has_interest_changes() {
             self.broker.lock().announce_interest(cx);
         }
+        super::direct_route::announce_revocations(cx);
     }
 }
 

@@ -46,6 +46,7 @@ impl BrokerHandle {
         let worker = cx.worker;
         let is_affected =
             |conn: ConnId| conn.worker == worker && shared.authorizer.is_affected(affected, conn);
+        Self::revoke_direct_routes(cx, affected);
         broker.lock().remove_denied_routes(cx);
         let connections = broker.lock().connections.with_sessions(is_affected);
         for (conn, _) in &connections {

@@ -689,6 +689,10 @@ pub(crate) fn renew_capture_lease(cx: &RequestContext<'_>, subject: &Subject) {
         let has_memory = bytes <= available(cx.budget(), Priority::Bulk);
         has_memory.then(|| cx.shared.router.update(|router| router.lease(subject)))?
     });
+    if cx.shared.router.has_unannounced_revocations() {
+        // Any event makes the worker tell the publishers.
+        cx.shared.post(cx.worker, EventKind::Noop);
+    }
     if let Some(lease) = lease {
         lease.store(until, Ordering::Relaxed);
     }

@@ -211,10 +211,7 @@ impl BrokerState {
     ) {
         let due = self.wait_for_relays(cx, reply_to, EventKind::Subscribed { reply_to, retained });
         let Some(EventKind::Subscribed { retained, .. }) = due else { return };
-        cx.reply(reply_to, Reply::Subscribed);
-        if let Some(retained) = retained {
-            self.deliver_retained(cx, *retained);
-        }
+        self.reply_after_revocations(cx, (reply_to, Reply::Subscribed), retained);
     }
 
     pub(crate) fn subscribe_live(
@@ -416,7 +413,13 @@ impl BrokerState {
             .is_some_and(|removed_ones| removed_ones.routes.iter().any(is_member));
         match request_id {
             Some(request_id) if left && ops.is_empty() => {
-                cx.reply_after_barrier(conn, request_id, 0)
+                let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
+                if self.wait_for_revocations(cx, conn, barrier).is_some() {
+                    cx.reply_after_barrier(conn, request_id, 0);
+                }
+            }
+            Some(_) if removed_ones.is_some() && ops.is_empty() => {
+                self.reply_after_revocations(cx, (reply_to, Reply::Done), None);
             }
             _ if removed_ones.is_some() || was_tailing => {
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
@@ -434,8 +437,13 @@ impl BrokerState {
         remaining: u64,
     ) {
         let active = self.connections.get(reply_to.conn).and_then(|c| c.subscription(number));
-        if let Some(RouteTarget::Member { member, .. }) = active.map(|active| &active.target) {
+        if let Some(ActiveSubscription { exchange, filter, target, .. }) = active
+            && let RouteTarget::Member { member, .. } = target
+        {
             cx.shared.member_limits.set(*member, remaining);
+            if cx.shared.router.has_direct_routes() {
+                cx.shared.router.with_direct(|routes| routes.on_change(exchange, filter));
+            }
         }
         cx.reply(reply_to, Reply::Done);
     }

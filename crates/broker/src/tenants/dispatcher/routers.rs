@@ -105,6 +105,10 @@ impl TenantDispatcher {
                 let tenant = self.tenant_of(conn);
                 self.in_tenant((now, tenant), sink, |handle, cx| handle.end_read(cx, conn, read));
             }
+            ShardRequest::Direct(request) => {
+                let tenant = self.tenant_of(conn);
+                self.in_tenant((now, tenant), sink, |it, cx| it.direct_request(cx, conn, request));
+            }
             ShardRequest::Barrier => {
                 let reply_to = ReplyTo { conn, request_id };
                 return self.with_connection(conn, |it| it.pass_barrier(now, reply_to, sink));

@@ -42,6 +42,8 @@ pub struct ClusterConfig {
     pub retained_log_bytes: OptionalLimit<ByteSize>,
     /// The smallest number of data shards.
     pub data_shards: u32,
+    /// `true` if the live messages of busy publishers may bypass their tenant's home.
+    pub direct_routes: bool,
 }
 
 impl Default for ClusterConfig {
@@ -58,6 +60,7 @@ impl Default for ClusterConfig {
             election_timeout: ConfigDuration(500),
             retained_log_bytes: OptionalLimit(None),
             data_shards: 0,
+            direct_routes: true,
         }
     }
 }
@@ -128,6 +131,7 @@ impl LoadedConfig {
                     cluster.retained_log_bytes != default.retained_log_bytes,
                 ),
                 ("cluster.data_shards", cluster.data_shards != default.data_shards),
+                ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
             ];
             let message = "has no effect on a single node; set cluster.listen, or remove it";
             let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
@@ -287,6 +291,16 @@ pub(in crate::config) const KEYS: &[Key<crate::config::Config>] = &[
         "Smallest number of data shards, over which the partitions of new streams are spread. From \
          three on, the cluster also adds one for each node with the role `engine`. Shards cannot be \
          removed. A cluster that has any makes no backups, so `backup.url` must be empty."
+    ),
+    key!(
+        crate::config::Config,
+        bool,
+        "cluster",
+        "direct_routes",
+        cluster.direct_routes,
+        "Whether the live MQTT and NATS messages of busy publishers go straight from broker to broker, \
+         instead of through the leader of their tenant's home. It needs data shards, and applies to \
+         the publishers and subscribers on this node."
     ),
 ];
 

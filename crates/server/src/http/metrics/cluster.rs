@@ -26,6 +26,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
         family.sample(&[("node", &node.name)], node.lag_entries)?;
     }
     encode_traffic(out, front)?;
+    encode_direct_routes(out, front)?;
     super::shards::encode(out, front, &view)
 }
 
@@ -115,6 +116,32 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
             "failover_dropped_messages",
             "Messages without acknowledgement that waited for a leader in vain.",
             links.failover.dropped_messages,
+        ),
+    ];
+    for (name, help, value) in counters {
+        out.counter(&format!("cluster_{name}_total"), help, value)?;
+    }
+    Ok(())
+}
+
+/// Emits the counters of the direct routes of this node's publishers.
+fn encode_direct_routes(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
+    let links = front.links.stats();
+    let counters = [
+        (
+            "direct_routes_requested",
+            "Direct routes that publishers on this node have asked for.",
+            links.direct_routes_requested,
+        ),
+        (
+            "direct_routes_opened",
+            "Direct routes that have begun to carry messages.",
+            links.direct_routes_opened,
+        ),
+        (
+            "direct_messages",
+            "Live messages that publishers on this node have sent on direct routes.",
+            links.direct_messages,
         ),
     ];
     for (name, help, value) in counters {

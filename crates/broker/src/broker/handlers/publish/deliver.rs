@@ -304,14 +304,5 @@ fn choose_weighted(
 }
 
 pub(crate) fn live_delivery(message: &Arc<Message>, matched: Matched) -> Delivery {
-    Delivery {
-        message: message.clone(),
-        matched,
-        tag: None,
-        redelivered: false,
-        deliveries: None,
-        retained: false,
-        settled: false,
-        queued: false,
-    }
+    Delivery::live(message.clone(), matched)
 }

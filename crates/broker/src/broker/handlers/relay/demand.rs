@@ -8,6 +8,7 @@ use storage::{LogId, Op, WriteMode};
 
 use super::schedule_send;
 use super::send::report_progress;
+use crate::broker::handlers::direct_route::newest_revocation;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
@@ -64,7 +65,7 @@ impl BrokerState {
 
     /// Confirms a binding after its rows are stored and its relays have started.
     pub(crate) fn confirm_binding(&self, cx: &mut RequestContext<'_>, to: ReplyTo, ops: Vec<Op>) {
-        if !self.confirmations.is_waiting(to.conn) {
+        if !self.confirmations.is_waiting(to.conn) && newest_revocation(cx).is_none() {
             return cx.reply_when_stored(to, ops, Reply::Done);
         }
         cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
@@ -84,7 +85,7 @@ impl BrokerState {
     ) {
         let next = self.wait_for_relays(cx, reply_to, EventKind::Reply { reply_to, reply });
         if let Some(EventKind::Reply { reply, .. }) = next {
-            cx.reply(reply_to, reply);
+            self.reply_after_revocations(cx, (reply_to, reply), None);
         }
     }
 
