@@ -8,8 +8,8 @@ then with three data shards. It reports the CPU time per message and each leader
 CPU time per message, per connect and per failover, and the memory per device and per partition, of each role. The CPU
 times exclude the load of an idle node, which has its own row.
 
-`direct` runs three storage nodes and one `broker` node with live messages, without and with direct routes. It reports the CPU time
-per message of the home's leader and of the broker.
+`direct` runs three storage nodes, one broker for publishers and one for subscribers, without and with direct routes. It reports the
+CPU time per live message of the home's leader and of both brokers together.
 """
 
 import argparse
@@ -163,8 +163,10 @@ def spread(options):
 
 
 def bench_command(cluster, protocol, arguments, options):
-    address = f"127.0.0.1:{cluster.ports['broker1'][protocol]}"
-    return [options.bench, *arguments.split(), "--protocol", protocol, "--address", address, "--json"]
+    """Returns a command whose publishers use the first broker, and whose subscribers use the last."""
+    brokers = [f"127.0.0.1:{ports[protocol]}" for name, ports in cluster.ports.items() if name.startswith("broker")]
+    addresses = ["--address", brokers[0], *(["--consume-address", brokers[-1]] if len(brokers) > 1 else [])]
+    return [options.bench, *arguments.split(), "--protocol", protocol, *addresses, "--json"]
 
 
 def message_cost(cluster, load, options):
@@ -264,14 +266,15 @@ def roles(options):
 
 
 def direct(options):
-    layout = {f"engine{number}": ["meta", "engine"] for number in (1, 2, 3)} | {"broker1": ["broker"]}
+    layout = {f"engine{number}": ["meta", "engine"] for number in (1, 2, 3)}
+    layout |= {"broker1": ["broker"], "broker2": ["broker"]}
     rows = []
     for setting in ("false", "true"):
         with running(layout, 1, options, [f"direct_routes = {setting}"]) as cluster:
             for load in (load for load in MESSAGE_LOADS if load[1] != "kafka" and "--qos" not in load[2]):
                 title, (home, *_, broker) = message_cost(cluster, load, options)
                 rows.append(f"| {title} | {setting} | {home:.2f} | {broker:.2f} |")
-    return ["| Cost | Direct routes | Leader of the home | Broker |", "|---" * 4 + "|", *sorted(rows)]
+    return ["| Cost | Direct routes | Leader of the home | Both brokers |", "|---" * 4 + "|", *sorted(rows)]
 
 
 def main():

@@ -128,6 +128,32 @@ def test_queue_group_shares_the_messages(shared):
         assert min(map(len, received)) > publisher.sent // 3
 
 
+def test_trace_ends_a_quiet_route(shared, tmp_path):
+    home, first, _ = shared
+    with contextlib.closing(Publisher(first, "traced")) as publisher:
+        publisher.await_route()
+        wait_until(lambda: home.metric("robust_broker_direct_messages_total") == first.metric(DIRECT), "a report")
+        with Ctl(tmp_path, home).start("trace", "--filter", "traced") as trace:
+            try:
+                # Without a trace, a quiet route lasts for ten seconds.
+                wait_until(lambda: home.metric("robust_broker_direct_routes") == 0, "the route has ended", 6)
+                publisher.publish(1)
+                assert "traced" in trace.stdout.readline()
+            finally:
+                trace.kill()
+
+
+@pytest.mark.slow
+def test_lower_size_limit_ends_a_route(sharded, tmp_path):
+    home = sharded.settle()
+    Ctl(tmp_path, home).run("setup", "--password-stdin", text="admin-password\n")
+    login = {"user": "admin", "pass": "admin-password"}
+    with contextlib.closing(Publisher(sharded.others(home)[0], "a", **login)) as publisher:
+        publisher.await_route()
+        Ctl(tmp_path, home).run("config", "set", "limits.max_message_bytes=2000")
+        wait_until(lambda: home.metric("robust_broker_direct_routes") == 0, "the route has ended", 6)
+
+
 @pytest.mark.slow
 def test_permissions_apply_to_an_open_route(sharded, tmp_path):
     Ctl(tmp_path, sharded.nodes[0]).run("setup", "--password-stdin", text="admin-password\n")
@@ -155,6 +181,11 @@ def test_permissions_apply_to_an_open_route(sharded, tmp_path):
         assert numbers(other, publisher.sent) == list(range(publisher.sent))
         reader.ping()
         other_tenant.ping()
+        grant("reader", "allow all subject **")
+        start = publisher.sent
+        publisher.await_route()
+        assert numbers(other, publisher.sent - start) == list(range(start, publisher.sent))
+        assert numbers(reader, 1)[0] >= start
         grant("writer", "allow all subject other")
         assert b"Permissions Violation" in publisher.client.send(publisher.frames(1)).next_line()
         other.ping()

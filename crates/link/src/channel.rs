@@ -120,6 +120,11 @@ impl Channel {
         }
     }
 
+    /// Returns the time for which nothing has arrived.
+    pub(crate) fn silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.received_at)
+    }
+
     /// Returns the number of unsent bytes.
     pub(crate) fn backlog(&self) -> usize {
         self.buffer.len() - self.consumed

@@ -17,8 +17,12 @@ use crate::framing::{Target, decode, write_frame};
 /// The value that the ids of these links have in place of a shard.
 pub(crate) const NO_SHARD: ShardId = ShardId(u16::MAX);
 
-/// The silence after which a link ends. It also limits the time for dialing.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The silence after which a link ends. A leader keeps the clients of a silent node for as long. It
+/// also limits the time for dialing.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The silence from which publishers do not wait for a link's backlog.
+const STALLED: Duration = Duration::from_secs(1);
 
 /// The time after its last use at which a dialed link ends. It exceeds the longest pause between a
 /// publisher's attempts to get a route.
@@ -129,6 +133,11 @@ impl PeerLinks {
     pub(crate) fn backlog(&self, peer: Peer) -> usize {
         let Peer::Link(id) = peer else { return 0 };
         self.channel(id).map_or(0, Channel::backlog)
+    }
+
+    /// Returns `true` if the other worker has missed its keep-alives.
+    pub(crate) fn is_stalled(&self, now: Instant, peer: Peer) -> bool {
+        matches!(peer, Peer::Link(id) if self.channel(id).is_some_and(|of| of.silence(now) >= STALLED))
     }
 
     /// Queues a frame. A message within the server's size limit always fits into one.

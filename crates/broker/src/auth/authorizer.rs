@@ -320,6 +320,13 @@ pub(crate) struct AffectedConnections {
     pub(crate) to_kick: Vec<ConnId>,
 }
 
+impl AffectedConnections {
+    /// Returns `true` if no connection has other permissions or quotas now.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.conns.is_empty() && !self.anonymous
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Authorizer {
     state: RwLock<AuthState>,

@@ -190,10 +190,11 @@ impl BrokerHandle {
             EventKind::Confirmed { reply_to, reply, retained } => {
                 broker.lock().confirm(cx, (reply_to, reply), retained)
             }
-            // A stream can have begun to capture the subjects of direct routes.
-            EventKind::Reply { reply_to, reply: reply @ Reply::Declared(_) } => {
-                broker.lock().reply_after_revocations(cx, (reply_to, reply), None)
-            }
+            // A stream or a view can have begun to capture the subjects of direct routes.
+            EventKind::Reply {
+                reply_to,
+                reply: reply @ (Reply::Declared(_) | Reply::Streams(_)),
+            } => broker.lock().reply_after_revocations(cx, (reply_to, reply), None),
             EventKind::Reply { reply_to, reply } => cx.reply(reply_to, reply),
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)

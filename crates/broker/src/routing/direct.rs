@@ -29,6 +29,8 @@ pub(crate) struct DirectRoute {
     subjects: Vec<Bytes>,
     /// The connections that were invited.
     pub(crate) receivers: Vec<ConnId>,
+    /// The largest payload and number of headers that were granted.
+    pub(crate) limits: (usize, usize),
     /// The number of its revocation.
     revocation: Option<u64>,
 }
@@ -75,16 +77,22 @@ impl DirectRoutes {
         for subject in &subjects {
             self.by_subject.entry(subject.clone()).or_default().insert(publisher);
         }
-        let route = DirectRoute { id, subjects, receivers: Vec::new(), revocation: None };
+        let route =
+            DirectRoute { id, subjects, receivers: Vec::new(), limits: (0, 0), revocation: None };
         self.memory += route.memory();
         self.routes.insert(publisher, route);
     }
 
-    /// Records the connections that are invited to a new route.
-    pub(crate) fn set_receivers(&mut self, publisher: ConnId, receivers: &[ConnId]) {
+    /// Records the connections that are invited to a new route, and its limits.
+    pub(crate) fn set_grant(
+        &mut self,
+        publisher: ConnId,
+        receivers: &[ConnId],
+        limits: (usize, usize),
+    ) {
         if let Some(route) = self.routes.get_mut(&publisher) {
             self.memory -= route.memory();
-            route.receivers = receivers.to_vec();
+            (route.receivers, route.limits) = (receivers.to_vec(), limits);
             self.memory += route.memory();
         }
     }
@@ -136,10 +144,10 @@ impl DirectRoutes {
             .collect()
     }
 
-    /// Returns the publishers on a worker, each with its receivers.
-    pub(crate) fn on_worker(&self, worker: u16) -> Vec<(ConnId, Vec<ConnId>)> {
-        let own = self.routes.iter().filter(|(publisher, _)| publisher.worker == worker);
-        own.map(|(publisher, route)| (*publisher, route.receivers.clone())).collect()
+    /// Revokes the routes of the publishers on a worker.
+    pub(crate) fn revoke_on_worker(&mut self, worker: u16) {
+        let own: Vec<_> = self.routes.keys().copied().filter(|of| of.worker == worker).collect();
+        own.into_iter().for_each(|publisher| self.revoke(publisher));
     }
 
     pub(crate) fn has_unannounced(&self) -> bool {
@@ -186,7 +194,8 @@ mod tests {
     fn revoked(mut routes: DirectRoutes, filter: &str) -> Vec<u32> {
         routes.on_change(&Exchange::SHARED, &Filter::nats(filter.as_bytes()).unwrap());
         let revoked = routes.take_unannounced().into_iter().map(|(_, number)| number).collect();
-        routes.on_worker(0).into_iter().for_each(|(publisher, _)| routes.remove(publisher));
+        let publishers: Vec<_> = routes.routes.keys().copied().collect();
+        publishers.into_iter().for_each(|publisher| routes.remove(publisher));
         assert!(routes.by_subject.is_empty() && routes.open_revocations().is_none());
         assert_eq!(routes.memory(), 0);
         revoked

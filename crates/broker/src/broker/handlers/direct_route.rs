@@ -115,7 +115,13 @@ impl BrokerHandle {
     ) {
         match request {
             DirectRequest::Open(id, subjects) => self.open_direct_route(cx, conn, &id, &subjects),
-            DirectRequest::Report(_, traffic) => count_traffic(cx, traffic),
+            DirectRequest::Report(_, traffic) => {
+                count_traffic(cx, traffic);
+                let granted = cx.shared.router.read().direct.get(conn).map(|route| route.limits);
+                if granted.is_some_and(|limits| limits != message_limits(cx)) {
+                    cx.shared.router.with_direct(|routes| routes.revoke(conn));
+                }
+            }
             DirectRequest::Close(traffic) => {
                 count_traffic(cx, traffic);
                 self.close_direct_route(cx, conn);
@@ -159,14 +165,14 @@ impl BrokerHandle {
             return cx.sink.notice(publisher, DirectNotice::Revoked(id.number).into());
         };
         let conns: Vec<_> = receivers.by_conn.keys().copied().collect();
-        cx.shared.router.with_direct(|routes| routes.set_receivers(publisher, &conns));
+        let limits @ (max_message_bytes, max_headers) = message_limits(cx);
+        cx.shared.router.with_direct(|routes| routes.set_grant(publisher, &conns, limits));
         self.broker.lock().account_memory(cx);
-        let limits = cx.shared.node.get().limits;
         let grant = DirectGrant {
             receivers: u16::try_from(conns.len()).unwrap_or(u16::MAX),
             targets,
-            max_message_bytes: limits.max_message_bytes,
-            max_headers: limits.max_headers,
+            max_message_bytes,
+            max_headers,
         };
         cx.sink.notice(publisher, DirectNotice::Granted(id.number, grant).into());
         for (conn, (receiver, is_member)) in receivers.by_conn {
@@ -221,18 +227,11 @@ impl BrokerHandle {
         state.account_memory(cx);
     }
 
-    /// Revokes the routes of this worker's publishers that involve a connection whose permissions
-    /// have changed.
+    /// Revokes the routes of this worker's publishers if the permissions of any connection have
+    /// changed. That can also be a subscriber that a route has left out.
     pub(crate) fn revoke_direct_routes(cx: &RequestContext<'_>, affected: &AffectedConnections) {
-        if !HAS_SHARDS || !cx.shared.router.has_direct_routes() {
-            return;
-        }
-        let routes = cx.shared.router.read().direct.on_worker(cx.worker);
-        for (publisher, receivers) in routes {
-            let is_affected = |conn: &ConnId| cx.shared.authorizer.is_affected(affected, *conn);
-            if is_affected(&publisher) || receivers.iter().any(is_affected) {
-                cx.shared.router.with_direct(|routes| routes.revoke(publisher));
-            }
+        if HAS_SHARDS && cx.shared.router.has_direct_routes() && !affected.is_empty() {
+            cx.shared.router.with_direct(|routes| routes.revoke_on_worker(cx.worker));
         }
     }
 }
@@ -246,6 +245,9 @@ impl BrokerState {
         (reply_to, reply): (ReplyTo, Reply),
         retained: Option<Box<RetainedDelivery>>,
     ) {
+        if reply_to.request_id.is_none() {
+            return self.confirm(cx, (reply_to, reply), retained);
+        }
         let event = EventKind::Confirmed { reply_to, reply, retained };
         if let Some(EventKind::Confirmed { reply, retained, .. }) =
             self.wait_for_revocations(cx, reply_to.conn, event)
@@ -299,6 +301,12 @@ pub(crate) fn announce_revocations(cx: &mut RequestContext<'_>) {
             cx.sink.notice(publisher, DirectNotice::Revoked(number).into());
         }
     }
+}
+
+/// Returns the largest payload and number of headers. A reload of the configuration can change them.
+fn message_limits(cx: &RequestContext<'_>) -> (usize, usize) {
+    let limits = cx.shared.node.get().limits;
+    (limits.max_message_bytes, limits.max_headers)
 }
 
 fn count_traffic(cx: &RequestContext<'_>, traffic: DirectTraffic) {

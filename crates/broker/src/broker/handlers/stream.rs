@@ -160,7 +160,8 @@ impl BrokerState {
         };
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
-            cx.reply(reply_to, reply);
+            // The lookup of a view starts to capture its subject.
+            self.reply_after_revocations(cx, (reply_to, reply), None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }

@@ -485,10 +485,15 @@ impl Router {
 
     pub(super) fn poll_publishers(&mut self, cx: &mut Context<'_>) {
         let links = &self.direct.links;
-        let is_free = |peer: &Peer, _: &mut _| links.backlog(*peer) <= RESUME_BYTES;
-        let free: Vec<_> =
-            self.direct.blocked.extract_if(.., is_free).flat_map(|of| of.1).collect();
-        for conn in free {
+        let is_free = |peer: &Peer, _: &mut _| {
+            links.backlog(*peer) <= RESUME_BYTES || links.is_stalled(cx.now.instant, *peer)
+        };
+        let free: Vec<_> = self.direct.blocked.extract_if(.., is_free).collect();
+        for (peer, conn) in free.iter().flat_map(|(peer, all)| all.iter().map(|of| (*peer, *of))) {
+            // The link keeps its backlog, and the later messages take the way through the home.
+            if self.direct.links.backlog(peer) > RESUME_BYTES && self.close_route(cx, conn) {
+                self.release_held(cx, conn);
+            }
             if let Some(connection) = self.connections.get_mut(conn) {
                 connection.streak.is_blocked = false;
             }
@@ -513,7 +518,8 @@ impl Router {
         let (number, traffic) = (route.number, std::mem::take(&mut route.unreported));
         if route.peers.is_none() {
             self.stop_route(cx, number);
-        } else if traffic.messages > 0 {
+        } else {
+            // A quiet route reports too, because the home revokes it in response if a trace runs.
             self.send_to_kernel(cx, conn, DirectRequest::Report(number, traffic));
         }
     }

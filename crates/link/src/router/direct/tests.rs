@@ -257,7 +257,7 @@ fn silent_link_ends_the_wait_and_the_route() {
     cluster.are_peers_flowing = false;
     let mut expected = up_to(next);
     cluster.publish(publisher, &mut next, 10);
-    cluster.advance(3_100);
+    cluster.advance(5_100);
     expected.push(next);
     cluster.publish(publisher, &mut next, 1);
     cluster.settle();
@@ -266,6 +266,25 @@ fn silent_link_ends_the_wait_and_the_route() {
     assert!(
         matches!(&closed[..], [of] if of.connections == 1 && matches!(of.error, LinkError::Silent(_)))
     );
+}
+
+#[test]
+fn stalled_link_releases_the_publisher_and_loses_nothing() {
+    let (mut cluster, mut next) = (Cluster::new(1), 0);
+    let [stalled, other] = [2, 1].map(|node| cluster.subscriber(node, "a", None));
+    let publisher = cluster.connect(1);
+    cluster.warm_up(publisher, &mut next);
+    cluster.are_peers_flowing = false;
+    cluster.publish(publisher, &mut next, 30_000);
+    assert_eq!(cluster.nodes[1].1.suspended, [publisher.1]);
+    cluster.advance(1_100);
+    assert!(cluster.nodes[1].1.suspended.is_empty());
+    cluster.publish(publisher, &mut next, 10);
+    cluster.advance(3_000);
+    assert_eq!(cluster.received(other), up_to(next));
+    cluster.are_peers_flowing = true;
+    cluster.settle();
+    assert_eq!(cluster.received(stalled), up_to(next));
 }
 
 #[test]
