@@ -1,6 +1,7 @@
 """Live messages that go from broker to broker instead of through their tenant's home (ADR 95)."""
 
 import contextlib
+import threading
 
 import pytest
 from paho.mqtt.packettypes import PacketTypes
@@ -13,6 +14,7 @@ from harness.ctl import Ctl
 from harness.waiting import wait_until
 
 DIRECT = "robust_cluster_direct_messages_total"
+OPENED = "robust_cluster_direct_routes_opened_total"
 BATCH = 200
 
 
@@ -199,14 +201,30 @@ def test_publisher_continues_when_the_node_of_a_subscriber_fails(sharded, fault)
     with subscriber(home, "a") as staying, subscriber(second, "a"):
         with contextlib.closing(Publisher(first, "a")) as publisher:
             publisher.await_route()
+            opened = first.metric(OPENED)
             getattr(second, fault)()
-            wait_until(
-                lambda: publisher.publish() or "direct routes has ended" in first.log(), "the link ends", 20, 0.1
-            )
+            wait_until(lambda: publisher.publish() or first.metric(OPENED) > opened, "a new route", SETTLE_TIMEOUT, 0.1)
             publisher.await_route()
             assert numbers(staying, publisher.sent) == list(range(publisher.sent))
         if fault == "pause":
             second.resume()
+
+
+@pytest.mark.slow
+def test_shutdown_waits_for_the_messages_in_flight(sharded):
+    broker = sharded.add(("broker",))
+    broker.start()
+    receiver = sharded.others(sharded.settle())[0]
+    with subscriber(receiver, "a") as client, contextlib.closing(Publisher(broker, "a")) as publisher:
+        publisher.await_route()
+        assert numbers(client, publisher.sent) == list(range(publisher.sent))
+        receiver.pause()
+        publisher.client.send(f"PUB a 10000\r\n{'x' * 10_000}\r\n" * 100).ping()
+        resume = threading.Timer(1.5, receiver.resume)
+        resume.start()
+        broker.stop()
+        resume.join()
+        assert [len(client.message()[4]) for _ in range(100)] == [10_000] * 100
 
 
 @pytest.mark.slow
@@ -216,16 +234,19 @@ def test_route_opens_again_after_a_failover_of_the_home(sharded):
     home = sharded.settle()
     with subscriber(sharded.others(home)[0], "a") as client, contextlib.closing(Publisher(broker, "a")) as publisher:
         publisher.await_route()
+        # After a route with few messages, the publisher would wait longer for the next one.
+        publisher.publish(2_000)
         before = publisher.sent
+        assert numbers(client, before) == list(range(before))
         sharded.fail_over()
         publisher.await_route()
         start = publisher.sent
         publisher.publish()
-        received = [-1]
+        received = [before - 1]
         while received[-1] < publisher.sent - 1:
             received += numbers(client, 1)
         assert received == sorted(set(received))
-        assert received[1 : before + 1] == list(range(before)) and received[-BATCH] == start
+        assert received[-BATCH] == start
 
 
 @pytest.mark.slow

@@ -71,6 +71,19 @@ impl LinkStream {
         }
     }
 
+    /// Ends the output, and discards input into `buffer`. Returns `true` once the other end has closed
+    /// too. Closing earlier could reset the connection, which discards the bytes in flight.
+    pub(crate) fn finish(&mut self, buffer: &mut [u8]) -> bool {
+        // A repeated call can fail, which the read then shows.
+        let _ = self.socket.shutdown(std::net::Shutdown::Write);
+        match self.socket.read(buffer) {
+            Ok(count) => count == 0,
+            Err(error) => {
+                !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+            }
+        }
+    }
+
     /// Writes the buffered TLS records to the socket.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         let Some(tls) = &mut self.tls else { return Ok(()) };

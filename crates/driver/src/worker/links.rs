@@ -49,6 +49,9 @@ const WAITING_PER_ITERATION: usize = 256;
 /// The time for which a worker that shuts down tries to send its last requests.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The time for which it waits until other workers have read the last messages of direct routes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A connection that has been accepted but not started.
 type Accepted = (Socket, ListenerInfo, Option<Box<BridgedPeer>>);
 
@@ -456,14 +459,22 @@ impl<R: BrokerApi> Worker<R> {
     /// Sends the last requests of the closed connections before the worker stops.
     pub(super) fn flush_links(&mut self) {
         let (Some(links), Some(router)) = (&mut self.links, self.broker.router()) else { return };
-        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let started_at = Instant::now();
         loop {
             links.sockets.values_mut().for_each(|socket| socket.is_blocked = false);
             links.write(router);
+            let elapsed = started_at.elapsed();
+            links.sockets.retain(|id, socket| {
+                let is_sent = !socket.is_blocked && router.output(*id).is_empty();
+                let mut has_drained =
+                    |socket: &mut LinkSocket| socket.stream.finish(&mut links.buffer);
+                !(id.is_direct() && (elapsed >= DRAIN_TIMEOUT || (is_sent && has_drained(socket))))
+            });
             let is_done = |(id, socket): (&LinkId, &LinkSocket)| {
-                !socket.is_blocked && router.output(*id).is_empty()
+                let is_sent = !socket.is_blocked && router.output(*id).is_empty();
+                !id.is_direct() && (is_sent || elapsed >= FLUSH_TIMEOUT)
             };
-            if links.sockets.iter().all(is_done) || Instant::now() >= deadline {
+            if links.sockets.iter().all(is_done) {
                 return;
             }
             std::thread::sleep(BACKOFF);

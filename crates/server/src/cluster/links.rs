@@ -14,6 +14,9 @@ use super::shards::Shards;
 /// The pause between attempts. A new leader refuses links until it has opened its brokers.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// The time for which a link for direct routes waits until its node is known.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Passes the links of other nodes to the workers.
 pub(crate) fn accept(node: &Node, shards: Arc<Shards>) {
     let accept = move |stream: PeerStream| {
@@ -42,6 +45,10 @@ pub(crate) async fn serve_direct_routes(node: Node, links: Links) {
     while let Some(dial) = dials.recv().await {
         let (node, links) = (node.clone(), links.clone());
         tokio::spawn(async move {
+            // A new node serves its clients before all other nodes have heard of it.
+            let mut view = node.view();
+            let is_known = view.wait_for(|view| view.node(&dial.to.node).is_some());
+            let _ = tokio::time::timeout(DISCOVERY_TIMEOUT, async { is_known.await.is_ok() }).await;
             let connected = node.connect(&dial.to.node, Purpose::Direct, dial.to.worker).await;
             match connected.and_then(into_link) {
                 Ok((_, stream)) => links.attach_peer(&dial, stream),
