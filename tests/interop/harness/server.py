@@ -1,4 +1,4 @@
-"""Runs robust-server for a test, with a temporary data directory and ports that the server picks."""
+"""Runs robust-server for a test, with a temporary data directory and ports that are reserved for it."""
 
 import contextlib
 import functools
@@ -104,11 +104,13 @@ class Server:
         self.ports = {}
         self.process = None
         self._held_ports = []
+        self._reserved = {}
         self.start()
 
     def start(self, env=None):
         """Starts the server with additional variables. A restart reuses the ports and the data directory."""
         begin = self.log_path.stat().st_size if self.log_path.exists() else 0
+        self._reserve_ports()
         self.launch(self.more, env)
         wait_until(lambda: self._is_listening(begin), "all listeners are up", self.start_timeout)
         wait_until(self.is_ready, "/health/ready returns 200", self.start_timeout)
@@ -116,8 +118,9 @@ class Server:
 
     def launch(self, more, env=None, prefix=()):
         """Writes the configuration and starts the process, through the program in `prefix` if there is one."""
+        reserved = {name: holder.getsockname()[1] for name, holder in self._reserved.items()}
         options = (self.tls, self.sections, self.host, optional_protocols(binary()))
-        self.config.write_text(render(self.data, self.ports, self.workers, more, *options))
+        self.config.write_text(render(self.data, reserved | self.ports, self.workers, more, *options))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [*prefix, binary(), "start", "--config", self.config],
@@ -127,6 +130,13 @@ class Server:
                 stdout=log,
                 stderr=log,
             )
+
+    def _reserve_ports(self):
+        """Holds the usual ports until `close`. Another test could take one between a kill and `_hold_ports`."""
+        names = ["http", *PROTOCOLS]
+        names += [f"{name} tls" for name in names if self.tls]
+        if not self._reserved:
+            self._reserved = {name: hold_port(host=self.host) for name in (*names, *ROCKETMQ)}
 
     def _hold_ports(self):
         """Keeps the ports of the stopped server free for its restart."""
@@ -214,4 +224,6 @@ class Server:
             self.process.kill()
             self.process.wait(10)
         self._release_ports()
+        while self._reserved:
+            self._reserved.popitem()[1].close()
         shutil.rmtree(self.data, ignore_errors=True)
