@@ -92,7 +92,7 @@ impl Broker {
         let shard_channels =
             ShardChannels::new(ShardId::META, options.node.clone(), Box::new(|_, _| {}));
         let shards = Shards::new(shard_channels, 0, ShardId::META);
-        Self::open_with_peers(engine, events, options, (Arc::default(), shards))
+        Self::open_with_peers(engine, events, options, Arc::default(), shards)
     }
 
     /// Opens the broker of a tenant, which shares the table of connections with the other tenants.
@@ -100,7 +100,8 @@ impl Broker {
         engine: Arc<dyn Engine>,
         events: Arc<dyn EventSender>,
         mut options: BrokerOptions,
-        (peers, shards): (Arc<Peers>, Arc<Shards>),
+        peers: Arc<Peers>,
+        shards: Arc<Shards>,
     ) -> Result<Arc<Self>, OpenError> {
         if !shards.is_home() {
             // The unused internal streams of a host must take no log id that the home allocates.
@@ -175,9 +176,16 @@ impl Broker {
         let owners = ResourceOwners::restore(&*shared.engine)?;
         let coordinators = Coordinators::new(options.coordinators);
         let queues = Queues::new(budget, options.seed.short_value(2));
-        let random = (random, SecureRandom::new(options.seed.derive(3)));
-        let mut state =
-            BrokerState::new(catalog, queues, coordinators, owners, random, &shared.partitions);
+        let secrets = SecureRandom::new(options.seed.derive(3));
+        let mut state = BrokerState::new(
+            catalog,
+            queues,
+            coordinators,
+            owners,
+            random,
+            secrets,
+            &shared.partitions,
+        );
         state.restore(&shared, options.builtins, options.now)?;
         state.finish_recovery(&shared, &options.streams, options.now)?;
         Ok(Arc::new(Self {

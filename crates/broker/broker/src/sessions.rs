@@ -474,7 +474,8 @@ impl Sessions {
     pub(crate) fn add_subscription(
         &mut self,
         commits: &CommitOffsets,
-        (id, number): (SessionId, u32),
+        id: SessionId,
+        number: u32,
         subscription: StoredSubscription,
         is_new: bool,
         ops: &mut Vec<Op>,

@@ -149,8 +149,9 @@ impl Tenants {
             of_shard_channels.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
         };
         let shard_channels = ShardChannels::new(shard, first_options.node.clone(), Box::new(post));
-        let common = (Arc::new(Peers::new(workers)), Shards::new(shard_channels, 0, ShardId::META));
-        let first = Broker::open_with_peers(engine.clone(), sender, first_options, common)?;
+        let peers = Arc::new(Peers::new(workers));
+        let shards = Shards::new(shard_channels, 0, ShardId::META);
+        let first = Broker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
         first.set_workers(workers);
         let mut known = Vec::new();
         each_row(&*engine, table::TENANTS, |name, value| {
@@ -299,8 +300,8 @@ impl Tenants {
         let options =
             BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
         let shards = Shards::new(self.shard_channels().clone(), number, home);
-        let common = (self.first.shared.peers.clone(), shards);
-        let broker = Broker::open_with_peers(engine, events, options, common)?;
+        let peers = self.first.shared.peers.clone();
+        let broker = Broker::open_with_peers(engine, events, options, peers, shards)?;
         broker.set_workers(self.workers);
         self.first.share_policy_with(&broker);
         let mut others = self.write_others();

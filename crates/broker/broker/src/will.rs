@@ -94,12 +94,7 @@ impl SessionWill {
     }
 
     /// Makes the will due in `delay_ms`, and sets its timer to fire in `timer_ms`.
-    pub(crate) fn schedule(
-        &mut self,
-        (clock_ms, unix_ms): (i64, i64),
-        delay_ms: u64,
-        timer_ms: u64,
-    ) {
+    pub(crate) fn schedule(&mut self, clock_ms: i64, unix_ms: i64, delay_ms: u64, timer_ms: u64) {
         self.state = WillState::Scheduled { due_ms: add_ms(clock_ms, delay_ms) };
         self.will.at_ms = add_ms(clock_ms, timer_ms);
         let properties = self.will.publish.record.properties.as_mut();
@@ -111,7 +106,8 @@ impl SessionWill {
     /// Returns the operation that stores the will, if it has a row.
     pub(crate) fn put_op(
         &self,
-        (session, name): (SessionId, &[u8]),
+        session: SessionId,
+        name: &[u8],
         authorizer: &Authorizer,
     ) -> Option<Op> {
         let key = session_cursor_name(self.row?);

@@ -226,7 +226,7 @@ impl<C> ConnectionTable<C> {
     }
 
     /// Lifts the throttling of reads or writes.
-    pub(crate) fn resume(&mut self, slot: u32, (reads, writes): (bool, bool)) {
+    pub(crate) fn resume(&mut self, slot: u32, reads: bool, writes: bool) {
         let Some(connection) = self.slab.get(slot) else { return };
         if (connection.throttled && reads) || (connection.blocked && writes) {
             connection.throttled = !reads;
@@ -395,7 +395,7 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         let quota = limits.effective_quota(connection.admission.port, *quota);
         self.rate_limiters.set(conn.slot, &quota, Instant::now());
         // Lift any throttling that the old rate caused.
-        self.resume(conn.slot, (true, true));
+        self.resume(conn.slot, true, true);
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {

@@ -428,7 +428,7 @@ impl LocalClient {
     pub fn authorize(&self, action: Action, area: &str) -> Result<(), RequestError> {
         let mut state = self.clients.lock();
         let (dispatcher, sink) = state.of_client();
-        dispatcher.authorize_admin(read_clocks(), self.conn, (action, area), sink)
+        dispatcher.authorize_admin(read_clocks(), self.conn, action, area, sink)
     }
 
     /// Returns `true` if the client may perform `action` on the area. Unlike [`Self::authorize`], a
@@ -449,7 +449,7 @@ impl LocalClient {
     pub fn end_subscription(&self, session: u64, number: u32) -> bool {
         let mut state = self.clients.lock();
         let (dispatcher, sink) = state.of_client();
-        dispatcher.delete_subscription(read_clocks(), self.conn, (session, number), sink)
+        dispatcher.delete_subscription(read_clocks(), self.conn, session, number, sink)
     }
 
     /// Turns connect and disconnect events on or off for this client.

@@ -326,7 +326,8 @@ impl<C: Send + 'static> WorkerQueues<C> {
         self: &Arc<Self>,
         index: usize,
         Quorum(confirm): &Quorum,
-        (shard, round): (ShardId, u64),
+        shard: ShardId,
+        round: u64,
     ) {
         let worker_queues = self.clone();
         confirm(Box::new(move |is_leader| {

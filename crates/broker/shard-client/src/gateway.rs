@@ -150,7 +150,7 @@ impl Gateway {
     /// worker needs it.
     pub fn dial(&mut self, now: Now, leader: &str) -> ShardConnectionId {
         let id = self.new_shard_conn_id();
-        let uplink = Uplink::new((id, leader), now.instant, self.worker, self.budget.clone());
+        let uplink = Uplink::new(id, leader, now.instant, self.worker, self.budget.clone());
         if self.needs_shard_conn() {
             self.uplink = Some(uplink);
         } else {

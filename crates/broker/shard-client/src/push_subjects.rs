@@ -67,11 +67,11 @@ impl PushSubjects {
 pub(crate) struct SubscriptionIndex(BTreeSet<(u64, ConnId, u32)>);
 
 impl SubscriptionIndex {
-    pub(crate) fn insert(&mut self, filter: &Filter, (conn, number): (ConnId, u32)) {
+    pub(crate) fn insert(&mut self, filter: &Filter, conn: ConnId, number: u32) {
         self.0.insert((partition_hash(&filter.literal_prefix()), conn, number));
     }
 
-    pub(crate) fn remove(&mut self, filter: &Filter, (conn, number): (ConnId, u32)) {
+    pub(crate) fn remove(&mut self, filter: &Filter, conn: ConnId, number: u32) {
         self.0.remove(&(partition_hash(&filter.literal_prefix()), conn, number));
     }
 
@@ -107,7 +107,7 @@ mod tests {
         for name in ["_INBOX.a.b", "_INBOX.a.*", "_INBOX.>", ">", "*.a.b", "_INBOX.c.*", "a"] {
             let (filter, mut index) =
                 (Filter::nats(name.as_bytes()).unwrap(), SubscriptionIndex::default());
-            index.insert(&filter, (conn, 1));
+            index.insert(&filter, conn, 1);
             let is_match = filter.matches(&subject);
             assert_eq!(
                 index.candidates(&subject).any(|owner| owner == (conn, 1)),

@@ -343,7 +343,7 @@ impl ShardRouter {
         let Some(shard) = self.login_shard(client.routing.works_without_home) else { return false };
         let connection =
             self.paths.is_sharded().then(|| Connection::new(&client, shard, is_resumable));
-        if !self.paths.connect(now, (shard, conn), client, is_resumable && shard == ShardId::META) {
+        if !self.paths.connect(now, shard, conn, client, is_resumable && shard == ShardId::META) {
             return false;
         }
         match connection {
@@ -427,7 +427,8 @@ impl ShardRouter {
         &mut self,
         now: Now,
         owner: (ShardId, ConnId),
-        (id, request): (Option<RequestId>, Request),
+        id: Option<RequestId>,
+        request: Request,
         host: &mut dyn Host,
     ) {
         if let Some(conn) = self.proxies.get(&owner).copied() {

@@ -55,7 +55,8 @@ struct UplinkConnection {
 
 impl Uplink {
     pub(crate) fn new(
-        (id, leader): (ShardConnectionId, &str),
+        id: ShardConnectionId,
+        leader: &str,
         now: Instant,
         worker: u16,
         budget: Arc<MemoryBudget>,

@@ -73,7 +73,8 @@ impl std::fmt::Debug for ClusterFront {
 impl ClusterFront {
     /// Creates the front, and makes it receive the admin connections of the other nodes.
     pub fn new(
-        (node, shard_conns): (cluster::Node, driver::ShardConnections),
+        node: cluster::Node,
+        shard_conns: driver::ShardConnections,
         services: Arc<NodeServices>,
         secrets: &[String],
         serves_clients: bool,

@@ -168,7 +168,8 @@ impl Collector for ServerCollector {
 /// Emits the metrics that are added up over all shards.
 fn summed(
     out: &mut MetricsEncoder<'_>,
-    (status, services): (&ServerStatus, &Services),
+    status: &ServerStatus,
+    services: &Services,
     stats: &BrokerStats,
 ) -> fmt::Result {
     broker(out, stats)?;

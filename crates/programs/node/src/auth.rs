@@ -310,7 +310,7 @@ impl AuthChain {
                 ExternalUser { user: name.to_owned(), ..ExternalUser::default() },
             )
         };
-        Some(self.builtin.verify_password(attempt, (user, password), hash.as_bytes(), check, is))
+        Some(self.builtin.verify_password(attempt, user, password, hash.as_bytes(), check, is))
     }
 
     /// Queries the external backends, until the attempt's deadline at most.

@@ -185,7 +185,7 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
         let mut progress = WriterProgress::new(Instant::now(), &sources.storage.stats());
         let mut damage = DamageSampler::default();
         loop {
-            poll(&sources, (&mut progress, &mut damage), &seen);
+            poll(&sources, &mut progress, &mut damage, &seen);
             std::thread::sleep(POLL_INTERVAL);
         }
     })?;
@@ -194,7 +194,8 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
 
 fn poll(
     sources: &MonitorSources,
-    (progress, damage): (&mut WriterProgress, &mut DamageSampler),
+    progress: &mut WriterProgress,
+    damage: &mut DamageSampler,
     monitor: &HealthMonitor,
 ) {
     let Thresholds { disk_free, backlog, sync, certificate } =

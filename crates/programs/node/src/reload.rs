@@ -299,7 +299,7 @@ impl ConfigManager {
         unix_ms: i64,
     ) -> Result<(), ChangeError> {
         let current = self.lock();
-        self.change_from(current, values, (by, unix_ms))
+        self.change_from(current, values, by, unix_ms)
     }
 
     /// Restores the state after change `number`; 0 is the initial state.
@@ -310,14 +310,15 @@ impl ConfigManager {
     pub fn roll_back(&self, number: u64, by: &str, unix_ms: i64) -> Result<(), ChangeError> {
         let current = self.lock();
         let values = current.history.back_to(number).ok_or(ChangeError::NoSuchChange(number))?;
-        self.change_from(current, values, (by, unix_ms))
+        self.change_from(current, values, by, unix_ms)
     }
 
     fn change_from(
         &self,
         mut current: MutexGuard<'_, LoadedConfig>,
         values: BTreeMap<String, Option<String>>,
-        (by, unix_ms): (&str, i64),
+        by: &str,
+        unix_ms: i64,
     ) -> Result<(), ChangeError> {
         for key in values.keys() {
             if let Some(message) = config::renamed_key_error(key) {

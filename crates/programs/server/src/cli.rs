@@ -186,7 +186,7 @@ fn start_server(
     let sources = args.sources();
     let (loaded, checked) = load(&sources, sections).map_err(one_line)?;
     logging::start(loaded.config.node.log_format, checked.log.clone());
-    startup::run((&sources, &loaded), checked, began).map_err(one_line)
+    startup::run(&sources, &loaded, checked, began).map_err(one_line)
 }
 
 fn check_config(args: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {

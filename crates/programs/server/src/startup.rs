@@ -126,7 +126,8 @@ fn system(context: &'static str) -> impl FnOnce(io::Error) -> StartError {
 ///
 /// Returns a [`StartError`] if the server cannot start.
 pub fn run(
-    (sources, loaded): (&config::ConfigSources, &LoadedConfig),
+    sources: &config::ConfigSources,
+    loaded: &LoadedConfig,
     mut validated: ValidatedConfig,
     began: Instant,
 ) -> Result<(), StartError> {
@@ -214,7 +215,8 @@ impl Process<'_> {
     fn node_services(
         &self,
         settings: &Settings,
-        (counters, local_clients): (Arc<Counters>, Arc<LocalClients>),
+        counters: Arc<Counters>,
+        local_clients: Arc<LocalClients>,
         storage: LocalStorage,
     ) -> Arc<NodeServices> {
         let config = &self.loaded.config;
@@ -308,7 +310,7 @@ fn run_single_node(
     let settings =
         process.settings(reload::node(config, validated, cluster_id.clone()), &cluster_id)?;
     let host = BrokerHost::new(worker_queues.clone(), validated.workers, ShardId::META);
-    let kernel = Kernel::recover(process, (&host, ShardId::META), &settings, engine.clone())?;
+    let kernel = Kernel::recover(process, &host, ShardId::META, &settings, engine.clone())?;
     let has_users = kernel.auth.has_users(&kernel.tenants.first().policy());
     check_authentication(&config.security, &validated.remote, has_users)?;
     let dispatchers = (0..validated.workers).map(|worker| host.dispatcher(worker)).collect();
@@ -319,8 +321,8 @@ fn run_single_node(
         .map_err(system("failed to start the I/O threads"))?;
     process.serve_quic(datagrams, &driver.injector())?;
     let storage = LocalStorage::Engine(engine.clone());
-    let node = process.node_services(&settings, (driver.counters(), local_clients), storage);
-    kernel.serve(process, (&node, &process.status), running, &driver.injector())?;
+    let node = process.node_services(&settings, driver.counters(), local_clients, storage);
+    kernel.serve(process, &node, &process.status, running, &driver.injector())?;
     process.start_monitor(&node)?;
     process.announce_started()?;
     process.log_ready();
@@ -424,7 +426,7 @@ fn tracer(
     let Some(endpoint) = endpoint else { return Ok(None) };
     let seed =
         getrandom::u64().map_err(io::Error::other).map_err(system("failed to get random bytes"))?;
-    let tracer = Tracer::start(endpoint, ratio, seed, (VERSION, cluster_id.to_owned()));
+    let tracer = Tracer::start(endpoint, ratio, seed, VERSION, cluster_id.to_owned());
     tracer.map(Some).map_err(system("failed to start the trace exporter"))
 }
 

@@ -105,7 +105,8 @@ impl Captures {
         &self,
         policy: &AccessPolicy,
         identity: &Identity,
-        (client, address): (&[u8], Option<IpAddr>),
+        client: &[u8],
+        address: Option<IpAddr>,
     ) -> Permissions {
         let mut permissions = policy.permissions_in(&self.tenant, identity, client, address);
         let to_subject = |token: &[u8]| {
@@ -254,8 +255,12 @@ impl AuthState {
             if is_moved || !policy.is_active(&principal.identity) {
                 affected.to_kick.push(*conn);
             }
-            let permissions =
-                self.captures.compile(&policy, &principal.identity, principal.origin());
+            let permissions = self.captures.compile(
+                &policy,
+                &principal.identity,
+                &principal.client,
+                principal.address,
+            );
             let quota = policy.quota(&principal.identity).or(connection_quota);
             if permissions != *auth.permissions || quota != *auth.quota {
                 let known = self.users.get_mut(&principal.identity.user);
@@ -269,7 +274,7 @@ impl AuthState {
                 affected.conns.insert(*conn);
             }
         }
-        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), (b"", None));
+        let anonymous = self.captures.compile(&policy, &Identity::anonymous(), b"", None);
         if anonymous != *self.anonymous {
             self.anonymous = Arc::new(anonymous);
             affected.anonymous = true;
@@ -305,7 +310,12 @@ impl AuthState {
                     credential_digest: None,
                     ..(*principal.identity).clone()
                 };
-                Arc::new(self.captures.compile(&self.policy, &user, principal.origin()))
+                Arc::new(self.captures.compile(
+                    &self.policy,
+                    &user,
+                    &principal.client,
+                    principal.address,
+                ))
             }
             None => self.anonymous.clone(),
         }
@@ -469,7 +479,7 @@ impl Authorizer {
 
     /// Compiles the permissions of an identity that uses the client id `client`.
     pub(crate) fn compile(&self, identity: &Identity, client: &[u8]) -> Permissions {
-        self.read(|state| state.captures.compile(&state.policy, identity, (client, None)))
+        self.read(|state| state.captures.compile(&state.policy, identity, client, None))
     }
 
     /// Returns `true` if an address is in an inbox whose owner is not this principal's user.
@@ -501,7 +511,8 @@ impl Authorizer {
     /// that it replaces. The caller must invalidate the cached routes.
     pub(crate) fn claim_inbox(
         &self,
-        (conn, number): (ConnId, u32),
+        conn: ConnId,
+        number: u32,
         exchange: &Exchange,
         filter: &Filter,
     ) {
@@ -615,13 +626,15 @@ impl Authorizer {
     /// Fails if the identity is banned or no longer valid, or if a connection quota is reached.
     pub(crate) fn set_authenticated(
         &self,
-        conns: (ConnId, Option<ConnId>),
+        conn: ConnId,
+        former: Option<ConnId>,
         identity: Identity,
-        origin: (Bytes, Option<IpAddr>),
+        client: Bytes,
+        address: Option<IpAddr>,
         unix_ms: i64,
         counts: bool,
     ) -> Result<Quota, RequestError> {
-        self.log_in(conns, identity, origin, unix_ms, (counts, counts))
+        self.log_in(conn, former, identity, client, address, unix_ms, counts, counts)
     }
 
     /// Like [`Self::set_authenticated`], for a connection whose quotas another shard has checked.
@@ -629,11 +642,12 @@ impl Authorizer {
         &self,
         conn: ConnId,
         identity: Identity,
-        origin: (Bytes, Option<IpAddr>),
+        client: Bytes,
+        address: Option<IpAddr>,
         unix_ms: i64,
         counts: bool,
     ) -> Result<(), RequestError> {
-        self.log_in((conn, None), identity, origin, unix_ms, (counts, false)).map(drop)
+        self.log_in(conn, None, identity, client, address, unix_ms, counts, false).map(drop)
     }
 
     /// Returns `true` if a connection counts towards its user's connection quota.
@@ -643,11 +657,14 @@ impl Authorizer {
 
     fn log_in(
         &self,
-        (conn, former): (ConnId, Option<ConnId>),
+        conn: ConnId,
+        former: Option<ConnId>,
         identity: Identity,
-        (client, address): (Bytes, Option<IpAddr>),
+        client: Bytes,
+        address: Option<IpAddr>,
         unix_ms: i64,
-        (counts, is_limited): (bool, bool),
+        counts: bool,
+        is_limited: bool,
     ) -> Result<Quota, RequestError> {
         let client = Bytes::copy_from_slice(&client);
         let is_of = |bans: &Bans| {
@@ -680,7 +697,7 @@ impl Authorizer {
             if is_full(quota.connections, others) {
                 return Err(RequestError::Limit("connections per user"));
             }
-            let permissions = state.captures.compile(&state.policy, &identity, (&client, address));
+            let permissions = state.captures.compile(&state.policy, &identity, &client, address);
             let permissions = intern(known.map(|user| &user.permissions), permissions);
             let shared_quota = intern(known.map(|user| &user.quota), quota);
             let session = state.connections.get(&conn).and_then(|auth| auth.session);
@@ -911,7 +928,7 @@ mod tests {
             let identity = Identity { builtin: false, ..Identity::builtin(user) };
             let client = Bytes::from(format!("client-{slot}"));
             authorizer
-                .set_authenticated((conn, None), identity, (client, None), 0, true)
+                .set_authenticated(conn, None, identity, client, None, 0, true)
                 .expect("room");
             (
                 authorizer.permissions(conn),

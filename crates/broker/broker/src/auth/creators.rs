@@ -127,7 +127,8 @@ impl Creators {
         &mut self,
         authorizer: &Authorizer,
         conn: ConnId,
-        (RouteKey(key), durable): (RouteKey, bool),
+        RouteKey(key): RouteKey,
+        durable: bool,
         ops: &mut Vec<Op>,
     ) -> Option<Arc<Creator>> {
         let principal = authorizer.principal(conn).filter(|known| !known.identity.is_anonymous());

@@ -30,11 +30,6 @@ pub(crate) fn user_name(principal: Option<&Principal>) -> &str {
 }
 
 impl Principal {
-    /// Returns the client id and the address, on which grants can depend.
-    pub(crate) fn origin(&self) -> (&[u8], Option<IpAddr>) {
-        (&self.client, self.address)
-    }
-
     /// Encodes the principal for storage with a message. The client id is omitted unless a grant
     /// refers to it, so an anonymous client usually encodes as an empty row.
     pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {

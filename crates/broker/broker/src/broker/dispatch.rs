@@ -100,7 +100,7 @@ impl BrokerHandle {
                 return cx.reject(reply_to, RequestError::NotFound);
             }
             Request::Append(append) => return self.append(cx, reply_to, append),
-            Request::WriteRecords(write) => return self.write_records(cx, reply_to, (*write, 0)),
+            Request::WriteRecords(write) => return self.write_records(cx, reply_to, *write, 0),
             Request::PublishAtomic(atomic) => return self.publish_atomic(cx, reply_to, *atomic),
             Request::ReadCheckpoint(read) => return self.read_checkpoint(cx, reply_to, &read),
             Request::FindPartition(find) => return self.find_partition(cx, reply_to, find),
@@ -170,9 +170,9 @@ impl BrokerHandle {
             EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::Written(pending) => self.on_records_written(cx, *pending),
-            EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, (*write, count)),
+            EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, *write, count),
             EventKind::ReleaseStored(log, below, batches, result) => {
-                self.on_release_stored(cx, (log, below), batches, result)
+                self.on_release_stored(cx, log, below, batches, result)
             }
             EventKind::AtomicWritten(write) => self.on_atomic_written(cx, *write),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
@@ -188,13 +188,13 @@ impl BrokerHandle {
                 broker.lock().confirm_subscription(cx, reply_to, retained)
             }
             EventKind::Confirmed { reply_to, reply, retained } => {
-                broker.lock().confirm(cx, (reply_to, reply), retained)
+                broker.lock().confirm(cx, reply_to, reply, retained)
             }
             // A stream or a view can have begun to capture the subjects of direct routes.
             EventKind::Reply {
                 reply_to,
                 reply: reply @ (Reply::Declared(_) | Reply::Streams(_)),
-            } => broker.lock().reply_after_revocations(cx, (reply_to, reply), None),
+            } => broker.lock().reply_after_revocations(cx, reply_to, reply, None),
             EventKind::Reply { reply_to, reply } => cx.reply(reply_to, reply),
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)

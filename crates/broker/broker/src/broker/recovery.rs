@@ -89,7 +89,8 @@ impl BrokerState {
                 cx,
                 &mut self.timers,
                 &shared.shared_subscriptions,
-                (log, declaration),
+                log,
+                declaration,
                 shutdown.as_ref(),
             );
             if has_policy {
@@ -278,7 +279,7 @@ impl BrokerState {
         sessions.restore_claims(cx)?;
         let mut rows = Vec::new();
         let on_delayed = |row: &Bytes| delayed.restore(row);
-        sessions.restore_wills(cx, (deadlines, &shared.authorizer), &mut rows, on_delayed)?;
+        sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows, on_delayed)?;
         // If a write fails, the delay of these wills starts again after the next crash.
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));

@@ -109,7 +109,8 @@ impl BrokerState {
         queues: Queues,
         coordinators: Coordinators,
         owners: ResourceOwners,
-        (random, secrets): (u64, SecureRandom),
+        random: u64,
+        secrets: SecureRandom,
         partitions: &Arc<Partitions>,
     ) -> Self {
         Self {

@@ -165,7 +165,8 @@ impl SharedConsumers {
     pub(crate) fn plan_acquisition(
         &self,
         cx: &impl Context,
-        (reply_to, id): (ReplyTo, ConsumerId),
+        reply_to: ReplyTo,
+        id: ConsumerId,
         request: Acquire,
     ) -> Result<Acquisition, RequestError> {
         let consumer = self.map.get(&id).ok_or(ConsumerError::NotFound)?;
@@ -218,7 +219,8 @@ impl SharedConsumers {
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (reply_to, id): (ReplyTo, ConsumerId),
+        reply_to: ReplyTo,
+        id: ConsumerId,
         outcomes: &[RangeOutcome],
     ) -> Result<(), RequestError> {
         let lengths = outcomes.iter().map(|outcome| {
@@ -272,7 +274,8 @@ impl SharedConsumers {
     pub(crate) fn await_available(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
-        (reply_to, id): (ReplyTo, ConsumerId),
+        reply_to: ReplyTo,
+        id: ConsumerId,
         wait_ms: u64,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;

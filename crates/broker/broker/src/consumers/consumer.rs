@@ -133,10 +133,12 @@ pub(super) struct Consumer {
 
 impl Consumer {
     pub(super) fn new(
-        (name, log): (ConsumerName, LogId),
+        name: ConsumerName,
+        log: LogId,
         config: ConsumerConfig,
         position: ReadPosition,
-        (created_ms, clock_ms): (i64, i64),
+        created_ms: i64,
+        clock_ms: i64,
     ) -> Self {
         Self {
             selection: Selection::new(log, &config.filters),
@@ -320,7 +322,7 @@ impl Consumer {
         let is_denied = is_denied
             || (authorizer.is_foreign_inbox_address(creator, &address_of(&push.to)) && {
                 let permissions = authorizer.permissions_of(&self.creator);
-                check_inbox(authorizer, (creator, &permissions), &push.to).is_err()
+                check_inbox(authorizer, creator, &permissions, &push.to).is_err()
             });
         Some(match is_denied {
             true => Receivers::denied(),

@@ -169,8 +169,10 @@ impl SharedConsumers {
         rules: StreamRules,
     ) {
         self.last_id += 1;
-        let (id, times) = (ConsumerId(self.last_id), (cx.now().unix_ms, cx.engine().clock_ms()));
-        let mut consumer = Consumer::new((put.name, put.log), put.config, start.position, times);
+        let id = ConsumerId(self.last_id);
+        let (created_ms, clock_ms) = (cx.now().unix_ms, cx.engine().clock_ms());
+        let mut consumer =
+            Consumer::new(put.name, put.log, put.config, start.position, created_ms, clock_ms);
         (consumer.phase, consumer.creator) = (Phase::Creating, put.creator);
         let mut ops = Vec::new();
         if consumer.config.is_stored {
@@ -181,7 +183,7 @@ impl SharedConsumers {
             ops.extend(rules.needs_cursors.then(|| rows::cursor_op(id, &consumer, true)));
         }
         self.insert(id, Box::new(consumer), rules);
-        write_config(cx, ops, (put.reply_to, id), None);
+        write_config(cx, ops, put.reply_to, id, None);
     }
 
     /// Applies a put to an existing consumer.
@@ -192,20 +194,21 @@ impl SharedConsumers {
         put: PendingPut,
     ) {
         self.map.entry(id).and_modify(|consumer| consumer.creator = put.creator);
-        self.reconfigure(cx, (put.reply_to, id), put.config);
+        self.reconfigure(cx, put.reply_to, id, put.config);
     }
 
     /// Replaces the configuration of a consumer and stores it.
     pub(crate) fn reconfigure(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
-        (reply_to, id): (ReplyTo, ConsumerId),
+        reply_to: ReplyTo,
+        id: ConsumerId,
         config: ConsumerConfig,
     ) {
         let before = self.replace_config(cx, id, config).map(Box::new);
         let stored = self.map.get(&id).filter(|consumer| consumer.config.is_stored);
         let ops = stored.map(|consumer| rows::config_op(id, consumer)).into_iter().collect();
-        write_config(cx, ops, (reply_to, id), before);
+        write_config(cx, ops, reply_to, id, before);
     }
 
     fn replace_config(
@@ -228,8 +231,10 @@ impl SharedConsumers {
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (reply_to, id): (ReplyTo, ConsumerId),
-        (before, error): (Option<Box<ConsumerConfig>>, Option<SubmitError>),
+        reply_to: ReplyTo,
+        id: ConsumerId,
+        before: Option<Box<ConsumerConfig>>,
+        error: Option<SubmitError>,
     ) -> bool {
         match (before, error) {
             (Some(_), None) => return true,
@@ -405,7 +410,8 @@ impl SharedConsumers {
         &self,
         cx: &impl Context,
         reply_to: ReplyTo,
-        (ids, total): (&[ConsumerId], Option<usize>),
+        ids: &[ConsumerId],
+        total: Option<usize>,
     ) -> Description {
         let plan = |id: &ConsumerId| {
             let consumer = self.map.get(id)?;
@@ -421,7 +427,8 @@ impl SharedConsumers {
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         lookup: &ReceiverLookup<'_>,
-        (description, outputs): (Description, Vec<ReadOutput>),
+        description: Description,
+        outputs: Vec<ReadOutput>,
     ) -> Reply {
         let mut consumers = Vec::new();
         let checked_pulls = CHECKED_PULLS_MAX.div_ceil(description.plans.len().max(1));
@@ -462,7 +469,8 @@ impl SharedConsumers {
 fn write_config(
     cx: &impl EventContext<ConsumerEvent>,
     ops: Vec<Op>,
-    (reply_to, id): (ReplyTo, ConsumerId),
+    reply_to: ReplyTo,
+    id: ConsumerId,
     before: Option<Box<ConsumerConfig>>,
 ) {
     let event = move |error| ConsumerEvent::Configured { reply_to, id, before, error };

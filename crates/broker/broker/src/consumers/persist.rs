@@ -97,7 +97,8 @@ impl SharedConsumers {
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (log, confirmations): (LogId, Vec<ReplyTo>),
+        log: LogId,
+        confirmations: Vec<ReplyTo>,
         error: Option<&SubmitError>,
     ) {
         for reply_to in confirmations {

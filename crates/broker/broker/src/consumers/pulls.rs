@@ -202,7 +202,8 @@ impl DeliveryThrottle {
     pub(super) fn count(
         &mut self,
         config: &ConsumerConfig,
-        (bytes, replayed_ms): (u64, Option<i64>),
+        bytes: u64,
+        replayed_ms: Option<i64>,
         clock_ms: i64,
     ) {
         /// The unused time that later deliveries can make up for, because timers are coarse.

@@ -329,7 +329,7 @@ impl ReadPlan {
         let (records, covered) = self.load(storage, &bounds, &wanted, &mut budget)?;
         position.next = wanted.get(covered).copied().unwrap_or(searched_to);
         let mut count =
-            || self.update_backlog(storage, &mut position, (from, &wanted[..covered]), &bounds);
+            || self.update_backlog(storage, &mut position, from, &wanted[..covered], &bounds);
         if self.start.is_none() {
             count()?;
         } else if let Err(error) = storage::limit_remote_wait(OPTIONAL_READ_WAIT, count) {
@@ -440,7 +440,8 @@ impl ReadPlan {
         &self,
         storage: Storage<'_>,
         position: &mut ReadPosition,
-        (from, passed): (u64, &[u64]),
+        from: u64,
+        passed: &[u64],
         before: &Bounds,
     ) -> Result<(), ReadError> {
         let log = self.selection.log;

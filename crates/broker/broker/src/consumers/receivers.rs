@@ -45,7 +45,8 @@ pub(crate) fn check_consumer(
     catalog: &Catalog,
     permissions: &Permissions,
     action: Action,
-    (consumer, config): (&ConsumerName, &ConsumerConfig),
+    consumer: &ConsumerName,
+    config: &ConsumerConfig,
     is_creator: bool,
 ) -> Result<(), String> {
     let group = (action, ResourceKind::Group, &consumer.name[..]);
@@ -82,7 +83,8 @@ pub(crate) fn check_consumer(
 /// there, except for an inbox that no other user owns.
 pub(crate) fn check_inbox(
     authorizer: &Authorizer,
-    (client, permissions): (Option<&Principal>, &Permissions),
+    client: Option<&Principal>,
+    permissions: &Permissions,
     inbox: &Inbox,
 ) -> Result<(), String> {
     let address = address_of(inbox);
@@ -194,9 +196,15 @@ impl ReceiverLookup<'_> {
                 let permissions = self.authorizer.permissions(conn);
                 let is_creator = is_temporary(&consumer.config)
                     && consumer.is_creator(self.authorizer.principal(conn).as_deref());
-                let named = (&consumer.name, &*consumer.config);
-                if check_consumer(self.catalog, &permissions, Action::Consume, named, is_creator)
-                    .is_err()
+                if check_consumer(
+                    self.catalog,
+                    &permissions,
+                    Action::Consume,
+                    &consumer.name,
+                    &consumer.config,
+                    is_creator,
+                )
+                .is_err()
                 {
                     found.is_denied = true;
                     continue;

@@ -104,11 +104,12 @@ pub(super) fn read_consumer(
     let mut row = Reader::new(row)?;
     let (id, stream) = (ConsumerId(row.number()?), row.bytes()?);
     let name = ConsumerName { stream, partition: narrow(row.number()?)?, name: key.slice(8..) };
-    let times = (row.number()?.cast_signed(), clock_ms);
+    let created_ms = row.number()?.cast_signed();
     let creator = Some(row.bytes()?).filter(|creator| !creator.is_empty());
     let creator = creator.map(|row| Principal::decode(row).ok_or(DecodeError)).transpose()?;
     let config = read_config(&mut row)?;
-    let mut consumer = Consumer::new((name, log), config, ReadPosition::default(), times);
+    let mut consumer =
+        Consumer::new(name, log, config, ReadPosition::default(), created_ms, clock_ms);
     consumer.creator = creator.map(Into::into);
     Ok((id, consumer))
 }

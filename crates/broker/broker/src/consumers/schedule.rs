@@ -146,7 +146,8 @@ impl SharedConsumers {
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         reply_to: ReplyTo,
-        (id, ack): (ConsumerId, Acknowledgement),
+        id: ConsumerId,
+        ack: Acknowledgement,
     ) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let (log, mut effects) = (consumer.log(), Effects::default());
@@ -171,7 +172,8 @@ impl SharedConsumers {
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         reply_to: ReplyTo,
-        (id, offset): (ConsumerId, Option<u64>),
+        id: ConsumerId,
+        offset: Option<u64>,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let (log, floor, mut effects) = (consumer.log(), consumer.floor(), Effects::default());
@@ -220,7 +222,8 @@ impl SharedConsumers {
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (lookup, secrets): (&ReceiverLookup<'_>, &mut SecureRandom),
+        lookup: &ReceiverLookup<'_>,
+        secrets: &mut SecureRandom,
         id: ConsumerId,
     ) -> Option<ReadPlan> {
         let consumer = self.map.get_mut(&id)?;
@@ -248,8 +251,10 @@ impl SharedConsumers {
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (lookup, secrets): (&ReceiverLookup<'_>, &mut SecureRandom),
-        (id, read): (ConsumerId, Result<ReadOutput, ReadError>),
+        lookup: &ReceiverLookup<'_>,
+        secrets: &mut SecureRandom,
+        id: ConsumerId,
+        read: Result<ReadOutput, ReadError>,
     ) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let was_woken = consumer.phase == Phase::Reading { again: true };
@@ -288,7 +293,8 @@ impl SharedConsumers {
     /// Ends the pull requests of a deleted consumer.
     pub(crate) fn announce_deletion(
         cx: &mut impl Context,
-        (lookup, secrets): (&ReceiverLookup<'_>, &mut SecureRandom),
+        lookup: &ReceiverLookup<'_>,
+        secrets: &mut SecureRandom,
         DeletedConsumer(mut consumer): DeletedConsumer,
     ) {
         consumer.waiters.drain(..).for_each(|(reply_to, _)| cx.reply(reply_to, Reply::Done));
@@ -335,7 +341,8 @@ impl SharedConsumers {
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
-        (log, ranges): (LogId, Vec<Range<u64>>),
+        log: LogId,
+        ranges: Vec<Range<u64>>,
         scanned: Result<ScannedSubjects, ReadError>,
     ) {
         let Some(partition) = self.by_log.get_mut(&log) else { return };

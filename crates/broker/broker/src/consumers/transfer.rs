@@ -39,7 +39,8 @@ impl SharedConsumers {
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         reply_to: ReplyTo,
-        (id, state): (ConsumerId, &ConsumerState),
+        id: ConsumerId,
+        state: &ConsumerState,
     ) -> Result<(), RequestError> {
         let consumer = self.map.get_mut(&id).ok_or(ConsumerError::NotFound)?;
         let (log, floor, mut effects) = (consumer.log(), consumer.floor(), Effects::default());

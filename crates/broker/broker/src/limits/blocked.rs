@@ -57,7 +57,8 @@ impl BlockedPublishes {
     pub(crate) fn push(
         &mut self,
         conn: ConnId,
-        (sequence, request_id): (u64, Option<RequestId>),
+        sequence: u64,
+        request_id: Option<RequestId>,
         publish: Publish,
         limit: usize,
     ) -> bool {
@@ -121,18 +122,18 @@ mod tests {
     fn blocked_publishes_are_limited_per_connection_and_keep_order() {
         let mut blocked = BlockedPublishes::default();
         for sequence in 1..=3 {
-            let waits = blocked.push(conn(1), (sequence, None), publish(20_000), usize::MAX);
+            let waits = blocked.push(conn(1), sequence, None, publish(20_000), usize::MAX);
             assert!(waits);
         }
-        assert!(!blocked.push(conn(1), (4, None), publish(20_000), usize::MAX));
-        assert!(blocked.push(conn(2), (5, None), publish(20_000), usize::MAX));
-        assert!(!blocked.push(conn(3), (6, None), publish(1), blocked.bytes()));
+        assert!(!blocked.push(conn(1), 4, None, publish(20_000), usize::MAX));
+        assert!(blocked.push(conn(2), 5, None, publish(20_000), usize::MAX));
+        assert!(!blocked.push(conn(3), 6, None, publish(1), blocked.bytes()));
         assert_eq!(blocked.remove_connection(conn(2)), 1);
         let (_, first, waiting) = blocked.take(0).expect("three are blocked");
         let (_, second, other) = blocked.take(0).expect("two are blocked");
         // Block them again in reverse order.
         for (sequence, publish) in [(second, other.publish), (first, waiting.publish)] {
-            assert!(blocked.push(conn(1), (sequence, None), publish, usize::MAX));
+            assert!(blocked.push(conn(1), sequence, None, publish, usize::MAX));
         }
         let sequences: Vec<u64> =
             std::iter::from_fn(|| blocked.take(0)).map(|(_, sequence, _)| sequence).collect();

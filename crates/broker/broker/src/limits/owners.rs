@@ -174,7 +174,8 @@ impl ResourceOwners {
         &mut self,
         authorizer: &Authorizer,
         requester: Option<ConnId>,
-        (kind, name): (OwnedKind, &[u8]),
+        kind: OwnedKind,
+        name: &[u8],
         stored: bool,
         ops: &mut Vec<Op>,
     ) {

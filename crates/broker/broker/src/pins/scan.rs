@@ -159,7 +159,7 @@ impl RecordTotals {
     }
 
     /// Scales the totals by the fraction `some / all`.
-    fn scaled(self, (some, all): (u64, u64)) -> Self {
+    fn scaled(self, some: u64, all: u64) -> Self {
         let part = |amount: u64| {
             let part = u128::from(amount) * u128::from(some) / u128::from(all.max(1));
             u64::try_from(part).unwrap_or(u64::MAX)
@@ -217,7 +217,7 @@ impl UnpinScan {
                 self.at = offset.min(self.at);
                 break;
             }
-            if self.is_needed(router, (offset, record_bytes(&batches, offset)), &message) {
+            if self.is_needed(router, offset, record_bytes(&batches, offset), &message) {
                 needed.push(offset);
             }
         }
@@ -232,7 +232,8 @@ impl UnpinScan {
     fn is_needed(
         &mut self,
         router: &SharedRouter,
-        (offset, bytes): (u64, u64),
+        offset: u64,
+        bytes: u64,
         message: &Message,
     ) -> bool {
         let mut is_needed = false;
@@ -481,7 +482,7 @@ impl PinLimiter {
                 continue;
             };
             let before = scan.positions.get(session).map_or(floor, |position| position.floor);
-            left.push((*session, needed.scaled((upper - floor, upper - before))));
+            left.push((*session, needed.scaled(upper - floor, upper - before)));
         }
         left.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
         let together: u64 = left.iter().map(|(_, needed)| needed.share).sum();

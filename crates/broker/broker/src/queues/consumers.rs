@@ -75,7 +75,7 @@ impl QueueConsumers {
     ) -> Option<usize> {
         let best = self.all.iter().find(|c| in_flight(c, connections, clients).is_some())?.priority;
         let of_best = |consumer: &&QueueConsumer| consumer.priority == best;
-        strategy.choose(self.all.len(), (self.round_robin, key), |at| {
+        strategy.choose(self.all.len(), self.round_robin, key, |at| {
             in_flight(self.all.get(at).filter(of_best)?, connections, clients)
         })
     }
@@ -240,7 +240,9 @@ impl Queues {
     /// Removes a consumer and returns the id of its queue.
     pub(crate) fn remove_consumer(&mut self, conn: ConnId, number: u32) -> Option<QueueId> {
         let id = self.clients.get_mut(conn)?.consumers.remove(&number)?;
-        self.drop_consumers(id, |of, its| (of, its) == (conn, number));
+        self.drop_consumers(id, |other_conn, other_number| {
+            (other_conn, other_number) == (conn, number)
+        });
         Some(id)
     }
 

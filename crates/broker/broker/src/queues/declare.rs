@@ -101,7 +101,8 @@ impl Queues {
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
         config: &SharedSubscriptionConfig,
-        (id, declaration): (QueueId, QueueDeclaration),
+        id: QueueId,
+        declaration: QueueDeclaration,
         shutdown: Option<&CleanShutdown>,
     ) {
         let engine = cx.engine();

@@ -141,7 +141,9 @@ impl Queues {
         let mut names = Vec::new();
         targets.accepted.retain(|target| {
             let declaration = self.get(target.queue).map(|queue| &queue.declaration);
-            let name = declaration.filter(|of| of.options().is_stream).map(|of| of.name.clone());
+            let name = declaration
+                .filter(|declaration| declaration.options().is_stream)
+                .map(|declaration| declaration.name.clone());
             let is_kept = name.is_none();
             names.extend(name);
             is_kept
@@ -154,9 +156,10 @@ impl Queues {
         &self,
         growth: &HashMap<QueueId, QueueGrowth>,
     ) -> Result<(), RequestError> {
-        let total: usize = growth.values().map(|of| of.transient_bytes).sum();
+        let total: usize = growth.values().map(|added| added.transient_bytes).sum();
         let free = self.transient_max().saturating_sub(self.transient_bytes + total);
-        for (queue, added) in growth.iter().filter_map(|(id, of)| Some((self.get(*id)?, of))) {
+        for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, added)))
+        {
             let messages = queue.len() as u64 + added.messages;
             if queue.declaration.options().overflow != broker_api::Overflow::DropHead
                 && queue.is_over(messages, queue.ready_bytes() + added.payload_bytes)

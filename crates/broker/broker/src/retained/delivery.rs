@@ -15,8 +15,11 @@ use super::store::RetainedStore;
 use crate::auth::authorizer::{Authorizer, PublisherAuthCache};
 use crate::context::{Context, EventContext};
 
-/// Maximum number and size of retained messages delivered per event-loop iteration.
-const PAGE: (usize, usize) = (256, 256 << 10);
+/// Maximum number of retained messages delivered per event-loop iteration.
+const PAGE_MESSAGES: usize = 256;
+
+/// Maximum size of the retained messages delivered per event-loop iteration.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// The retained messages that one subscription has yet to receive.
 #[derive(Debug)]
@@ -38,7 +41,14 @@ impl RetainedDelivery {
         store: &RetainedStore,
         authorizer: &Authorizer,
     ) -> Option<Self> {
-        let page = store.page(&self.exchange, &self.filter, self.mark, self.after.as_ref(), PAGE);
+        let page = store.page(
+            &self.exchange,
+            &self.filter,
+            self.mark,
+            self.after.as_ref(),
+            PAGE_MESSAGES,
+            PAGE_BYTES,
+        );
         let mut publishers = PublisherAuthCache::default();
         for (message, principal) in page.messages {
             let allowed = publishers.can_publish(authorizer, &principal, &message.address)

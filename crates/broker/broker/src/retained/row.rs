@@ -47,11 +47,11 @@ pub(super) fn parse_key(key: &Bytes) -> Option<(Exchange, Subject)> {
 /// Returns the operation that stores a retained message, or removes it if the payload is empty.
 pub(crate) fn retained_op(
     authorizer: &Authorizer,
-    at: (&Exchange, &Subject),
+    exchange: &Exchange,
+    subject: &Subject,
     message: &Message,
     principal: &Option<Arc<Principal>>,
 ) -> Op {
-    let (exchange, subject) = at;
     let key = retained_key(exchange, subject);
     if message.record.payload().is_empty() {
         return Op::Remove { table: table::RETAINED, key };
@@ -121,7 +121,8 @@ impl RowDecoder {
     /// Returns the message of a row, or `None` if the row is malformed.
     pub(super) fn decode(
         &mut self,
-        (exchange, subject): (&Exchange, &Subject),
+        exchange: &Exchange,
+        subject: &Subject,
         row: Bytes,
     ) -> Option<RetainedMessage> {
         let RowFields { plain, timestamp_ms, principal: encoded, content } = split(row)?;

@@ -152,7 +152,8 @@ impl RetainedStore {
     /// the effective `delivering_worker`.
     pub(crate) fn begin_write(
         &self,
-        (exchange, subject): (&Exchange, &Subject),
+        exchange: &Exchange,
+        subject: &Subject,
         delivering_worker: Option<u16>,
     ) -> (u64, Option<u16>) {
         let mut pending = self.pending();
@@ -229,10 +230,10 @@ impl RetainedStore {
         let (mut values, mut decoder) = (self.write(), RowDecoder::default());
         each_row(&*self.engine, table::RETAINED, |key, row| {
             let Some((exchange, subject)) = parse_key(&key) else { return false };
-            let Some((message, _)) = decoder.decode((&exchange, &subject), row) else {
+            let Some((message, _)) = decoder.decode(&exchange, &subject, row) else {
                 return false;
             };
-            values.insert((&exchange, &subject), 0, Some(self.summary(&message.record)));
+            values.insert(&exchange, &subject, 0, Some(self.summary(&message.record)));
             true
         })?;
         self.account(&values);
@@ -253,10 +254,10 @@ impl RetainedStore {
             if old.order > order {
                 return;
             }
-            values.uncount((exchange, subject), old);
+            values.uncount(exchange, subject, old);
         }
         let summary = value.as_ref().map(|(message, _)| self.summary(&message.record));
-        values.insert((exchange, subject), order, summary);
+        values.insert(exchange, subject, order, summary);
         let kind = if order == WITHOUT_ROW { Resident::WithoutRow } else { Resident::Message };
         values.set_resident(retained_key(exchange, subject), value.map(kind));
         self.account(&values);
@@ -278,7 +279,7 @@ impl RetainedStore {
         for (exchange, subject) in &expired {
             let old = values.exchanges.get_mut(exchange).and_then(|tree| tree.remove(subject));
             if let Some(old) = old {
-                values.uncount((exchange, subject), old);
+                values.uncount(exchange, subject, old);
             }
             values.set_resident(retained_key(exchange, subject), None);
         }
@@ -315,7 +316,8 @@ impl RetainedStore {
         filter: &Filter,
         mark: u64,
         after: Option<&Subject>,
-        (count, mut bytes): (usize, usize),
+        count: usize,
+        mut bytes: usize,
     ) -> RetainedPage {
         let (values, mut decoder) = (self.read(), RowDecoder::default());
         let mut page = RetainedPage::default();
@@ -325,7 +327,7 @@ impl RetainedStore {
                 return ControlFlow::Continue(());
             };
             let key = retained_key(exchange, subject);
-            let decode = |row| decoder.decode((exchange, subject), row);
+            let decode = |row| decoder.decode(exchange, subject, row);
             page.messages.extend(match values.resident.get(&key) {
                 Some(Resident::Message(kept) | Resident::WithoutRow(kept)) => Some(kept.clone()),
                 Some(Resident::Row(row)) => Some(row.clone()).and_then(decode),
@@ -385,7 +387,8 @@ impl RetainedIndex {
     /// Indexes a message or a tombstone under the next sequence number.
     fn insert(
         &mut self,
-        (exchange, subject): (&Exchange, &Subject),
+        exchange: &Exchange,
+        subject: &Subject,
         order: u64,
         message: Option<MessageSummary>,
     ) {
@@ -407,7 +410,7 @@ impl RetainedIndex {
     }
 
     /// Removes a replaced or expired message from the accounting.
-    fn uncount(&mut self, (exchange, subject): (&Exchange, &Subject), old: IndexEntry) {
+    fn uncount(&mut self, exchange: &Exchange, subject: &Subject, old: IndexEntry) {
         let Some(message) = counted(old) else { return };
         self.bytes -= subject.as_bytes().len() + message.size;
         self.memory -= entry_memory(subject, &message);

@@ -69,7 +69,8 @@ impl BalanceStrategy {
     pub(crate) fn choose(
         self,
         count: usize,
-        (round_robin, key): (usize, Option<BalanceKey>),
+        round_robin: usize,
+        key: Option<BalanceKey>,
         load: impl Fn(usize) -> Option<u32>,
     ) -> Option<usize> {
         let first = match key {
@@ -101,7 +102,7 @@ mod tests {
         let mut round_robin = 0;
         keys.map(|key| {
             round_robin += 1;
-            strategy.choose(loads.len(), (round_robin, BalanceKey::new(key)), |at| loads[at])
+            strategy.choose(loads.len(), round_robin, BalanceKey::new(key), |at| loads[at])
         })
     }
 

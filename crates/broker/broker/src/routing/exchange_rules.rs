@@ -238,7 +238,8 @@ impl ExchangeRules {
     /// Decides which of the `matching` bindings of one exchange are followed.
     pub(super) fn follow(
         &self,
-        (exchange, subject): (&Exchange, &Subject),
+        exchange: &Exchange,
+        subject: &Subject,
         matching: Vec<(u64, BindingDestination)>,
         random: &AtomicU64,
         followed: &mut FollowedBindings,

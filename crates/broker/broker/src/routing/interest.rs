@@ -147,7 +147,8 @@ impl InterestTable {
     /// Counts an entry that was added to the router or removed from it.
     pub(super) fn count(
         &mut self,
-        (exchange, filter): (&Exchange, &Filter),
+        exchange: &Exchange,
+        filter: &Filter,
         entry: &Contribution,
         is_added: bool,
     ) {
@@ -210,7 +211,8 @@ impl InterestTable {
     pub(crate) fn open(
         &mut self,
         conn: ConnId,
-        (user, permissions): (Arc<str>, Arc<Permissions>),
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
         open: &OpenLeafLink,
     ) -> LeafLinkOpened {
         let origin = self.by_name.hasher().hash_one((&user, &open.cluster));

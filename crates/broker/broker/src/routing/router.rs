@@ -344,7 +344,7 @@ impl SubjectRouter {
         self.spread.count(exchange, filter, demand, 1);
         self.direct.on_change(exchange, filter);
         if let Some((table, contribution)) = self.interest.as_mut().zip(contribution) {
-            table.count((exchange, filter), &contribution, true);
+            table.count(exchange, filter, &contribution, true);
         }
         routes.cost.add(entry);
         self.memory += routes.memory() - memory + outside;
@@ -377,7 +377,7 @@ impl SubjectRouter {
         self.spread.count(exchange, filter, target.demand(), -1);
         self.direct.on_change(exchange, filter);
         if let Some(table) = &mut self.interest {
-            table.count((exchange, filter), &target.contribution(), false);
+            table.count(exchange, filter, &target.contribution(), false);
         }
         routes.cost.remove(entry);
         self.memory -= memory - routes.memory() + target.memory(filter);
@@ -453,9 +453,8 @@ impl SubjectRouter {
         for exchange in [&Exchange::SHARED, &open.private] {
             let Some(routes) = self.exchanges.get(exchange) else { continue };
             routes.index.for_each_filter(|filter, items| {
-                items.for_each(|target| {
-                    table.count((exchange, filter), &target.contribution(), true)
-                });
+                items
+                    .for_each(|target| table.count(exchange, filter, &target.contribution(), true));
             });
         }
         table.discard_changes();
@@ -710,7 +709,7 @@ impl SubjectRouter {
                 Items::Many(set) => other_entries(set).for_each(&mut add_extra),
             });
         }
-        self.rules.follow((exchange, subject), matching, &self.random, &mut builder.bindings);
+        self.rules.follow(exchange, subject, matching, &self.random, &mut builder.bindings);
         take(&mut builder.bindings.exchanges)
     }
 

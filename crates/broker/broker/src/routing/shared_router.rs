@@ -73,14 +73,15 @@ impl SharedRouter {
     pub(crate) fn open_link(
         &self,
         conn: ConnId,
-        identity: (Arc<str>, Arc<Permissions>),
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
         open: &OpenLeafLink,
         may_publish: MayPublish,
     ) -> LeafLinkOpened {
         let mut router = self.router.write().expect("the router lock is not poisoned");
         let table = router.interest.take();
         let table = table.unwrap_or_else(|| Box::new(router.count_interest(open, may_publish)));
-        let opened = router.interest.insert(table).open(conn, identity, open);
+        let opened = router.interest.insert(table).open(conn, user, permissions, open);
         self.summarize(&mut router);
         opened
     }

@@ -204,7 +204,8 @@ impl Sessions {
         authorizer: &Authorizer,
         router: &SharedRouter,
         commits: &CommitOffsets,
-        (plan, mut batch): (CatchUpRead, CatchUpBatch),
+        plan: CatchUpRead,
+        mut batch: CatchUpBatch,
     ) -> bool {
         let Some(session) = self.map.get_mut(&plan.session) else { return false };
         let owns = session.owner == Some(plan.owner) && session.attached;
@@ -285,7 +286,7 @@ fn deliver_batch(
         let numbers = if skip {
             None
         } else {
-            matching_subscriptions(router, session, &plan, (offset, &message))
+            matching_subscriptions(router, session, &plan, offset, &message)
                 .or_else(no_subscription)
         };
         let has_credit = session.has_credit();
@@ -296,7 +297,7 @@ fn deliver_batch(
         }
         cursor.next = offset + 1;
         if let Some(numbers) = numbers {
-            deliver_record(cx, session, owner, log, (offset, message, numbers));
+            deliver_record(cx, session, owner, log, offset, message, numbers);
         } else {
             cursor.returned.remove(&offset);
         }
@@ -313,7 +314,8 @@ fn matching_subscriptions(
     router: &SharedRouter,
     session: &Session,
     plan: &CatchUpRead,
-    (offset, message): (u64, &Message),
+    offset: u64,
+    message: &Message,
 ) -> Option<Matched> {
     let (exchange, subject) = matched_in(message)?;
     let wants = |s: &StoredSubscription| s.exchange == exchange && s.wants(plan.log, offset);

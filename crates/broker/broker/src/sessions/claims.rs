@@ -92,7 +92,8 @@ impl Sessions {
         &mut self,
         cx: &impl Context,
         id: SessionId,
-        (claim, number): (Option<SessionClaim>, Option<u64>),
+        claim: Option<SessionClaim>,
+        number: Option<u64>,
         ops: &mut Vec<Op>,
     ) -> Option<u64> {
         let session = self.map.get_mut(&id)?;

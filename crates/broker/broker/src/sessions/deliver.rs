@@ -34,7 +34,8 @@ impl Sessions {
         connections: &ConnectionStates,
         message: &Arc<Message>,
         route: &Route,
-        (position, from): (LogPosition, Option<SessionId>),
+        position: LogPosition,
+        from: Option<SessionId>,
     ) -> u32 {
         let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
         let stored = (persistent && position.is_stored).then_some((position.log, position.offset));
@@ -242,7 +243,7 @@ impl Sessions {
         }
         let mut logs = Vec::new();
         for (log, cursor) in session.cursors.iter_mut() {
-            flush_senders(cx, (id, *log), cursor);
+            flush_senders(cx, id, *log, cursor);
             let has_buffered = !cursor.pending.is_empty() || cursor.waiting.is_some();
             if has_buffered && !cursor.has_messages_in_transit() {
                 logs.push(*log);
@@ -255,7 +256,7 @@ impl Sessions {
                     .get_mut(&log)
                     .expect("the log was taken from the cursors above");
                 let Some((offset, message, numbers)) = cursor.take_pending() else { break };
-                deliver_record(cx, session, owner, log, (offset, message, numbers));
+                deliver_record(cx, session, owner, log, offset, message, numbers);
             }
             let cursor = session.cursors.get_mut(&log).expect("the log has a cursor");
             release_waiting(cx, cursor, owner, cursor.first_undelivered());
@@ -271,7 +272,9 @@ pub(super) fn deliver_record(
     session: &mut Session,
     owner: ConnId,
     log: LogId,
-    (offset, message, numbers): (u64, Arc<Message>, Matched),
+    offset: u64,
+    message: Arc<Message>,
+    numbers: Matched,
 ) {
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     release_waiting(cx, cursor, owner, offset);

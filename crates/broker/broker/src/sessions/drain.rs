@@ -66,7 +66,8 @@ impl Sessions {
     pub(crate) fn post_after_drain(
         &mut self,
         cx: &impl EventContext<SessionEvent>,
-        (id, conn): (SessionId, ConnId),
+        id: SessionId,
+        conn: ConnId,
         event: SessionEvent,
     ) {
         let session = self.map.get(&id).filter(|session| session.owner == Some(conn));

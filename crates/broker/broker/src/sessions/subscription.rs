@@ -66,7 +66,8 @@ impl Sessions {
     /// are stored with the stream, so a crash right after its first message loses nothing.
     pub(crate) fn open_cursors(
         &mut self,
-        (stream, sessions): (&Stream, &[SessionId]),
+        stream: &Stream,
+        sessions: &[SessionId],
         first: u64,
         limit: usize,
         ops: &mut Vec<Op>,

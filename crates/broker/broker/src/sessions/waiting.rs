@@ -44,7 +44,8 @@ impl Sessions {
     pub(crate) fn deliver_behind(
         &mut self,
         cx: &mut impl Context,
-        (id, owner): (SessionId, ConnId),
+        id: SessionId,
+        owner: ConnId,
         position: LogPosition,
         delivery: Delivery,
     ) {
@@ -107,7 +108,8 @@ impl Session {
 /// Asks the workers that have sent transient messages to flush them, if the cursor has a backlog.
 pub(super) fn flush_senders(
     cx: &impl EventContext<SessionEvent>,
-    (session, log): (SessionId, LogId),
+    session: SessionId,
+    log: LogId,
     cursor: &mut SessionCursor,
 ) {
     if cursor.has_backlog() {

@@ -29,7 +29,7 @@ const RECOVERY_GRACE_MS: u64 = 5_000;
 impl Session {
     /// Returns the operation that stores the session's will, if it has one.
     pub(super) fn will_row(&self, id: SessionId, authorizer: &Authorizer) -> Option<Op> {
-        self.will.as_ref()?.put_op((id, &self.name), authorizer)
+        self.will.as_ref()?.put_op(id, &self.name, authorizer)
     }
 
     /// Takes the session's will for immediate publication.
@@ -128,7 +128,8 @@ impl Sessions {
     pub(crate) fn restore_wills(
         &mut self,
         cx: &impl Context,
-        (deadlines, authorizer): (&mut DurableTimers, &Authorizer),
+        deadlines: &mut DurableTimers,
+        authorizer: &Authorizer,
         ops: &mut Vec<Op>,
         mut on_delayed: impl FnMut(&Bytes),
     ) -> Result<(), OpenError> {
@@ -146,12 +147,12 @@ impl Sessions {
                     let name = name.filter(|_| will.delay_ms().is_some());
                     let Some(owner) = self.owner_of_will(id, session, name) else {
                         if will.delay_ms().is_some() {
-                            will.schedule((engine.clock_ms(), cx.now().unix_ms), 0, 0);
+                            will.schedule(engine.clock_ms(), cx.now().unix_ms, 0, 0);
                         }
                         self.wills.push(due_will(will, None));
                         return true;
                     };
-                    ops.extend(self.restore_will(cx, (deadlines, authorizer), owner, will));
+                    ops.extend(self.restore_will(cx, deadlines, authorizer, owner, will));
                 }
             }
             true
@@ -186,7 +187,8 @@ impl Sessions {
     fn restore_will(
         &mut self,
         cx: &impl Context,
-        (deadlines, authorizer): (&mut DurableTimers, &Authorizer),
+        deadlines: &mut DurableTimers,
+        authorizer: &Authorizer,
         id: SessionId,
         mut will: SessionWill,
     ) -> Option<Op> {
@@ -197,11 +199,11 @@ impl Sessions {
         let grace_ms = if is_claimed { CLAIM_GRACE_MS } else { RECOVERY_GRACE_MS };
         let mut row = None;
         if let Some(delay_ms) = will.delay_ms().map(|delay_ms| session.cap_will_delay(delay_ms)) {
-            let now = (engine.clock_ms(), cx.now().unix_ms);
-            will.schedule(now, delay_ms, delay_ms.max(grace_ms));
+            let (clock_ms, unix_ms) = (engine.clock_ms(), cx.now().unix_ms);
+            will.schedule(clock_ms, unix_ms, delay_ms, delay_ms.max(grace_ms));
             // A further crash starts the grace period again, but not a longer delay.
             if delay_ms > grace_ms {
-                row = will.put_op((id, &session.name), authorizer);
+                row = will.put_op(id, &session.name, authorizer);
             }
             if !session.expiry.is_durable() {
                 session.expires_ms = NonZero::new(will.will.at_ms);

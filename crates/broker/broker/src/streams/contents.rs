@@ -35,7 +35,8 @@ pub(crate) fn fill_bounds(engine: &dyn Engine, log: LogId, contents: &mut Partit
 /// Fills in the fields that `detail` asks for. It can read the whole log, so it runs on a reader
 /// thread.
 pub(crate) fn fill_contents(
-    (engine, cache): (&dyn Engine, &BatchCache),
+    engine: &dyn Engine,
+    cache: &BatchCache,
     log: LogId,
     detail: &StreamDetail,
     contents: &mut PartitionContents,

@@ -156,9 +156,11 @@ impl DelayedFetches {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<StreamTimer>>,
-        (conn, request_id): (ConnId, RequestId),
+        conn: ConnId,
+        request_id: RequestId,
         items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
-        (min_bytes, max_bytes): (usize, usize),
+        min_bytes: usize,
+        max_bytes: usize,
         until: Instant,
     ) -> u64 {
         let id = self.next;

@@ -193,7 +193,8 @@ impl RecordExpiry {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<StreamTimer>>,
-        (stream, log): (&Stream, LogId),
+        stream: &Stream,
+        log: LogId,
     ) -> Option<ExpiryPass> {
         if !has_deadlines(stream) {
             self.forget_log(timers, log);
@@ -334,7 +335,8 @@ impl ExpiryPass {
     /// Indexes new records, and selects the due ones and their messages. It can wait for the disk.
     pub(crate) fn run(
         &mut self,
-        (engine, cache): (&dyn Engine, &BatchCache),
+        engine: &dyn Engine,
+        cache: &BatchCache,
         protocols: &[Box<dyn Protocol>],
         unix_ms: i64,
     ) {
@@ -361,7 +363,7 @@ impl ExpiryPass {
         if self.index.has_caught_up {
             let stopped = &self.due[..];
             self.has_more |=
-                self.index.schedules.run_due(reader, (unix_ms, stopped), &mut self.scheduled)?;
+                self.index.schedules.run_due(reader, unix_ms, stopped, &mut self.scheduled)?;
         }
         let all = Filter::everything(WildcardScope::All);
         for popped in 1..=PASS_RECORDS {
@@ -379,8 +381,7 @@ impl ExpiryPass {
             self.select_old(engine, age_ms)?;
         }
         if let Some(limit) = self.index.rules.max_per_subject {
-            self.has_more |=
-                self.index.subjects.select((engine, self.log), limit, &mut self.due)?;
+            self.has_more |= self.index.subjects.select(engine, self.log, limit, &mut self.due)?;
         }
         self.due.sort_unstable();
         self.due.dedup();

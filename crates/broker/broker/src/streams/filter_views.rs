@@ -31,7 +31,8 @@ pub(crate) fn bounds(
 /// has its subject in [`SUBJECT_HEADER`].
 pub(crate) fn read(
     engine: &dyn Engine,
-    (log, filter): (LogId, &Filter),
+    log: LogId,
+    filter: &Filter,
     mut from: u64,
     max_bytes: usize,
 ) -> Result<Vec<Bytes>, ReadError> {
@@ -42,7 +43,7 @@ pub(crate) fn read(
     };
     let (mut out, mut bytes) = (Vec::new(), 0);
     for _ in 0..STEPS_MAX {
-        let Some((stored, next)) = candidates(engine, (log, filter), from)? else { break };
+        let Some((stored, next)) = candidates(engine, log, filter, from)? else { break };
         for part in stored.iter().filter_map(|one| matching(one, filter, add_header)) {
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);
@@ -59,10 +60,11 @@ pub(crate) fn read(
 /// `None` if there are no more.
 pub(crate) fn step(
     engine: &dyn Engine,
-    (log, filter): (LogId, &Filter),
+    log: LogId,
+    filter: &Filter,
     from: u64,
 ) -> Result<Option<(Vec<StoredBatch>, u64)>, ReadError> {
-    let Some((stored, next)) = candidates(engine, (log, filter), from)? else { return Ok(None) };
+    let Some((stored, next)) = candidates(engine, log, filter, from)? else { return Ok(None) };
     let reduce = |one: StoredBatch| {
         let bytes = matching(&one, filter, |_, _| {})?;
         Some(StoredBatch { bytes, ..one })
@@ -73,7 +75,8 @@ pub(crate) fn step(
 /// Reads batches, starting with the next one that has a matching record.
 fn candidates(
     engine: &dyn Engine,
-    (log, filter): (LogId, &Filter),
+    log: LogId,
+    filter: &Filter,
     from: u64,
 ) -> Result<Option<(Vec<StoredBatch>, u64)>, ReadError> {
     let Some(next) = engine.next(log, filter, from)? else { return Ok(None) };

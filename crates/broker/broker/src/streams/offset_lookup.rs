@@ -92,7 +92,7 @@ impl OffsetSearch {
                 Position::Time(_) | Position::MaxTimestamp,
                 PartitionSource::Filtered(log, filter),
             ) => {
-                let page = filter_views::step(engine, (*log, filter), self.from)?;
+                let page = filter_views::step(engine, *log, filter, self.from)?;
                 let Some((batches, next)) = page else { return Ok(Break(self.best)) };
                 Ok(self.scan_records((batches.into_iter().map(|one| one.bytes).collect(), next)))
             }

@@ -76,7 +76,8 @@ impl PendingPurge {
         log: LogId,
         filter: Filter,
         below: u64,
-        (reply_to, reply): (ReplyTo, Reply),
+        reply_to: ReplyTo,
+        reply: Reply,
     ) -> Self {
         let steps = [PurgeStep::Matching { log, filter, range: 0..below, left: u64::MAX }].into();
         Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, planned: None }
@@ -85,7 +86,7 @@ impl PendingPurge {
     /// Creates a purge of a subject's records below an offset, for which no client waits.
     pub(crate) fn of_subject(log: LogId, subject: &Subject, below: u64) -> Self {
         let nobody = ReplyTo::silent(broker_api::ConnId { worker: 0, slot: 0, generation: 0 });
-        Self::of_rollup(log, Filter::literal(subject), below, (nobody, Reply::Done))
+        Self::of_rollup(log, Filter::literal(subject), below, nobody, Reply::Done)
     }
 
     /// Returns the next operation and the number of records that it deletes.

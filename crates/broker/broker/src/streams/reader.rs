@@ -96,13 +96,14 @@ impl PartitionReader {
         if let Some(read) = self.read_remote(Some(from), limit) {
             return read.map(|(page, _)| page);
         }
-        self.read_some(from, (limit, self.max_bytes)).map_err(|error| read_error(&error))
+        self.read_some(from, limit, self.max_bytes).map_err(|error| read_error(&error))
     }
 
     fn read_some(
         &self,
         from: u64,
-        (limit, bytes_max): (usize, usize),
+        limit: usize,
+        bytes_max: usize,
     ) -> Result<(OffsetMessages, u64), ReadError> {
         let (first, end) = self.try_bounds()?;
         let (mut from, mut found, mut bytes) = (from.max(first), Vec::new(), 0);
@@ -136,7 +137,7 @@ impl PartitionReader {
         let (mut newest, mut covered, mut reach) = ((Vec::new(), end), 0, 1_u64);
         loop {
             let from = end.saturating_sub(reach).max(first);
-            let (found, next) = self.read_some(from, (usize::MAX, self.max_bytes))?;
+            let (found, next) = self.read_some(from, usize::MAX, self.max_bytes)?;
             if next >= end {
                 let is_enough = found.len() >= limit || from == first;
                 (newest, covered) = ((found, next), reach);
@@ -162,7 +163,8 @@ impl PartitionReader {
         &self,
         filter: &Filter,
         from: u64,
-        limit: (usize, usize),
+        limit: usize,
+        bytes_max: usize,
     ) -> Result<(OffsetMessages, u64), ReadError> {
         let from = match &self.source {
             PartitionSource::Log(log) => {
@@ -176,7 +178,7 @@ impl PartitionReader {
             | PartitionSource::Promoted { .. }
             | PartitionSource::Filtered(..) => from,
         };
-        let (mut found, next) = self.read_some(from, limit)?;
+        let (mut found, next) = self.read_some(from, limit, bytes_max)?;
         let matches = |message: &Message| message.subject().is_some_and(|s| filter.matches(s));
         found.retain(|(_, message)| matches(message));
         Ok((found, next))
@@ -225,7 +227,7 @@ impl PartitionReader {
                 return read_available(&*self.engine, *log, from, limits);
             }
             PartitionSource::Filtered(log, filter) => {
-                let step = super::filter_views::step(&*self.engine, (*log, filter), from)?;
+                let step = super::filter_views::step(&*self.engine, *log, filter, from)?;
                 return Ok(step.map(|(batches, _)| batches).unwrap_or_default());
             }
             PartitionSource::View { subject, .. } | PartitionSource::Promoted { subject, .. } => {

@@ -145,7 +145,8 @@ impl ScheduleIndex {
     pub(crate) fn run_due(
         &mut self,
         reader: &ScheduleReader<'_>,
-        (unix_ms, stopped): (i64, &[u64]),
+        unix_ms: i64,
+        stopped: &[u64],
         messages: &mut Vec<Publish>,
     ) -> Result<bool, ReadError> {
         let mut bytes = 0;
@@ -153,7 +154,7 @@ impl ScheduleIndex {
             let due = self.entries.first().filter(|(at, _)| *at <= unix_ms);
             let Some(&(at, offset)) = due else { return Ok(false) };
             let active = reader.schedule_at(offset)?.filter(|_| !stopped.contains(&offset));
-            let run = active.map(|active| run(reader, (offset, &active), unix_ms)).transpose()?;
+            let run = active.map(|active| run(reader, offset, &active, unix_ms)).transpose()?;
             self.entries.remove(&(at, offset));
             let Some((message, next_ms)) = run else { continue };
             self.entries.extend(next_ms.map(|at| (at, offset)));
@@ -171,7 +172,8 @@ impl ScheduleIndex {
 /// which the schedule must be examined again.
 fn run(
     reader: &ScheduleReader<'_>,
-    (offset, active): (u64, &ActiveSchedule),
+    offset: u64,
+    active: &ActiveSchedule,
     unix_ms: i64,
 ) -> Result<(Option<Publish>, Option<i64>), ReadError> {
     let ActiveSchedule { subject, record, schedule } = active;

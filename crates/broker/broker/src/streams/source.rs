@@ -179,7 +179,7 @@ impl PartitionSource {
         match self {
             Self::Log(log) => engine.read(*log, from, limits).map(plain),
             Self::Filtered(log, filter) => {
-                filter_views::read(engine, (*log, filter), from, max_bytes)
+                filter_views::read(engine, *log, filter, from, max_bytes)
             }
             // The first records of the new log may have been deleted while older ones remain.
             Self::Promoted { log, .. } => read_available(engine, *log, from, limits).map(plain),

@@ -35,7 +35,8 @@ pub(crate) fn unchanged<'a>(
 pub(crate) fn resolve(
     catalog: &Catalog,
     name: &[u8],
-    (old, new): (Option<&StreamOptions>, &mut StreamOptions),
+    old: Option<&StreamOptions>,
+    new: &mut StreamOptions,
     creator: impl FnOnce() -> Bytes,
 ) -> Result<(), RequestError> {
     let before = old.and_then(|old| old.sources.as_deref());
@@ -51,7 +52,7 @@ pub(crate) fn resolve(
         source.creator =
             unchanged(old, source).map_or(&creator, |existing| &existing.creator).clone();
         let is_renamed = !source.transforms.is_empty() || new.transform.is_some();
-        check_cycle(catalog, name, (source, is_renamed), &mut steps)?;
+        check_cycle(catalog, name, source, is_renamed, &mut steps)?;
         let everything = source.filters.is_empty().then(|| Filter::everything(WildcardScope::All));
         let selected = source.filters.iter().cloned().chain(everything);
         own.renamed_filters.extend(selected.clone().filter(|_| is_renamed));
@@ -124,7 +125,8 @@ fn check_repeated_origin(catalog: &Catalog, sources: &[StreamSource]) -> Result<
 fn check_cycle(
     catalog: &Catalog,
     name: &[u8],
-    (first, is_renamed): (&StreamSource, bool),
+    first: &StreamSource,
+    is_renamed: bool,
     steps: &mut usize,
 ) -> Result<(), RequestError> {
     let is_unfiltered = is_renamed || first.filters.is_empty();

@@ -65,7 +65,8 @@ impl SubjectLimiter {
     /// Adds offsets beyond the limit to `due`. Returns `true` if more work is ready.
     pub(super) fn select(
         &mut self,
-        (engine, log): (&dyn Engine, LogId),
+        engine: &dyn Engine,
+        log: LogId,
         limit: u32,
         due: &mut Vec<u64>,
     ) -> Result<bool, ReadError> {

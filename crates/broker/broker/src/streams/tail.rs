@@ -75,7 +75,7 @@ impl TailReader {
             resets += usize::from(log_reader.is_trimmed(position.offset));
             let limit = MESSAGES_MAX - messages.len();
             let (found, next) =
-                log_reader.matching(&self.filter, position.offset, (limit, REPLY_BYTES))?;
+                log_reader.matching(&self.filter, position.offset, limit, REPLY_BYTES)?;
             let partition = position.partition;
             position.offset = next;
             for (offset, message) in found.into_iter().filter(|(_, message)| allowed(message)) {

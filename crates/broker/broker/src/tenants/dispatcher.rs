@@ -136,7 +136,7 @@ impl TenantDispatcher {
     ) {
         if HAS_SHARDS {
             if let Request::Shard(request) = request {
-                return self.shard_request(now, (conn, request_id), *request, sink);
+                return self.shard_request(now, conn, request_id, *request, sink);
             }
             if let Some(error) = self.refusal(conn) {
                 if let Some(request_id) = request_id {
@@ -202,7 +202,7 @@ impl TenantDispatcher {
         });
         let denied = (Action::Describe, ResourceKind::Admin, area.as_bytes());
         if !is_named || authorizer.permissions(conn).denies(denied.0, denied.1, denied.2) {
-            self.first.authorize_admin(now, conn, (Action::Describe, &area), sink)?;
+            self.first.authorize_admin(now, conn, Action::Describe, &area, sink)?;
         }
         let principal = principal.ok_or(RequestError::PermissionDenied)?;
         self.leave_tenant(now, conn, sink);
@@ -256,7 +256,7 @@ impl TenantDispatcher {
                     handle.is_authenticated_as(conn, &identity.user)
                 })
             {
-                return self.switch_tenant(now, (conn, tenant, destination), event, sink);
+                return self.switch_tenant(now, conn, tenant, destination, event, sink);
             }
         }
         if matches!(event.0, EventKind::Limit(LimitEvent::PublishingBlocked)) {
@@ -275,7 +275,9 @@ impl TenantDispatcher {
     fn switch_tenant(
         &mut self,
         now: Now,
-        (conn, from, to): (ConnId, TenantId, Option<TenantId>),
+        conn: ConnId,
+        from: TenantId,
+        to: Option<TenantId>,
         login: BrokerEvent,
         sink: &mut dyn ConnectionSink,
     ) {
@@ -348,13 +350,14 @@ impl TenantDispatcher {
         &mut self,
         now: Now,
         conn: ConnId,
-        required: (Action, &str),
+        action: Action,
+        area: &str,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         if self.tenant_by_conn.contains_key(&conn) {
             return Err(RequestError::PermissionDenied);
         }
-        self.first.authorize_admin(now, conn, required, sink)
+        self.first.authorize_admin(now, conn, action, area, sink)
     }
 
     /// Ends the connections of closed brokers in the next slots, and continues in a later iteration.
@@ -497,10 +500,11 @@ impl TenantDispatcher {
         &mut self,
         now: Now,
         conn: ConnId,
-        subscription: (u64, u32),
+        session: u64,
+        number: u32,
         sink: &mut dyn ConnectionSink,
     ) -> bool {
-        self.with_connection(conn, |handle| handle.delete_subscription(now, subscription, sink))
+        self.with_connection(conn, |handle| handle.delete_subscription(now, session, number, sink))
     }
 
     /// Returns the tenant of a connection.

@@ -56,7 +56,8 @@ impl Tenants {
     /// Collects the rows of an update, and submits all of them if it completes a version.
     pub(super) fn on_meta_update(
         &self,
-        (shard_channel, worker): (ShardChannelId, u16),
+        shard_channel: ShardChannelId,
+        worker: u16,
         received: &mut ReceivedRows,
         Update { tables, version, .. }: Update,
     ) {

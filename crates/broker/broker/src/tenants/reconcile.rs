@@ -55,7 +55,7 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
         skip_used_ids(&**at_home, &mut catalog, &engines)?;
         let mut report = |loss| losses.push(format!("tenant {name:?}: {loss}"));
         for (&shard, engine) in engines.iter().filter(|(shard, _)| **shard != home) {
-            reconcile_partitions(&catalog, (home, &**at_home), (shard, &**engine), &mut report)?;
+            reconcile_partitions(&catalog, home, &**at_home, shard, &**engine, &mut report)?;
         }
     }
     Ok(losses)
@@ -126,8 +126,10 @@ fn skip_used_ids(
 /// Reconciles the relays between a home and the partitions on one other shard.
 fn reconcile_partitions(
     catalog: &Catalog,
-    (home, at_home): (ShardId, &dyn Engine),
-    (shard, engine): (ShardId, &dyn Engine),
+    home: ShardId,
+    at_home: &dyn Engine,
+    shard: ShardId,
+    engine: &dyn Engine,
     report: &mut impl FnMut(String),
 ) -> Result<(), OpenError> {
     let mut partitions = BTreeMap::<LogId, (Bytes, usize)>::new();

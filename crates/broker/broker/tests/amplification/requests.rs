@@ -161,7 +161,7 @@ impl Step<'_> {
     }
 
     /// Encodes a request for Kafka's group coordinator, whose body starts with the group id.
-    fn group_command(&self, (api, version): (i16, i16), body: &[u8]) -> Sent {
+    fn group_command(&self, api: i16, version: i16, body: &[u8]) -> Sent {
         let mut command = [api.to_be_bytes(), version.to_be_bytes()].concat();
         for text in ["host", "client", &self.text(1024)] {
             put_string(&mut command, text);
@@ -727,7 +727,7 @@ pub fn committed_offsets(step: &mut Step<'_>) -> Sent {
         body.put_i64(0);
         put_string(&mut body, &step.text(4096));
     }
-    step.group_command((8, 2), &body)
+    step.group_command(8, 2, &body)
 }
 
 /// Sends JoinGroup version 1 for a new group.
@@ -743,7 +743,7 @@ pub fn group_members(step: &mut Step<'_>) -> Sent {
         body.put_i32(1);
         body.put_u8(0);
     }
-    step.group_command((11, 1), &body)
+    step.group_command(11, 1, &body)
 }
 
 pub fn producer_ids(_: &mut Step<'_>) -> Sent {

@@ -274,7 +274,7 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
             let config =
                 Box::new(broker_api::ConsumerConfig { is_stored: true, ..Default::default() });
             let put = broker_api::ConsumerOperation::Put(config, broker_api::PutMode::Create);
-            crate::shared_consumers::request_for(("st.a", "gr.a"), put)
+            crate::shared_consumers::request_for("st.a", "gr.a", put)
         }),
     ]
 }

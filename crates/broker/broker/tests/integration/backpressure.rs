@@ -372,7 +372,7 @@ fn memory_usage_is_accounted_by_class() {
 /// Detaches session `s` with a will that is due after one second.
 fn leave_will(broker: &mut TestBroker, body: &str) {
     let publish = message("will", body, AtLeastOnce);
-    broker.attach_with_will(conn(1), ("s", Expiry::Never), 1_000, publish);
+    broker.attach_with_will(conn(1), "s", Expiry::Never, 1_000, publish);
     broker.detach(conn(1));
 }
 

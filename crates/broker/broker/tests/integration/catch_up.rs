@@ -63,7 +63,8 @@ fn with_lagging_session_in(
 /// Blocks the next read of the only non-empty log until worker 0 has run `act` on another thread.
 /// The receiver yields `None` if that worker timed out.
 fn while_reading(
-    (engine, broker): (&FaultyEngine, &TestBroker),
+    engine: &FaultyEngine,
+    broker: &TestBroker,
     act: impl FnOnce(&mut DetachedWorker) + Send + 'static,
 ) -> mpsc::Receiver<Option<DetachedWorker>> {
     let mut worker = broker.detached_worker();
@@ -99,7 +100,7 @@ fn catch_up_read_does_not_block_other_clients() {
     let (engine, mut broker) = with_lagging_session_in(partitioned(), "a/1", 3);
     broker.attach(conn(4), "t", true, 100);
     broker.subscribe(conn(4), 1, "b", true);
-    let done = while_reading((&engine, &broker), |worker| {
+    let done = while_reading(&engine, &broker, |worker| {
         let publish = message("b", "not held up", AtLeastOnce);
         worker.start(conn(6), 1000, Request::Publish(publish));
         worker.run_until_idle();
@@ -119,7 +120,7 @@ fn catch_up_delivers_concurrent_commits_once_and_in_order() {
         let subject = format!("a/{number}");
         let (engine, mut broker) = with_lagging_session_in(partitioned(), &subject, before);
         let meanwhile = subject.clone();
-        let done = while_reading((&engine, &broker), move |worker| {
+        let done = while_reading(&engine, &broker, move |worker| {
             for n in 0..5_u64 {
                 let publish = message(&meanwhile, &format!("meanwhile {n}"), AtLeastOnce);
                 worker.start(conn(6), 1000 + n, Request::Publish(publish));
@@ -140,7 +141,7 @@ fn catch_up_delivers_concurrent_commits_once_and_in_order() {
 #[test]
 fn catch_up_loses_nothing_when_session_is_taken_over() {
     let (engine, mut broker) = with_lagging_session("a/1", 3);
-    let done = while_reading((&engine, &broker), |worker| {
+    let done = while_reading(&engine, &broker, |worker| {
         let attach = AttachSession {
             name: Bytes::from("s"),
             clean: false,
@@ -175,7 +176,7 @@ fn catch_up_skips_records_dropped_during_the_read() {
     for n in 0..100 {
         broker.publish(conn(2), "t/1", &n.to_string(), AtLeastOnce);
     }
-    let done = while_reading((&engine, &broker), |worker| {
+    let done = while_reading(&engine, &broker, |worker| {
         (0..11).for_each(|_| worker.advance(Duration::from_secs(1)));
     });
     broker.attach(conn(3), "s", false, 1_000);

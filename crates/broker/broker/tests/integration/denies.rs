@@ -83,8 +83,13 @@ fn view_is_denied_with_the_stream_that_stores_it() {
         deny(&mut broker, &[grant]);
         for (subject, view) in [("pay/x", "pay.x"), ("other/x", "other.x")] {
             create_view(&mut broker, subject, view);
-            let asked = (Action::Consume, ResourceKind::Stream, view);
-            let explained = broker.inner.explain(&Identity::builtin("ada"), b"", asked);
+            let explained = broker.inner.explain(
+                &Identity::builtin("ada"),
+                b"",
+                Action::Consume,
+                ResourceKind::Stream,
+                view,
+            );
             assert_eq!(
                 explained.decision == Decision::Denied,
                 view == denied_view,

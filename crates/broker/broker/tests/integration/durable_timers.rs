@@ -172,7 +172,7 @@ fn will_survives_restarts_and_is_published_once() {
         let mut broker = TestBroker::new();
         let mut publish = message("will", "goodbye", guarantee);
         publish.record.retain = true;
-        broker.attach_with_will(conn(1), ("s", Expiry::After(60_000)), 5_000, publish);
+        broker.attach_with_will(conn(1), "s", Expiry::After(60_000), 5_000, publish);
         broker.detach(conn(1));
         assert_eq!(wills(&broker), 1);
         broker.advance(Duration::from_secs(2));
@@ -216,7 +216,7 @@ fn will_due_on_full_disk_is_published_after_restart() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::on(engine.clone());
     let publish = message("will", "goodbye", DeliveryGuarantee::AtLeastOnce);
-    broker.attach_with_will(conn(1), ("s", Expiry::After(60_000)), 5_000, publish);
+    broker.attach_with_will(conn(1), "s", Expiry::After(60_000), 5_000, publish);
     broker.detach(conn(1));
     engine.set_full(true);
     broker.advance(Duration::from_secs(5));

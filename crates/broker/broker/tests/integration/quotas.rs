@@ -45,7 +45,7 @@ fn attach(broker: &mut TestBroker, conn: ConnId, name: &'static str) -> Option<R
 /// Attaches and detaches a session, leaving a will that is due after one second.
 fn leave_will(broker: &mut TestBroker, conn: ConnId, to: &str) {
     let publish = message(to, "goodbye", DeliveryGuarantee::AtLeastOnce);
-    broker.attach_with_will(conn, ("meter", Expiry::Never), 1_000, publish);
+    broker.attach_with_will(conn, "meter", Expiry::Never, 1_000, publish);
     broker.detach(conn);
 }
 

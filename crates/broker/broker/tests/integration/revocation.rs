@@ -227,7 +227,7 @@ fn revocation_fails_delayed_fetch_of_anonymous_client() {
 
 fn detach_with_will(broker: &mut TestBroker, conn: ConnId, subject: &str) {
     let publish = message(subject, "goodbye", DeliveryGuarantee::AtLeastOnce);
-    broker.attach_with_will(conn, (subject, Expiry::Never), 5_000, publish);
+    broker.attach_with_will(conn, subject, Expiry::Never, 5_000, publish);
     broker.detach(conn);
 }
 

@@ -359,7 +359,7 @@ fn session_expiry_publishes_pending_will() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
     let publish = message("will", "goodbye", AtMostOnce);
-    broker.attach_with_will(conn(1), ("s", Expiry::After(5_000)), 60_000, publish);
+    broker.attach_with_will(conn(1), "s", Expiry::After(5_000), 60_000, publish);
     broker.detach(conn(1));
     broker.advance(Duration::from_secs(4));
     assert!(broker.take(conn(9)).is_empty());
@@ -374,7 +374,7 @@ fn will_is_cancelled_when_session_is_resumed_in_time() {
     let mut broker = TestBroker::new();
     broker.subscribe(conn(9), 1, "will", false);
     let publish = message("will", "goodbye", AtMostOnce);
-    broker.attach_with_will(conn(1), ("s", Expiry::Never), 1_000, publish);
+    broker.attach_with_will(conn(1), "s", Expiry::Never, 1_000, publish);
     broker.detach(conn(1));
     broker.attach(conn(2), "s", false, 10);
     broker.advance(Duration::from_secs(2));

@@ -25,7 +25,7 @@ use crate::harness::{TestBroker, conn};
 
 const WAIT_MS: u64 = 1_000;
 
-pub fn request_for((stream, name): (&str, &str), operation: ConsumerOperation) -> Request {
+pub fn request_for(stream: &str, name: &str, operation: ConsumerOperation) -> Request {
     let (stream, name) = (stream.to_owned().into(), name.to_owned().into());
     let consumer = ConsumerName { stream, partition: 0, name };
     Request::Consumer(Box::new(ConsumerRequest { consumer, operation }))
@@ -109,7 +109,7 @@ impl Jobs {
     }
 
     fn call(&mut self, name: &str, operation: ConsumerOperation) -> Result<Reply, RequestError> {
-        match self.broker.request(self.client, request_for(("jobs", name), operation)) {
+        match self.broker.request(self.client, request_for("jobs", name, operation)) {
             Some(Reply::Error(error)) => Err(error),
             reply => Ok(reply.expect("the request gets a reply")),
         }
@@ -398,7 +398,7 @@ fn shared_consumer_confirms_an_ack_only_when_it_is_stored() {
     assert_eq!(jobs.call("c", confirmed(0)).err(), Some(RequestError::ResourceExhausted));
     engine.set_busy(false);
     engine.hold_writes(true);
-    let id = jobs.broker.start(conn(2), request_for(("jobs", "c"), confirmed(0)));
+    let id = jobs.broker.start(conn(2), request_for("jobs", "c", confirmed(0)));
     jobs.broker.run_until_idle();
     assert!(!jobs.broker.sink.replies.contains_key(&id));
     engine.hold_writes(false);
@@ -498,7 +498,7 @@ fn shared_consumer_deletion_ends_pulls_and_removes_rows() {
         jobs.advance(50);
         let delete = match with_stream {
             true => Request::Delete(Delete::Stream(StreamRef::Name("jobs".into()))),
-            false => request_for(("jobs", "c"), ConsumerOperation::Delete),
+            false => request_for("jobs", "c", ConsumerOperation::Delete),
         };
         jobs.broker.request(conn(2), delete);
         assert_eq!(jobs.outputs(conn(1)), [ended(PullEnd::ConsumerDeleted, 1, 0)]);

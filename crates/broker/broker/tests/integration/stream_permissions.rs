@@ -24,8 +24,11 @@ fn setup(grants: &[&str]) -> (TestBroker, ConnId) {
 
 /// Returns `true` if the access check reports that ada can perform the action on the stream.
 fn explain_allows(broker: &TestBroker, action: Action, stream: &str) -> bool {
-    let asked = (action, ResourceKind::Stream, stream);
-    broker.inner.explain(&Identity::builtin("ada"), b"", asked).decision == Decision::Allowed
+    broker
+        .inner
+        .explain(&Identity::builtin("ada"), b"", action, ResourceKind::Stream, stream)
+        .decision
+        == Decision::Allowed
 }
 
 #[test]

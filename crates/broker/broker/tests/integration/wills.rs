@@ -47,7 +47,7 @@ fn attach_request(expiry: Expiry, publish: Option<Publish>) -> Request {
 fn will_is_published_once_when_connection_ends() {
     for expiry in [CLEAN, Expiry::Never] {
         let mut broker = watched(TestBroker::new());
-        broker.attach_with_will(conn(1), ("c", expiry), 0, will(AtLeastOnce));
+        broker.attach_with_will(conn(1), "c", expiry, 0, will(AtLeastOnce));
         assert_eq!((rows(&broker), broker.take(conn(8)).len()), (1, 0));
         broker.disconnect(conn(1));
         assert_eq!(broker.take(conn(8)), ["offline"]);
@@ -62,7 +62,7 @@ fn will_of_connected_client_is_published_once_after_crash() {
             let mut broker = TestBroker::new();
             let mut publish = will(guarantee);
             publish.record.retain = true;
-            broker.attach_with_will(conn(1), ("c", expiry), 0, publish);
+            broker.attach_with_will(conn(1), "c", expiry, 0, publish);
             let mut broker = broker.restarted();
             broker.advance(GRACE / 2);
             let mut broker = watched(broker.restarted());
@@ -84,7 +84,7 @@ fn recovered_will_reaches_offline_session() {
     let mut broker = TestBroker::new();
     broker.attach(conn(2), "monitor", true, 10);
     broker.subscribe(conn(2), 1, "state", true);
-    broker.attach_with_will(conn(1), ("c", CLEAN), 0, will(AtLeastOnce));
+    broker.attach_with_will(conn(1), "c", CLEAN, 0, will(AtLeastOnce));
     let mut broker = broker.restarted();
     broker.advance(GRACE);
     broker.attach(conn(2), "monitor", false, 10);
@@ -96,7 +96,7 @@ fn recovered_will_is_delivered_before_reply_to_next_attach() {
     for expiry in [CLEAN, Expiry::Never] {
         for guarantee in [AtMostOnce, AtLeastOnce] {
             let mut broker = TestBroker::new();
-            broker.attach_with_will(conn(1), ("c", expiry), 0, will(guarantee));
+            broker.attach_with_will(conn(1), "c", expiry, 0, will(guarantee));
             let mut broker = watched(broker.restarted());
             let request = broker.start(conn(3), attach_request(expiry, Some(will(guarantee))));
             while !broker.sink.replies.contains_key(&request) {
@@ -115,7 +115,7 @@ fn recovered_will_is_delivered_before_reply_to_next_attach() {
 fn recovered_will_is_cancelled_only_within_its_delay() {
     for (offline_ms, published) in [(1_999, 0), (2_000, 1)] {
         let mut broker = TestBroker::new();
-        broker.attach_with_will(conn(1), ("c", Expiry::Never), 2_000, will(AtLeastOnce));
+        broker.attach_with_will(conn(1), "c", Expiry::Never, 2_000, will(AtLeastOnce));
         let mut broker = watched(broker.restarted());
         broker.advance(offline_ms * MS);
         broker.attach(conn(1), "c", false, 1);
@@ -129,7 +129,7 @@ fn will_delay_counts_from_first_restart() {
     let mut broker = TestBroker::new();
     let mut publish = will(AtLeastOnce);
     publish.record.properties_mut().expires_at_ms = Some(7_000);
-    broker.attach_with_will(conn(1), ("c", Expiry::Never), 60_000, publish);
+    broker.attach_with_will(conn(1), "c", Expiry::Never, 60_000, publish);
     broker.advance(100_000 * MS);
     let mut broker = broker.restarted();
     broker.advance(30_000 * MS);
@@ -149,7 +149,7 @@ fn will_delay_is_capped_by_session_expiry() {
         let mut broker = watched(TestBroker::new());
         let mut publish = will(AtLeastOnce);
         publish.record.properties_mut().expires_at_ms = Some(5_000);
-        broker.attach_with_will(conn(1), ("c", Expiry::After(expiry_ms)), 30_000, publish);
+        broker.attach_with_will(conn(1), "c", Expiry::After(expiry_ms), 30_000, publish);
         broker.detach(conn(1));
         broker.advance(Duration::from_millis(expiry_ms));
         let delivered = broker.take_deliveries(conn(8));
@@ -164,7 +164,7 @@ fn discarded_will_is_removed_before_reply() {
     for expiry in [CLEAN, Expiry::Never] {
         let engine = Arc::new(FaultyEngine::new());
         let mut broker = watched(TestBroker::on(engine.clone()));
-        broker.attach_with_will(conn(1), ("c", expiry), 0, will(AtLeastOnce));
+        broker.attach_with_will(conn(1), "c", expiry, 0, will(AtLeastOnce));
         engine.hold_writes(true);
         let detach = DetachSession { discard_will: true, ..DetachSession::default() };
         let request = broker.start(conn(1), Request::DetachSession(detach));
@@ -209,7 +209,7 @@ fn will_is_kept_in_memory_when_disk_is_full() {
     let mut broker = watched(TestBroker::on(engine.clone()));
     engine.set_full(true);
     broker.advance(Duration::from_secs(1));
-    broker.attach_with_will(conn(1), ("c", CLEAN), 0, will(AtMostOnce));
+    broker.attach_with_will(conn(1), "c", CLEAN, 0, will(AtMostOnce));
     assert_eq!(rows(&broker), 0);
     broker.disconnect(conn(1));
     assert_eq!(broker.take(conn(8)), ["offline"]);
@@ -218,7 +218,7 @@ fn will_is_kept_in_memory_when_disk_is_full() {
 #[test]
 fn will_skips_no_local_subscription_of_its_own_session() {
     let mut broker = TestBroker::new();
-    broker.attach_with_will(conn(1), ("c", Expiry::Never), 0, will(AtLeastOnce));
+    broker.attach_with_will(conn(1), "c", Expiry::Never, 0, will(AtLeastOnce));
     let subscribe = broker_api::Subscribe { no_local: true, ..subscription(1, "state", true) };
     broker.request(conn(1), Request::Subscribe(subscribe));
     broker.disconnect(conn(1));
@@ -235,7 +235,7 @@ fn recovered_will_needs_permission_of_its_user() {
         put_user(&broker, user, &["allow publish subject state"]);
         log_in(&mut broker, conn(number), user, "secret");
         let publish = message("state", user, AtLeastOnce);
-        broker.attach_with_will(conn(number), (user, CLEAN), 0, publish);
+        broker.attach_with_will(conn(number), user, CLEAN, 0, publish);
     }
     put_user(&broker, "ada", &["allow publish subject elsewhere"]);
     let mut broker = watched(setup_on(engine));
@@ -250,7 +250,7 @@ fn will_outside_scope_of_credential_is_dropped() {
         let mut broker = watched(setup_on(Arc::new(memory())));
         put_user(&broker, "ada", &["allow publish subject state"]);
         assert!(broker.set_authenticated(conn(1), Identity { scope, ..Identity::builtin("ada") }));
-        broker.attach_with_will(conn(1), ("ada", CLEAN), 0, will(AtLeastOnce));
+        broker.attach_with_will(conn(1), "ada", CLEAN, 0, will(AtLeastOnce));
         broker.disconnect(conn(1));
         assert_eq!(broker.take(conn(8)).len(), published);
     }
@@ -261,7 +261,7 @@ fn recovered_will_stays_in_its_tenant() {
     let mut broker = TestBroker::new();
     broker.tenants.create("acme").unwrap();
     assert!(broker.on_connect(conn(1), 1884, false));
-    broker.attach_with_will(conn(1), ("c", CLEAN), 0, will(AtLeastOnce));
+    broker.attach_with_will(conn(1), "c", CLEAN, 0, will(AtLeastOnce));
     let mut broker = watched(broker.restarted());
     // No client of the tenant uses the worker that runs the timers.
     assert!(broker.on_connect(conn(3), 1884, false));

@@ -134,7 +134,7 @@ fn probe(bystander: &mut Clients<'_>, is_over: &AtomicBool) -> Result<[Duration;
     let mut longest = [Duration::ZERO; 2];
     while !is_over.load(Ordering::Relaxed) {
         for (qos, longest) in (0..).zip(&mut longest) {
-            *longest = round_trip(bystander, (0, 0), qos)?.max(*longest);
+            *longest = round_trip(bystander, 0, 0, qos)?.max(*longest);
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -142,14 +142,16 @@ fn probe(bystander: &mut Clients<'_>, is_over: &AtomicBool) -> Result<[Duration;
 }
 
 /// Returns the time from a publish until its delivery and, with QoS 1, its acknowledgement.
-fn round_trip(clients: &mut Clients<'_>, (from, to): (u32, u32), qos: u8) -> Result<Duration> {
+fn round_trip(clients: &mut Clients<'_>, from: u32, to: u32, qos: u8) -> Result<Duration> {
     let topic = clients.topic(to);
-    publish_and_wait(clients, (from, &topic, qos), 1)
+    publish_and_wait(clients, from, &topic, qos, 1)
 }
 
 fn publish_and_wait(
     clients: &mut Clients<'_>,
-    (from, topic, qos): (u32, &str, u8),
+    from: u32,
+    topic: &str,
+    qos: u8,
     receivers: u32,
 ) -> Result<Duration> {
     let (before, began) = (clients.counts, Instant::now());
@@ -181,14 +183,15 @@ fn idle(devices: &mut Clients<'_>, time: Duration) -> Result<()> {
 fn latency(devices: &mut Clients<'_>, count: u32, samples: u32, qos: u8) -> Result<String> {
     let scattered = |number: u32| number.wrapping_mul(2_654_435_761) % count;
     let pairs = (0..samples).map(|sample| (scattered(2 * sample), scattered(2 * sample + 1)));
-    let mut times = pairs.map(|pair| round_trip(devices, pair, qos)).collect::<Result<Vec<_>>>()?;
+    let mut times =
+        pairs.map(|(from, to)| round_trip(devices, from, to, qos)).collect::<Result<Vec<_>>>()?;
     times.sort_unstable();
     let [p50, p99] = [50, 99].map(|percent| times[times.len() * percent / 100].as_micros());
     Ok(format!("p50 {p50} µs, p99 {p99} µs"))
 }
 
 fn broadcast(devices: &mut Clients<'_>, count: u32, qos: u8) -> Result<String> {
-    let time = publish_and_wait(devices, (0, BROADCAST, qos), count)?;
+    let time = publish_and_wait(devices, 0, BROADCAST, qos, count)?;
     Ok(format!("{:.0} ms to the last device", millis(time)))
 }
 

@@ -113,8 +113,8 @@ impl<C> ConnectionTable<C> {
 
 impl<C: Send + 'static> ConnectionTable<C> {
     /// Asks a quorum to confirm a round. The result arrives in this worker's queue.
-    pub(crate) fn confirm(&self, quorum: &Quorum, round: (ShardId, u64)) {
-        self.worker_queues.confirm(usize::from(self.worker), quorum, round);
+    pub(crate) fn confirm(&self, quorum: &Quorum, shard: ShardId, round: u64) {
+        self.worker_queues.confirm(usize::from(self.worker), quorum, shard, round);
     }
 }
 

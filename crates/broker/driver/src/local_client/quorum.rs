@@ -83,7 +83,7 @@ impl LocalSink {
         if let Some(LocalGate { gate, quorum: Some(quorum) }) = self.gate.as_deref_mut()
             && let Some(round) = gate.begin_round()
         {
-            self.worker_queues.confirm(usize::from(self.worker), quorum, (self.shard, round));
+            self.worker_queues.confirm(usize::from(self.worker), quorum, self.shard, round);
         }
     }
 

@@ -132,7 +132,8 @@ impl Tracer {
         endpoint: Endpoint,
         ratio: f64,
         seed: u64,
-        (version, instance): (&'static str, String),
+        version: &'static str,
+        instance: String,
     ) -> std::io::Result<Arc<Self>> {
         let (sender, spans) = std::sync::mpsc::sync_channel(QUEUE);
         let counts = Arc::new(SpanCounts::default());
@@ -154,7 +155,8 @@ impl Tracer {
         _: Endpoint,
         _: f64,
         _: u64,
-        _: (&'static str, String),
+        _version: &'static str,
+        _instance: String,
     ) -> std::io::Result<Arc<Self>> {
         let message = "this build cannot export traces; use the standard build";
         Err(std::io::Error::new(std::io::ErrorKind::Unsupported, message))
@@ -268,7 +270,7 @@ impl WorkerTracer {
             let Some((_, context)) = find(&message.record) else { continue };
             if context.is_sampled() {
                 let subject = name_of(&message.address);
-                let span = self.span("deliver", PRODUCER, (protocol, subject), context);
+                let span = self.span("deliver", PRODUCER, protocol, subject, context);
                 self.tracer.end(span);
             }
         }
@@ -293,7 +295,7 @@ impl WorkerTracer {
             let name = name_of(stream).unwrap_or_default();
             let subject = String::from_utf8_lossy(&name).into_owned();
             for context in contexts {
-                let span = self.span("deliver", PRODUCER, (protocol, subject.clone()), context);
+                let span = self.span("deliver", PRODUCER, protocol, subject.clone(), context);
                 self.tracer.end(span);
             }
         }
@@ -312,7 +314,7 @@ impl WorkerTracer {
             return None;
         }
         let subject = name_of(&publish.to);
-        let mut span = self.span("publish", SERVER, (protocol, subject), parent);
+        let mut span = self.span("publish", SERVER, protocol, subject, parent);
         let new = Bytes::from(span.context.text());
         match old {
             Some(old) => replace(record, &old, &new),
@@ -348,7 +350,7 @@ impl WorkerTracer {
             if changed.is_empty() {
                 changed.extend_from_slice(&append.batch);
             }
-            let span = self.span("publish", SERVER, (protocol, subject.clone()), parent);
+            let span = self.span("publish", SERVER, protocol, subject.clone(), parent);
             changed[at..at + LENGTH].copy_from_slice(span.context.text().as_bytes());
             spans.push(span);
         }
@@ -364,7 +366,8 @@ impl WorkerTracer {
         &self,
         name: &'static str,
         kind: u8,
-        (protocol, subject): (&'static str, String),
+        protocol: &'static str,
+        subject: String,
         parent: TraceContext,
     ) -> Span {
         let now = now_ns();

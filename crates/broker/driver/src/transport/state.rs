@@ -109,7 +109,8 @@ impl TransportState {
         listener: ListenerInfo,
         addrs: SocketAddrs,
         bridged: Option<Box<BridgedPeer>>,
-        (trusted, detects_tls): (bool, bool),
+        trusted: bool,
+        detects_tls: bool,
         now: Instant,
     ) -> Option<Box<Self>> {
         let expects_proxy_header = listener.proxied && trusted;

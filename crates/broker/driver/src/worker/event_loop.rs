@@ -257,7 +257,7 @@ impl<R: BrokerApi> Worker<R> {
         };
         let trusted = settings.is_trusted_proxy(addrs.remote.ip());
         let detects_tls = handler.detects_tls() && !info.encrypted && settings.tls.is_some();
-        let transport = TransportState::new(info, addrs, bridged, (trusted, detects_tls), now);
+        let transport = TransportState::new(info, addrs, bridged, trusted, detects_tls, now);
         let waits = transport.as_ref().is_some_and(|transport| transport.stage.is_some());
         // A trusted proxy reports the client address later, so the ban check waits until then.
         let is_proxy = waits && trusted;
@@ -273,10 +273,10 @@ impl<R: BrokerApi> Worker<R> {
         };
         if !waits {
             let info = ListenerInfo { encrypted: connection.is_encrypted(), ..info };
-            let origin = (addrs.local.port(), connection.first_stream_prefix());
+            let (port, first) = (addrs.local.port(), connection.first_stream_prefix());
             connection.session = match connection.outgoing() {
-                Some(outgoing) => self.new_outgoing_session(conn, (outgoing, protocol), addrs),
-                None => self.new_session(conn, info, addrs, origin),
+                Some(outgoing) => self.new_outgoing_session(conn, outgoing, protocol, addrs),
+                None => self.new_session(conn, info, addrs, port, first),
             };
             if connection.session.is_none() {
                 return self.release_slot(info.admission);
@@ -356,8 +356,9 @@ impl<R: BrokerApi> Worker<R> {
                 later => self.table.arm(slot, later),
             }
         }
-        while let Some((slot, allowed)) = self.table.rate_limiters.pop_due(self.now.instant) {
-            self.table.resume(slot, allowed);
+        while let Some((slot, (reads, writes))) = self.table.rate_limiters.pop_due(self.now.instant)
+        {
+            self.table.resume(slot, reads, writes);
         }
         while self.broker.deadline().is_some_and(|deadline| deadline <= self.now.instant) {
             self.broker.timeout(self.now, &mut self.table);

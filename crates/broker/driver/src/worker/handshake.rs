@@ -248,7 +248,7 @@ impl<R: BrokerApi> Worker<R> {
         let addrs = transport.addrs;
         let port = connection.socket.local_addr().map_or(0, |address| address.port());
         let admitted = self.is_address_allowed(addrs);
-        let session = admitted.then(|| self.new_session(conn, stage.listener, addrs, (port, None)));
+        let session = admitted.then(|| self.new_session(conn, stage.listener, addrs, port, None));
         let Some(session) = session.flatten() else {
             return Err(CloseReason::Closed(Close::Rejected(
                 "client address is banned or its tenant is unavailable".to_owned(),
@@ -280,7 +280,8 @@ impl<R: BrokerApi> Worker<R> {
         conn: ConnId,
         info: ListenerInfo,
         SocketAddrs { remote, local }: SocketAddrs,
-        (port, first): (u16, Option<Bytes>),
+        port: u16,
+        first: Option<Bytes>,
     ) -> Option<Box<dyn Session>> {
         let shared = self.table.shared.clone();
         let settings = &shared.settings;
@@ -320,7 +321,8 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn new_outgoing_session(
         &mut self,
         conn: ConnId,
-        (outgoing, protocol): (&Outgoing, u8),
+        outgoing: &Outgoing,
+        protocol: u8,
         SocketAddrs { remote, local }: SocketAddrs,
     ) -> Option<Box<dyn Session>> {
         let mut seed = broker_api::Seed([0; 32]);

@@ -303,7 +303,7 @@ impl<R: BrokerApi> Worker<R> {
                 return match command {
                     ProxyCommand::Open(login) => router.open_proxy(now, owner, login, table),
                     ProxyCommand::Request(id, request) => {
-                        router.proxy_request(now, owner, (id, request), table);
+                        router.proxy_request(now, owner, id, request, table);
                     }
                     ProxyCommand::Close => router.close_proxy(now, owner, table),
                 };
@@ -472,7 +472,7 @@ impl<R: BrokerApi> Worker<R> {
             if let Some(quorum) =
                 shard_conns.shards.get(&shard).and_then(|shard_conn| shard_conn.quorum.as_ref())
             {
-                self.table.confirm(quorum, (shard, round));
+                self.table.confirm(quorum, shard, round);
             }
         }
         while let Some(((shard_conn, to), dialer)) =

@@ -47,7 +47,7 @@ impl Leader {
             if target == Target::SHARD_CONNECTION {
                 self.on_shard_conn_frame(id, decode(body)?, host)?;
             } else if shard_conn.transport.is_open {
-                self.on_connection_frame(now, (id, target), body, host)?;
+                self.on_connection_frame(now, id, target, body, host)?;
             } else {
                 return Err(ShardConnectionError::Violation(
                     "the shard connection has not been opened",
@@ -93,7 +93,8 @@ impl Leader {
     fn on_connection_frame(
         &mut self,
         now: Now,
-        (id, target): (ShardConnectionId, Target),
+        id: ShardConnectionId,
+        target: Target,
         body: Cow<'_, [u8]>,
         host: &mut dyn Host,
     ) -> Result<(), ShardConnectionError> {
@@ -130,7 +131,7 @@ impl Leader {
                 shard_conn.credit += cost;
                 shard_conn.transport.send(target, &ToBroker::Refused);
             }
-            (Ok(ToLeader::Connect(client)), None) => self.accept(now, (id, target), &client, host),
+            (Ok(ToLeader::Connect(client)), None) => self.accept(now, id, target, &client, host),
             (Ok(ToLeader::Pause(paused)), Some(conn)) => self.set_paused(now, conn, paused, host),
             (Ok(ToLeader::Disconnect), Some(conn)) => {
                 shard_conn.connections.remove(&target);
@@ -149,7 +150,8 @@ impl Leader {
     fn accept(
         &mut self,
         now: Now,
-        (id, target): (ShardConnectionId, Target),
+        id: ShardConnectionId,
+        target: Target,
         client: &Client,
         host: &mut dyn Host,
     ) {

@@ -119,12 +119,9 @@ impl ShardRouter {
             PeerFrame::Message(number, subject, record, receivers) => {
                 let publisher = self.publisher_id((peer, number));
                 let route = (peer, number);
-                self.direct.receivers.deliver(
-                    route,
-                    (subject, record, publisher),
-                    receivers,
-                    cx.host,
-                );
+                self.direct
+                    .receivers
+                    .deliver(route, subject, record, publisher, receivers, cx.host);
             }
             PeerFrame::End(number) => self.end_incoming((peer, number)),
         }

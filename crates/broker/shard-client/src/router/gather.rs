@@ -49,8 +49,10 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
-        (id, attempts): (RequestId, u8),
-        (merge, parts): (Merge, Parts),
+        id: RequestId,
+        attempts: u8,
+        merge: Merge,
+        parts: Parts,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         // A query that waits for records must not wait for its shard, and adds no load to it.
@@ -76,12 +78,12 @@ impl ShardRouter {
         for (index, (shard, request)) in parts.into_iter().enumerate() {
             let outgoing = OutgoingRequest::for_waiter(Waiter::Part(number, index), request);
             if !is_poll {
-                self.send(cx, (shard, conn), outgoing);
+                self.send(cx, shard, conn, outgoing);
             } else if self.paths.is_available(shard) {
-                self.transmit(cx, (shard, conn), outgoing);
+                self.transmit(cx, shard, conn, outgoing);
             } else {
                 let reply = Reply::Error(RequestError::ShardUnavailable);
-                self.on_part(cx, conn, (number, index), reply);
+                self.on_part(cx, conn, number, index, reply);
             }
         }
     }
@@ -90,7 +92,8 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
-        (id, hops): (RequestId, u8),
+        id: RequestId,
+        hops: u8,
         read: Read,
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
@@ -103,9 +106,10 @@ impl ShardRouter {
         let first = shards.first().copied().unwrap_or(home);
         if shards.iter().all(|shard| *shard == first) {
             let outgoing = OutgoingRequest::new(Some(id), Request::Read(read));
-            return self.send(cx, (first, conn), OutgoingRequest { hops, ..outgoing });
+            return self.send(cx, first, conn, OutgoingRequest { hops, ..outgoing });
         }
-        self.scatter(cx, conn, (id, 0), split::split_read(read, &shards));
+        let (merge, parts) = split::split_read(read, &shards);
+        self.scatter(cx, conn, id, 0, merge, parts);
     }
 
     /// Starts or repeats a tail request. `attempts` counts its earlier failures.
@@ -113,7 +117,8 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
-        (id, attempts): (RequestId, u8),
+        id: RequestId,
+        attempts: u8,
         tail: Tail,
     ) {
         self.cancel_tail(cx, conn, tail.number);
@@ -121,11 +126,11 @@ impl ShardRouter {
         let home = connection.home();
         let Some(placed) = self.placements.find(connection.tenant(), (&tail.stream).into()) else {
             let outgoing = OutgoingRequest::new(Some(id), Request::Tail(tail));
-            return self.send(cx, (home, conn), OutgoingRequest { hops: attempts, ..outgoing });
+            return self.send(cx, home, conn, OutgoingRequest { hops: attempts, ..outgoing });
         };
         let shards = placed.stream.shards.clone();
         match split::split_tail(&tail, &shards) {
-            Ok(parts) => self.scatter(cx, conn, (id, attempts), (Merge::Tail(tail, shards), parts)),
+            Ok(parts) => self.scatter(cx, conn, id, attempts, Merge::Tail(tail, shards), parts),
             Err(error) => self.paths.emit(cx, conn, Output::Reply(id, Reply::Error(error))),
         }
     }
@@ -156,22 +161,28 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         let merge = Merge::Listing(inspect.detail.clone());
         let parts = vec![(connection.home(), Request::InspectStreams(inspect))];
-        self.scatter(cx, conn, (id, 0), (merge, parts));
+        self.scatter(cx, conn, id, 0, merge, parts);
     }
 
     /// Answers a session once all shards have started its earlier requests. It does not wait for an
     /// unavailable home, which keeps the order of its requests.
-    pub(super) fn barrier(&mut self, cx: &mut Context<'_>, conn: ConnId, attempt: (RequestId, u8)) {
+    pub(super) fn barrier(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: ConnId,
+        id: RequestId,
+        attempts: u8,
+    ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let home = connection.home();
         let mut shards = std::mem::take(&mut connection.unflushed);
-        let needs_home = attempt.1 == 0 || shards.contains(&home);
+        let needs_home = attempts == 0 || shards.contains(&home);
         shards.retain(|shard| *shard != home);
         if self.paths.is_available(home) && needs_home {
             shards.push(home);
         }
         let parts = shards.into_iter().map(|shard| (shard, ShardRequest::Barrier.into()));
-        self.scatter(cx, conn, attempt, (Merge::Barrier, parts.collect()));
+        self.scatter(cx, conn, id, attempts, Merge::Barrier, parts.collect());
     }
 
     /// Records the reply to a part.
@@ -179,7 +190,8 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         conn: ConnId,
-        (number, index): (u64, usize),
+        number: u64,
+        index: usize,
         reply: Reply,
     ) {
         let Some(gather) = self.gather(conn, number) else { return };
@@ -260,14 +272,14 @@ impl ShardRouter {
         }
         if let Merge::Tail(tail, _) = &gather.merge {
             for shard in gather.unanswered() {
-                self.paths.request(cx, (shard, conn), None, Request::Unsubscribe(tail.number));
+                self.paths.request(cx, shard, conn, None, Request::Unsubscribe(tail.number));
             }
             return;
         }
         let all = connection.pending.iter();
         for pending in all.filter(|pending| matches!(pending.waiter, Waiter::Part(gather_number, _) if gather_number == number)) {
             let request = ShardRequest::EndRead(RequestId(pending.id)).into();
-            self.paths.request(cx, (pending.shard, conn), None, request);
+            self.paths.request(cx, pending.shard, conn, None, request);
         }
     }
 
@@ -299,9 +311,9 @@ impl ShardRouter {
                 let is_polling = matches!(tail.from, StartPosition::Offsets(_));
                 match split::merge_tail(&tail, &shards, replies.collect()) {
                     Some(reply) => reply,
-                    None if is_polling => return self.tail(cx, conn, (id, 0), tail),
+                    None if is_polling => return self.tail(cx, conn, id, 0, tail),
                     None if attempts < ATTEMPTS_MAX => {
-                        return self.tail(cx, conn, (id, attempts + 1), tail);
+                        return self.tail(cx, conn, id, attempts + 1, tail);
                     }
                     None => Reply::Error(RequestError::ShardUnavailable),
                 }
@@ -314,7 +326,7 @@ impl ShardRouter {
                     return self.submit(cx, conn, outgoing);
                 }
                 if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
-                    return self.barrier(cx, conn, (id, attempts + 1));
+                    return self.barrier(cx, conn, id, attempts + 1);
                 }
                 Reply::Done
             }
@@ -324,7 +336,7 @@ impl ShardRouter {
             },
             Merge::Listing(detail) => match replies.next() {
                 Some((_, Reply::StreamDetails(page))) => {
-                    return self.complete_page(cx, conn, id, (page, &detail));
+                    return self.complete_page(cx, conn, id, page, &detail);
                 }
                 Some((_, reply)) => reply,
                 None => Reply::Error(RequestError::ShardUnavailable),
@@ -340,11 +352,12 @@ impl ShardRouter {
         cx: &mut Context<'_>,
         conn: ConnId,
         id: RequestId,
-        (page, detail): (StreamPage, &StreamDetail),
+        page: StreamPage,
+        detail: &StreamDetail,
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
         let (tenant, home) = (connection.tenant(), connection.home());
-        let parts = if *detail == StreamDetail::Usage {
+        let (merge, parts) = if *detail == StreamDetail::Usage {
             let mut shards = self.placements.shards_of(tenant);
             shards.retain(|shard| *shard != home);
             split::split_usage(page, &shards)
@@ -355,6 +368,6 @@ impl ShardRouter {
                 (shard != home && self.paths.is_available(shard)).then_some(shard)
             })
         };
-        self.scatter(cx, conn, (id, 0), parts);
+        self.scatter(cx, conn, id, 0, merge, parts);
     }
 }

@@ -32,32 +32,37 @@ impl ShardRouter {
     pub(super) fn handle_events(&mut self, cx: &mut Context<'_>) {
         while let Some((shard, conn, event)) = self.paths.events.pop_front() {
             if self.connections.get(conn).is_some() {
-                if let Some(event) = self.delay_output((shard, conn), event) {
-                    self.on_connection_event(cx, (shard, conn), event);
+                if let Some(event) = self.delay_output(shard, conn, event) {
+                    self.on_connection_event(cx, shard, conn, event);
                 }
-            } else if let Some(event) = self.on_internal_event(cx, (shard, conn), event) {
+            } else if let Some(event) = self.on_internal_event(cx, shard, conn, event) {
                 if let Event::Output(Output::Notice(Notice::Shard(notice))) = &event
                     && let ShardNotice::Direct(DirectNotice::Invited(invitation)) = &**notice
                 {
                     let request =
                         DirectRequest::Decline(invitation.publisher, invitation.route.number)
                             .into();
-                    self.paths.request(cx, (shard, conn), None, request);
+                    self.paths.request(cx, shard, conn, None, request);
                 }
-                on_unrouted_event(cx, (shard, conn), event);
+                on_unrouted_event(cx, shard, conn, event);
             }
         }
     }
 
     #[inline]
-    fn on_connection_event(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), event: Event) {
-        let (shard, conn) = from;
+    fn on_connection_event(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        event: Event,
+    ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         match event {
-            Event::Output(Output::Reply(id, reply)) => self.on_reply(cx, from, id, reply),
+            Event::Output(Output::Reply(id, reply)) => self.on_reply(cx, shard, conn, id, reply),
             Event::Output(Output::Notice(notice)) => {
                 if connection.is_attached(shard) {
-                    self.on_notice(cx, from, notice);
+                    self.on_notice(cx, shard, conn, notice);
                 }
             }
             Event::Output(delivery @ Output::Delivery(_)) => self.paths.emit(cx, conn, delivery),
@@ -73,7 +78,7 @@ impl ShardRouter {
                 }
             }
             Event::Refused if connection.login.is_none() => cx.host.on_refused(conn),
-            Event::Refused => self.on_lost(cx, from, false),
+            Event::Refused => self.on_lost(cx, shard, conn, false),
         }
     }
 
@@ -82,7 +87,8 @@ impl ShardRouter {
     fn on_reply(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         id: RequestId,
         reply: Reply,
     ) {
@@ -108,12 +114,13 @@ impl ShardRouter {
                 let outgoing = OutgoingRequest::for_waiter(waiter, *request);
                 self.on_moved(
                     cx,
-                    (shard, conn),
+                    shard,
+                    conn,
                     to,
                     OutgoingRequest { hops, is_essential, ..outgoing },
                 );
             }
-            reply => self.complete(cx, (shard, conn), waiter, reply),
+            reply => self.complete(cx, shard, conn, waiter, reply),
         }
     }
 
@@ -122,7 +129,8 @@ impl ShardRouter {
     pub(super) fn complete(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         waiter: Waiter,
         mut reply: Reply,
     ) {
@@ -141,7 +149,7 @@ impl ShardRouter {
                 }
                 self.paths.emit(cx, conn, Output::Reply(id, reply));
             }
-            Waiter::Part(number, index) => self.on_part(cx, conn, (number, index), reply),
+            Waiter::Part(number, index) => self.on_part(cx, conn, number, index, reply),
             Waiter::Subscribe(id, number) => {
                 if let Some(connection) = self.connections.get_mut(conn)
                     && let Some(at) =
@@ -170,20 +178,19 @@ impl ShardRouter {
                     self.paths.emit(cx, conn, Output::Notice(Notice::Kicked));
                 }
                 let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
-                self.on_lost(cx, (shard, conn), is_unknown);
+                self.on_lost(cx, shard, conn, is_unknown);
             }
             Waiter::Hold(hold) => self.end_hold(cx, conn, hold),
         }
     }
 
-    fn on_notice(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), notice: Notice) {
-        let (shard, conn) = from;
+    fn on_notice(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, notice: Notice) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let (is_home, is_proxy) =
             (shard == connection.home(), connection.kind == ConnectionKind::Proxy);
         let is_passed = match notice {
-            Notice::BrokerClosed => return self.on_lost(cx, from, true),
-            Notice::Interrupted => return self.on_interrupted(cx, from),
+            Notice::BrokerClosed => return self.on_lost(cx, shard, conn, true),
+            Notice::Interrupted => return self.on_interrupted(cx, shard, conn),
             Notice::Shard(notice) => {
                 return match *notice {
                     ShardNotice::Login(login) if shard == connection.entry && !is_proxy => {
@@ -238,7 +245,7 @@ impl ShardRouter {
         }
         for shard in others {
             match has_moved {
-                true => self.detach(cx, (shard, conn), DetachReason::TenantChanged),
+                true => self.detach(cx, shard, conn, DetachReason::TenantChanged),
                 false => self.adopt(cx, shard, conn),
             }
         }
@@ -247,7 +254,7 @@ impl ShardRouter {
     }
 
     /// Continues without a shard whose gateway keeps the connection for the next leader.
-    fn on_interrupted(&mut self, cx: &mut Context<'_>, (shard, conn): (ShardId, ConnId)) {
+    fn on_interrupted(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         if let Some(attachment) = connection.attachment(shard) {
             attachment.is_marked = false;
@@ -272,8 +279,7 @@ impl ShardRouter {
 
     /// Handles the end of an attachment. `was_executing` is `false` if the shard has refused the
     /// connection, so that its requests had no effect.
-    fn on_lost(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), was_executing: bool) {
-        let (shard, conn) = from;
+    fn on_lost(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, was_executing: bool) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         if !connection.is_attached(shard) {
             return;
@@ -328,7 +334,8 @@ impl ShardRouter {
         }
         self.detach(
             cx,
-            from,
+            shard,
+            conn,
             if was_executing { DetachReason::Failed } else { DetachReason::Refused },
         );
         if is_restored {
@@ -350,8 +357,7 @@ impl ShardRouter {
     }
 
     /// Removes a connection from a shard, and repeats or fails its requests in flight there.
-    fn detach(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), end: DetachReason) {
-        let (shard, conn) = from;
+    fn detach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, end: DetachReason) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.attachments.retain(|attachment| attachment.shard != shard);
         let has_waiting = connection.waiting_bytes > 0;
@@ -376,7 +382,7 @@ impl ShardRouter {
             }
         }
         if !repeated.is_empty() {
-            self.repeat(cx, from, repeated);
+            self.repeat(cx, shard, conn, repeated);
         }
     }
 
@@ -405,7 +411,7 @@ impl ShardRouter {
             | Waiter::Any(..)
             | Waiter::Hold(_) => Reply::Error(RequestError::ShardUnavailable),
         };
-        self.complete(cx, (shard, conn), waiter, reply);
+        self.complete(cx, shard, conn, waiter, reply);
     }
 }
 
@@ -423,7 +429,7 @@ fn mark_unknown_streams(reply: &mut Reply) {
 /// Passes on an event of a connection that began before the first data shard. Such a connection is
 /// closed when it needs another shard, because the router does not know its requests in flight.
 #[inline]
-fn on_unrouted_event(cx: &mut Context<'_>, (shard, conn): (ShardId, ConnId), event: Event) {
+fn on_unrouted_event(cx: &mut Context<'_>, shard: ShardId, conn: ConnId, event: Event) {
     match event {
         _ if shard != ShardId::META => {}
         Event::Output(Output::Reply(_, reply)) if needs_router(&reply) => {

@@ -203,7 +203,8 @@ impl ShardPaths {
     pub(super) fn connect(
         &mut self,
         now: Now,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         client: Client,
         is_resumable: bool,
     ) -> bool {
@@ -217,7 +218,8 @@ impl ShardPaths {
     pub(super) fn request(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         id: Option<RequestId>,
         request: Request,
     ) {

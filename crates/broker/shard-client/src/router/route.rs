@@ -124,7 +124,7 @@ impl ShardRouter {
         match route {
             Route::Shard(shard, is_essential) => {
                 outgoing.is_essential = is_essential;
-                self.send(cx, (shard, conn), outgoing);
+                self.send(cx, shard, conn, outgoing);
             }
             Route::Placed(shard, placed_at) => {
                 let can_overtake = connection.unplaced_since.is_some_and(|at| at < placed_at)
@@ -132,22 +132,22 @@ impl ShardRouter {
                 if can_overtake && shard != home && self.paths.is_available(home) {
                     return self.hold(cx, conn, HoldReason::Barrier, outgoing);
                 }
-                self.send(cx, (shard, conn), outgoing);
+                self.send(cx, shard, conn, outgoing);
             }
             Route::Unplaced => {
                 connection.unplaced_since.get_or_insert(version);
-                self.send(cx, (home, conn), outgoing);
+                self.send(cx, home, conn, outgoing);
             }
             Route::Any => {
                 if let Waiter::Session(id) = outgoing.waiter {
                     return self.send_to_any(cx, conn, id, outgoing.request);
                 }
-                self.send(cx, (home, conn), outgoing);
+                self.send(cx, home, conn, outgoing);
             }
             Route::Monitoring if self.paths.is_available(home) => {
-                self.send(cx, (home, conn), outgoing);
+                self.send(cx, home, conn, outgoing);
             }
-            Route::Monitoring => self.complete(cx, (home, conn), outgoing.waiter, Reply::Done),
+            Route::Monitoring => self.complete(cx, home, conn, outgoing.waiter, Reply::Done),
             Route::Several => self.route_to_several(cx, conn, outgoing),
             Route::Unknown => self.hold(cx, conn, HoldReason::Login, outgoing),
         }
@@ -185,7 +185,8 @@ impl ShardRouter {
         let outgoing = OutgoingRequest::for_waiter(Waiter::Hold(hold), request.into());
         self.send(
             cx,
-            (shard, conn),
+            shard,
+            conn,
             OutgoingRequest { is_essential: hold == HoldReason::Login, ..outgoing },
         );
     }
@@ -220,7 +221,7 @@ impl ShardRouter {
         let shard = [home].into_iter().chain(others).find(is_available).unwrap_or(home);
         if let Some(copy) = copy_for_any(&request, shard == home) {
             let outgoing = OutgoingRequest::for_waiter(Waiter::Any(id, Box::new(request)), copy);
-            self.send(cx, (shard, conn), OutgoingRequest { is_essential: true, ..outgoing });
+            self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
     }
 
@@ -233,12 +234,12 @@ impl ShardRouter {
             (Request::Link(request), _) => self.leaf_link_request(cx, conn, id, request),
             (Request::Unsubscribe(number), _) => self.unsubscribe(cx, conn, id, number),
             (Request::LimitSubscription { number, remaining }, _) => {
-                self.limit_subscription(cx, conn, id, (number, remaining));
+                self.limit_subscription(cx, conn, id, number, remaining);
             }
-            (Request::Read(read), Some(id)) => self.read(cx, conn, (id, hops), read),
-            (Request::Tail(tail), Some(id)) => self.tail(cx, conn, (id, hops), tail),
+            (Request::Read(read), Some(id)) => self.read(cx, conn, id, hops, read),
+            (Request::Tail(tail), Some(id)) => self.tail(cx, conn, id, hops, tail),
             (Request::InspectStreams(inspect), Some(id)) => self.list(cx, conn, id, inspect),
-            (Request::Shard(_), Some(id)) => self.barrier(cx, conn, (id, 0)),
+            (Request::Shard(_), Some(id)) => self.barrier(cx, conn, id, 0),
             // A query without an id has no effect.
             _ => {}
         }

@@ -52,7 +52,8 @@ impl ShardRouter {
     pub(super) fn send(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
@@ -66,13 +67,13 @@ impl ShardRouter {
         let is_first = connection.waiting_bytes == 0 || path.waiting.is_empty();
         let is_kept = || !path.gateway.is_available() && connection.is_resumable_on(shard);
         if is_first && (path.is_ready() || is_kept()) {
-            return self.transmit(cx, (shard, conn), outgoing);
+            return self.transmit(cx, shard, conn, outgoing);
         }
         let now = cx.now.instant;
         let is_lost = !path.gateway.is_available()
             && path.down_since.is_some_and(|since| now >= since + WAIT_MAX);
         if is_first && is_lost && !outgoing.is_essential {
-            return self.reject(cx, (shard, conn), outgoing);
+            return self.reject(cx, shard, conn, outgoing);
         }
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(path) = self.paths.get_mut(shard) {
@@ -86,14 +87,15 @@ impl ShardRouter {
     pub(super) fn transmit(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
         if !connection.is_attached(shard) && !self.attach(cx, shard, conn) {
-            return self.reject(cx, (shard, conn), outgoing);
+            return self.reject(cx, shard, conn, outgoing);
         }
-        self.prepare(cx, (shard, conn), &mut outgoing);
+        self.prepare(cx, shard, conn, &mut outgoing);
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let OutgoingRequest { mut waiter, request, hops, is_essential, .. } = outgoing;
         if let (Waiter::None, Request::Publish(publish), 1..) = (&waiter, &request, hops) {
@@ -115,7 +117,7 @@ impl ShardRouter {
             connection.pending.push_back(pending);
             RequestId(id)
         });
-        self.paths.request(cx, (shard, conn), id, request);
+        self.paths.request(cx, shard, conn, id, request);
     }
 
     /// Does what must precede a request on its shard.
@@ -123,21 +125,21 @@ impl ShardRouter {
     fn prepare(
         &mut self,
         cx: &mut Context<'_>,
-        to: (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         outgoing: &mut OutgoingRequest,
     ) {
-        let (shard, conn) = to;
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_home = shard == connection.home();
         if outgoing.is_authorized && !is_home && broker::is_routed_write(&outgoing.request) {
-            self.paths.request(cx, to, None, ShardRequest::PublishDirectly.into());
+            self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
         } else if matches!(outgoing.request, Request::Publish(_)) {
             if is_home
                 && connection.routing.publishes_directly
                 && let Some(attachment) = connection.attachment(shard)
                 && !std::mem::replace(&mut attachment.is_marked, true)
             {
-                self.paths.request(cx, to, None, ShardRequest::PublishDirectly.into());
+                self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
             }
         } else if matches!(outgoing.request, Request::Consumer(_)) {
             if !is_home {
@@ -158,7 +160,7 @@ impl ShardRouter {
         let is_resumable = is_home && connection.kind == ConnectionKind::Resumable;
         if connection.login.is_none()
             || connection.kind == ConnectionKind::Closing
-            || !self.paths.connect(cx.now, (shard, conn), connection.client(), is_resumable)
+            || !self.paths.connect(cx.now, shard, conn, connection.client(), is_resumable)
         {
             return false;
         }
@@ -183,14 +185,19 @@ impl ShardRouter {
             self.connections.get(conn).and_then(|connection| connection.login.clone())
         {
             let request = ShardRequest::Adopt(Box::new(login)).into();
-            self.transmit(cx, (shard, conn), OutgoingRequest::for_waiter(Waiter::Adopt, request));
+            self.transmit(cx, shard, conn, OutgoingRequest::for_waiter(Waiter::Adopt, request));
         }
     }
 
     /// Fails a request that was not executed.
-    fn reject(&mut self, cx: &mut Context<'_>, to: (ShardId, ConnId), outgoing: OutgoingRequest) {
+    fn reject(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        outgoing: OutgoingRequest,
+    ) {
         self.stats.unavailable += 1;
-        let (shard, conn) = to;
         if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
             tracing::warn!(%shard, suppressed, "failed to send a request: its shard is unavailable");
         }
@@ -238,7 +245,8 @@ impl ShardRouter {
     pub(super) fn repeat(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         mut repeated: Vec<OutgoingRequest>,
     ) {
         repeated.iter_mut().for_each(|outgoing| self.begin_wait(cx, conn, outgoing));
@@ -254,7 +262,8 @@ impl ShardRouter {
     pub(super) fn on_moved(
         &mut self,
         cx: &mut Context<'_>,
-        (from, conn): (ShardId, ConnId),
+        from: ShardId,
+        conn: ConnId,
         to: Option<ShardId>,
         mut outgoing: OutgoingRequest,
     ) {
@@ -271,7 +280,7 @@ impl ShardRouter {
         }
         // The first move from the home is not counted, so that a request stays without an id.
         outgoing.hops += u8::from(outgoing.hops > 0 || from != connection.home());
-        self.send(cx, (shard, conn), outgoing);
+        self.send(cx, shard, conn, outgoing);
     }
 
     fn delay(
@@ -282,7 +291,7 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         if outgoing.hops >= HOPS_MAX {
-            return self.reject(cx, (shard.unwrap_or_default(), conn), outgoing);
+            return self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
         }
         outgoing.hops += 1;
         self.begin_wait(cx, conn, &mut outgoing);
@@ -305,7 +314,7 @@ impl ShardRouter {
             let Some(connection) = self.connections.get_mut(conn) else { continue };
             connection.retries -= 1;
             match shard {
-                Some(shard) => self.send(cx, (shard, conn), outgoing),
+                Some(shard) => self.send(cx, shard, conn, outgoing),
                 None => self.route(cx, conn, outgoing),
             }
             self.release_held(cx, conn);
@@ -395,7 +404,7 @@ impl ShardRouter {
             let Some(waiting) = path.waiting.pop_front_if(|_| is_ready) else { break };
             let WaitingRequest { conn, mut outgoing, .. } = waiting;
             self.end_wait(cx, conn, &mut outgoing);
-            self.transmit(cx, (shard, conn), outgoing);
+            self.transmit(cx, shard, conn, outgoing);
         }
     }
 
@@ -424,8 +433,8 @@ impl ShardRouter {
             }
             self.end_wait(cx, conn, &mut waiting.outgoing);
             match is_kept {
-                true => self.transmit(cx, (shard, conn), waiting.outgoing),
-                false => self.reject(cx, (shard, conn), waiting.outgoing),
+                true => self.transmit(cx, shard, conn, waiting.outgoing),
+                false => self.reject(cx, shard, conn, waiting.outgoing),
             }
         }
     }
@@ -465,7 +474,7 @@ impl ShardRouter {
             self.end_wait(cx, conn, &mut outgoing);
             match has_login {
                 true => self.route(cx, conn, outgoing),
-                false => self.transmit(cx, (entry, conn), outgoing),
+                false => self.transmit(cx, entry, conn, outgoing),
             }
         }
     }
@@ -481,7 +490,7 @@ impl ShardRouter {
         let shard = path.shard;
         for WaitingRequest { mut outgoing, .. } in own {
             self.end_wait(cx, conn, &mut outgoing);
-            self.transmit(cx, (shard, conn), outgoing);
+            self.transmit(cx, shard, conn, outgoing);
         }
     }
 }

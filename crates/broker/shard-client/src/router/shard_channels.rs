@@ -65,7 +65,7 @@ impl ShardRouter {
         path.watcher = Some(conn);
         self.placements.begin_listing(shard);
         let request = ShardRequest::WatchPlacement.into();
-        self.paths.request(cx, (shard, conn), Some(RequestId(0)), request);
+        self.paths.request(cx, shard, conn, Some(RequestId(0)), request);
     }
 
     /// Opens the missing shard channels of the shards that this node leads.
@@ -117,11 +117,11 @@ impl ShardRouter {
         self.shard_channels[at].state = ShardChannelState::Open(conn);
         // The initiator sends at once, so the other end opens first.
         for (shard, peer, is_initiator) in ends {
-            if !self.paths.connect(cx.now, (shard, conn), internal_client(), false) {
+            if !self.paths.connect(cx.now, shard, conn, internal_client(), false) {
                 return self.close_shard_channel(cx, at);
             }
             let request = ShardRequest::OpenPipe { peer, is_initiator, epoch }.into();
-            self.paths.request(cx, (shard, conn), Some(RequestId(0)), request);
+            self.paths.request(cx, shard, conn, Some(RequestId(0)), request);
         }
     }
 
@@ -145,11 +145,12 @@ impl ShardRouter {
     pub(super) fn on_internal_event(
         &mut self,
         cx: &mut Context<'_>,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         event: Event,
     ) -> Option<Event> {
         if self.paths.get(shard).is_some_and(|path| path.watcher == Some(conn)) {
-            self.on_watcher_event(cx, (shard, conn), event);
+            self.on_watcher_event(cx, shard, conn, event);
             return None;
         }
         let Some(at) = self
@@ -168,13 +169,18 @@ impl ShardRouter {
             // shard.
             let ShardChannel { from, to, .. } = self.shard_channels[at];
             let other = if shard == from { to } else { from };
-            self.paths.request(cx, (other, conn), None, ShardRequest::Pipe(message).into());
+            self.paths.request(cx, other, conn, None, ShardRequest::Pipe(message).into());
         }
         None
     }
 
-    fn on_watcher_event(&mut self, cx: &mut Context<'_>, from: (ShardId, ConnId), event: Event) {
-        let (shard, conn) = from;
+    fn on_watcher_event(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        conn: ConnId,
+        event: Event,
+    ) {
         if is_end(&event) {
             let at = cx.now.instant + RECONNECT_DELAY;
             if let Some(path) = self.paths.get_mut(shard) {
@@ -188,7 +194,7 @@ impl ShardRouter {
         {
             for change in changes {
                 if let PlacementChange::PushSubject(subject, true) = &change {
-                    self.mirror_subscribers(cx, shard, (tenant, subject));
+                    self.mirror_subscribers(cx, shard, tenant, subject);
                 }
                 self.placements.apply(shard, tenant, change);
             }

@@ -69,7 +69,7 @@ impl ShardRouter {
         let (home, number) = (connection.home(), subscribe.number);
         if !connection.routing.receives_consumer_output || subscribe.durable {
             let outgoing = OutgoingRequest::new(id, Request::Subscribe(subscribe));
-            return self.send(cx, (home, conn), OutgoingRequest { is_essential: true, ..outgoing });
+            return self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
         connection.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
@@ -105,7 +105,7 @@ impl ShardRouter {
             self.record(cx, conn, of_leaf_link(subscribe));
         }
         let outgoing = OutgoingRequest::for_waiter(waiter, Request::Link(request));
-        self.send(cx, (home, conn), OutgoingRequest { is_essential: true, ..outgoing });
+        self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
     }
 
     /// Records a subscription, and passes it on to the shards that need it.
@@ -113,7 +113,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         for shard in connection.attached_mirrors() {
             let request = Request::Subscribe(copy_subscription(&subscribe));
-            self.paths.request(cx, (shard, conn), None, request);
+            self.paths.request(cx, shard, conn, None, request);
         }
         let (number, filter) = (subscribe.number, subscribe.filter.clone());
         let shards = self.placements.push_subjects.shards_for(connection.tenant(), &filter);
@@ -121,7 +121,7 @@ impl ShardRouter {
         if let Some(replaced) = connection.subscriptions.insert(number, Box::new(subscribe)) {
             self.unindex(conn, &replaced);
         }
-        self.subscriptions.insert(&filter, (conn, number));
+        self.subscriptions.insert(&filter, conn, number);
         shards.into_iter().for_each(|shard| self.mirror_soon(cx, shard, conn));
     }
 
@@ -152,14 +152,14 @@ impl ShardRouter {
         if connection.kind == ConnectionKind::Proxy {
             // The local client has its own subscription, but its tail request can be here.
             if matches!(outgoing.request, Request::Unsubscribe(_)) && connection.is_attached(home) {
-                self.send(cx, (home, conn), outgoing);
+                self.send(cx, home, conn, outgoing);
             }
         } else if is_silent && !connection.is_attached(home) && !self.paths.is_available(home) {
             if !std::mem::replace(&mut connection.awaits_home, true) {
                 self.attach_later(cx, home, conn);
             }
         } else {
-            self.send(cx, (home, conn), OutgoingRequest { is_essential: true, ..outgoing });
+            self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
     }
 
@@ -185,7 +185,7 @@ impl ShardRouter {
             let shards = [connection.home()].into_iter().chain(mirrors);
             self.unindex(conn, &removed);
             let parts = shards.map(|shard| (shard, Request::Unsubscribe(number))).collect();
-            return self.scatter(cx, conn, (id, 0), (Merge::First, parts));
+            return self.scatter(cx, conn, id, 0, Merge::First, parts);
         }
         self.forget_subscription(cx, conn, number);
         self.send_to_home(cx, conn, OutgoingRequest::new(id, Request::Unsubscribe(number)));
@@ -197,12 +197,13 @@ impl ShardRouter {
         cx: &mut Context<'_>,
         conn: ConnId,
         id: Option<RequestId>,
-        (number, remaining): (u32, u64),
+        number: u32,
+        remaining: u64,
     ) {
         let request = || Request::LimitSubscription { number, remaining };
         let Some(connection) = self.connections.get(conn) else { return };
         for shard in connection.attached_mirrors() {
-            self.paths.request(cx, (shard, conn), None, request());
+            self.paths.request(cx, shard, conn, None, request());
         }
         let id = self.answer_without_home(cx, conn, id, Reply::Done);
         self.send_to_home(cx, conn, OutgoingRequest::new(id, request()));
@@ -213,7 +214,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let Some(removed) = connection.subscriptions.remove(&number) else { return };
         for shard in connection.attached_mirrors() {
-            self.paths.request(cx, (shard, conn), None, Request::Unsubscribe(number));
+            self.paths.request(cx, shard, conn, None, Request::Unsubscribe(number));
         }
         self.unindex(conn, &removed);
     }
@@ -221,7 +222,7 @@ impl ShardRouter {
     /// Removes the index entry and the memory charge of a subscription that is no longer recorded.
     pub(super) fn unindex(&mut self, conn: ConnId, subscribe: &Subscribe) {
         self.state_bytes -= memory(subscribe);
-        self.subscriptions.remove(&subscribe.filter, (conn, subscribe.number));
+        self.subscriptions.remove(&subscribe.filter, conn, subscribe.number);
     }
 
     /// Lets the subscribers of a subject get the output of a shard's push consumers.
@@ -229,7 +230,8 @@ impl ShardRouter {
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
-        (tenant, subject): (u32, &Subject),
+        tenant: u32,
+        subject: &Subject,
     ) {
         let is_missing = |(conn, number): &(ConnId, u32)| {
             self.connections.get(*conn).is_some_and(|connection| {
@@ -278,7 +280,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         for subscribe in connection.subscriptions.values() {
             let request = Request::Subscribe(copy_subscription(subscribe));
-            self.paths.request(cx, (shard, conn), None, request);
+            self.paths.request(cx, shard, conn, None, request);
         }
     }
 }

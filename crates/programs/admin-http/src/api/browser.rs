@@ -63,7 +63,8 @@ pub(super) fn use_session(session: &LoginSession, parts: &Parts) -> ApiResult<()
 /// Returns the header that sets the session cookie, or that deletes it if `value` is `None`.
 pub(super) fn set_cookie(
     services: &Services,
-    (peer, headers): (Peer, &HeaderMap),
+    peer: Peer,
+    headers: &HeaderMap,
     value: Option<&str>,
 ) -> [(HeaderName, String); 1] {
     let mut cookie = format!(

@@ -90,7 +90,7 @@ pub(super) async fn route(
         let home = cx.as_ref().map_or(ShardId::META, |cx| home_of(cx, services, &parts));
         match cx {
             Ok(cx) if home != ShardId::META => {
-                let forwarded = forward(front, (cx, home), Request::from_parts(parts, body));
+                let forwarded = forward(front, cx, home, Request::from_parts(parts, body));
                 return forwarded.await.unwrap_or_else(IntoResponse::into_response);
             }
             cx => drop(parts.extensions.insert(Authenticated(Arc::new(Mutex::new(Some(cx)))))),
@@ -149,7 +149,8 @@ async fn translate_connection(cx: &ApiContext, home: ShardId, uri: &mut Uri) -> 
 
 async fn forward(
     front: &ClusterFront,
-    (cx, ShardId(home)): (ApiContext, ShardId),
+    cx: ApiContext,
+    ShardId(home): ShardId,
     mut request: Request,
 ) -> ApiResult<Response> {
     translate_connection(&cx, ShardId(home), request.uri_mut()).await?;

@@ -286,7 +286,8 @@ const RABBITMQ: &[Row] = &[
 fn each_lag(
     snapshot: &MetricsSnapshot<'_>,
     family: &mut Family<'_>,
-    (group, read): (&str, fn(&ConsumerLag) -> Option<f64>),
+    group: &str,
+    read: fn(&ConsumerLag) -> Option<f64>,
 ) -> fmt::Result {
     for lag in &snapshot.lags.largest {
         let Some(value) = read(lag) else { continue };
@@ -340,12 +341,12 @@ const KAFKA_LAG: &[Row] = &[
     samples(
         "kafka_consumergroup_lag",
         "lag in records of the 100 group partitions with the highest lag",
-        |f, family| each_lag(f, family, ("consumergroup", records)),
+        |f, family| each_lag(f, family, "consumergroup", records),
     ),
     samples(
         "kafka_consumergroup_current_offset",
         "committed offsets of those group partitions",
-        |f, family| each_lag(f, family, ("consumergroup", position)),
+        |f, family| each_lag(f, family, "consumergroup", position),
     ),
     samples(
         "kafka_topic_partition_current_offset",
@@ -369,12 +370,12 @@ const KAFKA_LAG: &[Row] = &[
     samples(
         "kafka_consumergroup_group_lag",
         "lag in records of the 100 group partitions with the highest lag",
-        |f, family| each_lag(f, family, ("group", records)),
+        |f, family| each_lag(f, family, "group", records),
     ),
     samples(
         "kafka_consumergroup_group_lag_seconds",
         "age of the next unread record of those group partitions",
-        |f, family| each_lag(f, family, ("group", lag_seconds)),
+        |f, family| each_lag(f, family, "group", lag_seconds),
     ),
     samples(
         "kafka_consumergroup_group_max_lag",
@@ -389,7 +390,7 @@ const KAFKA_LAG: &[Row] = &[
     samples(
         "kafka_consumergroup_group_offset",
         "committed offsets of those group partitions",
-        |f, family| each_lag(f, family, ("group", position)),
+        |f, family| each_lag(f, family, "group", position),
     ),
     samples("kafka_partition_latest_offset", "end offsets of up to 300 partitions", each_end),
     absent("jvm_*", NO_RUNTIME),

@@ -79,8 +79,7 @@ pub(crate) fn of_kernel(status: &ServerStatus, services: &Services) -> KernelTot
     let TenantStats { exclusive, ready, pending, consumers, lag_records, .. } =
         services.tenants.overview(0);
     let (opened_ms, mut metrics) = (status.other_shards.opened_ms, Recording::default());
-    let result =
-        summed(&mut MetricsEncoder::Recording(&mut metrics), (status, services), &exclusive);
+    let result = summed(&mut MetricsEncoder::Recording(&mut metrics), status, services, &exclusive);
     debug_assert!(result.is_ok(), "the summed metrics are integers");
     KernelTotals { opened_ms, metrics, ready, pending, consumers, lag_records }
 }

@@ -63,7 +63,7 @@ impl BuiltinAuthenticator {
             Credentials::Sasl { mechanism, message } => Some(Ok(
                 match (str::from_utf8(mechanism).ok().and_then(Mechanism::of), attempt.conn) {
                     (Some(mechanism), Some(conn)) => {
-                        self.scram(attempt, conn, (mechanism, &message.0))
+                        self.scram(attempt, conn, mechanism, &message.0)
                     }
                     _ => AuthResult::Failure(None),
                 },
@@ -98,7 +98,7 @@ impl BuiltinAuthenticator {
         }
         let check = || self.is_password(&user.credentials, password) && user.enabled;
         let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
-        Some(self.verify_password(attempt, (name, password), &user.encode(), check, accept))
+        Some(self.verify_password(attempt, name, password, &user.encode(), check, accept))
     }
 
     /// Verifies a password and returns the result of `accept` on success. The slow `check` is
@@ -106,7 +106,8 @@ impl BuiltinAuthenticator {
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,
-        (name, password): (&[u8], &[u8]),
+        name: &[u8],
+        password: &[u8],
         stored: &[u8],
         check: impl FnOnce() -> bool,
         accept: impl FnOnce() -> AuthResult,
@@ -140,7 +141,7 @@ impl BuiltinAuthenticator {
             return Ok(if throttled { AuthResult::Unavailable } else { self.reject(attempt) });
         };
         let check = || self.is_password(&[], &password.0);
-        self.verify_password(attempt, (user, &password.0), &[], check, || AuthResult::Failure(None))
+        self.verify_password(attempt, user, &password.0, &[], check, || AuthResult::Failure(None))
     }
 
     /// Counts a failure and rejects the attempt.
@@ -200,7 +201,8 @@ impl BuiltinAuthenticator {
         &self,
         attempt: &AuthAttempt,
         conn: ConnId,
-        (mechanism, message): (Mechanism, &[u8]),
+        mechanism: Mechanism,
+        message: &[u8],
     ) -> AuthResult {
         let now = Instant::now();
         let mut exchanges = self.exchanges.lock().expect("no panic under this lock");

@@ -92,7 +92,7 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
         }
         let keep_connected = async {
             match leader.as_deref().filter(|leader| *leader != node.name()) {
-                Some(leader) => keep_connected(&node, (shard, &shard_conns), leader).await,
+                Some(leader) => keep_connected(&node, shard, &shard_conns, leader).await,
                 None => std::future::pending().await,
             }
         };
@@ -109,7 +109,7 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
 }
 
 /// Dials the leader for every worker that has no shard connection. Never returns.
-async fn keep_connected(node: &Node, (shard, shard_conns): (u16, &ShardConnections), leader: &str) {
+async fn keep_connected(node: &Node, shard: u16, shard_conns: &ShardConnections, leader: &str) {
     loop {
         let workers = shard_conns.workers_without_shard_conn();
         if workers.is_empty() {

@@ -74,8 +74,9 @@ pub(super) fn has_tls_settings(config: &RemoteConfig) -> bool {
 
 /// Reads the certificates.
 pub(super) fn tls_config(config: &RemoteConfig) -> Result<Arc<ClientConfig>, String> {
-    let files = (config.cert_file.as_str(), config.key_file.as_str());
-    tls::client_config(&config.ca_file, files).map(Arc::new).map_err(|error| error.to_string())
+    tls::client_config(&config.ca_file, config.cert_file.as_str(), config.key_file.as_str())
+        .map(Arc::new)
+        .map_err(|error| error.to_string())
 }
 
 impl Reached {

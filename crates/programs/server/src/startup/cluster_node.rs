@@ -88,7 +88,7 @@ pub(super) fn run(
         local_clients: local_clients.clone(),
         shard_conns: meta_shard_conns.clone(),
     };
-    let services = process.node_services(&settings, (driver.counters(), local_clients), storage);
+    let services = process.node_services(&settings, driver.counters(), local_clients, storage);
     process.start_monitor(&services)?;
     let is_broker = config.cluster.has_role("broker");
     process.runtime.spawn(shard_connections::dial_meta(
@@ -101,7 +101,7 @@ pub(super) fn run(
             .runtime
             .spawn(shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone()));
     }
-    let front = ClusterFront::new((node.clone(), meta_shard_conns), services, &secrets, is_broker);
+    let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
     shard_connections::accept(&node, front.shards.clone());
     process.runtime.spawn(front.clone().watch_leader());
     process.status.set_cluster(front.clone());
@@ -117,10 +117,9 @@ pub(super) fn run(
         // All threads end when the sender is dropped.
         let (_running, stop) = watch::channel(());
         let no_thread = || system("failed to start a thread of the cluster node");
-        leaders.start((scope, &stop), 0, meta).map_err(no_thread())?;
+        leaders.start(scope, &stop, 0, meta).map_err(no_thread())?;
         let (follower, leaders) = (Follower::new(process, &front, &driver, directories), &leaders);
-        let follow =
-            move || follower.run(stop.clone(), |view| leaders.follow((scope, &stop), view));
+        let follow = move || follower.run(stop.clone(), |view| leaders.follow(scope, &stop, view));
         let thread = std::thread::Builder::new().name("topology".to_owned());
         thread.spawn_scoped(scope, follow).map_err(no_thread())?;
         wait_for_shutdown(signals, &front.services.config, &process.status, &config.node, &driver);

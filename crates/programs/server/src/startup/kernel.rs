@@ -36,7 +36,8 @@ impl Kernel {
     /// Recovers the tenants from an engine and passes them to the workers. Blocks.
     pub(super) fn recover(
         process: &Process<'_>,
-        (host, shard): (&BrokerHost, ShardId),
+        host: &BrokerHost,
+        shard: ShardId,
         settings: &Settings,
         engine: Arc<dyn Engine>,
     ) -> Result<Self, StartError> {
@@ -45,11 +46,18 @@ impl Kernel {
         let secret = broker::node_secret(&*engine, random_bytes()?)?;
         let auth = AuthService::start(cores, secret, &config.security, &config.auth)?;
         let registry = Arc::<ServiceRegistry>::default();
-        let callbacks = (Seed(random_bytes()?), auth.clone(), registry.clone());
+        let seed = Seed(random_bytes()?);
         // The configured streams belong to the default tenant, whose home is shard 0.
         let streams =
             if shard == ShardId::META { process.validated.streams.clone() } else { Vec::new() };
-        let factory = options(callbacks, settings.clone(), process.loaded, streams);
+        let factory = options(
+            seed,
+            auth.clone(),
+            registry.clone(),
+            settings.clone(),
+            process.loaded,
+            streams,
+        );
         let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
         Ok(Self { engine, auth, tenants, registry })
     }
@@ -72,12 +80,13 @@ impl Kernel {
     pub(super) fn serve(
         &self,
         process: &Process<'_>,
-        (node, status): (&Arc<NodeServices>, &Arc<ServerStatus>),
+        node: &Arc<NodeServices>,
+        status: &Arc<ServerStatus>,
         running: RunningServices,
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
         let (config, context) = (&process.loaded.config, running.context.clone());
-        self.serve_data((node, status), node.local_clients.clone(), running)?;
+        self.serve_data(node, status, node.local_clients.clone(), running)?;
         node::leaf_links::connect(config, &context, &process.protocols, workers)?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
         node.monitor
@@ -97,7 +106,8 @@ impl Kernel {
     )]
     pub(super) fn serve_data(
         &self,
-        (node, status): (&Arc<NodeServices>, &Arc<ServerStatus>),
+        node: &Arc<NodeServices>,
+        status: &Arc<ServerStatus>,
         local_clients: Arc<LocalClients>,
         running: RunningServices,
     ) -> Result<(), StartError> {
@@ -141,7 +151,9 @@ fn default_stream(loaded: &LoadedConfig) -> DefaultStream {
 
 /// Returns a function that builds the options of each tenant's broker.
 fn options(
-    (seed, auth, services): (Seed, Arc<AuthService>, Arc<ServiceRegistry>),
+    seed: Seed,
+    auth: Arc<AuthService>,
+    services: Arc<ServiceRegistry>,
     settings: Settings,
     loaded: &LoadedConfig,
     streams: Vec<StreamDeclaration>,

@@ -124,8 +124,14 @@ impl<'a> Leader<'a> {
 
     /// Recovers the kernel and passes it to the workers.
     fn recover(&self, leadership: &Leadership) -> Result<Kernel, StartError> {
-        let place = (&*self.place.host, ShardId(self.shard));
-        let kernel = Kernel::recover(self.process, place, &self.settings, leadership.engine())?;
+        let shard = ShardId(self.shard);
+        let kernel = Kernel::recover(
+            self.process,
+            &self.place.host,
+            shard,
+            &self.settings,
+            leadership.engine(),
+        )?;
         let confirmer = leadership.clone();
         self.place
             .shard_conns
@@ -139,7 +145,7 @@ impl<'a> Leader<'a> {
         let (process, clients) = (self.process, &self.place.local_clients);
         let running = kernel.start_services(&process.loaded.config, clients, runtime.handle())?;
         let status = process.status.for_kernel(&process.budget);
-        kernel.serve_data((&self.front.services, &status), clients.clone(), running)?;
+        kernel.serve_data(&self.front.services, &status, clients.clone(), running)?;
         runtime.handle().spawn(report_load(self.front.clone(), self.shard, kernel.tenants.clone()));
         // Only shard 0 makes announcements.
         let streams = runtime.serve(status.clone(), watch::channel(None).1);
@@ -182,10 +188,10 @@ impl<'a> Leader<'a> {
         let running =
             kernel.start_services(&process.loaded.config, &node.local_clients, runtime.handle())?;
         let status = process.status.for_kernel(&process.budget);
-        kernel.serve(process, (node, &status), running, &self.workers)?;
+        kernel.serve(process, node, &status, running, &self.workers)?;
         let (sender, announcements) = watch::channel(None);
         let broker = kernel.tenants.first().clone();
-        runtime.handle().spawn(announce(self.front.clone(), (broker, engine), sender));
+        runtime.handle().spawn(announce(self.front.clone(), broker, engine, sender));
         self.front.set_kernel(0, Some((status.clone(), runtime.serve(status, announcements))));
         if !broker::Authenticator::has_users(&*kernel.auth, &kernel.tenants.first().policy()) {
             tracing::info!(
@@ -279,7 +285,8 @@ async fn report_load(front: Arc<ClusterFront>, shard: u16, tenants: Arc<Tenants>
 /// that the next leader continues with a higher one.
 async fn announce(
     front: Arc<ClusterFront>,
-    (broker, engine): (Arc<Broker>, Arc<dyn Engine>),
+    broker: Arc<Broker>,
+    engine: Arc<dyn Engine>,
     sender: watch::Sender<Option<Announcement>>,
 ) {
     let cluster_id = front.services.config.node().cluster_id.clone();

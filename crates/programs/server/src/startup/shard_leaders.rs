@@ -32,7 +32,8 @@ impl<'a> ShardLeaders<'a> {
     /// Starts the leader of a shard. Its thread ends when the sender of `stop` is dropped.
     pub(super) fn start<'scope>(
         &self,
-        (scope, stop): (&'scope Scope<'scope, '_>, &watch::Receiver<()>),
+        scope: &'scope Scope<'scope, '_>,
+        stop: &watch::Receiver<()>,
         shard: u16,
         place: driver::DataShard,
     ) -> std::io::Result<()>
@@ -50,7 +51,8 @@ impl<'a> ShardLeaders<'a> {
     /// Adds the data shards that have become active, or have got a replica on this node.
     pub(super) fn follow<'scope>(
         &self,
-        threads: (&'scope Scope<'scope, '_>, &watch::Receiver<()>),
+        scope: &'scope Scope<'scope, '_>,
+        stop: &watch::Receiver<()>,
         view: &ClusterView,
     ) where
         'a: 'scope,
@@ -67,7 +69,7 @@ impl<'a> ShardLeaders<'a> {
                 local.iter().any(|(own, _)| *own == id) && !self.lock().contains_key(&id);
             if is_missing
                 && let Err(error) =
-                    self.start(threads, id, front.shard_conns.add_shard(ShardId(id)))
+                    self.start(scope, stop, id, front.shard_conns.add_shard(ShardId(id)))
             {
                 tracing::error!(shard = id, %error, "failed to start a thread for a shard; retrying");
             }

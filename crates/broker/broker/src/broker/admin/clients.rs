@@ -127,13 +127,15 @@ impl Broker {
         &self,
         identity: &Identity,
         client: &[u8],
-        (action, kind, name): (Action, ResourceKind, &str),
+        action: Action,
+        kind: ResourceKind,
+        name: &str,
     ) -> Explanation {
         let permissions = self.shared.authorizer.compile(identity, client);
         let explained = permissions.explain(action, kind, name.as_bytes());
         let state = self.lock();
         if explained.decision != Decision::Denied
-            && let Some(reason) = indirect_deny(&state.catalog, &permissions, (action, kind, name))
+            && let Some(reason) = indirect_deny(&state.catalog, &permissions, action, kind, name)
         {
             return Explanation { decision: Decision::Denied, reason };
         }
@@ -167,7 +169,9 @@ impl Broker {
 fn indirect_deny(
     catalog: &Catalog,
     permissions: &Permissions,
-    (action, kind, name): (Action, ResourceKind, &str),
+    action: Action,
+    kind: ResourceKind,
+    name: &str,
 ) -> Option<String> {
     let name = Bytes::copy_from_slice(name.as_bytes());
     if kind == ResourceKind::Queue {
@@ -202,9 +206,11 @@ impl BrokerHandle {
         shared
             .authorizer
             .set_authenticated(
-                (conn, None),
+                conn,
+                None,
                 identity,
-                (client, shared.peers.address(conn)),
+                client,
+                shared.peers.address(conn),
                 now.unix_ms,
                 has_socket,
             )
@@ -230,7 +236,8 @@ impl BrokerHandle {
     pub fn delete_subscription(
         &mut self,
         now: Now,
-        (session, number): (u64, u32),
+        session: u64,
+        number: u32,
         sink: &mut dyn ConnectionSink,
     ) -> bool {
         let broker = self.broker.clone();
@@ -250,7 +257,8 @@ impl BrokerHandle {
         &mut self,
         now: Now,
         conn: ConnId,
-        (action, area): (Action, &str),
+        action: Action,
+        area: &str,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         if self.can_administer(conn, action, area) {

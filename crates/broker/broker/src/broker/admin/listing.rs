@@ -309,7 +309,7 @@ impl BrokerHandle {
         let shared = &self.broker.shared;
         let mark = shared.retained.mark();
         let page =
-            shared.retained.page(&Exchange::SHARED, filter, mark, after, (scan_limit, usize::MAX));
+            shared.retained.page(&Exchange::SHARED, filter, mark, after, scan_limit, usize::MAX);
         let mut publishers = PublisherAuthCache::default();
         let allowed = |(message, principal): &(Arc<Message>, _)| {
             publishers.can_publish(&shared.authorizer, principal, &message.address)

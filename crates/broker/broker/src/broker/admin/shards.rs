@@ -116,8 +116,14 @@ impl BrokerHandle {
         let authorizer = &self.broker.shared.authorizer;
         match login.identity {
             Some(identity) => {
-                let origin = (login.client, login.address);
-                return authorizer.adopt(conn, identity, origin, now.unix_ms, login.is_counted);
+                return authorizer.adopt(
+                    conn,
+                    identity,
+                    login.client,
+                    login.address,
+                    now.unix_ms,
+                    login.is_counted,
+                );
             }
             None if login.must_authenticate => {
                 authorizer.require_authentication(conn, Quota::default());

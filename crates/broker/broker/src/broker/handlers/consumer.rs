@@ -132,24 +132,24 @@ impl BrokerHandle {
         let (mut round, mut scan, mut next) = (None, None, NextRead::None);
         match event {
             ConsumerEvent::Round(id) => {
-                round = consumers.begin_round(cx, timers, (&lookup, secrets), id).zip(Some(id));
+                round = consumers.begin_round(cx, timers, &lookup, secrets, id).zip(Some(id));
             }
             ConsumerEvent::Delivered(id, log) => {
                 cx.post(cx.worker_of(log), ConsumerEvent::Round(id));
             }
             ConsumerEvent::Read(id, read) => {
-                consumers.finish_round(cx, timers, (&lookup, secrets), (id, *read));
+                consumers.finish_round(cx, timers, &lookup, secrets, id, *read);
             }
             ConsumerEvent::Scan(log) => scan = consumers.begin_scan(cx, log),
             ConsumerEvent::Scanned(log, ranges, read) => {
-                consumers.finish_scan(cx, timers, (log, ranges), read);
+                consumers.finish_scan(cx, timers, log, ranges, read);
             }
             ConsumerEvent::Counted(description, read) => {
                 let reply_to = description.reply_to;
                 let worker = description.log().map_or(cx.worker, |log| cx.worker_of(log));
                 let reply = match read {
                     Ok(read) => {
-                        consumers.finish_description(cx, timers, &lookup, (*description, read))
+                        consumers.finish_description(cx, timers, &lookup, *description, read)
                     }
                     Err(error) => Reply::Error(read_error(&error)),
                 };
@@ -158,12 +158,9 @@ impl BrokerHandle {
                 shared.post(worker, EventKind::Reply { reply_to, reply });
             }
             ConsumerEvent::Configured { reply_to, id, before, error } => {
-                if consumers.on_configured(cx, timers, (reply_to, id), (before, error)) {
-                    next = NextRead::Describe(consumers.begin_description(
-                        cx,
-                        reply_to,
-                        (&[id], None),
-                    ));
+                if consumers.on_configured(cx, timers, reply_to, id, before, error) {
+                    next =
+                        NextRead::Describe(consumers.begin_description(cx, reply_to, &[id], None));
                 }
             }
             ConsumerEvent::Acquired(plan, Ok(read)) => {
@@ -175,11 +172,11 @@ impl BrokerHandle {
             }
             ConsumerEvent::Write(log) => consumers.write(cx, log),
             ConsumerEvent::Written(log, confirmations, error) => {
-                consumers.on_written(cx, timers, (log, confirmations), error.as_ref());
+                consumers.on_written(cx, timers, log, confirmations, error.as_ref());
             }
             ConsumerEvent::Removed(log, failed) => consumers.on_removed(log, failed),
             ConsumerEvent::Deleted(consumer) => {
-                SharedConsumers::announce_deletion(cx, (&lookup, secrets), consumer);
+                SharedConsumers::announce_deletion(cx, &lookup, secrets, consumer);
             }
             ConsumerEvent::Started(put, read) => {
                 let reply_to = put.reply_to;
@@ -269,11 +266,11 @@ impl BrokerState {
             }
             (ConsumerOperation::List { skip, limit, exact }, _) => {
                 self.consumer_log(&name).ok_or(RequestError::NotFound)?;
-                return Ok(self.list_consumers(cx, reply_to, &name, (skip, limit, exact)));
+                return Ok(self.list_consumers(cx, reply_to, &name, skip, limit, exact));
             }
             (_, None) => return Err(missing(self)),
             (ConsumerOperation::Describe, Some(id)) => {
-                let description = self.consumers.begin_description(cx, reply_to, (&[id], None));
+                let description = self.consumers.begin_description(cx, reply_to, &[id], None);
                 return Ok(NextRead::Describe(description));
             }
             (ConsumerOperation::DeleteOwned(metadata), Some(_))
@@ -294,7 +291,7 @@ impl BrokerState {
             (ConsumerOperation::Pause(paused_until_ms), Some(id)) => {
                 let (_, config) = self.consumers.find(&name).ok_or(ConsumerError::NotFound)?;
                 let config = ConsumerConfig { paused_until_ms, ..config.clone() };
-                self.consumers.reconfigure(cx, (reply_to, id), config);
+                self.consumers.reconfigure(cx, reply_to, id, config);
                 self.consumers.announce(id, AdvisoryKind::Paused(paused_until_ms));
             }
             (ConsumerOperation::Pull(pull), Some(id)) => {
@@ -309,20 +306,20 @@ impl BrokerState {
                 cx.reply(reply_to, Reply::Done);
             }
             (ConsumerOperation::Acknowledge(ack), Some(id)) => {
-                self.consumers.acknowledge(cx, &mut self.timers, reply_to, (id, ack));
+                self.consumers.acknowledge(cx, &mut self.timers, reply_to, id, ack);
             }
             (ConsumerOperation::Reset(offset), Some(id)) => {
-                self.consumers.reset(cx, &mut self.timers, reply_to, (id, offset))?;
+                self.consumers.reset(cx, &mut self.timers, reply_to, id, offset)?;
             }
             (ConsumerOperation::Acquire(request), Some(id)) => {
-                let plan = self.consumers.plan_acquisition(cx, (reply_to, id), request)?;
+                let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
                 return Ok(NextRead::Acquire(Box::new(plan)));
             }
             (ConsumerOperation::AwaitAvailable(wait_ms), Some(id)) => {
-                self.consumers.await_available(cx, (reply_to, id), wait_ms)?
+                self.consumers.await_available(cx, reply_to, id, wait_ms)?
             }
             (ConsumerOperation::SettleRanges(outcomes), Some(id)) => {
-                self.consumers.settle_ranges(cx, &mut self.timers, (reply_to, id), &outcomes)?;
+                self.consumers.settle_ranges(cx, &mut self.timers, reply_to, id, &outcomes)?;
             }
             (ConsumerOperation::Export, Some(id)) => {
                 let state = self.consumers.export(id)?;
@@ -330,7 +327,7 @@ impl BrokerState {
             }
             (ConsumerOperation::Import(state), Some(id)) => {
                 self.admit(cx, Lifetime::Shared, crate::consumers::transfer::state_memory(&state))?;
-                self.consumers.import(cx, &mut self.timers, reply_to, (id, &*state))?;
+                self.consumers.import(cx, &mut self.timers, reply_to, id, &state)?;
             }
             (ConsumerOperation::AnswerFlowControl(request), Some(id)) => {
                 self.consumers.answer_flow_control(cx, id, request);
@@ -400,14 +397,16 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         partition: &ConsumerName,
-        (skip, limit, exact): (usize, usize, bool),
+        skip: usize,
+        limit: usize,
+        exact: bool,
     ) -> NextRead {
         let client = cx.shared.authorizer.principal(reply_to.conn);
         let visible = self.consumers.of_partition(partition).filter(|(id, name, config)| {
             let is_creator = self.consumers.is_creator(*id, client.as_deref());
             let permissions = cx.permissions.as_deref();
             permissions.is_none_or(|permissions| {
-                self.check_describe_consumer(permissions, (name, config), is_creator).is_ok()
+                self.check_describe_consumer(permissions, name, config, is_creator).is_ok()
             })
         });
         let (mut ids, mut total, mut bytes) = (Vec::new(), 0, 0);
@@ -424,7 +423,8 @@ impl BrokerState {
             return NextRead::Describe(self.consumers.begin_description(
                 cx,
                 reply_to,
-                (&ids, Some(total)),
+                &ids,
+                Some(total),
             ));
         }
         cx.reply(reply_to, self.consumers.list(&ids, total));
@@ -443,14 +443,14 @@ impl BrokerState {
         let Some(permissions) = cx.permissions.as_deref() else { return Ok(existing.unzip().0) };
         let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));
         let check = |action, config| {
-            check_consumer(&self.catalog, permissions, action, (name, config), is_creator)
+            check_consumer(&self.catalog, permissions, action, name, config, is_creator)
         };
         match (operation, existing) {
             (ConsumerOperation::Put(config, _), _) => {
                 existing.map_or(Ok(()), |(_, old)| check(Action::Consume, old))?;
                 check(Action::Consume, config)?;
                 if let DeliveryMode::Push(push) = &config.mode {
-                    check_inbox(&cx.shared.authorizer, (client, permissions), &push.to)?;
+                    check_inbox(&cx.shared.authorizer, client, permissions, &push.to)?;
                 }
             }
             // A listing leaves out the consumers that the client cannot describe.
@@ -461,14 +461,14 @@ impl BrokerState {
                 }
             }
             (ConsumerOperation::Describe, Some((_, config))) => {
-                self.check_describe_consumer(permissions, (name, config), is_creator)?;
+                self.check_describe_consumer(permissions, name, config, is_creator)?;
             }
             (ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_), Some((_, config))) => {
                 check(Action::Delete, config)?
             }
             (ConsumerOperation::Pull(pull), Some((_, config))) => {
                 check(Action::Consume, config)?;
-                check_inbox(&cx.shared.authorizer, (client, permissions), &pull.to)?;
+                check_inbox(&cx.shared.authorizer, client, permissions, &pull.to)?;
             }
             (
                 ConsumerOperation::Pause(_)
@@ -492,7 +492,8 @@ impl BrokerState {
     fn check_describe_consumer(
         &self,
         permissions: &Permissions,
-        (name, config): (&ConsumerName, &ConsumerConfig),
+        name: &ConsumerName,
+        config: &ConsumerConfig,
         is_creator: bool,
     ) -> Result<(), String> {
         let required = (Action::Describe, ResourceKind::Group, &name.name[..]);
@@ -505,7 +506,8 @@ impl BrokerState {
                 &self.catalog,
                 permissions,
                 Action::Consume,
-                (name, config),
+                name,
+                config,
                 is_creator,
             ),
         }

@@ -199,7 +199,7 @@ impl BrokerState {
         // On other shards, only the relay pins records, and it needs all of them.
         if cx.shared.shards.is_home() {
             let Self { pins, timers, catalog, commits, sessions, queues, .. } = self;
-            pins.enforce(cx, timers, (catalog, cx.shared.shards.home()), commits, sessions, queues);
+            pins.enforce(cx, timers, catalog, cx.shared.shards.home(), commits, sessions, queues);
         }
         self.measure_memory();
         self.log_rejections(cx);

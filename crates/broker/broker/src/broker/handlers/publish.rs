@@ -89,7 +89,7 @@ impl BrokerHandle {
     ) {
         match self.route_publish(cx, reply_to, options, publish) {
             RouteOutcome::Live { message, route, chained_routes } => {
-                let matched = self.deliver_unstored(cx, &message, (&route, &chained_routes));
+                let matched = self.deliver_unstored(cx, &message, &route, &chained_routes);
                 if let Some(reply_to) = reply_to {
                     cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
                 }

@@ -112,13 +112,15 @@ impl BrokerState {
         self.owners.record(
             &cx.shared.authorizer,
             cx.requester,
-            (OwnedKind::Queue, &declaration.name),
+            OwnedKind::Queue,
+            &declaration.name,
             id.is_durable(),
             &mut ops,
         );
         if declaration.options().dead_letter.is_some() || is_stream {
-            let route = (RouteKey::dead_letters(&declaration.name), id.is_durable());
-            let creator = self.creators.record(&cx.shared.authorizer, conn, route, &mut ops);
+            let key = RouteKey::dead_letters(&declaration.name);
+            let durable = id.is_durable();
+            let creator = self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
             self.queues.set_creator(id, creator);
         }
         self.queues.set_effective(cx, &mut self.timers, id, effective.options);

@@ -198,9 +198,9 @@ impl BrokerState {
             && cx.shared.resources.storage_error().is_none()
             && (resumed.is_none() || attach.expiry.is_durable());
         let number = can_claim.then(|| self.random() | 1);
-        let claim = self.sessions.claim(cx, id, (attach.claim, number), &mut ops);
+        let claim = self.sessions.claim(cx, id, attach.claim, number, &mut ops);
         if let Some(will) = attach.will {
-            self.store_will(cx, (id, conn), (&attach.name, *will), &mut ops);
+            self.store_will(cx, id, conn, &attach.name, *will, &mut ops);
         }
         let present = resumed.is_some();
         let attached = Box::new(SessionAttached {
@@ -246,7 +246,7 @@ impl BrokerState {
             return self.on_session_attached(cx, id, reply_to, attached);
         }
         let event = SessionEvent::Attached { reply_to, attached, session: id };
-        self.sessions.post_after_drain(cx, (id, reply_to.conn), event);
+        self.sessions.post_after_drain(cx, id, reply_to.conn, event);
     }
 
     /// Completes an attach after its write. All writes of earlier connections have completed too,
@@ -303,7 +303,7 @@ impl BrokerState {
         for (number, queue, (exchange, filter)) in shares {
             // Create the queue again if it was deleted.
             if can_consume(&permissions, &queue)
-                && self.create_shared_queue(cx, &queue, (&exchange, &filter), &mut ops).is_ok()
+                && self.create_shared_queue(cx, &queue, &exchange, &filter, &mut ops).is_ok()
             {
                 self.join_share(cx, conn, number, queue);
             }
@@ -340,7 +340,7 @@ impl BrokerState {
         if !self.sessions.detach(&self.commits, id, conn, handover, detach.expiry) {
             return;
         }
-        let will_removal = self.release_will(cx, (id, conn), detach.discard_will);
+        let will_removal = self.release_will(cx, id, conn, detach.discard_will);
         self.sessions.release_claim(cx, id);
         cx.reply_when_stored(reply_to, will_removal.into_iter().collect(), Reply::Done);
         let waiting = self.sessions.take_waiting(id);
@@ -491,7 +491,7 @@ impl BrokerState {
         let id = plan.session;
         self.sessions.end_catch_up_load(id, read.is_err());
         if let Ok(batch) = read {
-            self.apply_catch_up(cx, (plan, batch));
+            self.apply_catch_up(cx, plan, batch);
             cx.post(cx.worker, SessionEvent::Resume(id));
         }
     }
@@ -500,10 +500,19 @@ impl BrokerState {
     fn apply_catch_up(
         &mut self,
         cx: &mut RequestContext<'_>,
-        read: (CatchUpRead, CatchUpBatch),
+        plan: CatchUpRead,
+        batch: CatchUpBatch,
     ) -> bool {
         let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
-        self.sessions.apply_catch_up(cx, &self.connections, authorizer, router, &self.commits, read)
+        self.sessions.apply_catch_up(
+            cx,
+            &self.connections,
+            authorizer,
+            router,
+            &self.commits,
+            plan,
+            batch,
+        )
     }
 }
 
@@ -537,7 +546,7 @@ impl BrokerHandle {
                 Err(_) => continue,
             };
             bytes += batch.bytes;
-            more |= self.broker.lock().apply_catch_up(cx, (plan, batch));
+            more |= self.broker.lock().apply_catch_up(cx, plan, batch);
         }
         true
     }

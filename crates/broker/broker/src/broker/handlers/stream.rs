@@ -129,7 +129,7 @@ impl BrokerState {
     ) {
         let named = streams.as_deref().filter(|streams| streams.len() <= DESCRIBE_MAX);
         if !named.is_some_and(|named| self.look_up_remote_subjects(cx, reply_to, named, create)) {
-            self.describe_found(cx, reply_to, streams, (create, &HashSet::new()));
+            self.describe_found(cx, reply_to, streams, create, &HashSet::new());
         }
     }
 
@@ -139,7 +139,8 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         streams: Option<Vec<StreamRef>>,
-        (create, remote): (bool, &HashSet<Subject>),
+        create: bool,
+        remote: &HashSet<Subject>,
     ) {
         let mut ops = Vec::new();
         let statuses = match streams {
@@ -155,7 +156,7 @@ impl BrokerState {
             }
             Some(streams) => streams
                 .into_iter()
-                .map(|stream| match self.find_allowed(cx, &stream, (create, remote), &mut ops) {
+                .map(|stream| match self.find_allowed(cx, &stream, create, remote, &mut ops) {
                     Ok(found) => self.status_of(cx, &found, stream),
                     Err(error) => {
                         if error == RequestError::PermissionDenied {
@@ -174,7 +175,7 @@ impl BrokerState {
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
             // The lookup of a view starts to capture its subject.
-            self.reply_after_revocations(cx, (reply_to, reply), None);
+            self.reply_after_revocations(cx, reply_to, reply, None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }
@@ -186,7 +187,8 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         stream: &StreamRef,
-        (create, remote): (bool, &HashSet<Subject>),
+        create: bool,
+        remote: &HashSet<Subject>,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
         let name = stream_name(&self.catalog, stream);
@@ -196,14 +198,15 @@ impl BrokerState {
             return Err(RequestError::PermissionDenied);
         }
         let can_create = create && allowed(Action::Create);
-        self.find_or_create(cx, stream, (can_create, remote), ops)
+        self.find_or_create(cx, stream, can_create, remote, ops)
     }
 
     fn find_or_create(
         &mut self,
         cx: &mut RequestContext<'_>,
         stream: &StreamRef,
-        (create, remote): (bool, &HashSet<Subject>),
+        create: bool,
+        remote: &HashSet<Subject>,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
         if let Some(view) = find_filter_view(&self.catalog, stream) {
@@ -357,7 +360,7 @@ impl BrokerState {
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
         let mut options = StreamOptions { metadata, ..declaration.options.clone() };
         let creator = || encoded_requester(cx);
-        sources::resolve(&self.catalog, &declaration.name, (None, &mut options), creator)?;
+        sources::resolve(&self.catalog, &declaration.name, None, &mut options, creator)?;
         // The metadata is in the catalog and in its row.
         let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
         let rules = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
@@ -391,17 +394,19 @@ impl BrokerState {
         };
         stream.shards = cx.shared.shards.place(&stream);
         store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut create_ops);
-        let versions = (&StreamOptions::default(), &*stream.options);
-        self.record_rule_creators(cx, &stream.name, versions, &mut create_ops);
+        let old = &StreamOptions::default();
+        self.record_rule_creators(cx, &stream.name, old, &stream.options, &mut create_ops);
         self.owners.record(
             &cx.shared.authorizer,
             cx.requester,
-            (OwnedKind::Stream, &stream.name),
+            OwnedKind::Stream,
+            &stream.name,
             true,
             &mut create_ops,
         );
         self.sessions.open_cursors(
-            (&stream, &sessions),
+            &stream,
+            &sessions,
             first,
             CURSORS_MAX.saturating_sub(ops.len()),
             &mut create_ops,
@@ -572,7 +577,7 @@ impl BrokerState {
         ops.extend(catalog_ops(changes));
         if let StreamOrView::Stream(stream) = found {
             self.owners.remove(OwnedKind::Stream, &stream.name, ops);
-            self.record_rule_creators(cx, &stream.name, (&stream.options, &<_>::default()), ops);
+            self.record_rule_creators(cx, &stream.name, &stream.options, &<_>::default(), ops);
             cx.shared.router.update(|router| router.clear_capture(stream.logs[0]));
             if let Some(affected) = cx.shared.authorizer.remove_stream(&stream.name) {
                 cx.shared.reauthorize(affected);
@@ -639,8 +644,8 @@ impl BrokerState {
         let mut ops = Vec::new();
         if !alter.dry_run {
             store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
-            self.record_rule_creators(cx, &stream.name, (&old.options, &stream.options), &mut ops);
-            self.open_added_cursors(cx, (&old, &stream), &mut ops);
+            self.record_rule_creators(cx, &stream.name, &old.options, &stream.options, &mut ops);
+            self.open_added_cursors(cx, &old, &stream, &mut ops);
             self.activate_stream(cx, &stream);
             if stream.name == cx.shared.default_stream.name {
                 let discards_new = stream.retention.discard_new;

@@ -197,19 +197,20 @@ impl Consumer {
         if binding.heartbeat_ms <= round.clock_ms {
             binding.heartbeat_ms = heartbeat_ms;
             self.send_status(round.cx, &to, &receivers, self.heartbeat());
-            self.ask_for_acks(round, (&to, &receivers));
+            self.ask_for_acks(round, &to, &receivers);
         }
         if !receivers.is_ready {
             round.effects.paused.extend(&receivers.paused);
         }
-        self.count_pushed(round, (&to, &receivers), 0) && receivers.is_ready
+        self.count_pushed(round, &to, &receivers, 0) && receivers.is_ready
     }
 
     /// Sends a flow control request, if its answer would acknowledge pending records.
     fn ask_for_acks(
         &mut self,
         round: &mut Round<'_, impl Context>,
-        (to, receivers): (&Inbox, &Receivers),
+        to: &Inbox,
+        receivers: &Receivers,
     ) {
         let id = self.sequence;
         if self.config.acknowledges_by_flow_control()
@@ -224,7 +225,8 @@ impl Consumer {
     fn count_pushed(
         &mut self,
         round: &mut Round<'_, impl Context>,
-        (to, receivers): (&Inbox, &Receivers),
+        to: &Inbox,
+        receivers: &Receivers,
         bytes: u64,
     ) -> bool {
         let has_flow_control = self.push_config().is_some_and(|push| push.flow_control);
@@ -315,11 +317,11 @@ impl Consumer {
         let is_sent = (!self.is_paced()
             || self.throttle.get_or_insert_default().admit(replayed_ms, round.clock_ms))
             && match push {
-                Some((to, receivers)) => self.push(round, (to, receivers), candidate),
+                Some((to, receivers)) => self.push(round, to, receivers, candidate),
                 None => self.answer_pull(round, candidate, skipped),
             };
         if is_sent && let Some(throttle) = &mut self.throttle {
-            throttle.count(&self.config, (bytes, replayed_ms), round.clock_ms);
+            throttle.count(&self.config, bytes, replayed_ms, round.clock_ms);
         }
         is_sent
     }
@@ -346,7 +348,8 @@ impl Consumer {
     fn push(
         &mut self,
         round: &mut Round<'_, impl Context>,
-        (to, receivers): (&Inbox, &Receivers),
+        to: &Inbox,
+        receivers: &Receivers,
         candidate: Candidate,
     ) -> bool {
         let is_open = self.binding.as_ref().is_some_and(|binding| !binding.window.is_full());
@@ -369,9 +372,9 @@ impl Consumer {
         if let Some(binding) = &mut self.binding {
             binding.heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         }
-        self.count_pushed(round, (to, receivers), bytes);
+        self.count_pushed(round, to, receivers, bytes);
         if self.config.max_pending.is_some_and(|max| 2 * self.acks.len() >= max as usize) {
-            self.ask_for_acks(round, (to, receivers));
+            self.ask_for_acks(round, to, receivers);
         }
         true
     }

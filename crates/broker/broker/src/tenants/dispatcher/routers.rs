@@ -68,7 +68,8 @@ impl TenantDispatcher {
     pub(super) fn shard_request(
         &mut self,
         now: Now,
-        (conn, request_id): (ConnId, Option<RequestId>),
+        conn: ConnId,
+        request_id: Option<RequestId>,
         request: ShardRequest,
         sink: &mut dyn ConnectionSink,
     ) {
@@ -79,7 +80,7 @@ impl TenantDispatcher {
         match request {
             ShardRequest::Pipe(bytes) => return self.receive(now, conn, &bytes, sink),
             ShardRequest::OpenPipe { peer, is_initiator, epoch } => {
-                result = self.open_shard_channel(now, conn, ((peer, is_initiator), epoch), sink);
+                result = self.open_shard_channel(now, conn, (peer, is_initiator), epoch, sink);
             }
             ShardRequest::WatchPlacement => {
                 // Without an address, no ban can disconnect the router.
@@ -104,11 +105,11 @@ impl TenantDispatcher {
             }
             ShardRequest::EndRead(read) => {
                 let tenant = self.tenant_of(conn);
-                self.in_tenant((now, tenant), sink, |handle, cx| handle.end_read(cx, conn, read));
+                self.in_tenant(now, tenant, sink, |handle, cx| handle.end_read(cx, conn, read));
             }
             ShardRequest::Direct(request) => {
                 let tenant = self.tenant_of(conn);
-                self.in_tenant((now, tenant), sink, |it, cx| it.direct_request(cx, conn, request));
+                self.in_tenant(now, tenant, sink, |it, cx| it.direct_request(cx, conn, request));
             }
             ShardRequest::Barrier => {
                 let reply_to = ReplyTo { conn, request_id };
@@ -162,7 +163,8 @@ impl TenantDispatcher {
     /// Runs a handler on the broker of a tenant, if this kernel has one.
     fn in_tenant(
         &mut self,
-        (now, tenant): (Now, TenantId),
+        now: Now,
+        tenant: TenantId,
         sink: &mut dyn ConnectionSink,
         handler: impl FnOnce(&mut BrokerHandle, &mut RequestContext<'_>),
     ) {
@@ -176,7 +178,8 @@ impl TenantDispatcher {
         &mut self,
         now: Now,
         conn: ConnId,
-        (key, epoch): (ShardChannelKey, u64),
+        key: ShardChannelKey,
+        epoch: u64,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         let (shard_channels, (peer, is_initiator)) = (self.tenants.shard_channels().clone(), key);
@@ -221,7 +224,7 @@ impl TenantDispatcher {
         let Some(closed) = self.tenants.shard_channels().close(id) else { return };
         sink.notice(closed.conn, Notice::BrokerClosed);
         for tenant in closed.tenants {
-            self.in_tenant((now, tenant), sink, |it, cx| it.on_channel_closed(cx, id.channel()));
+            self.in_tenant(now, tenant, sink, |it, cx| it.on_channel_closed(cx, id.channel()));
         }
     }
 
@@ -254,11 +257,11 @@ impl TenantDispatcher {
         let epoch = end.epoch;
         match frame {
             Frame::Update(update) if update.scope == Scope::Meta => {
-                self.tenants.on_meta_update((id, self.worker), &mut end.meta, update);
+                self.tenants.on_meta_update(id, self.worker, &mut end.meta, update);
             }
             Frame::Update(update) => {
                 if let Scope::Catalog(tenant) = update.scope {
-                    self.in_tenant((now, tenant), sink, |it, cx| {
+                    self.in_tenant(now, tenant, sink, |it, cx| {
                         it.on_catalog_update(cx, id, update)
                     });
                 }
@@ -273,7 +276,7 @@ impl TenantDispatcher {
             }
             Frame::Tenant(tenant, message) => {
                 let channel = id.channel();
-                self.in_tenant((now, tenant), sink, |it, cx| {
+                self.in_tenant(now, tenant, sink, |it, cx| {
                     it.on_tenant_message(cx, channel, message)
                 });
             }
@@ -313,7 +316,7 @@ impl TenantDispatcher {
                 shard_channels.add_feed(id, scope, FeedSource { engine, tables });
             }
             Scope::Meta => {}
-            Scope::Catalog(tenant) => self.in_tenant((now, tenant), sink, |handle, cx| {
+            Scope::Catalog(tenant) => self.in_tenant(now, tenant, sink, |handle, cx| {
                 if cx.shared.shards.is_home() {
                     shard_channels.add_feed(id, scope, handle.feed_source());
                 }
@@ -330,7 +333,7 @@ impl TenantDispatcher {
         sink: &mut dyn ConnectionSink,
     ) {
         if let Scope::Catalog(tenant) = scope {
-            self.in_tenant((now, tenant), sink, |handle, cx| {
+            self.in_tenant(now, tenant, sink, |handle, cx| {
                 if cx.shared.shards.shard_channels.open_channel(id, tenant) {
                     handle.open_channel(cx, id.channel());
                 }
@@ -356,7 +359,7 @@ impl TenantDispatcher {
             return self.close_shard_channel(now, id, sink);
         };
         for tenant in ready {
-            self.in_tenant((now, tenant), sink, |it, cx| it.on_channel_ready(cx, id.channel()));
+            self.in_tenant(now, tenant, sink, |it, cx| it.on_channel_ready(cx, id.channel()));
         }
     }
 

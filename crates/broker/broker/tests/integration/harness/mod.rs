@@ -477,7 +477,8 @@ impl TestBroker {
     pub fn attach_with_will(
         &mut self,
         conn: ConnId,
-        (name, expiry): (&str, Expiry),
+        name: &str,
+        expiry: Expiry,
         delay_ms: u64,
         publish: Publish,
     ) -> Box<SessionAttached> {

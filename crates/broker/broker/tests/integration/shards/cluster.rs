@@ -76,7 +76,8 @@ impl TestCluster {
     pub fn open_end(
         &mut self,
         on: usize,
-        (peer, is_initiator): (usize, bool),
+        peer: usize,
+        is_initiator: bool,
         epoch: u64,
     ) -> (ConnId, Reply) {
         // The initiator's end is on worker 0, as in a server, and the other end on worker 1.
@@ -92,8 +93,8 @@ impl TestCluster {
         let count = self.kernels.len();
         for (from, to) in (0..count).flat_map(|from| (1..count).map(move |to| (from, to))) {
             if from != to && !self.shard_channels.contains_key(&(from, to)) {
-                let (far, accepted) = self.open_end(to, (from, false), self.epochs[from]);
-                let (near, opened) = self.open_end(from, (to, true), self.epochs[from]);
+                let (far, accepted) = self.open_end(to, from, false, self.epochs[from]);
+                let (near, opened) = self.open_end(from, to, true, self.epochs[from]);
                 assert!(matches!((&accepted, &opened), (Reply::Done, Reply::Done)), "{accepted:?}");
                 self.shard_channels.insert((from, to), (near, far));
             }
@@ -107,10 +108,10 @@ impl TestCluster {
         own.copied()
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|shard_channel| self.close_shard_channel(shard_channel));
+            .for_each(|(from, to)| self.close_shard_channel(from, to));
     }
 
-    fn close_shard_channel(&mut self, (from, to): (usize, usize)) {
+    fn close_shard_channel(&mut self, from: usize, to: usize) {
         let Some((near, far)) = self.shard_channels.remove(&(from, to)) else { return };
         for (index, end) in [(from, near), (to, far)] {
             self.kernels[index].disconnect(end);
@@ -148,7 +149,7 @@ impl TestCluster {
                 for (_, notice) in own.collect::<Vec<_>>() {
                     has_passed = true;
                     match notice {
-                        Notice::BrokerClosed => self.close_shard_channel((from, to)),
+                        Notice::BrokerClosed => self.close_shard_channel(from, to),
                         Notice::Shard(notice) if self.shard_channels.contains_key(&(from, to)) => {
                             let ShardNotice::Pipe(bytes) = *notice else { panic!("{notice:?}") };
                             self.kernels[target]

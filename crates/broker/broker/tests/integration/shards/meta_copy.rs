@@ -114,7 +114,7 @@ fn shard_channel_of_an_older_epoch_is_refused_even_after_a_restart() {
     cluster.restart(0);
     cluster.heal();
     cluster.restart(1);
-    let (_, reply) = cluster.open_end(1, (0, false), 1);
+    let (_, reply) = cluster.open_end(1, 0, false, 1);
     assert!(matches!(reply, Reply::Error(RequestError::Fenced)), "{reply:?}");
 }
 

@@ -292,7 +292,7 @@ impl ShardRouter {
             .get(conn)
             .filter(|connection| connection.is_attached(connection.home()))
         {
-            self.send(cx, (connection.home(), conn), OutgoingRequest::new(None, request.into()));
+            self.send(cx, connection.home(), conn, OutgoingRequest::new(None, request.into()));
         }
     }
 
@@ -381,7 +381,7 @@ impl ShardRouter {
         if !matches!(waiter, Waiter::None) {
             let home = self.connections.get(conn)?.home();
             let reply = Reply::Published(Published { matched, queues: 0 });
-            self.complete(cx, (home, conn), waiter, reply);
+            self.complete(cx, home, conn, waiter, reply);
         }
         None
     }

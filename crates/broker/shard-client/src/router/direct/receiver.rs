@@ -68,7 +68,9 @@ impl Receivers {
     pub(super) fn deliver(
         &self,
         route: RouteKey,
-        (subject, record, publisher): (Subject, Record, Option<ConnId>),
+        subject: Subject,
+        record: Record,
+        publisher: Option<ConnId>,
         receivers: Vec<(u16, Matched)>,
         host: &mut dyn Host,
     ) {
@@ -134,7 +136,7 @@ impl ShardRouter {
         };
         let Some(peer) = peer else {
             let request = DirectRequest::Decline(*publisher, route.number).into();
-            return self.paths.request(cx, (connection.home(), conn), None, request);
+            return self.paths.request(cx, connection.home(), conn, None, request);
         };
         let (key, receivers) = ((peer, route.number), &mut self.direct.receivers);
         let receiver = Receiver { conn, is_member: *is_member, is_waiting: false };
@@ -190,7 +192,8 @@ impl ShardRouter {
     #[inline]
     pub(in crate::router) fn delay_output(
         &mut self,
-        (shard, conn): (ShardId, ConnId),
+        shard: ShardId,
+        conn: ConnId,
         event: Event,
     ) -> Option<Event> {
         if self.paths.delayed.is_empty() {

@@ -117,7 +117,8 @@ impl Stream {
     async fn with_details(
         mut self,
         cx: &ApiContext,
-        (query, details): (&JszQuery, &StreamDetails),
+        query: &JszQuery,
+        details: &StreamDetails,
         room: &mut usize,
     ) -> ApiResult<Self> {
         let mut take = |value: Value| {
@@ -179,7 +180,7 @@ pub(super) async fn show(
         for details in &page.partitions {
             jsz.add(details);
             if with_streams {
-                let stream = Stream::new(details).with_details(&cx, (&query, details), &mut room);
+                let stream = Stream::new(details).with_details(&cx, &query, details, &mut room);
                 stream_detail.push(stream.await?);
             }
         }

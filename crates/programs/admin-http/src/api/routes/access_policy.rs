@@ -84,8 +84,7 @@ async fn check(
         true => filter(&request.name).map(|filter| (filter.to_string(), spelled(&filter)))?,
         false => (request.name.clone(), request.name),
     };
-    let explained =
-        broker.explain(&identity, request.client.as_bytes(), (action, kind, &canonical));
+    let explained = broker.explain(&identity, request.client.as_bytes(), action, kind, &canonical);
     let verdict = match explained.decision {
         security::Decision::Allowed => Verdict::Allowed,
         security::Decision::Denied | security::Decision::NoMatch => Verdict::Denied,

@@ -29,7 +29,8 @@ pub(super) fn routes() -> Routes {
 
 fn view(
     services: &Services,
-    (peer, parts): (Peer, &Parts),
+    peer: Peer,
+    parts: &Parts,
     session: Option<&LoginSession>,
 ) -> LoginStatus {
     let policy = services.broker.policy();
@@ -59,7 +60,7 @@ async fn show(
     if let Some(session) = &session {
         use_session(session, &parts)?;
     }
-    Ok(Json(view(services, (peer, &parts), session.as_deref())))
+    Ok(Json(view(services, peer, &parts, session.as_deref())))
 }
 
 /// Starts a login session and sets its cookie. Failed attempts are throttled as in all protocols.
@@ -95,8 +96,8 @@ async fn log_in(
     let started = status.logins.start(identity, &policy, services.session_idle_timeout, now);
     let (cookie, session) = started.map_err(|_| HttpError::unexpected_reply())?;
     cx.audit("log in".to_owned()).await?;
-    let cookie = set_cookie(services, (peer, &parts.headers), Some(&cookie));
-    Ok((cookie, Json(view(services, (peer, &parts), Some(&session)))).into_response())
+    let cookie = set_cookie(services, peer, &parts.headers, Some(&cookie));
+    Ok((cookie, Json(view(services, peer, &parts, Some(&session)))).into_response())
 }
 
 /// Ends the caller's login session, with its event streams, and deletes the cookie.
@@ -112,6 +113,6 @@ async fn log_out(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiRe
         use_session(&session, &parts)?;
         session.end();
     }
-    let cookie = set_cookie(services, (peer, &parts.headers), None);
+    let cookie = set_cookie(services, peer, &parts.headers, None);
     Ok((StatusCode::NO_CONTENT, cookie).into_response())
 }

@@ -153,7 +153,7 @@ async fn put(
     };
     protocols::check_policy(&policy).map_err(HttpError::invalid)?;
     let shown = view(&policy);
-    change(&cx, (name, is_operator), Some(policy)).await.map(|()| Json(shown))
+    change(&cx, name, is_operator, Some(policy)).await.map(|()| Json(shown))
 }
 
 /// Deletes a policy. Its queues and exchanges get their declared settings, or those of another policy.
@@ -173,12 +173,13 @@ async fn remove(
 ) -> ApiResult<StatusCode> {
     let is_operator = is_operator(&kind)?;
     require(&cx, Action::Alter, if is_operator { OPERATOR_AREA } else { AREA })?;
-    change(&cx, (name, is_operator), None).await.map(|()| StatusCode::NO_CONTENT)
+    change(&cx, name, is_operator, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 async fn change(
     cx: &ApiContext,
-    (name, is_operator): (String, bool),
+    name: String,
+    is_operator: bool,
     policy: Option<ResourcePolicy>,
 ) -> ApiResult<()> {
     let tenant = cx.broker().clone();

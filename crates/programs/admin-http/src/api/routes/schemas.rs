@@ -23,7 +23,9 @@ pub(super) fn routes() -> Routes {
 async fn call(
     cx: &ApiContext,
     method: Method,
-    (resource, subject, rest): (&str, &str, &str),
+    resource: &str,
+    subject: &str,
+    rest: &str,
     body: &Value,
 ) -> ApiResult<Value> {
     let subject = subject.replace('%', "%25").replace('/', "%2F");
@@ -46,7 +48,7 @@ async fn call(
 
 /// Converts the registry's description of a version.
 async fn version_of(cx: &ApiContext, name: String, found: &Value) -> ApiResult<SchemaVersion> {
-    let versions = call(cx, Method::GET, ("subjects", &name, "/versions"), &Value::Null).await?;
+    let versions = call(cx, Method::GET, "subjects", &name, "/versions", &Value::Null).await?;
     let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
     Ok(SchemaVersion {
         name,
@@ -99,7 +101,7 @@ async fn show(
     PlainQuery(query): PlainQuery<SchemaQuery>,
 ) -> ApiResult<Json<SchemaVersion>> {
     let rest = format!("/versions/{}", query.version.map_or(-1, i64::from));
-    let found = call(&cx, Method::GET, ("subjects", &name, &rest), &Value::Null).await?;
+    let found = call(&cx, Method::GET, "subjects", &name, &rest, &Value::Null).await?;
     version_of(&cx, name, &found).await.map(Json)
 }
 
@@ -118,8 +120,8 @@ async fn register(
     Body(new): Body<NewSchema>,
 ) -> ApiResult<Json<SchemaVersion>> {
     let body = json!({ "schemaType": new.format.to_ascii_uppercase(), "schema": new.schema });
-    call(&cx, Method::POST, ("subjects", &name, "/versions"), &body).await?;
-    let found = call(&cx, Method::POST, ("subjects", &name, ""), &body).await?;
+    call(&cx, Method::POST, "subjects", &name, "/versions", &body).await?;
+    let found = call(&cx, Method::POST, "subjects", &name, "", &body).await?;
     version_of(&cx, name, &found).await.map(Json)
 }
 
@@ -137,7 +139,7 @@ async fn configure(
     Path(name): Path<String>,
     Body(settings): Body<SchemaSettings>,
 ) -> ApiResult<StatusCode> {
-    call(&cx, Method::PUT, ("config", &name, ""), &json!(settings)).await?;
+    call(&cx, Method::PUT, "config", &name, "", &json!(settings)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -155,6 +157,6 @@ async fn remove(
     PlainQuery(query): PlainQuery<SchemaQuery>,
 ) -> ApiResult<StatusCode> {
     let rest = query.version.map(|number| format!("/versions/{number}")).unwrap_or_default();
-    call(&cx, Method::DELETE, ("subjects", &name, &rest), &Value::Null).await?;
+    call(&cx, Method::DELETE, "subjects", &name, &rest, &Value::Null).await?;
     Ok(StatusCode::NO_CONTENT)
 }

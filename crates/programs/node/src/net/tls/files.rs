@@ -87,10 +87,18 @@ impl PemFiles {
         let provider = Arc::new(provider());
         let mut expiries = Vec::new();
         let mut certified_keys = Vec::new();
-        for ((certificate, key), paths) in self.pairs.iter().zip(config.pairs()) {
-            let chain = certificates(CERTIFICATES, paths.0, certificate)?;
-            expiries.push(expiry(CERTIFICATES, paths.0, &chain)?);
-            certified_keys.push(Arc::new(certified(chain, key, paths, &provider)?));
+        for ((certificate, key), (certificate_path, key_path)) in
+            self.pairs.iter().zip(config.pairs())
+        {
+            let chain = certificates(CERTIFICATES, certificate_path, certificate)?;
+            expiries.push(expiry(CERTIFICATES, certificate_path, &chain)?);
+            certified_keys.push(Arc::new(certified(
+                chain,
+                key,
+                certificate_path,
+                key_path,
+                &provider,
+            )?));
         }
         let versions: &[_] = match config.min_version {
             TlsVersion::Tls12 => &[&TLS13, &TLS12],
@@ -199,7 +207,8 @@ pub(crate) fn load_ca_file(
 /// Returns a [`TlsConfigError`] for the first unreadable or invalid file.
 pub(crate) fn client_config(
     ca_file: &str,
-    (cert_file, key_file): (&str, &str),
+    cert_file: &str,
+    key_file: &str,
 ) -> Result<rustls::ClientConfig, TlsConfigError> {
     use rustls_platform_verifier::BuilderVerifierExt as _;
 
@@ -238,7 +247,8 @@ fn expiry(
 fn certified(
     chain: Vec<CertificateDer<'static>>,
     key: &[u8],
-    (certificate_path, key_path): (&str, &str),
+    certificate_path: &str,
+    key_path: &str,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsConfigError> {
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {

@@ -162,7 +162,8 @@ impl BrokerState {
     pub(crate) fn admit_overlap(
         &mut self,
         cx: &RequestContext<'_>,
-        (conn, count): (ConnId, usize),
+        conn: ConnId,
+        count: usize,
         filter: &Filter,
     ) -> Result<(), RequestError> {
         if count < OVERLAP_MAX {

@@ -151,9 +151,16 @@ impl BrokerHandle {
                 let (authorizer, user) = (&cx.shared.authorizer, identity.user.clone());
                 // A reconnecting client takes its session over from a connection that may be dead.
                 let former = self.broker.lock().sessions.owner_of(&client);
-                let (conns, now) = ((conn, former), cx.now.unix_ms);
-                let origin = (client.clone(), cx.shared.peers.address(conn));
-                match authorizer.set_authenticated(conns, identity, origin, now, true) {
+                let (address, now) = (cx.shared.peers.address(conn), cx.now.unix_ms);
+                match authorizer.set_authenticated(
+                    conn,
+                    former,
+                    identity,
+                    client.clone(),
+                    address,
+                    now,
+                    true,
+                ) {
                     Ok(quota) => {
                         cx.sink.set_rate_limit(conn, &quota);
                         cx.shared.announce_login(conn, cx.sink);

@@ -67,7 +67,7 @@ impl BrokerHandle {
                 .try_for_each(|transaction| check_transactional_id(&permissions, &transaction.id))
                 .and_then(|()| self.check_stream(&permissions, Action::Publish, &append.stream))
                 .and_then(|()| self.check_append_denies(cx, &permissions, &append.stream)),
-            Request::WriteRecords(write) => self.check_write(cx, (conn, &*permissions), write),
+            Request::WriteRecords(write) => self.check_write(cx, conn, &permissions, write),
             Request::ReadCheckpoint(read) => {
                 self.check_stream(&permissions, Action::Publish, &read.partition.stream)
             }
@@ -226,7 +226,7 @@ impl BrokerHandle {
         for extra in publish.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
             check_publish_address(permissions, extra)?;
         }
-        self.check_publish_denies(cx, (Some(conn), permissions), address, publish)?;
+        self.check_publish_denies(cx, Some(conn), permissions, address, publish)?;
         if let Some(write) = &publish.stream_write {
             self.check_schedule(cx, permissions, write.schedule.as_ref())?;
         }

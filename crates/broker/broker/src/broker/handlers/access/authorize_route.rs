@@ -24,7 +24,8 @@ impl BrokerHandle {
     pub(crate) fn check_publish_denies(
         &mut self,
         cx: &RequestContext<'_>,
-        (publisher, permissions): (Option<ConnId>, &Permissions),
+        publisher: Option<ConnId>,
+        permissions: &Permissions,
         to: &Address,
         publish: &Publish,
     ) -> Result<(), String> {
@@ -39,7 +40,7 @@ impl BrokerHandle {
             denies::check_address(permissions, Action::Publish, reply_to)?;
             denies::check_routing_key(permissions, reply_to)?;
         }
-        self.check_routes(cx, permissions, (to, &publish.extra_addresses), &publish.routing_headers)
+        self.check_routes(cx, permissions, to, &publish.extra_addresses, &publish.routing_headers)
     }
 
     /// Checks the route of a batch that is appended to a stream or view.
@@ -78,7 +79,7 @@ impl BrokerHandle {
                 return Ok(());
             }
             let headers = routing_headers_of(cx, &self.route_with(cx, &copy.address, extra), copy);
-            self.check_routes(cx, &permissions, (&copy.address, extra), &headers)
+            self.check_routes(cx, &permissions, &copy.address, extra, &headers)
         });
         checked
             .map_err(|denied_action| cx.deny_principal(&creator.principal, None, denied_action))
@@ -100,7 +101,7 @@ impl BrokerHandle {
         address: &Address,
         routing_headers: &[(Bytes, Bytes)],
     ) -> Result<(), String> {
-        self.check_routes(cx, permissions, (address, &[]), routing_headers)
+        self.check_routes(cx, permissions, address, &[], routing_headers)
     }
 
     /// Like [`Self::check_route`], for a message with extra addresses.
@@ -108,7 +109,8 @@ impl BrokerHandle {
         &mut self,
         cx: &RequestContext<'_>,
         permissions: &Permissions,
-        (address, extra): (&Address, &[Address]),
+        address: &Address,
+        extra: &[Address],
         routing_headers: &[(Bytes, Bytes)],
     ) -> Result<(), String> {
         let addresses = || std::iter::once(address).chain(extra);

@@ -140,7 +140,7 @@ impl BrokerState {
         for stream in self.without_denied_rules(cx) {
             let (old, mut ops) = (self.catalog.stream(&stream.name).cloned(), Vec::new());
             let old = old.map(|old| old.options).unwrap_or_default();
-            self.record_rule_creators(cx, &stream.name, (&old, &stream.options), &mut ops);
+            self.record_rule_creators(cx, &stream.name, &old, &stream.options, &mut ops);
             store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
             Self::register_capture(cx, &stream);
             // If the write fails, the next start removes the rule again.
@@ -203,11 +203,7 @@ impl BrokerState {
         let Some(session) = self.sessions.get(id) else { return };
         for (number, durable) in session.subscriptions.iter() {
             if is_inbox_filter(&durable.exchange, &durable.filter) {
-                cx.shared.authorizer.claim_inbox(
-                    (conn, *number),
-                    &durable.exchange,
-                    &durable.filter,
-                );
+                cx.shared.authorizer.claim_inbox(conn, *number, &durable.exchange, &durable.filter);
                 cx.shared.router.invalidate();
             }
         }

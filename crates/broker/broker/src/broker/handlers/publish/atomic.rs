@@ -248,7 +248,7 @@ impl BrokerHandle {
         let shared = shared_route(&route, &chained_routes);
         let (log, _) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn)));
         let stream = shared.stream.as_deref();
-        let rules = self.write_rules(cx, Some(conn), (stream, log), None);
+        let rules = self.write_rules(cx, Some(conn), stream, log, None);
         let rules = rules.map_err(RequestError::Stream)?;
         let is_stored = (stream.is_some() && log.is_some())
             || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
@@ -266,8 +266,14 @@ impl BrokerHandle {
         } else if log.is_some() && !plan.ops.is_empty() && plan.stored_bytes > STORED_BYTES_MAX {
             return Err(RequestError::Limit("bytes per write"));
         }
-        let addresses = (&message.address, transformed.as_ref());
-        let mut appends = append_ops((log, spool), addresses, &message.record, &durable);
+        let mut appends = append_ops(
+            log,
+            spool,
+            &message.address,
+            transformed.as_ref(),
+            &message.record,
+            &durable,
+        );
         rules.apply(&mut appends, &message.address);
         plan.ops.extend(appends);
         plan.publishes.push(PendingPublish {
@@ -369,7 +375,7 @@ impl BrokerHandle {
             atomic: Some(AtomicRole::Reply(Box::new(result))),
             ..PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new())
         };
-        state.complete_reorder_slot(cx, conn, (slot, Some(Box::new(reply))));
+        state.complete_reorder_slot(cx, conn, slot, Some(Box::new(reply)));
     }
 
     fn on_atomic_failed(
@@ -393,7 +399,7 @@ impl BrokerHandle {
             );
             let slots = publishes.iter().filter_map(|publish| publish.reorder_slot);
             for slot in slots.chain(write.reply.map(|(slot, _)| slot)) {
-                state.complete_reorder_slot(cx, conn, (slot, None));
+                state.complete_reorder_slot(cx, conn, slot, None);
             }
         }
         for ticket in publishes.iter().filter_map(|publish| publish.ticket) {
@@ -402,7 +408,7 @@ impl BrokerHandle {
         let (reply_to, rejection) = (Some(write.reply_to), write_error(error));
         match publishes.pop().and_then(|last| Some((last.message, last.options?))) {
             Some((message, options)) => {
-                self.block_or_reject(cx, reply_to, (&message, options), rejection)
+                self.block_or_reject(cx, reply_to, &message, options, rejection)
             }
             None => reject_publish(cx, reply_to, rejection),
         }

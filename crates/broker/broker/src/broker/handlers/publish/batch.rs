@@ -131,7 +131,8 @@ impl BrokerHandle {
     pub(super) fn add_to_batch(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (reply_to, log): (ReplyTo, LogId),
+        reply_to: ReplyTo,
+        log: LogId,
         RoutedPublish { message, route, targets, .. }: RoutedPublish,
         options: &PublishOptions,
     ) {
@@ -224,8 +225,8 @@ impl BrokerHandle {
             while let Some((publish, offset)) =
                 rest.next_if(|(publish, _)| is_current(cx, &publish.route))
             {
-                let lock = (&mut state, || broker.lock());
-                self.deliver_batched(cx, lock, publish, (log, offset), &mut delivered);
+                let lock = || broker.lock();
+                self.deliver_batched(cx, &mut state, lock, publish, log, offset, &mut delivered);
             }
             if let Some(last) = delivered.last {
                 state.unwrap_or_else(|| broker.lock()).on_committed(cx, log, last);
@@ -250,12 +251,11 @@ impl BrokerHandle {
     fn deliver_batched<'a>(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (state, lock): (
-            &mut Option<MutexGuard<'a, BrokerState>>,
-            impl Fn() -> MutexGuard<'a, BrokerState>,
-        ),
+        state: &mut Option<MutexGuard<'a, BrokerState>>,
+        lock: impl Fn() -> MutexGuard<'a, BrokerState>,
         publish: BatchedPublish,
-        (log, offset): (LogId, u64),
+        log: LogId,
+        offset: u64,
         delivered: &mut Delivered,
     ) {
         let BatchedPublish { reply_to, message, route, session, ticket, reports_position, .. } =
@@ -274,12 +274,12 @@ impl BrokerHandle {
         self.deliver_live(cx, &message, &route, stored);
         if !route.sessions.is_empty() {
             let state = state.get_or_insert_with(&lock);
-            state.deliver_to_sessions(cx, &message, &route, (stored, session));
+            state.deliver_to_sessions(cx, &message, &route, stored, session);
             // A session that is catching up has skipped the record, and must now read it.
             state.commits.advance(log, offset);
         }
         let matched = count_receivers(&route, &[], 0);
-        let position = reports_position.then(|| position_reply(&route, (log, offset), false));
+        let position = reports_position.then(|| position_reply(&route, log, offset, false));
         match position.flatten() {
             Some(reply) => cx.reply(reply_to, reply),
             None => acknowledge(cx, reply_to, stored, Published { matched, queues: 0 }),

@@ -286,7 +286,7 @@ impl BrokerHandle {
         if !route.sessions.is_empty() {
             let state = &mut *self.broker.lock();
             state.sessions.require_catch_up(cx, &state.commits, route, *position);
-            state.sessions.deliver(cx, &state.connections, message, route, (*position, *session));
+            state.sessions.deliver(cx, &state.connections, message, route, *position, *session);
             if state.sessions.has_dirty_cursors() {
                 state.timers.flush_soon(cx);
             }

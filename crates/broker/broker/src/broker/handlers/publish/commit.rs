@@ -183,10 +183,10 @@ impl BrokerHandle {
                 };
                 let position = CommittedRecord { log, offset, previous, republished: 0 };
                 let subject = stream.stored_subject(&pending.subject);
-                self.republish(cx, stream, (&subject, &*message), position);
+                self.republish(cx, stream, &subject, &message, position);
             }
             if !pending.route.queues.is_empty() {
-                self.broker.lock().enqueue_record(cx, pending, (index, view.offset), &message);
+                self.broker.lock().enqueue_record(cx, pending, index, view.offset, &message);
             }
         }
         let last = pending.appended()?.last - batch.records.len() as u64;
@@ -207,7 +207,8 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingAppend,
-        (index, offset): (usize, u64),
+        index: usize,
+        offset: u64,
         message: &Arc<Message>,
     ) {
         let offsets = pending.appended().map_or(&[][..], |appended| &appended.queue_offsets[..]);

@@ -45,7 +45,7 @@ impl BrokerHandle {
         pending: Box<PendingPublish>,
     ) {
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().complete_reorder_slot(cx, conn, (slot, None));
+            self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
         }
         if pending.result.is_ok() {
             return reply_to_publisher(cx, &pending, pending.request_id());
@@ -106,7 +106,7 @@ impl BrokerHandle {
         let reply = reply.unwrap_or(Reply::Done);
         self.continue_purge(
             cx,
-            PendingPurge::of_rollup(pending.log, filter, below, (reply_to, reply)),
+            PendingPurge::of_rollup(pending.log, filter, below, reply_to, reply),
         );
     }
 }

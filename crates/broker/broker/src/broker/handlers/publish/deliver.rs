@@ -59,7 +59,7 @@ impl BrokerHandle {
         }
         let mut state = self.broker.lock();
         for route in std::iter::once(&route).chain(&pending.chained_routes) {
-            state.deliver_to_sessions(cx, message, route, (stored, pending.session));
+            state.deliver_to_sessions(cx, message, route, stored, pending.session);
         }
         state
     }
@@ -97,7 +97,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
-        (route, chained_routes): (&Arc<Route>, &[Arc<Route>]),
+        route: &Arc<Route>,
+        chained_routes: &[Arc<Route>],
     ) -> u32 {
         if let Some(conn) = self.must_hold(cx, message) {
             let held =
@@ -128,7 +129,7 @@ impl BrokerHandle {
         let mut matched = self.deliver_live(cx, message, route, stored);
         if !route.sessions.is_empty() {
             let state = &mut *self.broker.lock();
-            matched += state.deliver_to_sessions(cx, message, route, (stored, None));
+            matched += state.deliver_to_sessions(cx, message, route, stored, None);
             if let Some((log, offset)) = stored {
                 // A session that is catching up has skipped the record, and must now read it.
                 state.commits.advance(log, offset);
@@ -217,7 +218,7 @@ impl BrokerHandle {
         let paused = &cx.shared.paused;
         let member = cx.shared.member_limits.choose(|is_below_limit| {
             let choose = |include_paused: bool| {
-                strategy.choose(local.len(), (nth, key), |at| {
+                strategy.choose(local.len(), nth, key, |at| {
                     let member = local.get(at).filter(|member| is_below_limit(member))?;
                     let is_own = member.no_local && message.publisher == Some(member.conn);
                     (!is_own && (include_paused || !paused.contains(member.conn))).then_some(0)
@@ -243,14 +244,15 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         message: &Arc<Message>,
         route: &Route,
-        (stored, from): (Option<(LogId, u64)>, Option<SessionId>),
+        stored: Option<(LogId, u64)>,
+        from: Option<SessionId>,
     ) -> u32 {
         if route.sessions.is_empty() {
             return 0;
         }
         let position = self.position_of(cx, message, stored);
         self.sessions.require_catch_up(cx, &self.commits, route, position);
-        self.sessions.deliver(cx, &self.connections, message, route, (position, from))
+        self.sessions.deliver(cx, &self.connections, message, route, position, from)
     }
 
     /// Delivers to a non-durable subscription, after the backlog of the connection's session.
@@ -263,7 +265,7 @@ impl BrokerState {
     ) {
         let Some(id) = self.session_of(conn) else { return cx.sink.deliver(conn, delivery) };
         let position = position.unwrap_or_else(|| self.position_of(cx, &delivery.message, None));
-        self.sessions.deliver_behind(cx, (id, conn), position, delivery);
+        self.sessions.deliver_behind(cx, id, conn, position, delivery);
     }
 
     /// Returns the position of a message. An unstored one follows the default stream's records.

@@ -97,7 +97,9 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingPublish>,
-        (ops, mode, worker): (Vec<Op>, WriteMode, u16),
+        ops: Vec<Op>,
+        mode: WriteMode,
+        worker: u16,
     ) {
         let mut earlier = None;
         if !pending.delivered

@@ -60,7 +60,7 @@ impl BrokerHandle {
             return self.enqueue_unstored(cx, routed, &options);
         }
         match self.batch_target(cx, &routed, &options) {
-            Some(target) => self.add_to_batch(cx, target, routed, &options),
+            Some((reply_to, log)) => self.add_to_batch(cx, reply_to, log, routed, &options),
             None => self.persist_alone(cx, routed, options),
         }
     }
@@ -94,7 +94,8 @@ impl BrokerHandle {
         &self,
         cx: &mut RequestContext<'_>,
         publisher: Option<ConnId>,
-        (stream, log): (Option<&TargetStream>, Option<LogId>),
+        stream: Option<&TargetStream>,
+        log: Option<LogId>,
         write: Option<&StreamWrite>,
     ) -> Result<WriteRules, StreamViolation> {
         let rules = WriteRules::new(stream, log, write)?;
@@ -145,7 +146,7 @@ impl BrokerHandle {
         let (log, mut mode) = target_log(cx, &message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
         let (stream, write) = (shared.stream.as_deref(), options.stream_write.as_deref());
-        let rules = match self.write_rules(cx, conn, (stream, log), write) {
+        let rules = match self.write_rules(cx, conn, stream, log, write) {
             Ok(rules) => rules,
             Err(violation) => return reject_publish(cx, reply_to, RequestError::Stream(violation)),
         };
@@ -168,14 +169,13 @@ impl BrokerHandle {
             return reject_publish(cx, reply_to, rejection);
         }
         let is_answered = reports_position && route.answers_requests();
-        let to = (&message.address, transformed.as_ref());
-        let mut ops =
-            append_ops((log, spool), to, &stored_record(&message.record, is_answered), &durable);
-        rules.apply(&mut ops, &message.address);
+        let (address, record) = (&message.address, stored_record(&message.record, is_answered));
+        let mut ops = append_ops(log, spool, address, transformed.as_ref(), &record, &durable);
+        rules.apply(&mut ops, address);
         ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), write));
         if let Some((exchange, subject)) = &retained {
             principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
-            ops.push(retained_op(&cx.shared.authorizer, (exchange, subject), &message, &principal));
+            ops.push(retained_op(&cx.shared.authorizer, exchange, subject, &message, &principal));
         }
         if let Some((key, value)) = options.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
@@ -231,7 +231,7 @@ impl BrokerHandle {
             atomic: None,
             result: Ok(Committed::default()),
         });
-        self.submit_publish(cx, pending, (ops, mode, worker), needs_ordering, early);
+        self.submit_publish(cx, pending, ops, mode, worker, needs_ordering, early);
     }
 
     /// Submits the write of a publish, if it needs one. A message that need not wait for the commit
@@ -240,7 +240,9 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingPublish>,
-        (ops, mode, worker): (Vec<Op>, WriteMode, u16),
+        ops: Vec<Op>,
+        mode: WriteMode,
+        worker: u16,
         needs_ordering: bool,
         early: Option<RequestId>,
     ) {
@@ -259,7 +261,7 @@ impl BrokerHandle {
         }
         add(&cx.shared.counters.stored, usize::from(pending.log != LogId(0)));
         self.on_dead_letter_submitted(&pending);
-        self.submit_in_order(cx, pending, (ops, mode, worker));
+        self.submit_in_order(cx, pending, ops, mode, worker);
     }
 
     /// Returns the exchange and subject under which a message is retained, if it is. At the
@@ -335,9 +337,7 @@ fn begin_delivery(
     let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
     let delivering = must_wait.then_some(worker);
     let (retained_order, delivering) = match retained {
-        Some((exchange, subject)) => {
-            cx.shared.retained.begin_write((exchange, subject), delivering)
-        }
+        Some((exchange, subject)) => cx.shared.retained.begin_write(exchange, subject, delivering),
         None => (0, delivering),
     };
     (retained_order, delivering.filter(|_| log.is_none()).unwrap_or(worker), delivering.is_none())
@@ -367,7 +367,8 @@ pub(crate) fn can_be_stored(address: &Address, route: &Route) -> bool {
 pub(crate) fn partition_of(
     cx: &RequestContext<'_>,
     target: &TargetStream,
-    (subject, key): (&Subject, Option<&Bytes>),
+    subject: &Subject,
+    key: Option<&Bytes>,
     publisher: impl FnOnce() -> Option<u64>,
 ) -> LogId {
     let publisher = target.partitions_by_publisher(key).then(publisher).flatten();
@@ -392,7 +393,7 @@ pub(crate) fn target_log(
     }
     let key = message.record.key.as_ref();
     if let Some(target) = &route.stream {
-        return (Some(partition_of(cx, target, (subject, key), publisher)), LOG_DEFAULT_MODE);
+        return (Some(partition_of(cx, target, subject, key, publisher)), LOG_DEFAULT_MODE);
     }
     let default = cx.shared.default_stream.log(subject, None, None);
     if message.record.guarantee > DeliveryGuarantee::AtMostOnce {
@@ -424,8 +425,10 @@ pub(super) fn is_volatile(cx: &RequestContext<'_>, route: &Route) -> bool {
 /// Returns the appends of a message, which its stream stores under the `transformed` address if
 /// there is one. With a `spool`, the queues reference a second copy in it.
 pub(super) fn append_ops(
-    (log, spool): (Option<LogId>, Option<LogId>),
-    (address, transformed): (&Address, Option<&Address>),
+    log: Option<LogId>,
+    spool: Option<LogId>,
+    address: &Address,
+    transformed: Option<&Address>,
     record: &Record,
     queues: &[QueueTarget],
 ) -> Vec<Op> {

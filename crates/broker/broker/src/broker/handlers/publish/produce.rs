@@ -139,7 +139,7 @@ impl BrokerHandle {
             let bytes =
                 records.records.iter().map(|record| size_of_val(record) + record.record.memory());
             self.decoded_for_views = Some((cx.now.instant, earlier + bytes.sum::<usize>()));
-            self.check_addressed(cx, (reply_to.conn, append.ack_level), &records)?;
+            self.check_addressed(cx, reply_to.conn, append.ack_level, &records)?;
             cx.reply(reply_to, Reply::Records(records));
             return Ok(());
         }
@@ -148,8 +148,7 @@ impl BrokerHandle {
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;
-            batch =
-                self.apply_batch_rules(cx, rules, (batch, &checked), append.ack_level, limit)?;
+            batch = self.apply_batch_rules(cx, rules, batch, &checked, append.ack_level, limit)?;
         }
         let transaction =
             append.transaction.map(|transaction| (transaction, append.stream, append.partition));
@@ -258,7 +257,8 @@ impl BrokerHandle {
                 cx,
                 transaction,
                 &producer,
-                (append, pending),
+                append,
+                pending,
             );
         }
         let kind = Some(CrossScopeWrite::QueueReferences);

@@ -67,12 +67,18 @@ impl BrokerHandle {
         &self,
         cx: &RequestContext<'_>,
         rules: &RecordRules,
-        (mut bytes, checked): (Bytes, &CheckedBatch),
+        mut bytes: Bytes,
+        checked: &CheckedBatch,
         ack_level: AckLevel,
         max_bytes: Option<usize>,
     ) -> Result<Bytes, RequestError> {
-        let timestamps = (checked.min_timestamp_ms, checked.max_timestamp_ms);
-        check_producer_rules(cx, rules, ack_level, timestamps)?;
+        check_producer_rules(
+            cx,
+            rules,
+            ack_level,
+            checked.min_timestamp_ms,
+            checked.max_timestamp_ms,
+        )?;
         if let Some(schema) = &rules.schema {
             let records = batch::records(&bytes).map_err(|_| RequestError::Corrupt)?;
             self.check_payloads(cx, schema, records.into_iter().filter_map(|record| record.value))?;
@@ -146,14 +152,15 @@ pub(crate) fn check_producer_rules(
     cx: &RequestContext<'_>,
     rules: &RecordRules,
     ack_level: AckLevel,
-    timestamps: (i64, i64),
+    oldest: i64,
+    newest: i64,
 ) -> Result<(), RequestError> {
     if let Some(min) = rules.min_in_sync_replicas.filter(|_| ack_level != AckLevel::Routed)
         && !has_replicas(&cx.shared.node.get(), cx.shared.shards.own(), min as usize)
     {
         return Err(RequestError::Stream(StreamViolation::TooFewReplicas));
     }
-    if !rules.uses_append_time && !has_valid_timestamps(rules, timestamps, cx.now.unix_ms) {
+    if !rules.uses_append_time && !has_valid_timestamps(rules, oldest, newest, cx.now.unix_ms) {
         return Err(RequestError::Stream(StreamViolation::Timestamp));
     }
     Ok(())
@@ -172,7 +179,7 @@ fn has_replicas(node: &Node, shard: ShardId, min: usize) -> bool {
 }
 
 /// Checks the timestamps against the bounds of a stream. The timestamp -1 means that there is none.
-fn has_valid_timestamps(rules: &RecordRules, (oldest, newest): (i64, i64), now_ms: i64) -> bool {
+fn has_valid_timestamps(rules: &RecordRules, oldest: i64, newest: i64, now_ms: i64) -> bool {
     let is_within =
         |ms: i64, max: Option<u64>| max.is_none_or(|max| ms <= 0 || ms.unsigned_abs() <= max);
     (oldest, newest) == (-1, -1)

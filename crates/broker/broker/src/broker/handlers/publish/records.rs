@@ -108,7 +108,8 @@ impl BrokerHandle {
     pub(crate) fn check_write(
         &mut self,
         cx: &RequestContext<'_>,
-        (conn, permissions): (ConnId, &Permissions),
+        conn: ConnId,
+        permissions: &Permissions,
         write: &WriteRecords,
     ) -> Result<(), String> {
         // A request with more records is rejected anyway.
@@ -130,7 +131,7 @@ impl BrokerHandle {
                     return Ok(());
                 }
                 let publish = Publish::new(new.to.clone(), new.record.clone());
-                self.check_publish_denies(cx, (Some(conn), permissions), &new.to, &publish)
+                self.check_publish_denies(cx, Some(conn), permissions, &new.to, &publish)
             }),
         }
     }
@@ -203,9 +204,10 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        (write, retries): (WriteRecords, u8),
+        write: WriteRecords,
+        retries: u8,
     ) {
-        if let Err(error) = self.submit_records(cx, reply_to, (write, retries)) {
+        if let Err(error) = self.submit_records(cx, reply_to, write, retries) {
             reject_publish(cx, Some(reply_to), error);
         }
     }
@@ -214,7 +216,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        (write, retries): (WriteRecords, u8),
+        write: WriteRecords,
+        retries: u8,
     ) -> Result<(), RequestError> {
         let conn = reply_to.conn;
         let bytes = check_limits(cx, &write)?;
@@ -240,10 +243,14 @@ impl BrokerHandle {
         // This operation fails if the stream has been deleted, so that no checkpoint outlives it.
         let mut ops = vec![Op::Advance { log: to.log, end: 0, is_exact: false }];
         let records = match target {
-            WriteTarget::Publish(given) => {
-                let to = (&to, given.is_some());
-                PendingRecords::Published(self.plan_publishes(cx, conn, to, records, &mut ops)?)
-            }
+            WriteTarget::Publish(given) => PendingRecords::Published(self.plan_publishes(
+                cx,
+                conn,
+                &to,
+                given.is_some(),
+                records,
+                &mut ops,
+            )?),
             WriteTarget::Copy { .. } if to.partition.is_default => {
                 return Err(RequestError::Reserved);
             }
@@ -276,7 +283,7 @@ impl BrokerHandle {
         };
         // An append to the spool raises the mode of a write to a memory stream.
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
-        self.submit_write(cx, Box::new(pending), (ops, mode));
+        self.submit_write(cx, Box::new(pending), ops, mode);
         Ok(())
     }
 
@@ -285,7 +292,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingWrite>,
-        (ops, mut mode): (Vec<Op>, WriteMode),
+        ops: Vec<Op>,
+        mut mode: WriteMode,
     ) {
         let (worker, mut held) = (cx.shared.worker_of(pending.log), Vec::new());
         if let PendingRecords::Published(publishes) = &pending.records
@@ -317,7 +325,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
-        (to, is_given): (&Destination, bool),
+        to: &Destination,
+        is_given: bool,
         records: Vec<NewRecord>,
         ops: &mut Vec<Op>,
     ) -> Result<Vec<PendingPublish>, RequestError> {
@@ -348,14 +357,20 @@ impl BrokerHandle {
             }
             self.admit_record(cx, to, &mut message)?;
             let (stream, log) = (route.stream.as_deref(), Some(to.log));
-            let rules = self.write_rules(cx, Some(conn), (stream, log), write.as_deref());
+            let rules = self.write_rules(cx, Some(conn), stream, log, write.as_deref());
             let rules = rules.map_err(RequestError::Stream)?;
             let (durable, transient) = split_targets(targets.accepted, true);
             let transformed = stream.and_then(|stream| stream.transformed(&message.address));
             let needs_copy = to.stream.is_volatile || transformed.is_some();
             let spool = (needs_copy && !durable.is_empty()).then(|| spool_log(cx, &message));
-            let addresses = (&message.address, transformed.as_ref());
-            let mut appends = append_ops((log, spool), addresses, &message.record, &durable);
+            let mut appends = append_ops(
+                log,
+                spool,
+                &message.address,
+                transformed.as_ref(),
+                &message.record,
+                &durable,
+            );
             rules.apply(&mut appends, &message.address);
             ops.extend(appends);
             publishes.push(PendingPublish {
@@ -445,7 +460,7 @@ impl BrokerHandle {
             Ok(committed) => committed.appended.into_iter(),
             Err(error) => {
                 ticket.into_iter().for_each(|ticket| self.end_write(cx, ticket));
-                return retry_or_reject(cx, (reply_to, log), retry, &error);
+                return retry_or_reject(cx, reply_to, log, retry, &error);
             }
         };
         let position =
@@ -494,7 +509,7 @@ impl BrokerHandle {
                 self.continue_purge(cx, PendingPurge::of_subject(log, subject, offset));
             }
             let position = CommittedRecord { log, offset, previous, republished: 0 };
-            self.republish(cx, &copied.stream, (subject, message), position);
+            self.republish(cx, &copied.stream, subject, message, position);
         }
     }
 }
@@ -549,7 +564,8 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
 /// Rejects a failed write, unless a lookup of its subjects can resolve its conditions.
 fn retry_or_reject(
     cx: &mut RequestContext<'_>,
-    (reply_to, log): (ReplyTo, LogId),
+    reply_to: ReplyTo,
+    log: LogId,
     retry: Option<(WriteRecords, u8)>,
     error: &SubmitError,
 ) {

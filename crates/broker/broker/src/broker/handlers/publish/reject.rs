@@ -51,7 +51,7 @@ impl BrokerHandle {
         };
         let limit = cx.shared.resources.budget().share(SHARE, BYTES_MAX);
         let blocked = &mut self.broker.lock().blocked;
-        let waits = blocked.push(conn, (sequence, request_id), publish, limit);
+        let waits = blocked.push(conn, sequence, request_id, publish, limit);
         set(&cx.shared.counters.publishes_blocked, blocked.len());
         waits
     }
@@ -133,8 +133,8 @@ impl BrokerHandle {
         let reply_to = routed.reply_to;
         let persistent = routed.is_persistent();
         if !persistent && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
-            let routes = (&routed.route, &routed.chained_routes[..]);
-            let matched = self.deliver_unstored(cx, &routed.message, routes);
+            let chained_routes = &routed.chained_routes[..];
+            let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
             add(&cx.shared.counters.publishes_rejected, 1);
             if let Some(session) = options.will_of {
                 return self.remove_will(cx, session);
@@ -149,7 +149,7 @@ impl BrokerHandle {
             }
             return;
         }
-        self.block_or_reject(cx, reply_to, (&routed.message, options), rejection);
+        self.block_or_reject(cx, reply_to, &routed.message, options, rejection);
     }
 
     /// Blocks a publish if it is allowed to wait for capacity, and otherwise rejects it.
@@ -157,7 +157,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
-        (message, options): (&Message, PublishOptions),
+        message: &Message,
+        options: PublishOptions,
         rejection: RequestError,
     ) {
         if options.will_of.is_some() {
@@ -193,11 +194,12 @@ impl BrokerHandle {
                 self.deliver_unstored(
                     cx,
                     &pending.message,
-                    (&pending.route, &pending.chained_routes),
+                    &pending.route,
+                    &pending.chained_routes,
                 );
             }
             if pending.delivered {
-                self.block_or_reject(cx, reply_to, (&pending.message, options), rejection);
+                self.block_or_reject(cx, reply_to, &pending.message, options, rejection);
             } else {
                 let must_store = pending.durable.iter().any(|target| target.store_all);
                 let routed = RoutedPublish {
@@ -212,7 +214,7 @@ impl BrokerHandle {
             }
         }
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().complete_reorder_slot(cx, conn, (slot, None));
+            self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
         }
     }
 

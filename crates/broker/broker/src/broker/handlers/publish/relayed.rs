@@ -47,7 +47,8 @@ impl BrokerHandle {
     pub(crate) fn plan_relayed(
         &mut self,
         cx: &RequestContext<'_>,
-        (entries, from): (Vec<RelayEntry>, u64),
+        entries: Vec<RelayEntry>,
+        from: u64,
         demand: Demand,
         step: &mut PendingStep,
     ) -> Option<Vec<Op>> {
@@ -69,7 +70,7 @@ impl BrokerHandle {
                     self.plan_records(cx, &subject, records, &mut plan).ok()?
                 }
                 RelayEntry::Batch(subject, bytes) => {
-                    self.plan_batch(cx, subject.detached(), (&bytes, from), &mut plan)
+                    self.plan_batch(cx, subject.detached(), &bytes, from, &mut plan)
                 }
             };
             if let Some(rest) = rest {
@@ -148,7 +149,8 @@ impl BrokerHandle {
         &mut self,
         cx: &RequestContext<'_>,
         subject: Subject,
-        (bytes, from): (&Bytes, u64),
+        bytes: &Bytes,
+        from: u64,
         plan: &mut RelayPlan<'_>,
     ) -> Option<u64> {
         let log = plan.step.log;

@@ -109,7 +109,7 @@ impl BrokerHandle {
             }
         }
         if ops.is_empty() {
-            return self.on_release_stored(cx, (log, next), released, Ok(Committed::default()));
+            return self.on_release_stored(cx, log, next, released, Ok(Committed::default()));
         }
         ops.insert(0, cursor_op(log, Some(next)));
         let kind = Some(CrossScopeWrite::Release);
@@ -122,7 +122,8 @@ impl BrokerHandle {
     pub(crate) fn on_release_stored(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (log, next): (LogId, u64),
+        log: LogId,
+        next: u64,
         batches: Vec<PendingAppend>,
         copies: Result<Committed, SubmitError>,
     ) {

@@ -24,7 +24,7 @@ impl BrokerState {
         mut pending: Box<PendingPublish>,
     ) -> Option<Box<PendingPublish>> {
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.complete_reorder_slot(cx, conn, (slot, Some(pending)));
+            self.complete_reorder_slot(cx, conn, slot, Some(pending));
             return None;
         }
         self.fill_queues(cx, &mut pending);
@@ -37,7 +37,8 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
-        (slot, pending): (u64, Option<Box<PendingPublish>>),
+        slot: u64,
+        pending: Option<Box<PendingPublish>>,
     ) {
         let pending = pending.map(|pending| {
             let bytes = pending.size();

@@ -68,13 +68,14 @@ pub(super) fn acknowledge(
 pub(super) fn stored_reply(pending: &PendingPublish) -> Option<Reply> {
     let appended = pending.reports_position.then(|| pending.appended())??;
     let route = shared_route(&pending.route, &pending.chained_routes);
-    position_reply(route, (pending.log, appended.base), appended.duplicate)
+    position_reply(route, pending.log, appended.base, appended.duplicate)
 }
 
 /// Returns the reply with the position of a record in the stream of its route.
 pub(super) fn position_reply(
     route: &Route,
-    (log, offset): (LogId, u64),
+    log: LogId,
+    offset: u64,
     duplicate: bool,
 ) -> Option<Reply> {
     let stream = route.stream.as_ref()?;

@@ -40,7 +40,7 @@ impl BrokerHandle {
             let (offset, previous) = (appended.base, appended.previous);
             let position = CommittedRecord { log, offset, previous, republished };
             let subject = stream.stored_subject(subject);
-            self.republish(cx, stream, (&subject, &*pending.message), position);
+            self.republish(cx, stream, &subject, &pending.message, position);
         }
     }
 
@@ -49,7 +49,8 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         stream: &TargetStream,
-        (subject, message): (&Subject, &Message),
+        subject: &Subject,
+        message: &Message,
         position: CommittedRecord,
     ) {
         let Some(rule) = stream.options.republish.as_deref() else { return };

@@ -94,14 +94,14 @@ impl BrokerHandle {
             && message.record.value.as_ref().map_or(0, Bytes::len) > limit
         {
             let rejection = too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING });
-            self.block_or_reject(cx, reply_to, (&message, options), rejection);
+            self.block_or_reject(cx, reply_to, &message, options, rejection);
             return RouteOutcome::Stopped;
         }
         if let Some(rules) =
             shared.stream.as_ref().and_then(|stream| stream.record_rules.as_deref())
             && let Err(rejection) = self.apply_record_rules(cx, rules, &mut message.record)
         {
-            self.block_or_reject(cx, reply_to, (&message, options), rejection);
+            self.block_or_reject(cx, reply_to, &message, options, rejection);
             return RouteOutcome::Stopped;
         }
         let live_only = queues.is_empty()
@@ -132,7 +132,7 @@ impl BrokerHandle {
         let targets = match targets {
             Ok(targets) => targets,
             Err(rejection) => {
-                self.block_or_reject(cx, reply_to, (&message, options), rejection);
+                self.block_or_reject(cx, reply_to, &message, options, rejection);
                 return RouteOutcome::Stopped;
             }
         };

@@ -73,7 +73,8 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         target: Option<TransactionTarget>,
         producer: &Producer,
-        (append, mut pending): (Op, Box<PendingAppend>),
+        append: Op,
+        mut pending: Box<PendingAppend>,
     ) {
         let log = pending.log;
         let admitted = match self.remote_append_error(cx, log) {

@@ -40,7 +40,7 @@ impl BrokerHandle {
                 Err(describe_permission((Action::Publish, kind, name)))
             }
             Some(_) | None => {
-                self.check_publish_denies(cx, (None, &permissions), &publish.to, &publish)
+                self.check_publish_denies(cx, None, &permissions, &publish.to, &publish)
             }
         };
         let admitted = match allowed {

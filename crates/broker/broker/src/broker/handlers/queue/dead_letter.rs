@@ -65,7 +65,7 @@ impl BrokerHandle {
                 if dead.is_for_stream {
                     return self.move_to_stream(cx, &message, dead);
                 }
-                dead_letter_copy(cx, (&dead.to, &dead.name, dead.reason), &message)
+                dead_letter_copy(cx, &dead.to, &dead.name, dead.reason, &message)
             }
             LoadResult::Missing => None,
             LoadResult::NotResident => return self.broker.lock().queues.load_dead_letter(cx, dead),
@@ -215,7 +215,9 @@ fn is_automatic_cycle(deaths: &[Death], queue: &Bytes) -> bool {
 /// history is too long.
 fn dead_letter_copy(
     cx: &RequestContext<'_>,
-    (to, name, reason): (&DeadLetter, &Bytes, DeadLetterReason),
+    to: &DeadLetter,
+    name: &Bytes,
+    reason: DeadLetterReason,
     message: &Message,
 ) -> Option<Message> {
     let address = dead_letter_address(to, &message.address)?;

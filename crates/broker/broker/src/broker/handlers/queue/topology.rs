@@ -125,13 +125,13 @@ impl BrokerState {
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();
-        let route = (RouteKey::binding(&binding), binding.durable);
+        let (key, durable) = (RouteKey::binding(&binding), binding.durable);
         let (source, filter) = (binding.source.clone(), binding.filter.clone());
         let is_new = self.add_binding(cx, binding, &mut changes);
-        self.start_relays(cx, reply_to.conn, (&source, &filter));
+        self.start_relays(cx, reply_to.conn, &source, &filter);
         let mut ops = missing_rows(cx, is_new, changes);
         if is_new || !ops.is_empty() {
-            self.creators.record(&cx.shared.authorizer, reply_to.conn, route, &mut ops);
+            self.creators.record(&cx.shared.authorizer, reply_to.conn, key, durable, &mut ops);
         }
         self.confirm_binding(cx, reply_to, ops);
     }

@@ -99,7 +99,7 @@ impl BrokerState {
         self.announce_interest(cx);
         self.connections.register(conn);
         let permissions = authorizer.permissions(conn);
-        let mut opened = router.open_link(conn, (user, permissions), open, may_publish);
+        let mut opened = router.open_link(conn, user, permissions, open, may_publish);
         opened.tenant = cx.shared.tenant.to_string();
         Ok(Reply::LinkOpened(Box::new(opened)))
     }
@@ -146,12 +146,12 @@ impl BrokerState {
             .connections
             .get(conn)
             .is_some_and(|connection| connection.has_subscription(number));
-        self.admit_subscription(cx, (conn, None), &subscribe, is_new)?;
-        authorizer.claim_inbox((conn, number), exchange, filter);
+        self.admit_subscription(cx, conn, None, &subscribe, is_new)?;
+        authorizer.claim_inbox(conn, number, exchange, filter);
         let replaced = self.take_subscription(cx, conn, number).unwrap_or_default();
         self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
-        self.subscribe_weighted(cx, (conn, weight.max(1)), &subscribe, filter, &replaced.routes);
-        self.start_relays(cx, conn, (exchange, filter));
+        self.subscribe_weighted(cx, conn, weight.max(1), &subscribe, filter, &replaced.routes);
+        self.start_relays(cx, conn, exchange, filter);
         Ok(Reply::Subscribed)
     }
 }

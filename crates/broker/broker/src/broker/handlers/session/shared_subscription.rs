@@ -39,7 +39,8 @@ impl BrokerState {
         &mut self,
         cx: &mut RequestContext<'_>,
         name: &Bytes,
-        (exchange, filter): (&Exchange, &Filter),
+        exchange: &Exchange,
+        filter: &Filter,
         ops: &mut Vec<Op>,
     ) -> Result<(), RequestError> {
         if self.queues.id(name).is_some() {
@@ -71,7 +72,8 @@ impl BrokerState {
             self.owners.record(
                 &cx.shared.authorizer,
                 cx.requester,
-                (OwnedKind::Queue, name),
+                OwnedKind::Queue,
+                name,
                 true,
                 ops,
             );

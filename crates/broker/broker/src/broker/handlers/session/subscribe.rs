@@ -66,7 +66,8 @@ impl BrokerState {
     pub(super) fn admit_subscription(
         &mut self,
         cx: &RequestContext<'_>,
-        (conn, session): (ConnId, Option<SessionId>),
+        conn: ConnId,
+        session: Option<SessionId>,
         subscribe: &Subscribe,
         is_new: bool,
     ) -> Result<(), RequestError> {
@@ -114,7 +115,7 @@ impl BrokerState {
         // The limits for a queue are checked when it is created.
         if queue.is_none() {
             self.admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
-            self.admit_overlap(cx, (conn, count), filter)?;
+            self.admit_overlap(cx, conn, count, filter)?;
         }
         Ok(())
     }
@@ -134,7 +135,7 @@ impl BrokerState {
         // A replaced durable subscription stays durable and keeps its pending messages, even if the
         // session now ends with its connection.
         let session = owned.filter(|_| subscribe.durable).or(durable_owner);
-        if let Err(error) = self.admit_subscription(cx, (conn, session), &subscribe, is_new) {
+        if let Err(error) = self.admit_subscription(cx, conn, session, &subscribe, is_new) {
             return cx.reject(reply_to, error);
         }
         let filter = subscribe.filter.detached();
@@ -150,14 +151,13 @@ impl BrokerState {
         let mut ops = Vec::new();
         let queue = self.queue_for(&subscribe, &filter);
         if let Some(queue) = &queue {
-            if let Err(error) = self.create_shared_queue(cx, queue, (&exchange, &filter), &mut ops)
-            {
+            if let Err(error) = self.create_shared_queue(cx, queue, &exchange, &filter, &mut ops) {
                 return cx.reject(reply_to, error);
             }
             // Keep the queue and its messages while the subscription is replaced [MQTT-3.8.4-4].
             self.groups.add_durable(queue);
         }
-        cx.shared.authorizer.claim_inbox((conn, number), &exchange, &filter);
+        cx.shared.authorizer.claim_inbox(conn, number, &exchange, &filter);
         let replaced = self.take_subscription(cx, conn, number);
         if queue.is_none() {
             self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(&filter)));
@@ -186,7 +186,7 @@ impl BrokerState {
                 0
             }
         };
-        self.start_relays(cx, conn, (&exchange, &filter));
+        self.start_relays(cx, conn, &exchange, &filter);
         let retained = wants_retained.then(|| {
             Box::new(RetainedDelivery { conn, number, exchange, filter, mark, after: None })
         });
@@ -211,7 +211,7 @@ impl BrokerState {
     ) {
         let due = self.wait_for_relays(cx, reply_to, EventKind::Subscribed { reply_to, retained });
         let Some(EventKind::Subscribed { retained, .. }) = due else { return };
-        self.reply_after_revocations(cx, (reply_to, Reply::Subscribed), retained);
+        self.reply_after_revocations(cx, reply_to, Reply::Subscribed, retained);
     }
 
     pub(crate) fn subscribe_live(
@@ -222,14 +222,15 @@ impl BrokerState {
         filter: &Filter,
         replaced: &[ActiveSubscription],
     ) -> u64 {
-        self.subscribe_weighted(cx, (conn, 0), subscribe, filter, replaced)
+        self.subscribe_weighted(cx, conn, 0, subscribe, filter, replaced)
     }
 
     /// Adds a live subscription. In a group, it has the [`GroupMember::remote_weight`].
     pub(super) fn subscribe_weighted(
         &mut self,
         cx: &RequestContext<'_>,
-        (conn, remote_weight): (ConnId, u16),
+        conn: ConnId,
+        remote_weight: u16,
         subscribe: &Subscribe,
         filter: &Filter,
         replaced: &[ActiveSubscription],
@@ -309,7 +310,7 @@ impl BrokerState {
             ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
         }
         let is_shared = subscription.group.is_some();
-        self.sessions.add_subscription(&self.commits, (id, number), subscription, is_new, ops);
+        self.sessions.add_subscription(&self.commits, id, number, subscription, is_new, ops);
         if self.sessions.subscriptions(id) == 1
             && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
             && let Some(connection) = self.connections.get_mut(owner)
@@ -419,7 +420,7 @@ impl BrokerState {
                 }
             }
             Some(_) if removed_ones.is_some() && ops.is_empty() => {
-                self.reply_after_revocations(cx, (reply_to, Reply::Done), None);
+                self.reply_after_revocations(cx, reply_to, Reply::Done, None);
             }
             _ if removed_ones.is_some() || was_tailing => {
                 cx.reply_when_stored(reply_to, ops, Reply::Done);

@@ -47,8 +47,10 @@ impl BrokerState {
     pub(super) fn store_will(
         &mut self,
         cx: &RequestContext<'_>,
-        (id, conn): (SessionId, ConnId),
-        (name, will): (&[u8], broker_api::Will),
+        id: SessionId,
+        conn: ConnId,
+        name: &[u8],
+        will: broker_api::Will,
         ops: &mut Vec<Op>,
     ) {
         let broker_api::Will { delay_ms, publish } = will;
@@ -62,7 +64,7 @@ impl BrokerState {
             row: can_store.then(|| self.sessions.allocate_id()),
             state: WillState::Connected { delay_ms },
         };
-        ops.extend(will.put_op((id, name), &cx.shared.authorizer));
+        ops.extend(will.put_op(id, name, &cx.shared.authorizer));
         self.sessions.replace_will(id, Some(Box::new(will)));
         self.account_memory(cx);
     }
@@ -72,7 +74,8 @@ impl BrokerState {
     pub(super) fn release_will(
         &mut self,
         cx: &RequestContext<'_>,
-        (id, conn): (SessionId, ConnId),
+        id: SessionId,
+        conn: ConnId,
         discard: bool,
     ) -> Option<Op> {
         let mut will = self.sessions.replace_will(id, None)?;
@@ -100,7 +103,7 @@ impl BrokerState {
         }
         // The client may have authenticated again.
         will.will.principal = cx.shared.authorizer.principal(conn);
-        will.schedule((cx.shared.engine.clock_ms(), cx.now.unix_ms), delay_ms, delay_ms);
+        will.schedule(cx.shared.engine.clock_ms(), cx.now.unix_ms, delay_ms, delay_ms);
         self.sessions.replace_will(id, Some(will));
         if delay_ms == 0 {
             self.sessions.make_will_due(id);

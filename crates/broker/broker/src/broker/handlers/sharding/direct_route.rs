@@ -199,7 +199,7 @@ impl BrokerHandle {
         let permissions = self.permissions.get(&cx.shared.authorizer, conn);
         let publish = Publish::new(Address::shared(subject.clone()), Record::default());
         check_publish_address(&permissions, &publish.to).ok()?;
-        self.check_publish_denies(cx, (Some(conn), &permissions), &publish.to, &publish).ok()?;
+        self.check_publish_denies(cx, Some(conn), &permissions, &publish.to, &publish).ok()?;
         Some(self.subject_route(cx, &Exchange::SHARED, subject))
     }
 
@@ -246,17 +246,18 @@ impl BrokerState {
     pub(crate) fn reply_after_revocations(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (reply_to, reply): (ReplyTo, Reply),
+        reply_to: ReplyTo,
+        reply: Reply,
         retained: Option<Box<RetainedDelivery>>,
     ) {
         if reply_to.request_id.is_none() {
-            return self.confirm(cx, (reply_to, reply), retained);
+            return self.confirm(cx, reply_to, reply, retained);
         }
         let event = EventKind::Confirmed { reply_to, reply, retained };
         if let Some(EventKind::Confirmed { reply, retained, .. }) =
             self.wait_for_revocations(cx, reply_to.conn, event)
         {
-            self.confirm(cx, (reply_to, reply), retained);
+            self.confirm(cx, reply_to, reply, retained);
         }
     }
 
@@ -264,7 +265,8 @@ impl BrokerState {
     pub(crate) fn confirm(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (reply_to, reply): (ReplyTo, Reply),
+        reply_to: ReplyTo,
+        reply: Reply,
         retained: Option<Box<RetainedDelivery>>,
     ) {
         cx.reply(reply_to, reply);

@@ -84,7 +84,7 @@ impl BrokerHandle {
                     self.broker.lock().check_resources(cx);
                 }
             }
-            TenantMessage::Query(id, query) => self.answer(cx, (channel, id), query),
+            TenantMessage::Query(id, query) => self.answer(cx, channel, id, query),
             TenantMessage::Answer(id, result) => shared.shards.shard_channels.on_answer(id, result),
         }
     }
@@ -157,7 +157,7 @@ impl BrokerHandle {
         }
     }
 
-    fn answer(&self, cx: &RequestContext<'_>, (channel, id): (TenantChannel, u64), query: Query) {
+    fn answer(&self, cx: &RequestContext<'_>, channel: TenantChannel, id: u64, query: Query) {
         let broker = self.broker.clone();
         let send = move |broker: &Arc<Broker>, result| {
             broker.shared.shards.send_message(channel, TenantMessage::Answer(id, result));

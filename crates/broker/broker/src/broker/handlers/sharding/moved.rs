@@ -233,7 +233,7 @@ impl BrokerHandle {
             return shards.home();
         }
         let hash = || publisher.map(|conn| self.publisher_hash(conn));
-        shards.shard_of(partition_of(cx, target, (subject, key), hash))
+        shards.shard_of(partition_of(cx, target, subject, key, hash))
     }
 }
 

@@ -86,15 +86,22 @@ impl BrokerHandle {
                 self.broker.lock().resume_relays(cx, channel, &logs);
             }
             RelayMessage::Start { log, position, skips_backlog } => {
-                self.broker.lock().start_sending(cx, channel, LogId(log), (position, skips_backlog))
+                self.broker.lock().start_sending(cx, channel, LogId(log), position, skips_backlog)
             }
             RelayMessage::Started { log } => self.broker.lock().on_started(cx, LogId(log)),
             RelayMessage::Stop { logs } => self.broker.lock().stop_sending(cx, &logs),
             RelayMessage::Drain { log } => self.broker.lock().begin_drain(cx, LogId(log)),
             RelayMessage::Drained { log } => self.broker.lock().on_drained(cx, LogId(log)),
             RelayMessage::Append { id, log, subject, batch, is_commit } => {
-                let batch = (subject, batch, is_commit);
-                self.broker.lock().append_for_home(cx, (channel, id), LogId(log), batch);
+                self.broker.lock().append_for_home(
+                    cx,
+                    channel,
+                    id,
+                    LogId(log),
+                    subject,
+                    batch,
+                    is_commit,
+                );
             }
             RelayMessage::Appended { id, reply } => {
                 self.broker.lock().on_remote_appended(cx, id, *reply)

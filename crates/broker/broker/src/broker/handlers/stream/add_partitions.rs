@@ -113,7 +113,7 @@ impl BrokerState {
         let mut ops = Vec::new();
         let sessions = self.sessions_overlapping(cx, &stream.filters);
         let added = Stream { logs, ..stream.clone() };
-        self.sessions.open_cursors((&added, &sessions), 0, CURSORS_MAX, &mut ops);
+        self.sessions.open_cursors(&added, &sessions, 0, CURSORS_MAX, &mut ops);
         stream.logs.extend(added.logs);
         stream.shards = shards;
         store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);

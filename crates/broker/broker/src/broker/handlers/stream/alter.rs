@@ -54,8 +54,9 @@ impl BrokerState {
             }
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
             let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
-            let change = (Some(&*old.options), &mut options);
-            sources::resolve(&self.catalog, &old.name, change, || encoded_requester(cx))?;
+            sources::resolve(&self.catalog, &old.name, Some(&*old.options), &mut options, || {
+                encoded_requester(cx)
+            })?;
             new.options = options.into();
         }
         let before = engine_limit(&old.retention, &old.options);
@@ -123,13 +124,14 @@ impl BrokerState {
     pub(super) fn open_added_cursors(
         &mut self,
         cx: &RequestContext<'_>,
-        (old, new): (&Stream, &Stream),
+        old: &Stream,
+        new: &Stream,
         ops: &mut Vec<Op>,
     ) {
         let sessions = self.sessions_overlapping(cx, &added_filters(old, new));
         if let Some(log) = new.logs.first().filter(|_| !sessions.is_empty()) {
             let end = self.commits.handled(&*cx.shared.engine, LogId(*log));
-            self.sessions.open_cursors((new, &sessions), end, CURSORS_MAX, ops);
+            self.sessions.open_cursors(new, &sessions, end, CURSORS_MAX, ops);
         }
     }
 

@@ -28,11 +28,11 @@ impl BrokerState {
     fn start_pass(&mut self, cx: &RequestContext<'_>, name: &Bytes, log: LogId) {
         let stream = self.catalog.stream(name).filter(|stream| stream.logs.contains(&log.0));
         let stream = stream.filter(|_| cx.shared.shards.is_local(log));
-        let pass = stream.and_then(|stream| self.expiry.start(cx, &mut self.timers, (stream, log)));
+        let pass = stream.and_then(|stream| self.expiry.start(cx, &mut self.timers, stream, log));
         let Some(mut pass) = pass else { return };
         let (unix_ms, protocols) = (wall_ms(cx), cx.shared.protocols.0.clone());
         cx.load(PASS_BYTES, move |engine, cache| {
-            pass.run((engine, cache), &protocols, unix_ms);
+            pass.run(engine, cache, &protocols, unix_ms);
             StreamEvent::ExpirySelected(Box::new(pass))
         });
     }

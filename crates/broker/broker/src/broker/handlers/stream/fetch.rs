@@ -105,8 +105,17 @@ impl BrokerHandle {
         }
         let state = &mut *guard;
         let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
-        let bytes = (read.min_bytes.max(1), max_bytes);
-        let id = state.fetches.delay(cx, &mut state.timers, (conn, request_id), items, bytes, at);
+        let min_bytes = read.min_bytes.max(1);
+        let id = state.fetches.delay(
+            cx,
+            &mut state.timers,
+            conn,
+            request_id,
+            items,
+            min_bytes,
+            max_bytes,
+            at,
+        );
         if read.wait_ms == 0 {
             state.fetches.expire(id);
         }
@@ -397,7 +406,8 @@ fn readable_end(item: &ReadItem, outcome: &ReadOutcome) -> u64 {
 /// Reads the batches of a partition that its reader's isolation level allows.
 fn read_batches(
     engine: &dyn Engine,
-    (item, source): (&ReadItem, &PartitionSource),
+    item: &ReadItem,
+    source: &PartitionSource,
     from: u64,
     max_bytes: usize,
 ) -> Result<Vec<Bytes>, ReadError> {
@@ -467,7 +477,7 @@ fn read_item(
     if from >= end || max_len == 0 {
         return outcome;
     }
-    match read_batches(engine, (item, source), from, max_len) {
+    match read_batches(engine, item, source, from, max_len) {
         // All records from here to the end were deleted. An empty control batch moves the reader
         // on.
         Ok(batches) if batches.is_empty() => {

@@ -169,7 +169,8 @@ impl BrokerHandle {
     pub(crate) fn check_addressed(
         &mut self,
         cx: &mut RequestContext<'_>,
-        (conn, ack_level): (ConnId, AckLevel),
+        conn: ConnId,
+        ack_level: AckLevel,
         found: &FoundRecords,
     ) -> Result<(), RequestError> {
         for (index, FoundRecord { subject, record, .. }) in (0..).zip(&found.records) {
@@ -191,7 +192,8 @@ impl BrokerHandle {
                     cx,
                     rules,
                     ack_level,
-                    (record.timestamp_ms, record.timestamp_ms),
+                    record.timestamp_ms,
+                    record.timestamp_ms,
                 )?;
                 self.apply_record_rules(cx, rules, &mut record.clone())?;
             }

@@ -98,7 +98,7 @@ impl BrokerHandle {
                 }
                 let has_usage = detail == StreamDetail::Usage;
                 let state = self.broker.lock();
-                Ok(state.select_page(cx, overlapping.as_ref(), (*skip, *limit), has_usage))
+                Ok(state.select_page(cx, overlapping.as_ref(), *skip, *limit, has_usage))
             }
         };
         let mut selection = match selected {
@@ -127,7 +127,7 @@ impl BrokerHandle {
             let filled = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
                 page.partitions.iter_mut().zip(logs).try_for_each(|(details, log)| {
                     let Some(log) = log else { return Ok(()) };
-                    fill_contents((engine, cache), log, &detail, &mut details.contents).or_else(
+                    fill_contents(engine, cache, log, &detail, &mut details.contents).or_else(
                         |error| if error == ReadError::NoLog { Ok(()) } else { Err(error) },
                     )
                 })
@@ -241,7 +241,8 @@ impl BrokerState {
         &self,
         cx: &RequestContext<'_>,
         overlapping: Option<&Filter>,
-        (skip, limit): (u64, u32),
+        skip: u64,
+        limit: u32,
         has_usage: bool,
     ) -> Selection {
         let streams = match overlapping {

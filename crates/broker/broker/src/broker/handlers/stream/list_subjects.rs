@@ -136,7 +136,7 @@ impl BrokerState {
         }
         cx.requester = Some(reply_to.conn);
         cx.permissions = Some(cx.shared.authorizer.permissions(reply_to.conn));
-        self.describe_found(cx, reply_to, Some(streams), (create, &with_records));
+        self.describe_found(cx, reply_to, Some(streams), create, &with_records);
         (cx.requester, cx.permissions) = (None, None);
     }
 

@@ -18,13 +18,14 @@ impl BrokerState {
         &mut self,
         cx: &RequestContext<'_>,
         name: &[u8],
-        (old, new): (&StreamOptions, &StreamOptions),
+        old: &StreamOptions,
+        new: &StreamOptions,
         ops: &mut Vec<Op>,
     ) {
         let mut record = |key: fn(&[u8]) -> RouteKey, is_present: bool| {
             self.creators.remove(key(name), ops);
             if let Some(conn) = cx.requester.filter(|_| is_present) {
-                self.creators.record(&cx.shared.authorizer, conn, (key(name), true), ops);
+                self.creators.record(&cx.shared.authorizer, conn, key(name), true, ops);
             }
         };
         if old.republish != new.republish {

@@ -30,7 +30,8 @@ impl BrokerState {
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
-        (exchange, filter): (&Exchange, &Filter),
+        exchange: &Exchange,
+        filter: &Filter,
     ) {
         if self.relays.streams.is_empty() {
             return;
@@ -85,7 +86,7 @@ impl BrokerState {
     ) {
         let next = self.wait_for_relays(cx, reply_to, EventKind::Reply { reply_to, reply });
         if let Some(EventKind::Reply { reply, .. }) = next {
-            self.reply_after_revocations(cx, (reply_to, reply), None);
+            self.reply_after_revocations(cx, reply_to, reply, None);
         }
     }
 
@@ -207,7 +208,8 @@ impl BrokerState {
         cx: &RequestContext<'_>,
         channel: TenantChannel,
         log: LogId,
-        (position, skips_backlog): (u64, bool),
+        position: u64,
+        skips_backlog: bool,
     ) {
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
         let stable_end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);

@@ -70,10 +70,10 @@ impl BrokerHandle {
             None => return,
         };
         let mut pending = Box::new(PendingStep::new(log, channel, received.max(step.next)));
-        let entries = (step.entries, received);
+        let entries = step.entries;
         let appends = match cx.shared.shards.is_home() {
-            true => self.plan_relayed(cx, entries, demand, &mut pending),
-            false => Some(plan_forwarded(cx.engine(), entries, rules, &mut pending)),
+            true => self.plan_relayed(cx, entries, received, demand, &mut pending),
+            false => Some(plan_forwarded(cx.engine(), entries, received, rules, &mut pending)),
         };
         let Some(appends) = appends else {
             return self.broker.lock().finish_step(cx, (channel, refusal(log, false)));
@@ -168,7 +168,8 @@ fn commits_of(
 /// a limit of the whole partition can, and then they wait in the relay log.
 fn plan_forwarded(
     engine: &dyn Engine,
-    (entries, from): (Vec<RelayEntry>, u64),
+    entries: Vec<RelayEntry>,
+    from: u64,
     rules: Option<Box<AppendRules>>,
     step: &mut PendingStep,
 ) -> Vec<Op> {

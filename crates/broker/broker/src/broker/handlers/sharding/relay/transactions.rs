@@ -164,9 +164,12 @@ impl BrokerState {
     pub(super) fn append_for_home(
         &self,
         cx: &RequestContext<'_>,
-        (channel, id): (TenantChannel, u64),
+        channel: TenantChannel,
+        id: u64,
         log: LogId,
-        (subject, bytes, is_commit): (Subject, Bytes, bool),
+        subject: Subject,
+        bytes: Bytes,
+        is_commit: bool,
     ) {
         let reject = |error| {
             let reply = Box::new(Reply::Error(error));
