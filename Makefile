@@ -32,7 +32,7 @@ FUZZ_SECONDS ?= 60
 SEEDS ?= 0..1000
 FAULTS ?= 20
 
-TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke
+TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
 FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release bench-workers natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
@@ -152,6 +152,9 @@ rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR l
 
 cluster-smoke: test-build clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster -n 3 --dist loadfile -m "not slow and not performance"
+
+upgrade-test: test-build clients ## open the data directories that earlier versions wrote
+	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)
 
 cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
 	cargo build -q --release --locked -p history
