@@ -35,7 +35,7 @@ FAULTS ?= 20
 TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
 FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release bench-workers natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
-.PHONY: help run cluster test test-full fmt release-check bench console screenshots toolchain clients
+.PHONY: help run cluster test test-full fmt release-check bench build-notice console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
@@ -55,10 +55,14 @@ run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 cluster: build ## build and start three nodes with three data shards on 127.0.0.1 to 127.0.0.3, in data/cluster
 	@exec scripts/cluster.sh
 
-build: toolchain console ## build the release binaries into ./bin
+build: build-notice toolchain console ## build the release binaries into ./bin
 	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
 	@echo "built $(addprefix bin/,$(PROGRAMS))"
+
+build-notice:
+	@test -x $(CARGO_TARGET_DIR)/release/robust-server || \
+		echo 'The first build takes about 20 minutes on two cores, and less on more. Later builds compile only what changed.'
 
 console: ## build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
