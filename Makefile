@@ -62,7 +62,7 @@ build: build-notice toolchain console ## build the release binaries into ./bin
 
 build-notice:
 	@test -x $(CARGO_TARGET_DIR)/release/robust-server || \
-		echo 'The first build takes about 20 minutes on two cores, and less on more. Later builds compile only what changed.'
+		echo 'The first build takes about 25 minutes on two cores, and less on more. Later builds compile only what changed.'
 
 console: ## build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
