@@ -1,6 +1,5 @@
 """A single node or a cluster whose data directories can be packed into an archive and opened again."""
 
-import glob
 import io
 import json
 import tarfile
@@ -9,6 +8,7 @@ from pathlib import Path
 
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.server import shifted_clock
 from harness.tasks import stream, table
 from harness.waiting import wait_until
 
@@ -75,8 +75,7 @@ class Deployment:
         self._start_with_clock()
 
     def _start_with_clock(self):
-        (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
-        clock = {"LD_PRELOAD": library, "FAKETIME": f"{self.clock_offset:+d}", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        clock = shifted_clock(f"{self.clock_offset:+d}")
         for node in self.nodes:
             node.start(clock)
         self._wait_until_ready()

@@ -168,7 +168,12 @@ def test_transactions_keep_their_outcomes(deployment, copy):
     topic = f"{copy}-payments"
     with kafka.RawClient(deployment.address("kafka")) as wire:
         assert fetch_offset(wire, topic, topic) == 1
-    librdkafka.commit(librdkafka.transactional_producer(deployment, topic), topic, *[b"new"] * PARTITIONS)
+    producer = librdkafka.transactional_producer(deployment, topic)
+    producer.begin_transaction()
+    for partition in range(PARTITIONS):
+        # The real time is in the server's future, and the server rejects such timestamps.
+        producer.produce(topic, b"new", partition=partition, timestamp=deployment.now_ms())
+    producer.commit_transaction(TIMEOUT)
     for partition in range(PARTITIONS):
         assert librdkafka.read_all(deployment, topic, partition=partition) == [b"committed", b"new"]
     assert librdkafka.read_all(deployment, topic, "read_uncommitted") == [b"aborted", b"committed", b"new"]

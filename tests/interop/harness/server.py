@@ -29,6 +29,12 @@ def binary():
     return Path(target) / "release/robust-server"
 
 
+def shifted_clock(offset):
+    """Returns the environment that moves a server's system clock by `offset`, such as "+60d" or "-30" (seconds)."""
+    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    return {"LD_PRELOAD": str(library), "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+
+
 def hold_port(port=0, host=HOST):
     """Returns a socket that is bound to a port without listening on it.
 

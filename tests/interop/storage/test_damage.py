@@ -1,6 +1,5 @@
 """Damaged files and wrong system clocks neither stop the server nor lose data without an alarm."""
 
-import glob
 import os
 
 import pika
@@ -12,7 +11,7 @@ from harness.api import Api
 from harness.ctl import Ctl
 from harness.mqtt import Client
 from harness.populated import uses_other_engine
-from harness.server import Server, run_cli
+from harness.server import Server, run_cli, shifted_clock
 from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has files")
@@ -157,11 +156,10 @@ def test_server_starts_after_loss_of_checkpoint(start):
 
 @pytest.mark.parametrize(("offset", "direction"), [("-20000d", "behind"), ("+365d", "ahead of")])
 def test_start_with_wrong_clock_expires_nothing(start, offset, direction):
-    (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
     server = start()
     publish(server, 20, retain=True, MessageExpiryInterval=3_600)
     server.stop()
-    server.start({"LD_PRELOAD": library, "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    server.start(shifted_clock(offset))
     assert f"days {direction} the last" in wait_until(lambda: alarm(Api(server), "clock"), "the alarm is raised")
     let_time_pass(1.5, "the broker expires data once per second")
     server.stop()
@@ -176,11 +174,10 @@ def test_start_with_wrong_clock_expires_nothing(start, offset, direction):
 
 
 def test_operator_accepts_clock_after_long_downtime(start):
-    (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
     server = start()
     api, ctl = administrator(server)
     server.stop()
-    server.start({"LD_PRELOAD": library, "FAKETIME": "+60d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    server.start(shifted_clock("+60d"))
     wait_until(lambda: alarm(api, "clock"), "the alarm is raised")
     ctl.run("login", "admin", "--password-stdin", text=PASSWORD)
     ctl.run("clock", "accept", "-y")
