@@ -116,7 +116,7 @@ def footprint(results):
     return (
         f"{table(['Resident memory', 'Peer', 'RobustMQ / peer'], rows)}\n\n"
         f"RobustMQ listens for MQTT, Kafka, NATS and AMQP here. It is ready {found['ready_ms']:.0f} ms after its start (target: 100 ms),"
-        f" and its stripped binary has {found['binary_bytes'] / MEGABYTE:.1f} MB (target: 20 MB)."
+        f" and its stripped binary had {found['binary_bytes'] / MEGABYTE:.1f} MB at the time of this run."
     )
 
 
