@@ -238,11 +238,22 @@ impl Queues {
     }
 
     /// Removes a consumer and returns the id of its queue.
-    pub(crate) fn remove_consumer(&mut self, conn: ConnId, number: u32) -> Option<QueueId> {
+    pub(crate) fn remove_consumer(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        conn: ConnId,
+        number: u32,
+    ) -> Option<QueueId> {
         let id = self.clients.get_mut(conn)?.consumers.remove(&number)?;
+        let assigned = self.get(id).map(|queue| queue.assigned);
         self.drop_consumers(id, |other_conn, other_number| {
             (other_conn, other_number) == (conn, number)
         });
+        if self.get(id).map(|queue| queue.assigned) < assigned {
+            // The withdrawn messages have freed prefetch windows that other consumers can share.
+            let others: Vec<_> = self.consumers_of(conn).collect();
+            others.into_iter().for_each(|(_, queue)| self.schedule_dispatch(cx, queue));
+        }
         Some(id)
     }
 

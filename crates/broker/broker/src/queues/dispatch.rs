@@ -315,7 +315,7 @@ impl Queues {
             if !cx.authorize_queued(conn, &message) {
                 // The consumer is cancelled, and the entry stays for the other consumers.
                 self.put_back(id, entry);
-                self.remove_consumer(conn, number);
+                self.remove_consumer(cx, conn, number);
                 cx.sink().notice(conn, Notice::ConsumerCancelled(number));
                 continue;
             }

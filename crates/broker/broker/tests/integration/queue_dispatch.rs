@@ -94,6 +94,29 @@ fn messages_assigned_to_a_closed_connection_return_as_undelivered() {
 }
 
 #[test]
+fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
+    let mut broker = broker_with(QueueOptions::default());
+    create_queue(&mut broker, "other", QueueOptions::default());
+    consume(&mut broker, 2, "q", 1);
+    let other = Consume {
+        number: 2,
+        queue: Bytes::from_static(b"other"),
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids: vec![1],
+    };
+    broker.request(conn(2), Request::Consume(other));
+    broker.start_batch(["q", "other"].into_iter().map(|queue| {
+        let mut publish = message("unused", queue, DeliveryGuarantee::AtMostOnce);
+        publish.to = Address::Queue(Bytes::from(queue));
+        (conn(9), Request::Publish(publish))
+    }));
+    broker.request(conn(2), Request::Cancel(1));
+    assert_eq!(broker.take(conn(2)), ["other"]);
+}
+
+#[test]
 fn messages_assigned_to_a_cancelled_consumer_go_to_the_next_one_in_order() {
     let mut broker = broker_with(QueueOptions { single_active: true, ..QueueOptions::default() });
     consume(&mut broker, 2, "q", 3);

@@ -44,7 +44,7 @@ const QUEUES_MAX: usize = 1_000_000;
 impl BrokerState {
     /// Cancels a consumer. An auto-delete queue is deleted with its last consumer.
     pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, number: u32) {
-        let Some(id) = self.queues.remove_consumer(conn, number) else { return };
+        let Some(id) = self.queues.remove_consumer(cx, conn, number) else { return };
         self.on_consumer_left(cx, id);
         // Other consumers take over in a later iteration, after this one has requeued its deliveries.
         self.queues.schedule_dispatch(cx, id);
