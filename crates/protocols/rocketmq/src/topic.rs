@@ -96,6 +96,9 @@ fn stream_of(name: &str) -> Result<(Bytes, Subject)> {
         Subject::from_tokens([name])
     };
     let subject = subject.map_err(|error| invalid(&error))?;
+    if subject.is_inbox() {
+        return Err(invalid(&"no stream can store the messages of an inbox"));
+    }
     let stream = stream_name::to_bytes(&subject)
         .map_err(|error| invalid(&format_args!("the name of its stream would be {error}")))?;
     match topic_of(&subject) {
@@ -374,7 +377,16 @@ mod tests {
 
     #[test]
     fn malformed_name_is_rejected() {
-        for name in ["", "a.b", "a/b", "$SYS", "%SUBJECT%", "%SUBJECT%a%b|c", "%SUBJECT%a%_xFF"] {
+        for name in [
+            "",
+            "a.b",
+            "a/b",
+            "$SYS",
+            "%SUBJECT%_INBOX%a",
+            "%SUBJECT%",
+            "%SUBJECT%a%b|c",
+            "%SUBJECT%a%_xFF",
+        ] {
             assert!(rejection(name).starts_with("invalid "), "{name}");
         }
     }
