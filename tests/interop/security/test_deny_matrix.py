@@ -450,6 +450,8 @@ def will(run):
     client = run.mqtt(will=run.subject)
     run.established()
     client.disconnect(code=4)
+    # The client's worker closes the socket before it publishes the will.
+    await_deliveries(run.server, run.admin.ping)
 
 
 @write_path("mqtt", DATA)
