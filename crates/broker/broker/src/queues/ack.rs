@@ -6,9 +6,9 @@ use model::record::DeadLetterReason;
 use super::clients::UnackedDelivery;
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
+use crate::context::EventContext;
 use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
-use crate::context::{Context, EventContext};
 
 impl Queues {
     pub(crate) fn settle_one(
@@ -60,13 +60,14 @@ impl Queues {
         self.enforce_limits(cx, timers, id);
     }
 
-    /// Removes all ready messages, and returns their number.
+    /// Removes all messages that are not delivered yet, and returns their number.
     pub(crate) fn purge(
         &mut self,
-        cx: &impl Context,
+        cx: &impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) -> u64 {
+        self.withdraw_and_resume(cx, id, &|_, _| true);
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
         for entry in queue.backlog.take_all() {

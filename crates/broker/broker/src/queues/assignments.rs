@@ -9,6 +9,7 @@
 //! worker B:                                                  deliver, deliver, deliver
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_api::{ConnId, Delivery, Matched, Message};
@@ -148,17 +149,34 @@ impl Queues {
     }
 
     /// Returns the assigned messages of the consumers that leave a queue to their positions. They
-    /// do not count as delivered.
+    /// do not count as delivered. Returns the connections whose prefetch windows they have freed.
     pub(super) fn withdraw_assigned(
         &mut self,
         id: QueueId,
         is_leaving: &dyn Fn(ConnId, u32) -> bool,
-    ) {
+    ) -> BTreeSet<ConnId> {
+        let mut freed = BTreeSet::new();
         for Assignment { entry, conn, windows, .. } in self.take_assigned(id, is_leaving) {
             if let Some((client, windows)) = self.clients.get_mut(conn).zip(windows) {
                 client.vacate(&windows);
+                freed.insert(conn);
             }
             self.put_back(id, entry);
+        }
+        freed
+    }
+
+    /// Like [`Self::withdraw_assigned`], for connections that stay open. Their other consumers can
+    /// share the freed windows, so their queues dispatch again.
+    pub(super) fn withdraw_and_resume(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        id: QueueId,
+        selects: &dyn Fn(ConnId, u32) -> bool,
+    ) {
+        for conn in self.withdraw_assigned(id, selects) {
+            let consumers: Vec<_> = self.consumers_of(conn).collect();
+            consumers.into_iter().for_each(|(_, queue)| self.schedule_dispatch(cx, queue));
         }
     }
 

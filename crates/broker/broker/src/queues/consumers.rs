@@ -245,15 +245,9 @@ impl Queues {
         number: u32,
     ) -> Option<QueueId> {
         let id = self.clients.get_mut(conn)?.consumers.remove(&number)?;
-        let assigned = self.get(id).map(|queue| queue.assigned);
-        self.drop_consumers(id, |other_conn, other_number| {
-            (other_conn, other_number) == (conn, number)
-        });
-        if self.get(id).map(|queue| queue.assigned) < assigned {
-            // The withdrawn messages have freed prefetch windows that other consumers can share.
-            let others: Vec<_> = self.consumers_of(conn).collect();
-            others.into_iter().for_each(|(_, queue)| self.schedule_dispatch(cx, queue));
-        }
+        let is_leaving = |other_conn, other_number| (other_conn, other_number) == (conn, number);
+        self.withdraw_and_resume(cx, id, &is_leaving);
+        self.drop_consumers(id, is_leaving);
         Some(id)
     }
 

@@ -94,6 +94,18 @@ fn messages_assigned_to_a_closed_connection_return_as_undelivered() {
 }
 
 #[test]
+fn purge_removes_assigned_messages_and_frees_their_window() {
+    let mut broker = broker_with(QueueOptions::default());
+    consume(&mut broker, 2, "q", 3);
+    start_burst(&mut broker, &numbers(0..5));
+    let reply = broker.request(conn(1), Request::PurgeQueue(QUEUE));
+    assert!(matches!(reply, Some(Reply::Purged(5))), "{reply:?}");
+    start_burst(&mut broker, &numbers(5..8));
+    broker.run_until_idle();
+    assert_eq!(broker.take(conn(2)), numbers(5..8));
+}
+
+#[test]
 fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
     let mut broker = broker_with(QueueOptions::default());
     create_queue(&mut broker, "other", QueueOptions::default());
