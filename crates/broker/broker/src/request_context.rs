@@ -108,8 +108,8 @@ impl RequestContext<'_> {
         self.shared.audit.deny(event);
     }
 
-    /// Replies to a member that has left a non-durable group, after all messages that other workers
-    /// have already routed to it. No other member would receive those messages.
+    /// Replies to a client that has left a non-durable group or a deleted queue, after all messages
+    /// that other workers have already sent to it. No other client would receive those messages.
     pub(crate) fn reply_after_barrier(&mut self, conn: ConnId, request_id: RequestId, hops: u16) {
         let workers = self.shared.workers.load(Ordering::Relaxed).max(1);
         // A worker forwards its output at the end of an iteration, so it has done so by the second

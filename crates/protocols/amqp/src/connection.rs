@@ -172,7 +172,8 @@ pub(crate) enum Continuation {
     Commit(Box<Transaction>),
     Cancel {
         number: u32,
-        nowait: bool,
+        /// The response, unless the client wants none.
+        response: Option<basic::CancelOk>,
     },
     Get {
         queue: ShortStr,
@@ -437,20 +438,33 @@ impl OpenConnection {
 
     /// Removes a consumer that the broker cancelled, and notifies the client if it supports that.
     pub(crate) fn on_queue_deleted(&mut self, cx: &mut Context<'_>, number: u32) {
-        let Some(consumer) = self.consumers.remove(&number) else { return };
+        let Some(consumer) = self.remove_consumer(cx, number) else { return };
+        if self.client.cancel_notify {
+            let cancel = basic::Cancel { consumer_tag: consumer.tag, nowait: true };
+            cx.send(consumer.channel, cancel);
+        }
+    }
+
+    /// Removes a cancelled consumer. Its unacknowledged deliveries remain with the channel.
+    pub(crate) fn remove_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+    ) -> Option<Consumer> {
+        let consumer = self.consumers.remove(&number)?;
         if consumer.stream.is_some() {
             cx.out.send_oneway(Request::Unsubscribe(number));
         }
         if let Some(channel) = self.channel(consumer.channel) {
             channel.consumers.remove(&consumer.tag);
+            if consumer.direct_reply_to {
+                channel.reply_address = None;
+            }
         }
         if let Some(window) = consumer.window {
             self.retire_window(consumer.channel, window);
         }
-        if self.client.cancel_notify {
-            let cancel = basic::Cancel { consumer_tag: consumer.tag, nowait: true };
-            cx.send(consumer.channel, cancel);
-        }
+        Some(consumer)
     }
 
     /// Records that publishing is blocked or resumed. Only clients that have published and have the

@@ -261,34 +261,11 @@ impl OpenConnection {
             self.consumers.get(&consumer).is_some_and(|consumer| consumer.direct_reply_to);
         let request =
             if replies { Request::Unsubscribe(consumer) } else { Request::Cancel(consumer) };
-        let step = Continuation::Cancel { number: consumer, nowait: cancel.nowait };
+        let response =
+            (!cancel.nowait).then_some(basic::CancelOk { consumer_tag: cancel.consumer_tag });
+        let step = Continuation::Cancel { number: consumer, response };
         let id = (basic::CLASS_ID, basic::Cancel::METHOD_ID);
         self.submit(cx, number, id, step, request);
-    }
-
-    /// Removes a cancelled consumer. Its unacknowledged deliveries remain with the channel.
-    pub(crate) fn on_consumer_cancelled(
-        &mut self,
-        cx: &mut Context<'_>,
-        number: u32,
-        nowait: bool,
-    ) {
-        let Some(consumer) = self.consumers.remove(&number) else { return };
-        if consumer.stream.is_some() {
-            cx.out.send_oneway(Request::Unsubscribe(number));
-        }
-        if let Some(channel) = self.channel(consumer.channel) {
-            channel.consumers.remove(&consumer.tag);
-            if consumer.direct_reply_to {
-                channel.reply_address = None;
-            }
-        }
-        if let Some(window) = consumer.window {
-            self.retire_window(consumer.channel, window);
-        }
-        if !nowait {
-            cx.send(consumer.channel, basic::CancelOk { consumer_tag: consumer.tag });
-        }
     }
 
     pub(crate) fn get(

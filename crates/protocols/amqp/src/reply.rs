@@ -169,8 +169,12 @@ impl OpenConnection {
             Continuation::DeleteQueue { name, nowait } => {
                 self.on_delete_queue(cx, number, &name, nowait, reply)
             }
-            Continuation::Cancel { number: consumer, nowait } => {
-                self.on_consumer_cancelled(cx, consumer, nowait);
+            Continuation::Cancel { number: consumer, response } => {
+                // The deletion of the queue may have removed the consumer in the meantime.
+                self.remove_consumer(cx, consumer);
+                if let Some(response) = response {
+                    cx.send(number, response);
+                }
                 Ok(())
             }
             Continuation::AfterPublishes(_)

@@ -104,7 +104,9 @@ pub enum Request {
     PurgeStream(PurgeStream),
     /// Starts a queue consumer. Reply: `Subscribed` or `Error`, followed by deliveries.
     Consume(Consume),
-    /// Cancels a consumer. Its unsettled deliveries remain with the connection. Reply: `Done`.
+    /// Cancels a consumer. Its unsettled deliveries remain with the connection. Reply: `Done`,
+    /// after the messages that were already assigned to the consumer. If the request is one-way,
+    /// those messages return to the queue instead.
     Cancel(u32),
     /// Sets a prefetch limit, creating it if the id is new.
     SetPrefetch {

@@ -497,10 +497,7 @@ impl BrokerState {
                 Ok(()) => self.consume(cx, reply_to, consume),
                 Err(error) => cx.reject(reply_to, error),
             },
-            Request::Cancel(number) => {
-                self.cancel(cx, conn, number);
-                cx.reply(reply_to, Reply::Done);
-            }
+            Request::Cancel(number) => self.cancel_request(cx, reply_to, number),
             Request::SetPrefetch { prefetch_id, size } => {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }

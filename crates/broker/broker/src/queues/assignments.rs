@@ -120,7 +120,7 @@ impl Queues {
     }
 
     /// Delivers the messages that were assigned to the consumers of this worker.
-    pub(super) fn deliver_assigned(
+    pub(crate) fn deliver_assigned(
         &mut self,
         cx: &mut impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,

@@ -1,7 +1,7 @@
 //! Dispatch to consumers on other workers (ADR 96). Odd connections, among them the publisher, are
 //! on one worker, and even connections on the other.
 
-use broker_api::{Consume, Delete, Notice, QueueOptions, Reply, Request, RequestError};
+use broker_api::{Consume, Delete, Notice, Overflow, QueueOptions, Reply, Request, RequestError};
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
 
@@ -106,6 +106,19 @@ fn purge_removes_assigned_messages_and_frees_their_window() {
 }
 
 #[test]
+fn cancel_delivers_assigned_messages_and_keeps_the_queue_within_its_limit() {
+    for overflow in [Overflow::RejectPublish, Overflow::DropHead] {
+        let mut broker =
+            broker_with(QueueOptions { max_messages: Some(5), overflow, ..Default::default() });
+        consume(&mut broker, 2, "q", 35);
+        start_burst(&mut broker, &numbers(0..40));
+        broker.request(conn(2), Request::Cancel(1));
+        assert_eq!(broker.take(conn(2)), numbers(0..35));
+        assert_eq!(drain(&mut broker, "q"), numbers(35..40));
+    }
+}
+
+#[test]
 fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
     let mut broker = broker_with(QueueOptions::default());
     create_queue(&mut broker, "other", QueueOptions::default());
@@ -124,7 +137,7 @@ fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
         publish.to = Address::Queue(Bytes::from(queue));
         (conn(9), Request::Publish(publish))
     }));
-    broker.request(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), Request::Cancel(1));
     assert_eq!(broker.take(conn(2)), ["other"]);
 }
 
@@ -134,7 +147,7 @@ fn messages_assigned_to_a_cancelled_consumer_go_to_the_next_one_in_order() {
     consume(&mut broker, 2, "q", 3);
     consume(&mut broker, 1, "q", 0);
     start_burst(&mut broker, &numbers(0..5));
-    broker.request(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), Request::Cancel(1));
     assert_eq!(broker.take(conn(2)), [""; 0]);
     assert_eq!(broker.take(conn(1)), numbers(0..5));
 }
@@ -144,7 +157,7 @@ fn cancellation_frees_the_prefetch_window_of_assigned_messages() {
     let mut broker = broker_with(QueueOptions::default());
     consume(&mut broker, 2, "q", 3);
     start_burst(&mut broker, &numbers(0..3));
-    broker.request(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), Request::Cancel(1));
     consume(&mut broker, 2, "q", 3);
     assert_eq!(broker.take(conn(2)), numbers(0..3));
 }

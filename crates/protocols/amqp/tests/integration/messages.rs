@@ -400,6 +400,17 @@ fn cancelled_consumer_can_still_ack() {
 }
 
 #[test]
+fn cancel_is_confirmed_when_the_queue_is_deleted_meanwhile() {
+    let mut harness = Harness::channel();
+    let number = harness.consume("q", "c", false);
+    harness.send(1, basic::Cancel { consumer_tag: text("c"), nowait: false });
+    harness.notice(Notice::ConsumerCancelled(number));
+    harness.sent.clear();
+    harness.answer(|request| matches!(request, Request::Cancel(_)), Reply::Done);
+    harness.expect(1, basic::CancelOk { consumer_tag: text("c") });
+}
+
+#[test]
 fn prefetch_applies_per_consumer_or_per_channel() {
     let mut harness = Harness::channel();
     harness.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 3, global: false });

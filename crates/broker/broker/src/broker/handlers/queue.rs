@@ -42,6 +42,25 @@ use crate::sessions::Sessions;
 const QUEUES_MAX: usize = 1_000_000;
 
 impl BrokerState {
+    /// Handles `Request::Cancel`. A client that waits for the reply still accepts deliveries, so it
+    /// first gets the messages that have left the queue for its consumer (ADR 96).
+    pub(crate) fn cancel_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        number: u32,
+    ) {
+        let conn = reply_to.conn;
+        let Some(request_id) = reply_to.request_id else { return self.cancel(cx, conn, number) };
+        self.queues.deliver_assigned(cx, &mut self.timers);
+        if !self.queues.has_consumer(conn, number) {
+            // Another worker has deleted the queue, and may still hold its last deliveries.
+            return cx.reply_after_barrier(conn, request_id, 0);
+        }
+        self.cancel(cx, conn, number);
+        cx.reply(reply_to, Reply::Done);
+    }
+
     /// Cancels a consumer. An auto-delete queue is deleted with its last consumer.
     pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, number: u32) {
         let Some(id) = self.queues.remove_consumer(cx, conn, number) else { return };
