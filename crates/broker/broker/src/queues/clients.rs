@@ -117,10 +117,6 @@ impl Queues {
         consumers.map(|(number, queue)| (*number, *queue))
     }
 
-    pub(crate) fn has_consumer(&self, conn: ConnId, number: u32) -> bool {
-        self.clients.get(conn).is_some_and(|client| client.consumers.contains_key(&number))
-    }
-
     /// Returns the connection, number and queue name of each consumer on a selected connection.
     pub(crate) fn consumers_where(
         &self,
