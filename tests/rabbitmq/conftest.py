@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from servers import start_rabbitmq
+from benchlib.servers import start_rabbitmq
 
 from harness.server import Server
 

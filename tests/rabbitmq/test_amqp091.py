@@ -11,7 +11,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from environment import CACHE
+from benchlib.environment import CACHE
 
 HTTP_PORT = 15672
 SUITE = CACHE / "bin/amqp091-go"

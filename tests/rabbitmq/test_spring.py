@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from environment import CACHE
+from benchlib.environment import CACHE
 
 
 def test_order_application(address):
