@@ -18,11 +18,11 @@ use crate::context::tables::write_error;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::limits::LimitEvent;
 use crate::pins::{PinEvent, PinTimer};
-use crate::publish::batch::CommittedBatch;
 use crate::publish::broadcast::Barrier;
 use crate::publish::order::WriteTicket;
-use crate::publish::pending::{PendingAppend, PendingCreate, PendingFlush, PendingPublish};
+use crate::publish::pending::{PendingCreate, PendingFlush, PendingPublish};
 use crate::publish::pending_relay::RelayEvent;
+use crate::publish::write::PendingWrite;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::retained::RetainedEvent;
 use crate::retained::delivery::RetainedDelivery;
@@ -91,22 +91,12 @@ pub(crate) enum EventKind {
     /// A load has returned this event. The permit is held until the event has been handled.
     Loaded(Box<BrokerEvent>, LoadPermit),
     Lifecycle(LifecycleEvent),
-    /// The write of a publish has completed.
-    Published(Box<PendingPublish>),
+    /// A write of messages has completed.
+    Written(Box<PendingWrite>),
     /// The subjects of a publish's condition were looked up, so it can be submitted again.
     RetryPublish(Box<PendingPublish>),
-    /// The write of a batch of publishes has completed.
-    PublishedBatch(Box<CommittedBatch>),
-    /// The write of several records and a checkpoint has completed.
-    Written(Box<crate::publish::pending_write::PendingWrite>),
-    /// The subjects of such a write's conditions were looked up. Contains the number of retries.
+    /// The same for a write of several records. Contains the number of retries.
     RetryWrite(ReplyTo, Box<broker_api::WriteRecords>, u8),
-    /// The append of a record batch has completed.
-    Appended(Box<PendingAppend>),
-    /// The write of the spool copies of these released batches has completed.
-    ReleaseStored(storage::LogId, u64, Vec<PendingAppend>, Result<storage::Committed, SubmitError>),
-    /// The write of several publishes and settlements has completed.
-    AtomicWritten(Box<crate::publish::pending_atomic::PendingAtomic>),
     /// The next slice of a batch of this log can be delivered.
     ResumeFanOut(storage::LogId),
     /// More messages of this publisher are ready to enter their queues.

@@ -9,6 +9,7 @@ pub(crate) mod fan_out;
 pub(crate) mod order;
 pub(crate) mod pending;
 pub(crate) mod pending_atomic;
+pub(crate) mod pending_records;
 pub(crate) mod pending_relay;
-pub(crate) mod pending_write;
 pub(crate) mod reorder;
+pub(crate) mod write;

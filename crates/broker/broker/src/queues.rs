@@ -24,6 +24,7 @@ mod load;
 mod policy;
 mod ready;
 pub(crate) mod shutdown;
+mod ttl_history;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -44,6 +45,7 @@ use self::consumers::QueueConsumers;
 use self::dead_letters::DeadLetterBuffer;
 use self::entry::QueueEntry;
 use self::load::QueueLoads;
+use self::ttl_history::TtlHistory;
 use crate::auth::creators::Creator;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::TimerId;
@@ -80,6 +82,9 @@ pub(crate) struct Queue {
     transient_bytes: usize,
     /// The queue can contain messages that expire.
     timed: bool,
+    past_ttls: TtlHistory,
+    /// The engine time at which the queue was created or restored.
+    opened_ms: i64,
     /// Number of deliveries that have not been settled yet.
     unacked: u64,
     /// Number of messages that are assigned to consumers, and that their workers have yet to deliver.
@@ -111,6 +116,8 @@ impl Queue {
         Self {
             strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
             timed: declaration.options().message_ttl_ms.is_some(),
+            past_ttls: TtlHistory::default(),
+            opened_ms: clock_ms,
             declaration,
             declared_options: None,
             owner,
@@ -453,13 +460,14 @@ impl Queues {
         }
     }
 
-    /// Schedules a message's delivery count for the next flush.
+    /// Schedules a message's delivery count and expiry time for the next flush.
     fn record_state(&mut self, queue: QueueId, entry: &QueueEntry) {
         let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue))
         else {
             return;
         };
-        let state = RefState { queue_offset, deliveries: entry.deliveries, not_before_ms: 0 };
+        let not_before_ms = entry.expires_ms().unwrap_or(0);
+        let state = RefState { queue_offset, deliveries: entry.deliveries, not_before_ms };
         self.released.entry(queue).or_default().insert(queue_offset, state);
     }
 

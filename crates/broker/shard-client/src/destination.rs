@@ -86,6 +86,7 @@ impl<'a> Destination<'a> {
             | Request::CheckPublishDenies(_)
             | Request::Append(_)
             | Request::FindPartition(_)
+            | Request::FindQueues(_)
             | Request::Reread(_)
             | Request::AttachSession(_)
             | Request::DetachSession(_)

@@ -168,6 +168,8 @@ pub(crate) enum Continuation {
     /// Continues basic.consume after the start position in a stream has been resolved.
     Seek(StartingConsumer),
     Consume(StartingConsumer),
+    /// Completes a transactional publish to this exchange.
+    FindQueues(ShortStr),
     /// Completes tx.commit.
     Commit(Box<Transaction>),
     Cancel {

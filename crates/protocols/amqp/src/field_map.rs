@@ -157,7 +157,7 @@ pub(crate) fn properties(message: &Message, unix_ms: i64) -> Properties {
     let headers = headers(record);
     let mut view = PropertyView {
         headers: headers.as_ref().map(Table::view),
-        delivery_mode: (record.guarantee > DeliveryGuarantee::AtMostOnce).then_some(PERSISTENT),
+        delivery_mode: record.is_persistent().then_some(PERSISTENT),
         timestamp: u64::try_from(record.timestamp_ms / 1000).ok().filter(|seconds| *seconds > 0),
         ..PropertyView::default()
     };

@@ -161,7 +161,7 @@ impl OpenConnection {
         }
     }
 
-    fn check_buffered(&self) -> Result<(), AmqpError> {
+    pub(crate) fn check_buffered(&self) -> Result<(), AmqpError> {
         let max = ASSEMBLING_MAX.max(self.node.limits.max_message_bytes);
         if self.assembling > max {
             let text = format!("more than {max} bytes of unfinished messages");
@@ -196,9 +196,20 @@ impl OpenConnection {
             let routing_key = detached(&method.routing_key);
             let returned =
                 method.mandatory.then_some(ReturnableMessage { routing_key, properties, body });
-            let bytes = transaction.add(publish, detached(&method.exchange), returned)?;
+            // The default exchange has no bindings, and a delayed message is routed when it is due.
+            let find = (!method.exchange.is_empty() && publish.delay_ms == 0).then(|| {
+                let mut probe = Box::new(publish.clone());
+                probe.record.value = None;
+                Request::FindQueues(probe)
+            });
+            let exchange = detached(&method.exchange);
+            let bytes = transaction.add(publish, exchange.clone(), returned, cx.now.unix_ms)?;
             self.assembling += bytes;
-            return self.check_buffered();
+            self.check_buffered()?;
+            if let Some(find) = find {
+                self.submit(cx, number, PUBLISH, Continuation::FindQueues(exchange), find);
+            }
+            return Ok(());
         }
         let publish =
             build_publish(cx, method.address.clone(), &method, &properties, body.clone())?;

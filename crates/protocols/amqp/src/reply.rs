@@ -53,6 +53,7 @@ impl OpenConnection {
                     Err(AmqpError::new(ReplyCode::NotAllowed, text))
                 }
             },
+            Continuation::FindQueues(exchange) => self.on_queues_found(channel, &exchange, reply),
             // These steps change broker state that must be undone if the channel was closed in the
             // meantime.
             Continuation::Consume(starting) => self.on_consume(cx, starting, &reply),
@@ -180,6 +181,7 @@ impl OpenConnection {
             Continuation::AfterPublishes(_)
             | Continuation::Consume(_)
             | Continuation::Seek(_)
+            | Continuation::FindQueues(_)
             | Continuation::Commit(_)
             | Continuation::Get { .. }
             | Continuation::UpdateSecret

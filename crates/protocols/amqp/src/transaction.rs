@@ -3,12 +3,14 @@
 //! A transactional channel collects its publishes and settlements. A commit passes them to the broker
 //! as one request, which takes effect completely or not at all.
 //!
-//! DEVIATES: messages are routed and authorized at the commit, whereas RabbitMQ does so at the publish.
+//! As in RabbitMQ, the bindings at the time of the publish choose the queues of a message, and its TTL
+//! starts at the commit.
 
 use amqp_codec::{ReplyCode, ShortStr, transaction as tx};
 use broker_api::{
     AtomicPublish, Publish, Reply, Request, RequestError, Settle, Settlement, WRITE_RECORDS_MAX,
 };
+use bytes::Bytes;
 
 use crate::connection::{Continuation, OpenConnection, ReturnableMessage};
 use crate::dispatch::unimplemented_method;
@@ -18,10 +20,20 @@ use crate::session::Context;
 use crate::settle::{is_of_stream, settle};
 use crate::unacked::Entry;
 
+/// A message that waits for the commit.
+#[derive(Debug)]
+struct UncommittedPublish {
+    publish: Publish,
+    /// The time of the publish in Unix milliseconds, from which its expiry was computed.
+    received_ms: i64,
+    /// The queues that it was routed to, unless it is routed later.
+    queues: Option<Vec<Bytes>>,
+}
+
 /// The publishes and settlements of a channel since its last commit or rollback.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    publishes: Vec<Publish>,
+    publishes: Vec<UncommittedPublish>,
     /// The mandatory messages with their indexes and exchanges, in order.
     mandatory: Vec<(usize, ShortStr, ReturnableMessage)>,
     /// The exchange of the first publish, and whether any other publish has another one.
@@ -42,6 +54,7 @@ impl Transaction {
         publish: Publish,
         exchange: ShortStr,
         returned: Option<ReturnableMessage>,
+        received_ms: i64,
     ) -> Result<usize, AmqpError> {
         if self.publishes.len() >= WRITE_RECORDS_MAX {
             let text = format!("a transaction can have at most {WRITE_RECORDS_MAX} messages");
@@ -50,14 +63,14 @@ impl Transaction {
         let routing =
             publish.routing_headers.iter().map(|(name, value)| 96 + name.len() + value.len());
         let extra = publish.extra_addresses.iter().map(|to| size_of_val(to) + to.memory());
-        let bytes = 2 * size_of::<Publish>()
+        let bytes = 2 * size_of::<UncommittedPublish>()
             + publish.to.memory()
             + publish.record.memory()
             + routing.chain(extra).sum::<usize>();
         let (first, has_others) = self.exchange.get_or_insert_with(|| (exchange.clone(), false));
         *has_others |= *first != exchange;
         self.mandatory.extend(returned.map(|message| (self.publishes.len(), exchange, message)));
-        self.publishes.push(publish);
+        self.publishes.push(UncommittedPublish { publish, received_ms, queues: None });
         self.bytes += bytes;
         Ok(bytes)
     }
@@ -73,14 +86,23 @@ impl Transaction {
         settle(cx, tags.collect(), Settlement::Requeue);
     }
 
-    fn take_request(&mut self) -> AtomicPublish {
+    fn take_request(&mut self, unix_ms: i64) -> AtomicPublish {
         let same_outcome = self.settled.chunk_by(|one, next| one.1 == next.1);
         let settlements = same_outcome.map(|run| {
             let tags = run.iter().filter_map(|(entry, _)| entry.tag);
             Settle { tags: tags.filter(|tag| !is_of_stream(tag)).collect(), outcome: run[0].1 }
         });
-        let settlements = settlements.collect();
-        AtomicPublish { publishes: std::mem::take(&mut self.publishes), settlements }
+        let mut request =
+            AtomicPublish { settlements: settlements.collect(), ..Default::default() };
+        for UncommittedPublish { mut publish, received_ms, queues } in self.publishes.drain(..) {
+            let properties = publish.record.properties.as_mut();
+            if let Some(expiry) = properties.and_then(|all| all.expires_at_ms.as_mut()) {
+                *expiry = expiry.saturating_add(unix_ms - received_ms);
+            }
+            request.publishes.push(publish);
+            request.queues.push(queues);
+        }
+        request
     }
 
     /// Returns the exception for a commit that the broker has rejected.
@@ -123,7 +145,8 @@ impl OpenConnection {
                     cx.send(number, tx::CommitOk {});
                     return Ok(());
                 }
-                let request = Request::PublishAtomic(Box::new(transaction.take_request()));
+                let request =
+                    Request::PublishAtomic(Box::new(transaction.take_request(cx.now.unix_ms)));
                 let id = (tx::CLASS_ID, tx::Commit::METHOD_ID);
                 self.submit(cx, number, id, Continuation::Commit(transaction), request);
             }
@@ -141,6 +164,28 @@ impl OpenConnection {
             }
         }
         Ok(())
+    }
+
+    /// Records the queues of a transaction's last message, which was published to `exchange`.
+    pub(crate) fn on_queues_found(
+        &mut self,
+        number: u16,
+        exchange: &ShortStr,
+        reply: Reply,
+    ) -> Result<(), AmqpError> {
+        let transaction = self.channel(number).and_then(|channel| channel.transaction.as_mut());
+        let Some(transaction) = transaction else { return Ok(()) };
+        if let Reply::Error(denied @ RequestError::PermissionDenied) = &reply {
+            return Err(exchange_resource(exchange).rejected(denied));
+        }
+        // After any other error, the commit routes the message or reports the error.
+        if let (Reply::QueueNames(names), Some(last)) = (reply, transaction.publishes.last_mut()) {
+            let bytes: usize = names.iter().map(|name| size_of_val(name) + name.len()).sum();
+            last.queues = Some(names);
+            transaction.bytes += bytes;
+            self.assembling += bytes;
+        }
+        self.check_buffered()
     }
 
     /// Takes the current transaction of a channel and begins the next one.

@@ -219,6 +219,7 @@ impl Schedule for StoredSchedule {
             key: content.key.clone(),
             value: content.value.clone(),
             headers: content.headers.iter().filter(is_kept).cloned().collect(),
+            guarantee: content.guarantee,
             ..Record::default()
         };
         if let Some(original) = &content.properties {

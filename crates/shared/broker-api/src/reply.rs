@@ -91,6 +91,8 @@ pub enum Reply {
     Acquired(crate::Acquired),
     /// Reply to `PublishAtomic`.
     AtomicPublished(crate::AtomicPublished),
+    /// Reply to `FindQueues`.
+    QueueNames(Vec<Bytes>),
     /// The request was not executed, because its partition is on this other shard. `None` stands for
     /// the tenant's home. A request without an id gets this reply with [`crate::RequestId::NONE`].
     /// Routers consume it, so sessions never see it.

@@ -134,6 +134,9 @@ pub enum Request {
     Link(Box<crate::LeafLinkRequest>),
     /// Publishes messages and settles deliveries atomically. Reply: `AtomicPublished` or `Error`.
     PublishAtomic(Box<crate::AtomicPublish>),
+    /// Finds the queues that a publish would reach now, without those of shared subscriptions. It
+    /// needs the permissions of that publish. Reply: `QueueNames` or `Error`.
+    FindQueues(Box<Publish>),
     /// A request of a router. [`crate::ShardRequest`] lists the replies.
     Shard(Box<crate::ShardRequest>),
 }
@@ -148,7 +151,8 @@ pub enum AckLevel {
     /// After the record is stored with the stream's durability.
     Stored,
     /// Like `Stored` if a stream captures the message, and the reply is then
-    /// [`crate::Reply::Stored`]. Otherwise like `Routed`.
+    /// [`crate::Reply::Stored`]. Such a message is persistent, unless the stream does not
+    /// acknowledge. Otherwise like `Routed`.
     Captured,
 }
 

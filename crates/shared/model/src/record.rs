@@ -78,7 +78,7 @@ pub enum DeliveryGuarantee {
     /// Delivered only to connected subscribers (MQTT QoS 0, core NATS, AMQP transient).
     #[default]
     AtMostOnce,
-    /// Stored until it is delivered (MQTT QoS 1, Kafka, AMQP persistent).
+    /// Stored until it is delivered (MQTT QoS 1, Kafka, JetStream, AMQP persistent, RocketMQ).
     AtLeastOnce,
     /// Stored, and deduplicated on each hop (MQTT QoS 2).
     ExactlyOnce,
@@ -123,6 +123,16 @@ impl Record {
     /// Returns the payload, treating null as empty.
     pub fn payload(&self) -> Bytes {
         self.value.clone().unwrap_or_default()
+    }
+
+    /// Returns `true` if the message is stored for offline sessions and durable queues (ADR 104).
+    pub fn is_persistent(&self) -> bool {
+        self.guarantee > DeliveryGuarantee::AtMostOnce
+    }
+
+    /// Raises the guarantee to at least once.
+    pub fn make_persistent(&mut self) {
+        self.guarantee = self.guarantee.max(DeliveryGuarantee::AtLeastOnce);
     }
 
     /// Returns `true` if the message has expired at `unix_ms`.

@@ -21,7 +21,6 @@ use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::event::{BrokerEvent, EventKind, TimerEvent};
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
-use crate::publish::fan_out::LogCommit;
 use crate::queues::clients::CONSUMER_BYTES;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::request_context::RequestContext;
@@ -102,6 +101,7 @@ impl BrokerHandle {
             Request::Append(append) => return self.append(cx, reply_to, append),
             Request::WriteRecords(write) => return self.write_records(cx, reply_to, *write, 0),
             Request::PublishAtomic(atomic) => return self.publish_atomic(cx, reply_to, *atomic),
+            Request::FindQueues(publish) => return self.find_queues(cx, reply_to, *publish),
             Request::ReadCheckpoint(read) => return self.read_checkpoint(cx, reply_to, &read),
             Request::FindPartition(find) => return self.find_partition(cx, reply_to, find),
             Request::Read(read) => return self.read(cx, reply_to, read),
@@ -165,16 +165,9 @@ impl BrokerHandle {
         let cx = &mut cx;
         match event.0 {
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
-            EventKind::Published(pending) => self.on_log_commit(cx, LogCommit::Publish(pending)),
-            EventKind::PublishedBatch(batch) => self.on_batch_committed(cx, *batch),
-            EventKind::Appended(pending) => self.on_log_commit(cx, LogCommit::Append(pending)),
+            EventKind::Written(write) => self.on_written(cx, *write),
             EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
-            EventKind::Written(pending) => self.on_records_written(cx, *pending),
             EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, *write, count),
-            EventKind::ReleaseStored(log, below, batches, result) => {
-                self.on_release_stored(cx, log, below, batches, result)
-            }
-            EventKind::AtomicWritten(write) => self.on_atomic_written(cx, *write),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::Broadcast(event) => self.on_broadcast_event(cx, event),
@@ -518,6 +511,7 @@ impl BrokerState {
             | Request::WriteRecords(_)
             | Request::ReadCheckpoint(_)
             | Request::FindPartition(_)
+            | Request::FindQueues(_)
             | Request::Read(_)
             | Request::Tail(_)
             | Request::Consumer(_)

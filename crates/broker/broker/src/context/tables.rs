@@ -59,6 +59,8 @@ pub(crate) mod table {
     pub(crate) const AUDIT: Table = "audit";
     /// The policies of queues and exchanges: key = kind, name.
     pub(crate) const POLICIES: Table = "policies";
+    /// The earlier message TTLs of queues: key = queue id.
+    pub(crate) const QUEUE_TTLS: Table = "queue_ttls";
     /// Tenants: key = name, value = tenant id, and the home shard unless it is 0.
     pub(crate) const TENANTS: Table = "tenants";
     /// The tombstones of deleted tenants in a cluster: key = tenant id.

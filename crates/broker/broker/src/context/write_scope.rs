@@ -30,9 +30,9 @@ enum WriteScope {
 /// cluster must relay each kind between shards. A new kind needs an entry in ADR 47.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrossScopeWrite {
-    /// An append to one partition, with references in queues.
+    /// An append to one partition, with references in queues to it or to a copy in the spool.
     QueueReferences,
-    /// The same, with a copy in the spool, the retained message, the publisher's receipt or the
+    /// The same, with the retained message, the publisher's receipt or the
     /// removal of a will.
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
@@ -76,6 +76,7 @@ impl CrossScopeWrite {
                 .iter()
                 .all(|op| matches!(op, Op::Append(_) | Op::Put { .. } | Op::Settle { .. })),
             (Self::QueueReferences, [Op::Append(_)]) => true,
+            (Self::QueueReferences, [Op::Append(_), Op::Append(copy)]) => !is_partition(copy.log),
             (Self::Publish, [Op::Append(append), rest @ ..]) => {
                 let is_own = |op: &Op| matches!(op, Op::Delete { log, .. } if *log == append.log);
                 rest.iter().all(|op| is_of_publish(op) || is_own(op))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use broker_api::{AckLevel, ConnId, Message};
 use bytes::BytesMut;
 use model::subject::Subject;
-use storage::{Appended, Committed, LogId, RefTarget, StoredRecord, SubmitError};
+use storage::{Committed, LogId, StoredRecord, SubmitError};
 
 use crate::context::ids::SessionId;
 use crate::context::message::stored_record;
@@ -80,26 +80,13 @@ impl BatchedPublish {
     }
 }
 
-/// A batch whose write has completed.
+/// A batch whose write was submitted.
 #[derive(Debug)]
-pub(crate) struct CommittedBatch {
+pub(crate) struct PendingBatch {
     pub(crate) log: LogId,
     pub(crate) publishes: Vec<BatchedPublish>,
     /// The offsets of the records and of their references, in the order of the publishes.
-    pub(crate) result: Result<Appended, SubmitError>,
-}
-
-/// Returns the queue references of the records of a batch.
-pub(crate) fn references(publishes: &[BatchedPublish]) -> Vec<RefTarget> {
-    let mut all = Vec::with_capacity(publishes.iter().map(|publish| publish.queues.len()).sum());
-    for (publish, record) in publishes.iter().zip(0..) {
-        all.extend(publish.queues.iter().map(|target| RefTarget {
-            record,
-            queue: target.queue.log(),
-            priority: target.priority,
-        }));
-    }
-    all
+    pub(crate) result: Result<Committed, SubmitError>,
 }
 
 /// The batch that a worker is collecting. It holds no memory while it is empty.

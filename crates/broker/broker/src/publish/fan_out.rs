@@ -8,17 +8,19 @@ use std::iter::Enumerate;
 use std::vec;
 
 use hashbrown::HashMap;
-use storage::LogId;
 use storage::batch::RecordView;
+use storage::{Committed, LogId, SubmitError};
 
+use crate::publish::batch::PendingBatch;
 use crate::publish::pending::{PendingAppend, PendingPublish};
+use crate::publish::pending_records::CopiedRecords;
 use crate::publish::pending_relay::PendingAck;
-use crate::publish::pending_write::CopiedRecords;
 
-/// A completed write to a log.
+/// A part of a write that is handled in the order of its log.
 #[derive(Debug)]
 pub(crate) enum LogCommit {
     Publish(Box<PendingPublish>),
+    Batched(Box<PendingBatch>),
     Append(Box<PendingAppend>),
     Copied(Box<CopiedRecords>),
     /// The withheld records of the log below this offset have been released.
@@ -31,6 +33,7 @@ impl LogCommit {
     pub(crate) fn log(&self) -> LogId {
         match self {
             Self::Publish(pending) => pending.log,
+            Self::Batched(batch) => batch.log,
             Self::Append(pending) => pending.log,
             Self::Copied(copied) => copied.log,
             Self::Released(log, _) => *log,
@@ -38,8 +41,26 @@ impl LogCommit {
         }
     }
 
+    pub(crate) fn as_publish(&mut self) -> Option<&mut PendingPublish> {
+        if let Self::Publish(pending) = self { Some(pending) } else { None }
+    }
+
+    /// Returns the result of the commit's own appends, if it has records.
+    pub(crate) fn result(&mut self) -> Option<&mut Result<Committed, SubmitError>> {
+        match self {
+            Self::Publish(pending) => Some(&mut pending.result),
+            Self::Batched(batch) => Some(&mut batch.result),
+            Self::Append(pending) => Some(&mut pending.result),
+            Self::Copied(copied) => Some(&mut copied.result),
+            Self::Released(..) | Self::Relayed(_) => None,
+        }
+    }
+
     fn bytes(&self) -> usize {
         match self {
+            Self::Batched(batch) => {
+                batch.publishes.iter().map(|one| size_of_val(one) + one.message.record.size()).sum()
+            }
             Self::Publish(pending) => size_of::<PendingPublish>() + pending.message.record.size(),
             Self::Append(pending) => size_of::<PendingAppend>() + pending.batch.len(),
             Self::Copied(copied) => size_of::<CopiedRecords>() + copied.bytes,

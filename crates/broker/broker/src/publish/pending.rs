@@ -218,9 +218,20 @@ pub(crate) struct PendingAppend {
     pub(crate) subject: Subject,
     pub(crate) batch: Bytes,
     pub(crate) route: Arc<Route>,
-    pub(crate) durable: Vec<QueueId>,
+    /// The queues that get a durable reference to each record, in ascending order.
+    pub(crate) durable: Vec<QueueTarget>,
+    pub(crate) spool: Option<SpoolCopy>,
     pub(crate) role: AppendRole,
+    /// The position of the batch, followed by that of its copy.
     pub(crate) result: Result<Committed, SubmitError>,
+}
+
+/// A second copy of a batch, to which the durable queues refer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SpoolCopy {
+    pub(crate) log: LogId,
+    /// The number of records at the start of the copy that are not delivered.
+    pub(crate) skipped: u32,
 }
 
 /// The part that a [`PendingAppend`] has in a transaction.
@@ -232,14 +243,39 @@ pub(crate) enum AppendRole {
     Withheld,
     /// The batch is the marker of this producer.
     Marker(i64),
-    /// The batch's transaction has committed. Durable queues refer to a copy in this spool log. The
-    /// offset is that of the first released record, relative to the batch until the copy is stored.
-    Released(LogId, u64),
+    /// The batch was stored earlier, and its transaction has now committed.
+    Released,
     /// The batch comes from a partition on another shard, and is delivered without being stored.
     Unstored,
 }
 
 impl PendingAppend {
+    /// Creates a plain append without queue references, for which no client waits.
+    pub(crate) fn new(log: LogId, subject: Subject, batch: Bytes, route: Arc<Route>) -> Self {
+        Self {
+            reply_to: ReplyTo::NOBODY,
+            log,
+            subject,
+            batch,
+            route,
+            durable: Vec::new(),
+            spool: None,
+            role: AppendRole::Plain,
+            result: Ok(Committed::default()),
+        }
+    }
+
+    /// Sets the offsets of a batch that this write does not append to its log.
+    pub(crate) fn at(self, role: AppendRole, base: u64, last: u64) -> Self {
+        let appended = vec![storage::Appended { base, last, ..storage::Appended::default() }];
+        Self { role, result: Ok(Committed { appended }), ..self }
+    }
+
+    /// Returns the result of the append that has the queue references.
+    pub(crate) fn queued(&self) -> Option<&storage::Appended> {
+        self.result.as_ref().ok()?.appended.last()
+    }
+
     /// Returns the position of the batch, if the write has succeeded.
     pub(crate) fn appended(&self) -> Option<&storage::Appended> {
         self.result.as_ref().ok()?.appended.first()

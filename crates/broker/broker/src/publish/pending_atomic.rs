@@ -1,10 +1,12 @@
 //! A write of several publishes and settlements while it waits for its commit (ADR 80).
 
-use broker_api::{AtomicPublished, DeliveryTag, Settlement};
-use storage::{Op, SubmitError};
+use std::sync::Arc;
+
+use broker_api::{AtomicPublished, DeliveryTag, Message, Settlement};
+use storage::Op;
 
 use crate::context::sink::ReplyTo;
-use crate::publish::pending::PendingPublish;
+use crate::publish::pending::PublishOptions;
 use crate::queues::clients::UnackedDelivery;
 
 /// The part of an atomic write that the worker of its publisher completes.
@@ -20,8 +22,8 @@ pub(crate) struct PendingAtomic {
     /// The last slot in the publisher's reorder buffer and the reply that it sends, unless one of the
     /// publishes replies.
     pub(crate) reply: Option<(u64, AtomicPublished)>,
-    /// The error and all publishes, if the write has failed.
-    pub(crate) failure: Option<(SubmitError, Vec<PendingPublish>)>,
+    /// The message and the options of a single publish, which can block if its write fails.
+    pub(crate) retry: Option<(Arc<Message>, PublishOptions)>,
 }
 
 impl PendingAtomic {
@@ -32,7 +34,7 @@ impl PendingAtomic {
             delayed_rows: Vec::new(),
             first_due_ms: None,
             reply: None,
-            failure: None,
+            retry: None,
         }
     }
 }

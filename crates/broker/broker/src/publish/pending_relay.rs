@@ -4,7 +4,6 @@ use broker_api::{Reply, RequestError};
 use storage::{Committed, LogId, SubmitError};
 
 use crate::context::sink::ReplyTo;
-use crate::publish::pending::{PendingAppend, PendingPublish};
 use crate::sharding::relay::transactions::RemoteAppend;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::{RelayAck, RelayStep};
@@ -18,8 +17,6 @@ pub(crate) enum RelayEvent {
     Loaded(LogId, TenantChannel, Option<Box<RelayStep>>),
     /// A step has arrived. The worker of its log stores it.
     Receive(TenantChannel, Box<RelayStep>),
-    /// The write of a step has completed.
-    Stored(Box<PendingStep>),
     /// The write of an end's floor has completed. The channel waits for it to confirm a start.
     FloorWritten { log: LogId, starts: Option<TenantChannel>, is_stored: bool },
     /// A binding is stored, so it can be confirmed when its relays have started.
@@ -42,24 +39,13 @@ pub(crate) struct PendingStep {
     /// The number and the size of the accepted records.
     pub(crate) count: u64,
     pub(crate) bytes: usize,
-    /// At home, the deliveries. Each has one append in the write, if there is a write.
-    pub(crate) deliveries: Vec<RelayedDelivery>,
-    pub(crate) result: Result<Committed, SubmitError>,
 }
 
 impl PendingStep {
     /// Creates a step without records.
     pub(crate) fn new(log: LogId, channel: TenantChannel, position: u64) -> Self {
-        let result = Ok(Committed::default());
-        Self { log, channel, position, count: 0, bytes: 0, deliveries: Vec::new(), result }
+        Self { log, channel, position, count: 0, bytes: 0 }
     }
-}
-
-/// Records from a partition that are delivered at home.
-#[derive(Debug)]
-pub(crate) enum RelayedDelivery {
-    Record(Box<PendingPublish>),
-    Batch(Box<PendingAppend>),
 }
 
 /// The acknowledgement of a step, which is sent after the step's records have been delivered.

@@ -7,6 +7,7 @@ use storage::{Engine, LogId, ReadLimits, allow_blocking, batch};
 
 use super::entry::QueueEntry;
 use super::shutdown::CleanShutdown;
+use super::ttl_history::TtlHistory;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
@@ -126,8 +127,9 @@ impl Queues {
             }
         }
         queue.timed |= !queue.is_empty();
-        let waits = !queue.is_empty()
-            && (options.message_ttl_ms.is_some() || options.dead_letter.is_some());
+        queue.past_ttls = TtlHistory::read(engine, id);
+        let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
+        let waits = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
         if waits || queue.must_drop_head() || options.unused_ms.is_some() {
             queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
         }

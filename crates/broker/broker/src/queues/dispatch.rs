@@ -84,6 +84,8 @@ pub(crate) enum PushResult {
     Accepted,
     /// The queue's own length limit rejected the message.
     Rejected,
+    /// The same, and the queue has dead-lettered the message.
+    DeadLettered,
     /// The queue has used up its share of the memory for transient messages.
     NoMemory,
 }
@@ -189,9 +191,10 @@ impl Queues {
 
     /// Returns the durable queues that accept a batch. Full queues that reject publishes are left
     /// out.
-    pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueId> {
+    pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueTarget> {
         let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_reject(0));
-        queues.iter().copied().filter(|id| id.is_durable() && takes(id)).collect()
+        let accepting = queues.iter().copied().filter(|id| id.is_durable() && takes(id));
+        accepting.map(|queue| QueueTarget { queue, priority: 0, store_all: false }).collect()
     }
 
     /// Appends a message to a queue and dispatches it.
@@ -217,17 +220,18 @@ impl Queues {
             // The queue became full while the message was being stored.
             if dead_letters {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
-            } else {
-                self.acknowledge(id, &entry);
-                timers.flush_soon(cx);
+                return PushResult::DeadLettered;
             }
+            self.acknowledge(id, &entry);
+            timers.flush_soon(cx);
             return PushResult::Rejected;
         }
         let random = next_random(&mut self.random);
         let Some(queue) = self.map.get_mut(&id) else { return PushResult::Accepted };
+        let is_stamped = entry.message().is_some_and(|message| has_queue_ttl(message));
         if let Some(message) = entry.message().cloned() {
             entry.key = queue.strategy.key(random, &message, client_hash);
-            let clocked = ttl.is_some() || has_queue_ttl(&message);
+            let clocked = ttl.is_some() || is_stamped;
             let clock = if clocked { cx.engine().clock_ms() } else { 0 };
             entry.set_expiry(&message, ttl, clock);
         }
@@ -237,7 +241,13 @@ impl Queues {
         let timed = entry.expires_ms().is_some();
         queue.timed |= timed;
         let is_only = queue.backlog.ready() == 0;
+        // A client's batch is stored unchanged, so the reference must keep the expiry time.
+        let unstamped = (timed && !is_stamped).then(|| entry.clone());
         queue.backlog.push(entry);
+        if let Some(entry) = unstamped {
+            self.record_state(id, &entry);
+            timers.flush_soon(cx);
+        }
         self.dispatch_ready(cx, timers, connections, id, is_only);
         if timed || self.is_over(id) {
             self.enforce_limits(cx, timers, id);
@@ -380,7 +390,7 @@ impl Queues {
         for _ in 0..EXPIRE_MAX {
             let queue = self.map.get_mut(&id)?;
             let options = queue.declaration.options();
-            let (ttl, limit) = (options.message_ttl_ms, options.delivery_limit);
+            let limit = options.delivery_limit;
             let mut entry = match options.fair_priorities {
                 true => queue.backlog.take_fairly()?,
                 false => queue.backlog.take()?,
@@ -406,7 +416,7 @@ impl Queues {
                 }
             };
             if !entry.is_expiry_known() {
-                entry.set_expiry(&message, ttl, cx.engine().clock_ms());
+                queue.restore_expiry(&mut entry, &message);
             }
             let is_fresh = std::mem::take(&mut fresh);
             let expired = entry.expires_ms().filter(|_| !is_fresh);
@@ -468,7 +478,7 @@ impl Queues {
     }
 }
 
-fn has_queue_ttl(message: &Message) -> bool {
+pub(super) fn has_queue_ttl(message: &Message) -> bool {
     message.record.properties.as_ref().is_some_and(|p| p.queue_ttl.is_some())
 }
 

@@ -85,17 +85,18 @@ impl Queues {
             };
             let clock = cx.engine().clock_ms();
             if queue.backlog.has_unknown() {
-                let ttl = queue.declaration.options().message_ttl_ms;
+                let mut backlog = std::mem::take(&mut queue.backlog);
                 let mut wanted = Vec::new();
-                queue.backlog.each_unknown(|entry| match load_entry(cx, entry) {
+                backlog.each_unknown(|entry| match load_entry(cx, entry) {
                     LoadResult::Found(message, _) => {
-                        entry.set_expiry(&message, ttl, clock);
+                        queue.restore_expiry(entry, &message);
                         entry.cache(detached(&message));
                     }
                     // Dispatch handles the error when it takes this entry.
                     LoadResult::Missing => {}
                     LoadResult::NotResident => wanted.extend(entry.stored_at()),
                 });
+                queue.backlog = backlog;
                 if !wanted.is_empty() {
                     self.loads.start(cx, id, wanted);
                 }

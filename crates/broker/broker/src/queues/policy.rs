@@ -1,13 +1,30 @@
 //! Replaces the options of a queue with those that policies give it.
 
-use broker_api::{QueueDeclaration, QueueOptions};
+use broker_api::{Message, QueueDeclaration, QueueOptions};
+use storage::Op;
 
+use super::dispatch::has_queue_ttl;
+use super::entry::QueueEntry;
 use super::{Queue, QueueTimer, Queues, declared_memory};
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::timers::Timers;
 
 impl Queue {
+    /// Sets the expiry of a restored entry from the TTLs that applied when it arrived.
+    pub(super) fn restore_expiry(&self, entry: &mut QueueEntry, message: &Message) {
+        let current = self.declaration.options().message_ttl_ms;
+        let ttl_ms = match (entry.queue_offset(), &self.declared_options) {
+            // A message without an arrival time can be older than any policy.
+            (_, Some(declared)) if !has_queue_ttl(message) && self.past_ttls.is_empty() => {
+                declared.as_ref().and_then(|options| options.message_ttl_ms)
+            }
+            (Some(queue_offset), _) => self.past_ttls.ttl_at(queue_offset, current),
+            (None, _) => current,
+        };
+        entry.set_expiry(message, ttl_ms, self.opened_ms);
+    }
+
     /// Returns the declaration without the effect of policies.
     pub(crate) fn declared(&self) -> QueueDeclaration {
         let options = self.declared_options.as_ref().unwrap_or(&self.declaration.options).clone();
@@ -21,6 +38,24 @@ impl Queues {
         if let Some(queue) = self.get_mut(id) {
             queue.declared_options = (declared != queue.declaration.options).then_some(declared);
         }
+    }
+
+    /// Returns the operation that keeps the present TTL of a queue for its stored messages, if the
+    /// queue is about to get another one.
+    pub(crate) fn keep_ttl(
+        &mut self,
+        cx: &impl Context,
+        id: QueueId,
+        next_ms: Option<u64>,
+    ) -> Option<Op> {
+        let queue = self.get_mut(id).filter(|_| id.is_durable())?;
+        let ttl_ms = queue.declaration.options().message_ttl_ms;
+        (ttl_ms != next_ms).then(|| queue.past_ttls.end_period(cx.engine(), id, ttl_ms))?
+    }
+
+    /// Returns the operation that removes the earlier TTLs of a queue that is being deleted.
+    pub(crate) fn remove_ttls_op(&self, id: QueueId) -> Option<Op> {
+        self.get(id)?.past_ttls.remove_op(id)
     }
 
     /// Sets the effective options of a queue. Its timer then enforces the new limits.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message, Settlement};
-use model::record::DeliveryGuarantee;
 use storage::LogId;
 
 use super::cursor::SessionCursor;
@@ -37,7 +36,7 @@ impl Sessions {
         position: LogPosition,
         from: Option<SessionId>,
     ) -> u32 {
-        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let persistent = message.record.is_persistent();
         let stored = (persistent && position.is_stored).then_some((position.log, position.offset));
         let Self { map, dirty, offline, waiting_bytes, resuming, .. } = self;
         let offline = offline.skip_set(stored.map(|(log, _)| log));

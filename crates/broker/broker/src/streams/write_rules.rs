@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Address;
 use sha2::{Digest, Sha256};
-use storage::{AppendRules, Body, LogId, Op, Superseded};
+use storage::{Append, AppendRules, Body, LogId, Superseded};
 
 use crate::routing::target::TargetStream;
 
@@ -75,10 +75,9 @@ impl WriteRules {
         Self { dedup_id: write.message_id.as_ref().map(dedup_id), rules: Some(Box::new(rules)) }
     }
 
-    /// Adds the rules to the first operation of a write, which is the append to the stream. A
-    /// condition on the subject of `published` applies to the subject that is stored.
-    pub(crate) fn apply(mut self, ops: &mut [Op], published: &Address) {
-        let Some(Op::Append(append)) = ops.first_mut() else { return };
+    /// Adds the rules to an append. A condition on the subject of `published` applies to the subject
+    /// that is stored.
+    pub(crate) fn apply(mut self, append: &mut Append, published: &Address) {
         let condition = self.rules.as_mut().and_then(|rules| rules.expected_subject_end.as_mut());
         if let (Some((filter, _)), Body::Record(stored)) = (condition, &append.body)
             && matches!(published, Address::Subject(_, subject) if *filter == Filter::literal(subject))

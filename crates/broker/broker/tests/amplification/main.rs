@@ -68,6 +68,7 @@ cases! {
     Request::Append(_) => append_is_accounted: [producers];
     Request::WriteRecords(_) => write_records_is_accounted: [checkpoints];
     Request::ReadCheckpoint(_) => read_checkpoint_is_accounted: [read_checkpoint];
+    Request::FindQueues(_) => find_queues_is_accounted: [find_queues];
     Request::FindPartition(_) => find_partition_is_accounted: [find_partition];
     Request::Read(_) => read_is_accounted: [delayed_fetches];
     Request::ListOffset(..) => list_offset_is_accounted: [list_offset];

@@ -249,10 +249,14 @@ pub fn delayed(step: &mut Step<'_>) -> Sent {
     send(Request::Publish(Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) }))
 }
 
+pub fn find_queues(step: &mut Step<'_>) -> Sent {
+    send(Request::FindQueues(Box::new(step.message(&step.text(STRING), AtLeastOnce))))
+}
+
 pub fn atomic_publishes(step: &mut Step<'_>) -> Sent {
     let delayed = Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) };
     let publishes = vec![step.message(&step.text(STRING), AtLeastOnce), delayed];
-    let atomic = broker_api::AtomicPublish { publishes, settlements: Vec::new() };
+    let atomic = broker_api::AtomicPublish { publishes, ..Default::default() };
     send(Request::PublishAtomic(Box::new(atomic)))
 }
 

@@ -154,6 +154,7 @@ pub(crate) fn request(request: &Request) -> String {
         Request::ReadCheckpoint(read) => {
             format!("read a checkpoint of {}", stream(&read.partition.stream))
         }
+        Request::FindQueues(_) => "find the queues of a message".to_owned(),
         Request::FindPartition(_) => "find the stream of a subject".to_owned(),
         Request::DescribeQueue(name) => format!("describe queue {}", text(name)),
         Request::DescribeExchange(name) => format!("describe exchange {}", text(name)),

@@ -64,6 +64,7 @@ impl Recovery {
             | Request::InspectStreams(_)
             | Request::GetRecords(_)
             | Request::FindPartition(_)
+            | Request::FindQueues(_)
             | Request::CheckPublishDenies(_)
             | Request::ApiCall(ApiCall::Admit(_) | ApiCall::Get(..))
             | Request::DescribePolicy

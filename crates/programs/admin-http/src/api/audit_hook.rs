@@ -141,6 +141,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         | Request::WriteRecords(_)
         | Request::ReadCheckpoint(_)
         | Request::FindPartition(_)
+        | Request::FindQueues(_)
         | Request::DescribeQueue(_)
         | Request::DescribeExchange(_)
         | Request::Consume(_)

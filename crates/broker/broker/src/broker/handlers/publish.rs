@@ -10,6 +10,7 @@
 //! queues only           route -> persist (spool) -> deliver   non-durable queues keep it in memory
 //! ```
 //!
+//! Every write of messages is built by [`builder`], and is submitted and completed by [`mod@write`].
 //! [`batch`] runs steps 2 and 3 for many messages at once, if each only needs one record.
 //! [`reject`] handles messages that cannot be stored. [`order`] keeps each publisher's order on the
 //! way to subscribers, and [`reorder`] on the way into queues. [`broadcast`] delivers to very many
@@ -19,6 +20,7 @@
 mod atomic;
 pub(crate) mod batch;
 pub(crate) mod broadcast;
+pub(crate) mod builder;
 pub(crate) mod commit;
 pub(crate) mod conditional;
 pub(crate) mod delayed;
@@ -38,6 +40,7 @@ pub(crate) mod route;
 pub(crate) mod transaction;
 mod unsubscribe_barrier;
 pub(crate) mod will;
+mod write;
 
 use broker_api::{Publish, Published, Reply, RequestError};
 use bytes::Bytes;
@@ -87,7 +90,7 @@ impl BrokerHandle {
         options: PublishOptions,
         publish: Publish,
     ) {
-        match self.route_publish(cx, reply_to, options, publish) {
+        match self.route_publish(cx, reply_to, options, publish, None) {
             RouteOutcome::Live { message, route, chained_routes } => {
                 let matched = self.deliver_unstored(cx, &message, &route, &chained_routes);
                 if let Some(reply_to) = reply_to {

@@ -30,7 +30,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::limits::owners::OwnedKind;
 use crate::queues::clients::WINDOW_BYTES;
-use crate::queues::dispatch::{PushResult, QueueTargets};
+use crate::queues::dispatch::{PushResult, QueueTargets, start_queue_ttl};
 use crate::queues::entry::QueueEntry;
 use crate::queues::{OFFSETS_PER_OP, declared_memory};
 use crate::request_context::RequestContext;
@@ -275,6 +275,7 @@ impl BrokerState {
         if id.is_durable() {
             // Dropping the log deletes its references.
             ops.push(Op::DropLog(id.log()));
+            ops.extend(self.queues.remove_ttls_op(id));
         }
         let count = self.queues.get(id).map_or(0, |queue| queue.len());
         if id.is_durable() && count > OFFSETS_PER_OP {
@@ -367,16 +368,20 @@ impl BrokerState {
         }
     }
 
-    /// Returns the queues among `queues` that accept a message.
+    /// Returns the queues among `queues` that accept a message, and starts its TTL if it has one.
     pub(crate) fn select_queues(
         &self,
         cx: &RequestContext<'_>,
         queues: &[QueueId],
-        message: &Message,
+        message: &mut Message,
     ) -> Result<QueueTargets, RequestError> {
         let budget = cx.shared.resources.budget();
         let must_wait = message.publisher.is_some_and(|conn| self.reorder.must_wait(conn, budget));
-        Ok(QueueTargets { must_wait, ..self.queues.select_targets(queues, message)? })
+        let targets = self.queues.select_targets(queues, message)?;
+        if targets.has_ttl {
+            start_queue_ttl(cx, &mut message.record);
+        }
+        Ok(QueueTargets { must_wait, ..targets })
     }
 
     /// Like [`Self::select_queues`]. With `can_spill`, the queues that are short of memory store the
@@ -385,7 +390,7 @@ impl BrokerState {
         &self,
         cx: &RequestContext<'_>,
         queues: &[QueueId],
-        message: &Message,
+        message: &mut Message,
         can_spill: bool,
     ) -> Result<QueueTargets, RequestError> {
         let mut targets = self.select_queues(cx, queues, message)?;

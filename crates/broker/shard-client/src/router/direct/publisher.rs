@@ -12,7 +12,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::record::{Address, DeliveryGuarantee};
+use model::record::Address;
 use model::subject::Subject;
 
 use crate::peers::{Peer, PeerFrame};
@@ -150,7 +150,7 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         return None;
     };
     // A reply address can need an alias, and its subscription must not be overtaken.
-    let is_plain = record.guarantee == DeliveryGuarantee::AtMostOnce
+    let is_plain = !record.is_persistent()
         && !record.retain
         && record.properties.as_ref().is_none_or(|properties| {
             properties.reply_to.is_none() && properties.forwarded.is_none()

@@ -152,6 +152,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         | Request::WriteRecords(_)
         | Request::ReadCheckpoint(_)
         | Request::FindPartition(_)
+        | Request::FindQueues(_)
         | Request::DescribeQueue(_)
         | Request::DescribeExchange(_)
         | Request::PurgeQueue(_)

@@ -62,6 +62,7 @@ impl BrokerHandle {
             |action, kind, name: &[u8]| check_permission(&permissions, (action, kind, name));
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
+            Request::FindQueues(publish) => self.check_publish(cx, conn, &permissions, publish),
             Request::PublishAtomic(atomic) => self.check_atomic(cx, conn, &permissions, atomic),
             Request::Append(append) => (append.transaction.iter())
                 .try_for_each(|transaction| check_transactional_id(&permissions, &transaction.id))
@@ -244,6 +245,13 @@ impl BrokerHandle {
         // A request with more messages is rejected anyway.
         for publish in atomic.publishes.iter().take(broker_api::WRITE_RECORDS_MAX) {
             self.check_publish(cx, conn, permissions, publish)?;
+        }
+        for (publish, names) in atomic.publishes.iter().zip(&atomic.queues) {
+            // The message reaches these queues even if their bindings are gone.
+            if let Some(names) = names.as_ref().filter(|_| denies::restricts_routes(permissions)) {
+                let queues = self.with_found_queues(&[], names);
+                self.check_queue_denies(permissions, &publish.to, &queues)?;
+            }
         }
         cx.reply_target = None;
         Ok(())

@@ -12,6 +12,7 @@ use crate::auth::permissions::is_inbox;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::resolve_header_bindings;
 use crate::broker::handlers::queue::dead_letter::routing_headers_of;
+use crate::context::ids::QueueId;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::groups::is_shared_queue;
@@ -118,12 +119,7 @@ impl BrokerHandle {
             denies::check_address(permissions, Action::Publish, to)?;
             denies::check_routing_key(permissions, to)?;
         }
-        let (subject, is_declared) = match address {
-            Address::Subject(exchange, subject) => {
-                (subject.as_bytes(), declared_name(exchange).is_some())
-            }
-            Address::Queue(_) => (&[][..], false),
-        };
+        let (subject, is_declared) = routing_key_of(address);
         if !is_declared
             && matches!(address, Address::Subject(..))
             && !denies::restricts_bindings(permissions)
@@ -144,9 +140,22 @@ impl BrokerHandle {
                     .try_for_each(|to| denies::check_routing_key_in(permissions, bound, to))?;
             }
         }
+        self.check_queue_denies(permissions, address, &queues)
+    }
+
+    /// Checks the queues that a message to `address` reaches.
+    pub(super) fn check_queue_denies(
+        &self,
+        permissions: &Permissions,
+        address: &Address,
+        queues: &[QueueId],
+    ) -> Result<(), String> {
         if queues.is_empty() || !denies::has_deny(permissions, Action::Publish) {
             return Ok(());
         }
+        let (subject, is_declared) = routing_key_of(address);
+        let check =
+            |kind, name: &[u8]| denies::check_name(permissions, (Action::Publish, kind, name));
         let state = self.broker.lock();
         for queue in queues.iter().filter_map(|id| state.queues.get(*id)) {
             let name = &queue.declaration.name;
@@ -165,5 +174,15 @@ impl BrokerHandle {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the routing key of an address, and `true` if its exchange is a declared one.
+fn routing_key_of(address: &Address) -> (&[u8], bool) {
+    match address {
+        Address::Subject(exchange, subject) => {
+            (subject.as_bytes(), declared_name(exchange).is_some())
+        }
+        Address::Queue(_) => (&[], false),
     }
 }

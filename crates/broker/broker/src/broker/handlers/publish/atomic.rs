@@ -10,27 +10,27 @@ use broker_api::{
     AtomicPublish, AtomicPublished, ConnId, Message, Publish, RequestError, Settlement,
     WRITE_BYTES_MAX, WRITE_RECORDS_MAX,
 };
+use bytes::Bytes;
 use hashbrown::HashMap;
-use model::record::{Address, DeliveryGuarantee, Record};
+use model::record::{Address, Record};
 use model::subject::Subject;
-use storage::{Committed, LogId, Op, SubmitError, WriteMode};
+use storage::{LogId, SubmitError, WriteMode};
 
 use super::admit;
-use super::persist::{append_ops, is_volatile, split_targets, spool_log, target_log};
-use super::records::TARGETS_MAX;
+use super::builder::WriteBuilder;
+use super::persist::target_log;
 use super::reply::reject_publish;
 use super::route::{RouteOutcome, RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
-use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::write_scope::CrossScopeWrite;
-use crate::event::{BrokerEvent, EventKind, OrderEvent};
 use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
 use crate::publish::pending_atomic::PendingAtomic;
+use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::{QueueGrowth, QueueTargets};
 use crate::queues::push_settles;
 use crate::request_context::RequestContext;
@@ -41,19 +41,21 @@ use crate::routing::router::count_receivers;
 const STORED_BYTES_MAX: usize = 2 * WRITE_BYTES_MAX;
 
 /// The publishes of a write that is being built.
-#[derive(Default)]
 struct AtomicPlan {
-    publishes: Vec<PendingPublish>,
-    ops: Vec<Op>,
+    write: WriteBuilder,
     stored_bytes: usize,
-    references: usize,
 }
 
 impl AtomicPlan {
+    fn new() -> Self {
+        let write = WriteBuilder::new(Some(CrossScopeWrite::AtomicPublish), WriteMode::Durable);
+        Self { write, stored_bytes: 0 }
+    }
+
     /// Returns the amounts by which the queues would grow.
-    fn growth(&self) -> HashMap<QueueId, QueueGrowth> {
+    fn growth(&mut self) -> HashMap<QueueId, QueueGrowth> {
         let mut growth: HashMap<QueueId, QueueGrowth> = HashMap::new();
-        for PendingPublish { message, durable, transient, .. } in &self.publishes {
+        for PendingPublish { message, durable, transient, .. } in self.write.publishes() {
             for (targets, is_transient) in [(durable, false), (transient, true)] {
                 for target in targets {
                     growth.entry(target.queue).or_default().add(message, is_transient);
@@ -119,10 +121,10 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        AtomicPublish { publishes, settlements }: AtomicPublish,
+        AtomicPublish { publishes, queues, settlements }: AtomicPublish,
     ) -> Result<(), RequestError> {
         check_request(&publishes)?;
-        let (conn, mut plan) = (reply_to.conn, AtomicPlan::default());
+        let (conn, mut plan) = (reply_to.conn, AtomicPlan::new());
         let (mut result, mut delayed) = (AtomicPublished::default(), Vec::new());
         for (index, mut publish) in publishes.into_iter().enumerate() {
             if let Some(target) = cx.shared.aliases.resolve(&publish.to) {
@@ -133,19 +135,22 @@ impl BrokerHandle {
                 delayed.push(publish);
                 continue;
             }
-            let Some(routed) = self.route_member(cx, reply_to, publish)? else { return Ok(()) };
+            let found = queues.get(index).and_then(Option::as_deref);
+            let Some(routed) = self.route_member(cx, reply_to, publish, found)? else {
+                return Ok(());
+            };
             let queues = routed.targets.accepted.len();
             if count_receivers(&routed.route, &routed.chained_routes, queues) == 0 {
                 result.unmatched.push(index);
             }
             self.plan_with_copies(cx, conn, routed, &mut plan)?;
         }
-        plan.publishes.iter_mut().for_each(|publish| publish.atomic = Some(AtomicRole::Member));
+        plan.write.publishes().for_each(|publish| publish.atomic = Some(AtomicRole::Member));
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth())?;
         state.plan_delayed(cx, delayed, &mut pending)?;
-        plan.ops.extend(pending.delayed_rows.iter().cloned());
+        plan.write.ops.extend(pending.delayed_rows.iter().cloned());
         let mut acknowledged: HashMap<QueueId, Vec<u64>> = HashMap::new();
         for settle in settlements {
             for tag in settle.tags {
@@ -157,7 +162,7 @@ impl BrokerHandle {
             }
         }
         for (queue, offsets) in acknowledged {
-            push_settles(queue, offsets, &mut plan.ops);
+            push_settles(queue, offsets, &mut plan.write.ops);
         }
         drop(state);
         self.submit_atomic(cx, plan, pending, Some(result));
@@ -170,8 +175,9 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         publish: Publish,
+        found: Option<&[Bytes]>,
     ) -> Result<Option<RoutedPublish>, RequestError> {
-        match self.route_publish(cx, Some(reply_to), PublishOptions::default(), publish) {
+        match self.route_publish(cx, Some(reply_to), PublishOptions::default(), publish, found) {
             RouteOutcome::Stopped => Ok(None),
             RouteOutcome::Live { message, route, chained_routes } => Ok(Some(RoutedPublish {
                 reply_to: Some(reply_to),
@@ -203,17 +209,18 @@ impl BrokerHandle {
     ) {
         let Some(reply_to) = routed.reply_to else { return };
         self.submit_batch(cx.sink);
-        let mut plan = AtomicPlan::default();
+        let mut plan = AtomicPlan::new();
         if let Err(error) = self.plan_with_copies(cx, reply_to.conn, routed, &mut plan) {
             return reject_publish(cx, Some(reply_to), error);
         }
-        if let Some((original, copies)) = plan.publishes.split_last_mut() {
+        let (mut pending, records) = (PendingAtomic::new(reply_to), plan.write.records.len());
+        if let Some(original) = plan.write.publishes().next_back() {
             original.reply_to = Some(reply_to);
             original.report_queue_drops = options.report_queue_drops;
-            original.atomic = Some(AtomicRole::Original { stream_queues: copies.len() });
-            original.options = Some(options);
+            original.atomic = Some(AtomicRole::Original { stream_queues: records - 1 });
+            pending.retry = Some((original.message.clone(), options));
         }
-        self.submit_atomic(cx, plan, PendingAtomic::new(reply_to), None);
+        self.submit_atomic(cx, plan, pending, None);
     }
 
     /// Adds the copies of a message for its stream queues to a plan, and then the message.
@@ -242,51 +249,20 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
-        RoutedPublish { message, route, targets, chained_routes, .. }: RoutedPublish,
-        plan: &mut AtomicPlan,
+        mut routed: RoutedPublish,
+        AtomicPlan { write, stored_bytes }: &mut AtomicPlan,
     ) -> Result<(), RequestError> {
-        let shared = shared_route(&route, &chained_routes);
-        let (log, _) = target_log(cx, &message, shared, || Some(self.publisher_hash(conn)));
-        let stream = shared.stream.as_deref();
-        let rules = self.write_rules(cx, Some(conn), stream, log, None);
-        let rules = rules.map_err(RequestError::Stream)?;
-        let is_stored = (stream.is_some() && log.is_some())
-            || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
-        plan.references += targets.accepted.len();
-        cx.sink.count_routed(conn, usize::from(log.is_some()), targets.accepted.len().min(1));
-        let (durable, transient) = split_targets(targets.accepted, is_stored);
-        let transformed = stream.and_then(|stream| stream.transformed(&message.address));
-        let needs_copy = is_volatile(cx, shared) || transformed.is_some();
-        let own_copy = (!durable.is_empty()).then(|| spool_log(cx, &message));
-        let (log, spool) = (log.or(own_copy), log.and(own_copy).filter(|_| needs_copy));
-        self.admit_stored(cx, &message, log, false)?;
-        plan.stored_bytes += log.map_or(0, |_| message.record.memory());
-        if plan.references > TARGETS_MAX {
-            return Err(RequestError::Limit("queue references per write"));
-        } else if log.is_some() && !plan.ops.is_empty() && plan.stored_bytes > STORED_BYTES_MAX {
+        let shared = shared_route(&routed.route, &routed.chained_routes);
+        let (log, _) = target_log(cx, &routed.message, shared, || Some(self.publisher_hash(conn)));
+        routed.reply_to = Some(ReplyTo::silent(conn));
+        let publish = self.plan_message(cx, write, routed, log, &PublishOptions::default())?;
+        if publish.log != LogId(0) {
+            *stored_bytes += publish.message.record.memory();
+        }
+        if write.stored > 1 && *stored_bytes > STORED_BYTES_MAX {
             return Err(RequestError::Limit("bytes per write"));
         }
-        let mut appends = append_ops(
-            log,
-            spool,
-            &message.address,
-            transformed.as_ref(),
-            &message.record,
-            &durable,
-        );
-        rules.apply(&mut appends, &message.address);
-        plan.ops.extend(appends);
-        plan.publishes.push(PendingPublish {
-            reply_to: Some(ReplyTo::silent(conn)),
-            durable,
-            transient,
-            dead_lettered: targets.dead_lettered,
-            rejected: targets.rejected,
-            log: log.unwrap_or(LogId(0)),
-            spool,
-            delivered: false,
-            ..PendingPublish::unstored(message, route, chained_routes)
-        });
+        write.push_publish(publish);
         Ok(())
     }
 
@@ -294,74 +270,22 @@ impl BrokerHandle {
     fn submit_atomic(
         &mut self,
         cx: &mut RequestContext<'_>,
-        AtomicPlan { mut publishes, ops, .. }: AtomicPlan,
+        AtomicPlan { mut write, .. }: AtomicPlan,
         mut pending: PendingAtomic,
         reply: Option<AtomicPublished>,
     ) {
-        let (conn, default_worker) = (pending.reply_to.conn, cx.shared.default_worker());
+        let conn = pending.reply_to.conn;
         {
             let reorder = &mut self.broker.lock().reorder;
-            publishes
-                .iter_mut()
-                .for_each(|publish| publish.reorder_slot = Some(reorder.reserve(conn)));
+            write.publishes().for_each(|one| one.reorder_slot = Some(reorder.reserve(conn)));
             pending.reply = reply.map(|reply| (reorder.reserve(conn), reply));
         }
-        let (mut members, mut held) = (Vec::with_capacity(publishes.len()), Vec::new());
-        for mut publish in publishes {
-            let is_stored = publish.log != LogId(0);
-            add(&cx.shared.counters.stored, usize::from(is_stored));
-            let worker = if is_stored { cx.shared.worker_of(publish.log) } else { default_worker };
-            if publish.message.subject().is_some() {
-                let (ticket, earlier) = self.order.begin_write(conn, worker == default_worker);
-                publish.ticket = Some(ticket);
-                held.extend(earlier);
-            }
-            members.push((worker, publish));
-        }
-        self.limit_publisher(cx, conn);
-        if members.iter().any(|(worker, _)| *worker != cx.worker) {
-            cx.sink.flush();
-        }
-        let events = cx.shared.events.clone();
-        let complete = move |result: Result<Committed, SubmitError>| {
-            for message in held {
-                events.post(default_worker, BrokerEvent(OrderEvent::Deliver(message).into()));
-            }
-            match result {
-                Ok(committed) => {
-                    let mut appended = committed.appended.into_iter();
-                    for (worker, mut publish) in members {
-                        let count = usize::from(publish.log != LogId(0))
-                            + usize::from(publish.spool.is_some());
-                        let appended = appended.by_ref().take(count).collect();
-                        publish.result = Ok(Committed { appended });
-                        events.post(worker, BrokerEvent(EventKind::Published(Box::new(publish))));
-                    }
-                }
-                Err(error) => {
-                    let publishes = members.into_iter().map(|(_, publish)| publish).collect();
-                    pending.failure = Some((error, publishes));
-                }
-            }
-            EventKind::AtomicWritten(Box::new(pending))
-        };
-        if ops.is_empty() {
-            cx.shared.post(cx.worker, complete(Ok(Committed::default())));
-        } else {
-            let kind = Some(CrossScopeWrite::AtomicPublish);
-            cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, complete);
-        }
+        write.effect = WriteEffect::Atomic(Box::new(pending));
+        self.submit_in_order(cx, Some(conn), write, cx.worker);
     }
 
-    /// Settles the deliveries of a write and releases its reply, or undoes a failed write.
-    pub(crate) fn on_atomic_written(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut write: PendingAtomic,
-    ) {
-        if let Some((error, publishes)) = write.failure.take() {
-            return self.on_atomic_failed(cx, write, publishes, &error);
-        }
+    /// Settles the deliveries of a write, and releases its reply.
+    pub(super) fn on_atomic_written(&mut self, cx: &mut RequestContext<'_>, write: PendingAtomic) {
         let Some((slot, result)) = write.reply else { return };
         let (conn, state) = (write.reply_to.conn, &mut *self.broker.lock());
         if let Some(at_ms) = write.first_due_ms {
@@ -378,11 +302,11 @@ impl BrokerHandle {
         state.complete_reorder_slot(cx, conn, slot, Some(Box::new(reply)));
     }
 
-    fn on_atomic_failed(
+    /// Returns the deliveries of a failed write to their connection, and blocks or rejects it.
+    pub(super) fn on_atomic_failed(
         &mut self,
         cx: &mut RequestContext<'_>,
         write: PendingAtomic,
-        mut publishes: Vec<PendingPublish>,
         error: &SubmitError,
     ) {
         let conn = write.reply_to.conn;
@@ -397,16 +321,12 @@ impl BrokerHandle {
                 conn,
                 orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue)),
             );
-            let slots = publishes.iter().filter_map(|publish| publish.reorder_slot);
-            for slot in slots.chain(write.reply.map(|(slot, _)| slot)) {
+            if let Some((slot, _)) = write.reply {
                 state.complete_reorder_slot(cx, conn, slot, None);
             }
         }
-        for ticket in publishes.iter().filter_map(|publish| publish.ticket) {
-            self.end_write(cx, ticket);
-        }
         let (reply_to, rejection) = (Some(write.reply_to), write_error(error));
-        match publishes.pop().and_then(|last| Some((last.message, last.options?))) {
+        match write.retry {
             Some((message, options)) => {
                 self.block_or_reject(cx, reply_to, &message, options, rejection)
             }

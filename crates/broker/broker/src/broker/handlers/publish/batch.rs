@@ -8,21 +8,18 @@ use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 
 use broker_api::{AckLevel, Published};
-use model::record::DeliveryGuarantee;
-use storage::{Append, Appended, Body, Committed, LogId, Op, WriteMode};
+use storage::{Appended, Committed, LogId};
 
-use super::persist::{is_stored_in, spool_log, target_log};
+use super::builder::{WriteBuilder, is_stored_in, spool_log};
+use super::persist::target_log;
 use super::reply::{acknowledge, position_reply, reject_publish};
 use super::route::RoutedPublish;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::stream::fetch::RECORD_BYTES;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
-use crate::context::metrics::add;
 use crate::context::sink::{ConnectionSink, ReplyTo};
-use crate::event::EventKind;
-use crate::publish::batch::{BatchedPublish, CommittedBatch, references};
-use crate::publish::fan_out::LogCommit;
+use crate::publish::batch::{BatchedPublish, PendingBatch};
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -100,9 +97,9 @@ impl BrokerHandle {
             // A batch does not keep the headers, which a blocked publish needs to be routed again.
             let can_retry = routing_headers.is_empty() || !block_when_full;
             return (waits && can_retry && is_for_spool(cx, routed))
-                .then(|| (reply_to, spool_log(cx, message)));
+                .then(|| (reply_to, spool_log(cx, &message.address)));
         }
-        let is_persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let is_persistent = message.record.is_persistent();
         let checks_each_record = match &route.stream {
             Some(stream) => stream.checks_each_record,
             None => cx.shared.default_discards_new.load(Ordering::Relaxed),
@@ -183,43 +180,32 @@ impl BrokerHandle {
         let Some(log) = self.batch.log() else { return };
         let (publishes, records) = self.batch.take();
         let shared = &self.broker.shared;
-        add(&shared.counters.stored, records.len());
         let worker = shared.worker_of(log);
         if worker != self.worker {
             // The publishers' earlier messages must reach their subscribers first (ADR 42).
             sink.flush();
         }
-        let body = Body::Records(records);
-        let rules = publishes.first().and_then(|first| first.route.stream.as_ref()?.rules.clone());
-        let targets = references(&publishes);
-        let mode = if targets.is_empty() { LOG_DEFAULT_MODE } else { WriteMode::Durable };
-        let append = Op::Append(Append { log, body, targets, dedup_id: None, rules });
-        shared.submit(vec![append], mode, worker, move |result| {
-            let result = result.map(|mut committed| committed.appended.swap_remove(0));
-            EventKind::PublishedBatch(Box::new(CommittedBatch { log, publishes, result }))
-        });
+        let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
+        write.push_batched(log, publishes, records);
+        write.submit(shared, worker);
     }
 
     /// Handles the result of a batch's write.
-    pub(crate) fn on_batch_committed(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        batch: CommittedBatch,
-    ) {
-        let CommittedBatch { log, publishes, result } = batch;
+    pub(crate) fn on_batch_committed(&mut self, cx: &mut RequestContext<'_>, batch: PendingBatch) {
+        let PendingBatch { log, publishes, result } = batch;
         let Appended { base, queue_offsets, .. } = match result {
-            Ok(appended) => appended,
+            Ok(mut committed) => committed.appended.swap_remove(0),
             Err(error) => {
                 for publish in publishes {
                     let pending = publish.into_pending(log, Err(error.clone()));
-                    self.on_log_commit(cx, LogCommit::Publish(pending));
+                    self.on_publish_committed(cx, pending);
                 }
                 return;
             }
         };
         let mut rest = publishes.into_iter().zip(base..).peekable();
         let is_queued = !queue_offsets.is_empty();
-        if !is_queued && !self.fan_outs.is_suspended(log) && self.broadcasts.is_empty() {
+        if !is_queued && self.broadcasts.is_empty() {
             let broker = self.broker.clone();
             let (mut state, mut delivered) = (None, Delivered::default());
             while let Some((publish, offset)) =
@@ -242,7 +228,7 @@ impl BrokerHandle {
             let appended =
                 vec![Appended { base, last: base, queue_offsets, ..Appended::default() }];
             let pending = publish.into_pending(log, Ok(Committed { appended }));
-            self.on_log_commit(cx, LogCommit::Publish(pending));
+            self.on_publish_committed(cx, pending);
         }
     }
 
@@ -293,7 +279,7 @@ impl BrokerHandle {
 /// Returns `true` if a message needs only a record in a spool, to which all its queues refer.
 fn is_for_spool(cx: &RequestContext<'_>, routed: &RoutedPublish) -> bool {
     let RoutedPublish { message, route, targets, .. } = routed;
-    let is_persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+    let is_persistent = message.record.is_persistent();
     routed.is_only_for_queues()
         && !targets.rejected
         && targets.accepted.len() <= RECEIVERS_MAX

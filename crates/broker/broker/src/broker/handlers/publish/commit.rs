@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use broker_api::{Appended, Message, Reply};
-use storage::{LogId, batch};
+use broker_api::{Appended, Message, Overflow, Reply};
+use storage::{LogId, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
 use super::republish::CommittedRecord;
@@ -16,8 +16,9 @@ use crate::context::tables::write_error;
 use crate::event::EventKind;
 use crate::publish::fan_out::{BatchDelivery, LogCommit};
 use crate::publish::pending::{AppendRole, PendingAppend, PendingPublish};
-use crate::queues::dispatch::PushResult;
+use crate::queues::dispatch::{PushResult, QueueTarget};
 use crate::queues::entry::QueueEntry;
+use crate::queues::push_settles;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
 use crate::routing::target::TargetStream;
@@ -26,24 +27,16 @@ use crate::routing::target::TargetStream;
 const SLICE_DELIVERIES: usize = 8_192;
 
 impl BrokerHandle {
-    /// Handles a completed write, unless it must wait for an earlier batch of its log.
-    pub(crate) fn on_log_commit(&mut self, cx: &mut RequestContext<'_>, commit: LogCommit) {
-        let Some(commit) = self.fan_outs.admit(commit) else { return };
-        let (log, mut credit) = (commit.log(), SLICE_DELIVERIES);
-        if let Some(rest) = self.begin_commit(cx, commit, &mut credit) {
-            self.suspend_fan_out(cx, log, Some(rest));
-        }
-    }
-
-    /// Handles several completed writes of one log, as many as one slice allows now.
+    /// Handles the parts of a completed write, as many as one slice allows now. A part waits while an
+    /// earlier batch of its log is being delivered.
     pub(crate) fn on_log_commits(
         &mut self,
         cx: &mut RequestContext<'_>,
-        log: LogId,
-        commits: Vec<LogCommit>,
+        commits: impl IntoIterator<Item = LogCommit>,
     ) {
         let mut credit = SLICE_DELIVERIES;
         for commit in commits {
+            let log = commit.log();
             if credit == 0 && !self.fan_outs.is_suspended(log) {
                 self.suspend_fan_out(cx, log, None);
             }
@@ -94,6 +87,12 @@ impl BrokerHandle {
                 self.on_publish_committed(cx, pending);
                 None
             }
+            LogCommit::Batched(batch) => {
+                let cost = batch.publishes.iter().map(|publish| 1 + receivers(&publish.route));
+                *credit = credit.saturating_sub(cost.sum());
+                self.on_batch_committed(cx, *batch);
+                None
+            }
             LogCommit::Copied(copied) => {
                 *credit = credit.saturating_sub(1 + copied.messages.len());
                 self.on_records_copied(cx, &copied);
@@ -135,6 +134,9 @@ impl BrokerHandle {
             header.filter(|header| header.log_append_time()).map(|header| header.max_timestamp_ms);
         let appended = Appended { base_offset: base, log_start, duplicate, append_time_ms };
         cx.reply(pending.reply_to, Reply::Appended(appended));
+        if duplicate && let Some(queued) = pending.queued() {
+            settle_duplicate(cx, &pending.durable, queued);
+        }
         if duplicate || is_withheld {
             return None;
         }
@@ -142,7 +144,7 @@ impl BrokerHandle {
         let records = match receivers(&route) + pending.durable.len() {
             0 => Vec::new(),
             // A release can cover a part of a stored batch, which has its base offset in place.
-            _ if matches!(pending.role, AppendRole::Released(..)) => {
+            _ if pending.role == AppendRole::Released => {
                 let mut records = batch::records(&pending.batch).unwrap_or_default();
                 records.retain(|record| (base..=last).contains(&record.offset));
                 records
@@ -183,7 +185,7 @@ impl BrokerHandle {
                 };
                 let position = CommittedRecord { log, offset, previous, republished: 0 };
                 let subject = stream.stored_subject(&pending.subject);
-                self.republish(cx, stream, &subject, &message, position);
+                self.republish(cx, stream, &subject, &message.record, position);
             }
             if !pending.route.queues.is_empty() {
                 self.broker.lock().enqueue_record(cx, pending, index, view.offset, &message);
@@ -211,24 +213,28 @@ impl BrokerState {
         offset: u64,
         message: &Arc<Message>,
     ) {
-        let offsets = pending.appended().map_or(&[][..], |appended| &appended.queue_offsets[..]);
+        let Some(queued) = pending.queued() else { return };
+        let stored = match pending.spool {
+            Some(copy) => (copy.log, queued.base + u64::from(copy.skipped) + index as u64),
+            None => (pending.log, offset),
+        };
         let mut copy = None;
+        let mut transient =
+            || QueueEntry::transient(copy.get_or_insert_with(|| detached(message)).clone(), 0);
         for queue in &pending.route.queues {
             let entry = if !queue.is_durable() {
-                QueueEntry::transient(copy.get_or_insert_with(|| detached(message)).clone(), 0)
-            } else if let Ok(nth) = pending.durable.binary_search(queue) {
-                let queue_offset = offsets.get(index * pending.durable.len() + nth);
-                let stored = match pending.role {
-                    AppendRole::Released(spool, first) => Some((spool, first + index as u64)),
-                    AppendRole::Unstored => None,
-                    AppendRole::Plain | AppendRole::Withheld | AppendRole::Marker(_) => {
-                        Some((pending.log, offset))
-                    }
-                };
-                QueueEntry::stored(message, stored, queue_offset.copied().flatten(), 0)
+                transient()
+            } else if let Ok(nth) = pending.durable.binary_search_by_key(queue, |to| to.queue) {
+                let queue_offset = queued.queue_offsets.get(index * pending.durable.len() + nth);
+                QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), 0)
             } else {
                 // The queue was full when the batch was written.
-                add(&cx.counters().queue_length_dropped, 1);
+                let options = self.queues.get(*queue).map(|queue| queue.declaration.options());
+                if options.is_some_and(|options| options.overflow == Overflow::RejectPublishDlx) {
+                    self.queues.dead_letter_rejected(cx, &mut self.timers, *queue, transient());
+                } else {
+                    add(&cx.counters().queue_length_dropped, 1);
+                }
                 continue;
             };
             // A producer cannot be told that one queue has rejected one record.
@@ -237,6 +243,23 @@ impl BrokerState {
             }
         }
     }
+}
+
+/// Removes the references to the spool copy of a record that its stream has skipped as a duplicate.
+pub(super) fn settle_duplicate(
+    cx: &RequestContext<'_>,
+    queues: &[QueueTarget],
+    copy: &storage::Appended,
+) {
+    if copy.queue_offsets.is_empty() {
+        return;
+    }
+    let mut ops = Vec::new();
+    for (nth, target) in queues.iter().enumerate() {
+        let offsets = copy.queue_offsets.iter().skip(nth).step_by(queues.len());
+        push_settles(target.queue, offsets.flatten().copied().collect(), &mut ops);
+    }
+    cx.submit_detached(ops, WriteMode::Async);
 }
 
 pub(crate) fn receivers(route: &Route) -> usize {

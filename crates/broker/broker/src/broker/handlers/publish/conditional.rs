@@ -4,6 +4,7 @@ use broker_api::{Reply, RequestError, StreamWrite};
 use model::filter::Filter;
 use storage::{FailedCondition, SubmitError};
 
+use super::commit::settle_duplicate;
 use super::reply::{reject_publish, reply_to_publisher, stored_reply};
 use super::route::shared_route;
 use crate::broker::handle::BrokerHandle;
@@ -47,7 +48,8 @@ impl BrokerHandle {
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
             self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
         }
-        if pending.result.is_ok() {
+        if let Some((_, queued)) = pending.queued_record() {
+            settle_duplicate(cx, &pending.durable, queued);
             return reply_to_publisher(cx, &pending, pending.request_id());
         }
         let options = pending.options.as_ref().filter(|options| options.retries < RETRIES_MAX);

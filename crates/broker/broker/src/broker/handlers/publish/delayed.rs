@@ -26,8 +26,8 @@ impl BrokerHandle {
         // The publisher could no longer learn of a rejection when the message is due.
         if let Address::Subject(exchange, subject) = &publish.to
             && let Some(stream) = cx.shared.router.target_stream(subject)
-            && let Some(rules) = stream.record_rules.as_ref().filter(|_| exchange.is_shared())
-            && let Err(error) = self.apply_record_rules(cx, rules, &mut publish.record.clone())
+            && exchange.is_shared()
+            && let Err(error) = self.apply_record_rules(cx, &stream, &mut publish.record.clone())
         {
             return cx.reject(reply_to, error);
         }

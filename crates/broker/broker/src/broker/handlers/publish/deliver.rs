@@ -3,7 +3,7 @@
 use std::sync::{Arc, MutexGuard};
 
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message};
-use model::record::{Address, DeliveryGuarantee};
+use model::record::Address;
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
@@ -171,7 +171,7 @@ impl BrokerHandle {
         if let Some(LogPosition { log, offset, is_stored: true }) = position {
             message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
         }
-        let persistent = message.record.guarantee > DeliveryGuarantee::AtMostOnce;
+        let persistent = message.record.is_persistent();
         let mut matched = 0;
         for LiveTarget { conn, matched: all, own, mode } in targets {
             let numbers = if message.publisher == Some(*conn) {

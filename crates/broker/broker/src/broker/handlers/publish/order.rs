@@ -8,15 +8,13 @@ use std::sync::MutexGuard;
 
 use broker_api::{ConnId, Message, Request};
 use model::record::Address;
-use storage::{Op, WriteMode};
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::EventContext;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
-use crate::context::write_scope::CrossScopeWrite;
-use crate::event::{BrokerEvent, EventKind, OrderEvent};
+use crate::event::OrderEvent;
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PendingPublish;
 use crate::request_context::RequestContext;
@@ -30,7 +28,7 @@ const RELEASE_PER_PUBLISH: usize = 4;
 
 /// Returns the connection whose order a message is part of. A will or a client event belongs to the
 /// connection whose request caused it.
-fn publisher_of(cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
+pub(super) fn publisher_of(cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
     message.publisher.or(cx.requester)
 }
 
@@ -90,45 +88,6 @@ impl BrokerHandle {
         let bytes = held.size() + size_of::<Message>();
         self.order.hold(conn, held, bytes);
         self.release_held(cx, conn, RELEASE_PER_PUBLISH);
-    }
-
-    /// Submits the write of a publish. `worker` handles its commit.
-    pub(super) fn submit_in_order(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingPublish>,
-        ops: Vec<Op>,
-        mode: WriteMode,
-        worker: u16,
-    ) {
-        let mut earlier = None;
-        if !pending.delivered
-            && pending.message.subject().is_some()
-            && let Some(conn) = publisher_of(cx, &pending.message)
-        {
-            let (ticket, held) = self.order.begin_write(conn, worker == cx.shared.default_worker());
-            pending.ticket = Some(ticket);
-            self.limit_publisher(cx, conn);
-            earlier = (!held.is_empty()).then(|| (held, cx.shared.events.clone()));
-            if worker != cx.worker {
-                cx.sink.flush();
-            }
-        }
-        let kind = match pending.dead_letter {
-            Some(_) => CrossScopeWrite::DeadLetter,
-            None => CrossScopeWrite::Publish,
-        };
-        cx.shared.submit_as(Some(kind), ops, mode, worker, move |result| {
-            if let Some((held, events)) = earlier {
-                // Each message is an event of its own, so that the worker can write its output in
-                // between.
-                for message in held {
-                    events.post(worker, BrokerEvent(OrderEvent::Deliver(message).into()));
-                }
-            }
-            pending.result = result;
-            EventKind::Published(pending)
-        });
     }
 
     /// Ends a write, as soon as no message of its publisher waits for a broadcast.

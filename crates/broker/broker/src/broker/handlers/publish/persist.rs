@@ -5,34 +5,33 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{
-    AckLevel, ConnId, Message, RequestError, RequestId, Rollup, StreamViolation, StreamWrite,
-};
+use broker_api::{AckLevel, ConnId, Message, RequestError, StreamViolation, StreamWrite};
 use bytes::Bytes;
-use model::record::{Address, DeliveryGuarantee, Exchange, Record};
+use model::record::{Address, Exchange};
 use model::subject::Subject;
 use security::{Action, ResourceKind};
-use storage::{Append, Body, Committed, LogId, Op, RefTarget, StoredRecord, WriteMode};
+use storage::{LogId, Op, WriteMode};
 
 use super::atomic::can_append_directly;
+use super::builder::WriteBuilder;
 use super::conditional::needs_options;
+use super::order::publisher_of;
 use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
 use crate::context::ids::SessionId;
-use crate::context::message::stored_record;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
+use crate::context::write_scope::CrossScopeWrite;
 use crate::publish::pending::{PendingPublish, PublishOptions};
-use crate::queues::dispatch::QueueTarget;
+use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::Route;
-use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash, hash};
+use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
 use crate::streams::registry::can_access_stream;
-use crate::streams::write_rules::WriteRules;
 use crate::will::remove_will_op;
 
 /// The limits on retained messages are reached.
@@ -89,24 +88,6 @@ impl BrokerHandle {
         reply_to_publisher(cx, &pending, pending.request_id());
     }
 
-    /// Returns the rules of an append. A rollup of the whole stream needs permission to purge it.
-    pub(super) fn write_rules(
-        &self,
-        cx: &mut RequestContext<'_>,
-        publisher: Option<ConnId>,
-        stream: Option<&TargetStream>,
-        log: Option<LogId>,
-        write: Option<&StreamWrite>,
-    ) -> Result<WriteRules, StreamViolation> {
-        let rules = WriteRules::new(stream, log, write)?;
-        if write.is_some_and(|write| matches!(write.rollup, Some(Rollup::All)))
-            && let (Some(conn), Some(stream)) = (publisher, stream)
-        {
-            self.check_purge(cx, conn, stream)?;
-        }
-        Ok(rules)
-    }
-
     /// Checks that a publisher can replace all records of a stream.
     pub(super) fn check_purge(
         &self,
@@ -127,55 +108,48 @@ impl BrokerHandle {
     fn persist_alone(
         &mut self,
         cx: &mut RequestContext<'_>,
-        routed: RoutedPublish,
+        mut routed: RoutedPublish,
         options: PublishOptions,
     ) {
         self.submit_batch(cx.sink);
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
             return reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
         };
-        let retry_options = retry_options(&options);
-        let PublishOptions { ack_level, will_of, will_client, mut principal, .. } = options;
-        let (persistent, has_state) = (routed.is_persistent(), options.session_state.is_some());
-        let RoutedPublish { mut reply_to, message, route, targets, chained_routes, dead_letter } =
-            routed;
-        let conn = reply_to.map(|to| to.conn);
-        let shared = shared_route(&route, &chained_routes);
+        let (reply_to, will_client) = (routed.reply_to, options.will_client);
+        let (conn, persistent) = (reply_to.map(|to| to.conn), routed.is_persistent());
+        let QueueTargets { must_wait, must_store, .. } = routed.targets;
+        let shared = shared_route(&routed.route, &routed.chained_routes);
         let publisher =
             || will_client.map(|client| client.hash).or_else(|| Some(self.publisher_hash(conn?)));
-        let (log, mut mode) = target_log(cx, &message, shared, publisher);
+        let (log, mode) = target_log(cx, &routed.message, shared, publisher);
         let captured = shared.stream.is_some() && log.is_some();
-        let (stream, write) = (shared.stream.as_deref(), options.stream_write.as_deref());
-        let rules = match self.write_rules(cx, conn, stream, log, write) {
-            Ok(rules) => rules,
-            Err(violation) => return reject_publish(cx, reply_to, RequestError::Stream(violation)),
+        let kind = match routed.dead_letter {
+            Some(_) => CrossScopeWrite::DeadLetter,
+            None => CrossScopeWrite::Publish,
         };
-        let reports_position = captured && ack_level == AckLevel::Captured;
-        let is_stored = captured || message.record.guarantee > DeliveryGuarantee::AtMostOnce;
-        let (durable, transient) = split_targets(targets.accepted, is_stored);
-        let (has_durable, is_queued) = (!durable.is_empty(), durable.len() + transient.len() > 0);
-        if let Some(conn) = conn {
-            cx.sink.count_routed(conn, usize::from(log.is_some()), usize::from(is_queued));
-        }
-        let transformed = stream.and_then(|stream| stream.transformed(&message.address));
-        let needs_copy = (persistent && is_volatile(cx, shared)) || transformed.is_some();
-        let spool = log.filter(|_| needs_copy && has_durable).map(|_| spool_log(cx, &message));
-        let log = log.or_else(|| has_durable.then(|| spool_log(cx, &message)));
-        // A dead letter or a delayed message replaces one that is already stored.
-        if (conn.is_some() || will_client.is_some())
-            && let Err(rejection) = self.admit_stored(cx, &message, log, has_state)
-        {
-            will_of.into_iter().for_each(|row| self.remove_will(cx, row));
-            return reject_publish(cx, reply_to, rejection);
-        }
-        let is_answered = reports_position && route.answers_requests();
-        let (address, record) = (&message.address, stored_record(&message.record, is_answered));
-        let mut ops = append_ops(log, spool, address, transformed.as_ref(), &record, &durable);
-        rules.apply(&mut ops, address);
-        ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), write));
+        let mut write = WriteBuilder::new(Some(kind), mode);
+        let dead_letter = routed.dead_letter.take();
+        let mut pending = match self.plan_message(cx, &mut write, routed, log, &options) {
+            Ok(pending) => pending,
+            Err(rejection) => {
+                options.will_of.into_iter().for_each(|row| self.remove_will(cx, row));
+                if let Some(dead) = dead_letter {
+                    let state = &mut *self.broker.lock();
+                    state.queues.on_dead_letter_unrouted(cx, &mut state.timers, *dead);
+                }
+                return reject_publish(cx, reply_to, rejection);
+            }
+        };
+        pending.dead_letter = dead_letter;
+        pending.options = retry_options(&options);
+        pending.principal = options.principal;
+        let (ops, conditions) = (&mut write.ops, options.stream_write.as_deref());
+        ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), conditions));
         if let Some((exchange, subject)) = &retained {
-            principal = principal.or_else(|| cx.shared.authorizer.principal(conn?));
-            ops.push(retained_op(&cx.shared.authorizer, exchange, subject, &message, &principal));
+            let authorizer = &cx.shared.authorizer;
+            let principal = pending.principal.take().or_else(|| authorizer.principal(conn?));
+            ops.push(retained_op(authorizer, exchange, subject, &pending.message, &principal));
+            pending.principal = principal;
         }
         if let Some((key, value)) = options.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
@@ -185,83 +159,60 @@ impl BrokerHandle {
             ops.push(session_state_op(session, &key, value));
         }
         if !ops.is_empty() {
-            ops.extend(dead_letter.as_deref().and_then(|dead| dead.settle_op()));
+            ops.extend(pending.dead_letter.as_deref().and_then(|dead| dead.settle_op()));
         }
-        ops.extend(will_of.map(remove_will_op));
+        ops.extend(options.will_of.map(remove_will_op));
+        let log = Some(pending.log).filter(|log| *log != LogId(0));
         let (retained_order, worker, delivered) =
             begin_delivery(cx, log, retained.as_ref(), persistent || captured);
+        (pending.retained_order, pending.delivered) = (retained_order, delivered);
         if !delivered {
-            prevent_overtaking(&mut ops);
+            prevent_overtaking(ops);
         }
-        let needs_ordering = targets.must_wait || (is_queued && !delivered && !ops.is_empty());
-        let slot =
+        let is_queued = pending.durable.len() + pending.transient.len() > 0;
+        let needs_ordering = must_wait || (is_queued && !delivered && !ops.is_empty());
+        pending.reorder_slot =
             conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));
         // A write for which other messages wait must not be a lazy one.
-        let is_awaited = !persistent && !captured && (slot.is_some() || !delivered);
-        if is_awaited || (persistent && has_durable) {
-            mode = WriteMode::Durable;
+        if !persistent && !captured && (pending.reorder_slot.is_some() || !delivered) {
+            write.mode = WriteMode::Durable;
         }
-        let is_held = needs_ordering && ops.is_empty();
-        let waits = ack_level == AckLevel::Stored || reports_position || targets.must_store;
-        let early =
-            reply_to.as_mut().filter(|_| !waits && !is_held).and_then(|to| to.request_id.take());
-        let session = self.session_of(conn.filter(|_| route.may_reach_sessions()));
-        let pending = Box::new(PendingPublish {
-            reply_to,
-            session: session.or(will_client.map(|client| client.session)),
-            message,
-            route,
-            chained_routes,
-            durable,
-            transient,
-            dead_lettered: targets.dead_lettered,
-            rejected: targets.rejected,
-            report_queue_drops: options.report_queue_drops,
-            dead_letter,
-            log: log.unwrap_or(LogId(0)),
-            spool,
-            retained_order,
-            principal,
-            reorder_slot: slot,
-            ticket: None,
-            delivered,
-            reports_position,
-            republished: options.republished,
-            options: retry_options,
-            atomic: None,
-            result: Ok(Committed::default()),
-        });
-        self.submit_publish(cx, pending, ops, mode, worker, needs_ordering, early);
+        let session = self.session_of(conn.filter(|_| pending.route.may_reach_sessions()));
+        pending.session = session.or(will_client.map(|client| client.session));
+        let waits = options.ack_level == AckLevel::Stored || pending.reports_position || must_store;
+        self.submit_publish(cx, pending, write, worker, waits);
     }
 
     /// Submits the write of a publish, if it needs one. A message that need not wait for the commit
-    /// is delivered first. `early` is the request to answer without waiting for the commit.
+    /// is delivered first. With `reply_waits`, the publisher is answered only after the commit.
     fn submit_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingPublish>,
-        ops: Vec<Op>,
-        mode: WriteMode,
+        mut write: WriteBuilder,
         worker: u16,
-        needs_ordering: bool,
-        early: Option<RequestId>,
+        reply_waits: bool,
     ) {
-        if pending.delivered && needs_ordering && !ops.is_empty() {
+        let has_write = !write.ops.is_empty();
+        if pending.delivered && pending.reorder_slot.is_some() && has_write {
             // The message enters its queues after it is stored and all earlier ones have entered.
             drop(self.deliver_or_hold(cx, &pending));
-        } else if pending.delivered || ops.is_empty() {
+        } else if pending.delivered || !has_write {
             let mut state = self.deliver_or_hold(cx, &pending);
             let Some(delivered) = state.enqueue(cx, pending) else { return };
             pending = delivered;
         }
-        reply_to_publisher(cx, &pending, early);
-        if ops.is_empty() {
-            reply_to_publisher(cx, &pending, pending.request_id());
+        if !reply_waits || !has_write {
+            let request_id = pending.reply_to.as_mut().and_then(|to| to.request_id.take());
+            reply_to_publisher(cx, &pending, request_id);
+        }
+        if !has_write {
             return self.on_dead_letter_unstored(cx, &mut pending);
         }
-        add(&cx.shared.counters.stored, usize::from(pending.log != LogId(0)));
         self.on_dead_letter_submitted(&pending);
-        self.submit_in_order(cx, pending, ops, mode, worker);
+        let publisher = publisher_of(cx, &pending.message);
+        write.push_publish(pending);
+        self.submit_in_order(cx, publisher, write, worker);
     }
 
     /// Returns the exchange and subject under which a message is retained, if it is. At the
@@ -396,7 +347,7 @@ pub(crate) fn target_log(
         return (Some(partition_of(cx, target, subject, key, publisher)), LOG_DEFAULT_MODE);
     }
     let default = cx.shared.default_stream.log(subject, None, None);
-    if message.record.guarantee > DeliveryGuarantee::AtMostOnce {
+    if message.record.is_persistent() {
         return (Some(default), LOG_DEFAULT_MODE);
     }
     let leased = route
@@ -406,82 +357,7 @@ pub(crate) fn target_log(
     (leased.then_some(default), WriteMode::Async)
 }
 
-/// Returns the spool log for a message that only queues reference.
-pub(crate) fn spool_log(cx: &RequestContext<'_>, message: &Message) -> LogId {
-    let spools = &cx.shared.spools;
-    let seed = match &message.address {
-        Address::Subject(_, subject) => hash(subject.as_bytes()),
-        Address::Queue(name) => hash(name),
-    };
-    #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
-    spools[(seed % spools.len() as u64) as usize]
-}
-
-/// Returns `true` if the target stream of a route loses its records at a restart.
-pub(super) fn is_volatile(cx: &RequestContext<'_>, route: &Route) -> bool {
-    route.stream.as_ref().unwrap_or(&cx.shared.default_stream).is_volatile
-}
-
-/// Returns the appends of a message, which its stream stores under the `transformed` address if
-/// there is one. With a `spool`, the queues reference a second copy in it.
-pub(super) fn append_ops(
-    log: Option<LogId>,
-    spool: Option<LogId>,
-    address: &Address,
-    transformed: Option<&Address>,
-    record: &Record,
-    queues: &[QueueTarget],
-) -> Vec<Op> {
-    let stored = transformed.unwrap_or(address);
-    match (log, spool) {
-        (None, _) => Vec::new(),
-        (Some(log), None) => vec![append_op(log, stored, record, queues)],
-        (Some(log), Some(spool)) => {
-            vec![append_op(log, stored, record, &[]), append_op(spool, address, record, queues)]
-        }
-    }
-}
-
 /// Returns the deletion of the record that a message of the server replaces.
 fn replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
     Some(Op::Delete { log: log?, ranges: storage::ranges::of(vec![write?.replaces?]) })
-}
-
-pub(super) fn append_op(log: LogId, to: &Address, record: &Record, queues: &[QueueTarget]) -> Op {
-    let subject = match to {
-        Address::Subject(_, subject) => subject.clone(),
-        Address::Queue(_) => Subject::default(),
-    };
-    Op::Append(Append {
-        log,
-        body: Body::Record(StoredRecord {
-            subject,
-            timestamp_ms: record.timestamp_ms,
-            tail: storage::record::encode(to, record),
-        }),
-        targets: queues
-            .iter()
-            .map(|target| RefTarget {
-                record: 0,
-                queue: target.queue.log(),
-                priority: target.priority,
-            })
-            .collect(),
-        dedup_id: None,
-        rules: None,
-    })
-}
-
-/// Splits queues into those that get a stored reference and those that keep the message in memory.
-pub(super) fn split_targets(
-    mut targets: Vec<QueueTarget>,
-    is_stored: bool,
-) -> (Vec<QueueTarget>, Vec<QueueTarget>) {
-    let transient = targets.extract_if(.., |target| !is_stored_in(target, is_stored)).collect();
-    (targets, transient)
-}
-
-/// Returns `true` if a queue gets a stored reference to a message.
-pub(super) fn is_stored_in(target: &QueueTarget, is_stored: bool) -> bool {
-    target.store_all || (is_stored && target.queue.is_durable())
 }

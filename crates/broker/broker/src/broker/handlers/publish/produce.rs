@@ -11,28 +11,22 @@ use model::limits::SizeLimit;
 use model::subject::Subject;
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
-use storage::{
-    Append as AppendOp, AppendRules, Body, Committed, LogId, Op, RefTarget, WriteMode, batch,
-};
+use storage::{LogId, batch};
 
+use super::builder::{BatchPlacement, REFERENCES_MAX, WriteBuilder};
 use super::reply::{STREAM_SIZE_SETTING, too_large};
 use super::transaction::TransactionTarget;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::stream::filter_view::addressed_records;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
-use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
-use crate::event::EventKind;
-use crate::publish::pending::{AppendRole, PendingAppend};
+use crate::publish::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
 use crate::streams::registry::{StreamOrView, find_filter_view, find_stream};
-
-/// Maximum number of queue references that one batch, or one step of a release, can create.
-pub(super) const TARGETS_MAX: usize = 200_000;
 
 /// Maximum size of the decompressed records of a batch, in bytes and as a percentage of the memory
 /// budget. The size bounds the time for which one batch occupies a worker.
@@ -43,21 +37,11 @@ const DECODED_SHARE: u64 = 20;
 /// Maximum number of invalid records that an error lists.
 const LISTED_RECORDS_MAX: usize = 1_000;
 
-struct AppendRequest {
-    reply_to: ReplyTo,
-    log: LogId,
-    subject: Subject,
-    stored_subject: Subject,
-    rules: Option<Box<AppendRules>>,
-    transaction: Option<TransactionTarget>,
-}
-
 /// The log that a batch is appended to, and the limits that apply.
 struct PartitionTarget {
     log: LogId,
     subject: Subject,
-    /// The subject after the stream's transform.
-    stored_subject: Subject,
+    placement: BatchPlacement,
     /// The log is shared with other topic names.
     is_view: bool,
     /// Maximum size of a batch in bytes.
@@ -65,7 +49,6 @@ struct PartitionTarget {
     /// Records without a key are rejected.
     requires_key: bool,
     record_rules: Option<Arc<RecordRules>>,
-    rules: Option<Box<AppendRules>>,
 }
 
 /// The destination of a batch.
@@ -87,13 +70,17 @@ impl PartitionTarget {
         let transformed = options.transform.as_ref().and_then(|rule| rule.apply(&subject));
         Ok(Self {
             log,
-            stored_subject: transformed.unwrap_or_else(|| subject.clone()),
+            placement: BatchPlacement {
+                rules: append_rules(stream),
+                transformed,
+                is_volatile: stream.durability == Durability::Memory,
+                producer: None,
+            },
             subject,
             is_view: false,
             max_batch_bytes: retention.max_message_bytes.map(|bytes| bytes as usize),
             requires_key: retention.cleanup.compacts(),
             record_rules: retention.rules.clone(),
-            rules: append_rules(stream),
         })
     }
 }
@@ -144,7 +131,6 @@ impl BrokerHandle {
             return Ok(());
         }
         let (checked, partition) = self.validate_append(cx, reply_to.conn, &append, existing)?;
-        let PartitionTarget { log, subject, stored_subject, rules, .. } = partition;
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;
@@ -152,8 +138,7 @@ impl BrokerHandle {
         }
         let transaction =
             append.transaction.map(|transaction| (transaction, append.stream, append.partition));
-        let target = AppendRequest { reply_to, log, subject, stored_subject, rules, transaction };
-        self.append_checked(cx, target, batch, &checked);
+        self.append_checked(cx, reply_to, partition, transaction, batch, &checked);
         Ok(())
     }
 
@@ -197,42 +182,22 @@ impl BrokerHandle {
     fn append_checked(
         &mut self,
         cx: &mut RequestContext<'_>,
-        placed: AppendRequest,
+        reply_to: ReplyTo,
+        PartitionTarget { log, subject, placement, .. }: PartitionTarget,
+        transaction: Option<TransactionTarget>,
         batch: Bytes,
         checked: &CheckedBatch,
     ) {
-        let AppendRequest { reply_to, log, subject, stored_subject, rules, transaction } = placed;
         let route = self.append_route(cx, log, &subject);
         let durable = match &route.queues[..] {
             [] => Vec::new(),
             queues => self.broker.lock().queues.durable_targets(queues),
         };
-        if durable.len() * checked.count as usize > TARGETS_MAX {
+        if durable.len() * checked.count as usize > REFERENCES_MAX {
             return cx.reject(reply_to, RequestError::Limit("queue references per batch"));
         }
         let transactional =
             checked.producer.filter(|producer| producer.kind == storage::BatchKind::Transactional);
-        // Queues get the records of a transaction when it has committed.
-        let durable = if transactional.is_some() { Vec::new() } else { durable };
-        let mode = if durable.is_empty() { LOG_DEFAULT_MODE } else { WriteMode::Durable };
-        let targets = (0..checked.count)
-            .flat_map(|record| {
-                let target =
-                    move |queue: &QueueId| RefTarget { record, queue: queue.log(), priority: 0 };
-                durable.iter().map(target)
-            })
-            .collect();
-        let append = Op::Append(AppendOp {
-            log,
-            body: Body::Batch {
-                bytes: batch.clone(),
-                subject: stored_subject,
-                producer: checked.producer,
-            },
-            targets,
-            dedup_id: None,
-            rules,
-        });
         add(&cx.shared.counters.messages_in, checked.count as usize);
         // The shard of a remote partition counts the transactional records that it stores.
         if transactional.is_none() || !cx.shared.shards.is_relay_log(log) {
@@ -241,31 +206,17 @@ impl BrokerHandle {
         add(&cx.shared.counters.bytes_in, batch.len());
         let queued = if route.queues.is_empty() { 0 } else { checked.count as usize };
         cx.sink.count_routed(reply_to.conn, checked.count as usize, queued);
-        let worker = cx.shared.worker_of(log);
-        let mut pending = Box::new(PendingAppend {
-            reply_to,
-            log,
-            subject,
-            batch,
-            route,
-            durable,
-            role: AppendRole::Plain,
-            result: Ok(Committed::default()),
-        });
+        let pending = PendingAppend { reply_to, ..PendingAppend::new(log, subject, batch, route) };
+        let placement = BatchPlacement { producer: checked.producer, ..placement };
         if let Some(producer) = transactional {
-            return self.broker.lock().append_transactional(
-                cx,
-                transaction,
-                &producer,
-                append,
-                pending,
-            );
+            // Queues get the records of a transaction when it has committed.
+            let mut state = self.broker.lock();
+            return state.append_transactional(cx, transaction, &producer, pending, placement);
         }
-        let kind = Some(CrossScopeWrite::QueueReferences);
-        cx.shared.submit_as(kind, vec![append], mode, worker, move |result| {
-            pending.result = result;
-            EventKind::Appended(pending)
-        });
+        let mut write = WriteBuilder::new(Some(CrossScopeWrite::QueueReferences), LOG_DEFAULT_MODE);
+        let pending = PendingAppend { durable, ..pending };
+        write.push_batch(cx, pending, 0..checked.count, Some(placement));
+        write.submit(cx.shared, cx.shared.worker_of(log));
     }
 }
 

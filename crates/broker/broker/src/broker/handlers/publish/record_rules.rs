@@ -19,6 +19,7 @@ use crate::auth::permissions::describe_permission;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::request_context::RequestContext;
+use crate::routing::target::TargetStream;
 use crate::streams::registry::stream_name;
 
 /// Maximum length of the name of a subject in the schema registry, in bytes.
@@ -46,13 +47,17 @@ impl BrokerHandle {
         self.broker.lock().coordinators.schemas()
     }
 
-    /// Applies the rules of a stream to a record that is published to it.
+    /// Applies the size limit and the rules of a stream to a record that is written to it.
     pub(crate) fn apply_record_rules(
         &self,
         cx: &RequestContext<'_>,
-        rules: &RecordRules,
+        stream: &TargetStream,
         record: &mut Record,
     ) -> Result<(), RequestError> {
+        if let Some(bytes) = stream.max_message_bytes.filter(|max| record.payload().len() > *max) {
+            return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
+        }
+        let Some(rules) = &stream.record_rules else { return Ok(()) };
         if rules.uses_append_time {
             record.timestamp_ms = cx.now.unix_ms;
         }

@@ -13,16 +13,16 @@ use broker_api::{
 use bytes::Bytes;
 use catalog::Stream;
 use hashbrown::HashSet;
-use model::limits::SizeLimit;
-use model::record::{Address, DeliveryGuarantee, Record};
+use model::record::{Address, Record};
 use security::{Action, Permissions};
 use storage::{Committed, FailedCondition, LogId, Op, SubmitError, WriteMode};
 
+use super::builder::WriteBuilder;
 use super::conditional::RETRIES_MAX;
-use super::persist::{append_op, append_ops, split_targets, spool_log, target_log};
-use super::reply::{STREAM_SIZE_SETTING, reject_publish, too_large};
+use super::persist::target_log;
+use super::reply::{reject_publish, too_large};
 use super::republish::CommittedRecord;
-use super::route::resolve_header_bindings;
+use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::auth::denies;
 use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
@@ -34,11 +34,12 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{SPOOL, write_error};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
-use crate::event::{BrokerEvent, EventKind, OrderEvent};
+use crate::event::{BrokerEvent, EventKind};
 use crate::publish::fan_out::LogCommit;
-use crate::publish::pending::PendingPublish;
-use crate::publish::pending_write::{CopiedRecords, PendingRecords, PendingWrite};
-use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
+use crate::publish::pending::PublishOptions;
+use crate::publish::pending_records::{CopiedRecords, PendingRecords};
+use crate::publish::write::WriteEffect;
+use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::Route;
@@ -48,8 +49,6 @@ use crate::streams::purge::PendingPurge;
 use crate::streams::registry::stream_name;
 use crate::streams::write_rules::WriteRules;
 
-/// Maximum number of queue references that one write can create.
-pub(super) const TARGETS_MAX: usize = 200_000;
 /// The number of headers that the server can add to a record that it copies, beyond a client's limit.
 const ADDED_HEADERS_MAX: usize = 4;
 const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
@@ -164,8 +163,8 @@ impl BrokerHandle {
         cx.reply(reply_to, reply);
     }
 
-    /// Returns the route and the log of a published record. A record that no stream captures is
-    /// made persistent, so that the default stream stores it.
+    /// Returns the route and the log of a published record. The record is persistent, because its
+    /// writer is told that it is stored.
     fn route_record(
         &mut self,
         cx: &RequestContext<'_>,
@@ -176,10 +175,7 @@ impl BrokerHandle {
             return Err(NOT_STORABLE);
         }
         let route = self.route(cx, &message.address);
-        if route.stream.is_none() {
-            let guarantee = &mut message.record.guarantee;
-            *guarantee = DeliveryGuarantee::AtLeastOnce.max(*guarantee);
-        }
+        message.record.make_persistent();
         let (log, _) = target_log(cx, message, &route, || None);
         Ok((route, log.ok_or(NOT_STORABLE)?))
     }
@@ -240,160 +236,88 @@ impl BrokerHandle {
         if count > 0 && cx.shared.resources.any_owner_over_quota() {
             self.broker.lock().owners.check_bytes(&to.stream.name)?;
         }
+        let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
+        let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), mode);
         // This operation fails if the stream has been deleted, so that no checkpoint outlives it.
-        let mut ops = vec![Op::Advance { log: to.log, end: 0, is_exact: false }];
-        let records = match target {
-            WriteTarget::Publish(given) => PendingRecords::Published(self.plan_publishes(
-                cx,
-                conn,
-                &to,
-                given.is_some(),
-                records,
-                &mut ops,
-            )?),
+        write.ops.push(Op::Advance { log: to.log, end: 0, is_exact: false });
+        match target {
+            WriteTarget::Publish(given) => {
+                for record in records {
+                    self.plan_record(cx, conn, &to, given.is_some(), record, &mut write)?;
+                }
+            }
             WriteTarget::Copy { .. } if to.partition.is_default => {
                 return Err(RequestError::Reserved);
             }
             WriteTarget::Copy { end, .. } => {
-                let messages = self.plan_copies(cx, conn, &to, records, &mut ops)?;
-                ops.extend(end.map(|end| Op::Advance { log: to.log, end, is_exact: false }));
-                let (log, stream, appended) = (to.log, to.stream.clone(), Vec::new());
-                PendingRecords::Copied(CopiedRecords { log, stream, messages, appended, bytes })
+                let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
+                write.ops.extend(end.map(|end| Op::Advance { log: to.log, end, is_exact: false }));
+                let (log, stream, result) = (to.log, to.stream.clone(), Ok(Committed::default()));
+                write.push_copies(CopiedRecords { log, stream, messages, result, bytes });
+                cx.sink.count_routed(conn, count, 0);
             }
-        };
+        }
         let reserved = checkpoint
             .as_ref()
             .map(|checkpoint| self.broker.lock().begin_checkpoint(cx, to.log, checkpoint));
         let reserved = reserved.transpose()?;
         let change = reserved.as_ref().zip(checkpoint.as_ref());
-        ops.extend(change.map(|(write, checkpoint)| write.op(checkpoint.value.as_deref())));
+        write.ops.extend(change.map(|(row, checkpoint)| row.op(checkpoint.value.as_deref())));
         add(&cx.shared.counters.messages_in, count);
         add(&cx.shared.counters.bytes_in, bytes);
-        add(&cx.shared.counters.stored, count);
-        cx.sink.count_routed(conn, count, 0);
-        let pending = PendingWrite {
-            reply_to,
-            log: to.log,
-            partition: to.partition,
-            records,
-            checkpoint: reserved,
-            ticket: None,
-            retry,
-            result: Ok(Committed::default()),
-        };
-        // An append to the spool raises the mode of a write to a memory stream.
-        let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
-        self.submit_write(cx, Box::new(pending), ops, mode);
+        let Destination { log, partition, .. } = to;
+        let pending = PendingRecords { reply_to, log, partition, checkpoint: reserved, retry };
+        write.effect = WriteEffect::Records(Box::new(pending));
+        self.submit_in_order(cx, Some(conn), write, cx.shared.worker_of(log));
         Ok(())
     }
 
-    /// Submits a write in the order of its publisher's messages (ADR 42).
-    fn submit_write(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingWrite>,
-        ops: Vec<Op>,
-        mut mode: WriteMode,
-    ) {
-        let (worker, mut held) = (cx.shared.worker_of(pending.log), Vec::new());
-        if let PendingRecords::Published(publishes) = &pending.records
-            && !publishes.is_empty()
-        {
-            if publishes.iter().any(|publish| publish.spool.is_some()) {
-                mode = WriteMode::Durable;
-            }
-            let is_ordered = worker == cx.shared.default_worker();
-            let (ticket, earlier) = self.order.begin_write(pending.reply_to.conn, is_ordered);
-            (pending.ticket, held) = (Some(ticket), earlier);
-            if worker != cx.worker {
-                cx.sink.flush();
-            }
-        }
-        let events = cx.shared.events.clone();
-        cx.shared.submit_as(Some(CrossScopeWrite::Records), ops, mode, worker, move |result| {
-            for message in held {
-                events.post(worker, BrokerEvent(OrderEvent::Deliver(message).into()));
-            }
-            pending.result = result;
-            EventKind::Written(pending)
-        });
-    }
-
-    /// Routes the records of a write, and adds their appends to `ops`. `is_given` is `true` if the
-    /// request has named the partition.
-    fn plan_publishes(
+    /// Routes a record, and adds it to a write. `is_given` is `true` if the request has named the
+    /// partition.
+    fn plan_record(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         to: &Destination,
         is_given: bool,
-        records: Vec<NewRecord>,
-        ops: &mut Vec<Op>,
-    ) -> Result<Vec<PendingPublish>, RequestError> {
-        let (mut publishes, mut references) = (Vec::with_capacity(records.len()), 0);
-        let accepts_any_key = is_given && to.stream.single_subject;
-        for NewRecord { to: address, record, offset, write } in records {
-            if offset.is_some() {
-                return Err(RequestError::InvalidRecord("only a copied record can have an offset"));
-            }
-            let mut message = Message::new(address, Record { retain: false, ..record }, Some(conn));
-            let (route, log) = self.route_record(cx, &mut message)?;
-            if log != to.log && !(accepts_any_key && to.stream.logs.contains(&log)) {
-                return Err(WRONG_STREAM);
-            }
-            let (queues, chained_routes) =
-                resolve_header_bindings(&route, &[], Some(&message.record));
-            let targets = match queues.is_empty() {
-                true => QueueTargets::default(),
-                false => self.broker.lock().select_queues(cx, &queues, &message)?,
-            };
-            references += targets.accepted.len();
-            if targets.rejected {
-                return Err(RequestError::Limit("messages per queue"));
-            } else if references > TARGETS_MAX {
-                return Err(RequestError::Limit("queue references per batch"));
-            } else if targets.has_ttl {
-                start_queue_ttl(cx, &mut message.record);
-            }
-            self.admit_record(cx, to, &mut message)?;
-            let (stream, log) = (route.stream.as_deref(), Some(to.log));
-            let rules = self.write_rules(cx, Some(conn), stream, log, write.as_deref());
-            let rules = rules.map_err(RequestError::Stream)?;
-            let (durable, transient) = split_targets(targets.accepted, true);
-            let transformed = stream.and_then(|stream| stream.transformed(&message.address));
-            let needs_copy = to.stream.is_volatile || transformed.is_some();
-            let spool = (needs_copy && !durable.is_empty()).then(|| spool_log(cx, &message));
-            let mut appends = append_ops(
-                log,
-                spool,
-                &message.address,
-                transformed.as_ref(),
-                &message.record,
-                &durable,
-            );
-            rules.apply(&mut appends, &message.address);
-            ops.extend(appends);
-            publishes.push(PendingPublish {
-                reply_to: Some(ReplyTo::silent(conn)),
-                durable,
-                transient,
-                log: to.log,
-                spool,
-                delivered: false,
-                ..PendingPublish::unstored(Arc::new(message), route, chained_routes)
-            });
+        new: NewRecord,
+        write: &mut WriteBuilder,
+    ) -> Result<(), RequestError> {
+        if new.offset.is_some() {
+            return Err(RequestError::InvalidRecord("only a copied record can have an offset"));
         }
-        Ok(publishes)
+        let mut message = Message::new(new.to, Record { retain: false, ..new.record }, Some(conn));
+        let (route, log) = self.route_record(cx, &mut message)?;
+        let accepts_any_key = is_given && to.stream.single_subject;
+        if log != to.log && !(accepts_any_key && to.stream.logs.contains(&log)) {
+            return Err(WRONG_STREAM);
+        }
+        let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
+        let targets = match queues.is_empty() {
+            true => QueueTargets::default(),
+            false => self.broker.lock().select_queues(cx, &queues, &mut message)?,
+        };
+        if targets.rejected {
+            return Err(RequestError::Limit("messages per queue"));
+        }
+        self.admit_record(cx, to, &mut message)?;
+        let (reply_to, message) = (Some(ReplyTo::silent(conn)), Arc::new(message));
+        let routed =
+            RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
+        let options = PublishOptions { stream_write: new.write, ..PublishOptions::default() };
+        let publish = self.plan_message(cx, write, routed, Some(to.log), &options)?;
+        write.push_publish(publish);
+        Ok(())
     }
 
-    /// Adds the appends of copied records to `ops`, and returns their messages.
+    /// Adds the appends of copied records to a write, and returns their messages.
     fn plan_copies(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         to: &Destination,
         records: Vec<NewRecord>,
-        ops: &mut Vec<Op>,
+        builder: &mut WriteBuilder,
     ) -> Result<Vec<Message>, RequestError> {
         let ascends = |pair: &[NewRecord]| match (pair[0].offset, pair[1].offset) {
             (Some(one), Some(next)) => one < next,
@@ -409,15 +333,14 @@ impl BrokerHandle {
                 return Err(NOT_STORABLE);
             }
             self.admit_record(cx, to, &mut message)?;
+            self.admit_stored(cx, &message, Some(to.log), false)?;
             if write.as_ref().is_some_and(|write| write.rollup == Some(Rollup::All)) {
                 self.check_purge(cx, conn, &to.stream).map_err(RequestError::Stream)?;
             }
             let is_exact = messages.is_empty();
-            ops.extend(offset.map(|end| Op::Advance { log: to.log, end, is_exact }));
-            let mut append = [append_op(to.log, &message.address, &message.record, &[])];
-            WriteRules::unchecked(&to.stream, write.as_deref())
-                .apply(&mut append, &message.address);
-            ops.extend(append);
+            builder.ops.extend(offset.map(|end| Op::Advance { log: to.log, end, is_exact }));
+            let rules = WriteRules::unchecked(&to.stream, write.as_deref());
+            builder.append_copy(to.log, &message, rules);
             messages.push(message);
         }
         Ok(messages)
@@ -430,14 +353,7 @@ impl BrokerHandle {
         to: &Destination,
         message: &mut Message,
     ) -> Result<(), RequestError> {
-        let payload = message.record.value.as_ref().map_or(0, Bytes::len);
-        if let Some(bytes) = to.stream.max_message_bytes.filter(|limit| payload > *limit) {
-            return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
-        }
-        if let Some(rules) = &to.stream.record_rules {
-            self.apply_record_rules(cx, rules, &mut message.record)?;
-        }
-        self.admit_stored(cx, message, Some(to.log), false)?;
+        self.apply_record_rules(cx, &to.stream, &mut message.record)?;
         if message.record.timestamp_ms == 0 {
             message.record.timestamp_ms = cx.now.unix_ms;
         }
@@ -449,43 +365,28 @@ impl BrokerHandle {
     pub(crate) fn on_records_written(
         &mut self,
         cx: &mut RequestContext<'_>,
-        pending: PendingWrite,
+        PendingRecords { reply_to, log, partition, checkpoint, retry }: PendingRecords,
+        result: Result<Vec<LogCommit>, SubmitError>,
     ) {
-        let PendingWrite { reply_to, log, partition, records, checkpoint, ticket, retry, result } =
-            pending;
         if let Some(write) = &checkpoint {
             self.broker.lock().checkpoints.end_write(write);
         }
-        let mut appended = match result {
-            Ok(committed) => committed.appended.into_iter(),
-            Err(error) => {
-                ticket.into_iter().for_each(|ticket| self.end_write(cx, ticket));
-                return retry_or_reject(cx, reply_to, log, retry, &error);
-            }
+        let commits = match result {
+            Ok(commits) => commits,
+            Err(error) => return retry_or_reject(cx, reply_to, log, retry, &error),
         };
         let position =
             |at: &storage::Appended| WrittenRecord { offset: at.base, duplicate: at.duplicate };
-        let (mut positions, mut commits) = (Vec::new(), Vec::new());
-        match records {
-            PendingRecords::Published(mut publishes) => {
-                if let Some(last) = publishes.last_mut() {
-                    last.ticket = ticket;
-                }
-                for mut publish in publishes {
-                    let own = appended.by_ref().take(1 + usize::from(publish.spool.is_some()));
-                    publish.result = Ok(Committed { appended: own.collect() });
-                    positions.extend(publish.appended().map(position));
-                    commits.push(LogCommit::Publish(Box::new(publish)));
-                }
-            }
-            PendingRecords::Copied(mut copied) => {
-                copied.appended = appended.collect();
-                positions.extend(copied.appended.iter().map(position));
-                commits.push(LogCommit::Copied(Box::new(copied)));
+        let mut positions = Vec::new();
+        for commit in &commits {
+            if let LogCommit::Publish(publish) = commit {
+                positions.extend(publish.appended().map(position));
+            } else if let LogCommit::Copied(copied) = commit {
+                positions.extend(copied.appended().iter().map(position));
             }
         }
         let checkpoint_version = checkpoint.map_or(0, |write| write.version);
-        self.on_log_commits(cx, log, commits);
+        self.on_log_commits(cx, commits);
         let written = Written { partition, records: positions, checkpoint_version };
         cx.reply(reply_to, Reply::Written(written));
     }
@@ -497,7 +398,7 @@ impl BrokerHandle {
         copied: &CopiedRecords,
     ) {
         let log = copied.log;
-        let stored = copied.messages.iter().zip(&copied.appended).filter(|(_, at)| !at.duplicate);
+        let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
         if let Some((_, last)) = stored.clone().next_back() {
             self.broker.lock().on_committed(cx, log, last.base);
             self.wake_readers(cx, log, copied.bytes);
@@ -509,7 +410,7 @@ impl BrokerHandle {
                 self.continue_purge(cx, PendingPurge::of_subject(log, subject, offset));
             }
             let position = CommittedRecord { log, offset, previous, republished: 0 };
-            self.republish(cx, &copied.stream, subject, message, position);
+            self.republish(cx, &copied.stream, subject, &message.record, position);
         }
     }
 }

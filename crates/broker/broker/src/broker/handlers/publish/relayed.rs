@@ -9,19 +9,17 @@ use std::sync::atomic::Ordering;
 use broker_api::Message;
 use bytes::Bytes;
 use model::subject::Subject;
-use storage::{Append, Appended, Body, Committed, Op, RefTarget, batch};
+use storage::batch;
 
-use super::persist::{append_op, split_targets};
-use super::records::TARGETS_MAX;
-use super::route::{resolve_header_bindings, shared_route};
+use super::builder::{BatchPlacement, Placement, WriteBuilder};
+use super::route::{RoutedPublish, resolve_header_bindings, shared_route};
 use crate::broker::handle::BrokerHandle;
-use crate::context::ids::QueueId;
 use crate::context::message::detach;
 use crate::context::metrics::add;
-use crate::context::sink::ReplyTo;
-use crate::publish::pending::{AppendRole, PendingAppend, PendingPublish};
-use crate::publish::pending_relay::{PendingStep, RelayedDelivery};
-use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
+use crate::publish::fan_out::LogCommit;
+use crate::publish::pending::{AppendRole, PendingAppend};
+use crate::publish::pending_relay::PendingStep;
+use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::router::count_receivers;
 use crate::routing::spread_demand::Demand;
@@ -35,15 +33,13 @@ const BROADCAST_BYTES_MAX: usize = 16 << 20;
 struct RelayPlan<'a> {
     step: &'a mut PendingStep,
     is_stored: bool,
-    appends: Vec<Op>,
-    /// The number of further queue references that the write can have.
-    credit: usize,
+    write: &'a mut WriteBuilder,
 }
 
 impl BrokerHandle {
-    /// Adds the deliveries of the records from the offset `from` on to a step, and returns their
-    /// appends. It lowers the step's position if they need too many queue references. The result is
-    /// `None` if the home cannot take records at present.
+    /// Adds the records from the offset `from` on to the write of a step. It lowers the step's position
+    /// if they need too many queue references. The result is `None` if the home cannot take records at
+    /// present.
     pub(crate) fn plan_relayed(
         &mut self,
         cx: &RequestContext<'_>,
@@ -51,9 +47,10 @@ impl BrokerHandle {
         from: u64,
         demand: Demand,
         step: &mut PendingStep,
-    ) -> Option<Vec<Op>> {
+        write: &mut WriteBuilder,
+    ) -> Option<()> {
         if demand == Demand::None {
-            return Some(Vec::new());
+            return Some(());
         }
         // A storage quota does not apply. The partition pins these records until the home has them.
         if cx.shared.resources.memory_error().is_some()
@@ -62,7 +59,7 @@ impl BrokerHandle {
             return None;
         }
         let is_stored = demand == Demand::Stored;
-        let mut plan = RelayPlan { step, is_stored, appends: Vec::new(), credit: TARGETS_MAX };
+        let mut plan = RelayPlan { step, is_stored, write };
         for entry in entries {
             let rest = match entry {
                 RelayEntry::Records(subject, mut records) => {
@@ -78,7 +75,7 @@ impl BrokerHandle {
                 break;
             }
         }
-        Some(plan.appends)
+        Some(())
     }
 
     /// Plans records that a broker has encoded. Returns the offset of the first one that is left
@@ -93,7 +90,7 @@ impl BrokerHandle {
         let log = plan.step.log;
         let has_origins = !self.broker.lock().relays.origins.is_empty();
         for (offset, timestamp_ms, tail) in records {
-            if plan.credit == 0 {
+            if plan.write.remaining_references() == 0 {
                 return Ok(Some(offset));
             }
             let Ok(view) = batch::record(offset, timestamp_ms, tail) else {
@@ -116,29 +113,26 @@ impl BrokerHandle {
             }
             let mut targets = match queues.is_empty() {
                 true => QueueTargets::default(),
-                false => self.broker.lock().select_queues(cx, &queues, &message)?,
+                false => self.broker.lock().select_queues(cx, &queues, &mut message)?,
             };
-            // The publisher has its acknowledgement, so a full queue can only drop the record.
-            add(&cx.shared.counters.queue_length_dropped, queues.len() - targets.accepted.len());
             targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
-            if targets.has_ttl {
-                start_queue_ttl(cx, &mut message.record);
-            }
             detach(&mut message);
-            let (durable, transient) = split_targets(targets.accepted, true);
-            if plan.is_stored {
-                plan.appends.push(append_op(log, &message.address, &message.record, &durable));
-            }
-            plan.credit = plan.credit.saturating_sub(durable.len());
+            let routed = RoutedPublish {
+                reply_to: None,
+                message: Arc::new(message),
+                route,
+                targets,
+                chained_routes: chained,
+                dead_letter: None,
+            };
+            // The partition has already applied the rules of the stream.
+            let stored_in = plan.is_stored.then_some(log);
+            let placement = Placement { log: stored_in, is_captured: true, ..Placement::default() };
+            let mut publish = plan.write.append_message(cx, routed, placement);
+            // A record that is not stored also keeps its place in the order of the log.
+            publish.log = log;
+            plan.write.push(LogCommit::Publish(publish), usize::from(plan.is_stored));
             plan.step.count += 1;
-            plan.step.deliveries.push(RelayedDelivery::Record(Box::new(PendingPublish {
-                durable,
-                transient,
-                dead_lettered: targets.dead_lettered,
-                log,
-                delivered: false,
-                ..PendingPublish::unstored(Arc::new(message), route, chained)
-            })));
         }
         Ok(None)
     }
@@ -163,39 +157,22 @@ impl BrokerHandle {
             false => Vec::new(),
         };
         // One record is always taken, so that the step makes progress.
-        let fitting = plan.credit.checked_div(durable.len()).unwrap_or(usize::MAX).max(1);
+        let fitting = plan
+            .write
+            .remaining_references()
+            .checked_div(durable.len())
+            .unwrap_or(usize::MAX)
+            .max(1);
         let part = part_of(bytes, from, fitting)?;
-        if plan.is_stored {
-            let targets = (0..part.count).flat_map(|record| {
-                let target =
-                    move |queue: &QueueId| RefTarget { record, queue: queue.log(), priority: 0 };
-                durable.iter().map(target)
-            });
-            let (bytes, subject) = (part.batch.clone(), subject.clone());
-            let (body, targets) =
-                (Body::Batch { bytes, subject, producer: None }, targets.collect());
-            plan.appends.push(Op::Append(Append {
-                log,
-                body,
-                targets,
-                dedup_id: None,
-                rules: None,
-            }));
+        let mut pending =
+            PendingAppend { durable, ..PendingAppend::new(log, subject, part.batch, route) };
+        if !plan.is_stored {
+            pending = pending.at(AppendRole::Unstored, 0, u64::from(part.count - 1));
         }
-        plan.credit = plan.credit.saturating_sub(durable.len() * part.count as usize);
+        let placement = plan.is_stored.then(BatchPlacement::default);
+        plan.write.push_batch(cx, pending, 0..part.count, placement);
         plan.step.count += u64::from(part.count);
-        let appended = vec![Appended { last: u64::from(part.count - 1), ..Appended::default() }];
-        plan.step.deliveries.push(RelayedDelivery::Batch(Box::new(PendingAppend {
-            reply_to: ReplyTo::NOBODY,
-            log,
-            subject,
-            batch: part.batch,
-            route,
-            durable,
-            role: if plan.is_stored { AppendRole::Plain } else { AppendRole::Unstored },
-            result: Ok(Committed { appended }),
-        })));
         let last = || batch::BatchHeader::decode(bytes).ok().map(|header| header.last() + 1);
-        part.rest.or_else(|| last().filter(|_| plan.credit == 0))
+        part.rest.or_else(|| last().filter(|_| plan.write.remaining_references() == 0))
     }
 }

@@ -6,18 +6,17 @@
 //!
 //! All steps run on the worker of the log. Without a receiver, nothing is read.
 
-use storage::{Appended, Body, Committed, LogId, Op, ReadError, RefTarget, SubmitError, WriteMode};
+use storage::{LogId, ReadError, WriteMode};
 
+use super::builder::WriteBuilder;
 use super::commit::receivers;
-use super::produce::TARGETS_MAX;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
-use crate::event::EventKind;
 use crate::publish::fan_out::LogCommit;
 use crate::publish::pending::{AppendRole, PendingAppend};
+use crate::publish::write::WriteEffect;
 use crate::request_context::RequestContext;
 use crate::sessions::SessionEvent;
 use crate::streams::StreamEvent;
@@ -33,7 +32,7 @@ impl BrokerHandle {
         let stable = cx.engine().bounds(log).map_or(offsets.end, |bounds| bounds.end);
         offsets.end = offsets.end.min(stable);
         if receivers(&self.append_route(cx, log, &subject)) == 0 {
-            return self.on_log_commit(cx, LogCommit::Released(log, offsets.end));
+            return self.on_log_commits(cx, [LogCommit::Released(log, offsets.end)]);
         }
         match read_step(cx.engine(), log, &offsets) {
             Err(ReadError::NotResident) => cx.load(STEP_BYTES, move |engine, _| {
@@ -53,104 +52,36 @@ impl BrokerHandle {
         let Some(ReleaseStep { batches, first, mut next }) = step else {
             return self.broker.lock().suspend_release(log);
         };
-        let spool = spool_of(cx, log);
-        let (mut released, mut ops, mut credit) = (Vec::new(), Vec::new(), TARGETS_MAX as u64);
+        let mut write = WriteBuilder::new(Some(CrossScopeWrite::Release), WriteMode::Durable);
         for batch in batches {
             let Some(subject) = batch.subjects.of(0).cloned() else { continue };
             let route = self.append_route(cx, log, &subject);
             let durable = self.broker.lock().queues.durable_targets(&route.queues);
             let (base, queues) = (batch.base.max(first), durable.len() as u64);
-            let fitting = credit.checked_div(queues).unwrap_or(u64::MAX);
-            if fitting <= batch.last - base && !ops.is_empty() {
+            let fitting =
+                (write.remaining_references() as u64).checked_div(queues).unwrap_or(u64::MAX);
+            if fitting <= batch.last - base && !write.ops.is_empty() {
                 next = base;
                 break;
             }
             // A batch takes several steps if many queues were bound after it was accepted.
             let last = batch.last.min(base.saturating_add(fitting.saturating_sub(1)));
-            credit = credit.saturating_sub((last - base + 1) * queues);
-            if !durable.is_empty() {
-                let records = (0..).zip(batch.base..=last).filter(|(_, offset)| *offset >= base);
-                let records = records.map(|(record, _)| record);
-                let targets = records.flat_map(|record| {
-                    durable.iter().map(move |queue| RefTarget {
-                        record,
-                        queue: queue.log(),
-                        priority: 0,
-                    })
-                });
-                let body = Body::Batch {
-                    bytes: batch.bytes.clone(),
-                    subject: subject.clone(),
-                    producer: None,
-                };
-                let targets = targets.collect();
-                ops.push(Op::Append(storage::Append {
-                    log: spool,
-                    body,
-                    targets,
-                    dedup_id: None,
-                    rules: None,
-                }));
-            }
-            let appended = vec![Appended { base, last, ..Appended::default() }];
-            released.push(PendingAppend {
-                reply_to: ReplyTo::NOBODY,
-                log,
-                subject,
-                batch: batch.bytes,
-                route,
-                durable,
-                role: AppendRole::Released(spool, base - batch.base),
-                result: Ok(Committed { appended }),
-            });
+            let index = |offset: u64| u32::try_from(offset - batch.base).unwrap_or(u32::MAX);
+            let pending = PendingAppend::new(log, subject, batch.bytes, route);
+            let pending = PendingAppend { durable, ..pending.at(AppendRole::Released, base, last) };
+            write.push_batch(cx, pending, index(base)..index(last + 1), None);
             if last < batch.last {
                 next = last + 1;
                 break;
             }
         }
-        if ops.is_empty() {
-            return self.on_release_stored(cx, log, next, released, Ok(Committed::default()));
+        write.effect = WriteEffect::Release { log, next };
+        if write.ops.is_empty() {
+            return self.on_written(cx, write.without_storing());
         }
-        ops.insert(0, cursor_op(log, Some(next)));
-        let kind = Some(CrossScopeWrite::Release);
-        cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
-            EventKind::ReleaseStored(log, next, released, result)
-        });
+        write.ops.insert(0, cursor_op(log, Some(next)));
+        write.submit(cx.shared, cx.worker);
     }
-
-    /// Delivers the batches of a step. `copies` has the spool copy of each one with durable queues.
-    pub(crate) fn on_release_stored(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        log: LogId,
-        next: u64,
-        batches: Vec<PendingAppend>,
-        copies: Result<Committed, SubmitError>,
-    ) {
-        let Ok(copies) = copies else { return self.broker.lock().suspend_release(log) };
-        let mut copies = copies.appended.into_iter();
-        let mut commits = Vec::with_capacity(batches.len() + 1);
-        for mut pending in batches {
-            if !pending.durable.is_empty()
-                && let AppendRole::Released(spool, skipped) = pending.role
-                && let Some(copy) = copies.next()
-                && let Some(appended) =
-                    pending.result.iter_mut().flat_map(|commit| &mut commit.appended).next()
-            {
-                pending.role = AppendRole::Released(spool, copy.base + skipped);
-                appended.queue_offsets = copy.queue_offsets;
-            }
-            commits.push(LogCommit::Append(Box::new(pending)));
-        }
-        commits.push(LogCommit::Released(log, next));
-        self.on_log_commits(cx, log, commits);
-    }
-}
-
-/// Returns the spool log for the copies of a log's records.
-fn spool_of(cx: &RequestContext<'_>, log: LogId) -> LogId {
-    let spools = &cx.shared.spools;
-    spools[usize::from(log.0.to_le_bytes()[0]) % spools.len()]
 }
 
 impl BrokerState {
@@ -185,7 +116,7 @@ impl BrokerState {
     }
 
     /// Ends a step that has failed. The next maintenance tick repeats it.
-    fn suspend_release(&mut self, log: LogId) {
+    pub(super) fn suspend_release(&mut self, log: LogId) {
         self.transactions.logs.entry(log).and_modify(|withheld| withheld.is_releasing = false);
     }
 

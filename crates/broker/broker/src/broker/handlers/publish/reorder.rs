@@ -5,6 +5,7 @@ use broker_api::ConnId;
 use super::reply::reply_to_publisher;
 use crate::broker::state::BrokerState;
 use crate::context::EventContext;
+use crate::context::metrics::add;
 use crate::event::EventKind;
 use crate::publish::pending::{AtomicRole, PendingPublish};
 use crate::queues::dispatch::PushResult;
@@ -70,9 +71,12 @@ impl BrokerState {
         let record = pending.queued_record();
         let stored = record.map(|(log, appended)| (log, appended.base));
         let (mut taken, mut rejected, mut full) = (false, false, false);
+        // A queue counts the messages that it dead-letters.
+        let mut is_dropped = pending.rejected && pending.dead_lettered.is_empty();
         let mut note = |pushed| match pushed {
             PushResult::Accepted => taken = true,
-            PushResult::Rejected => rejected = true,
+            PushResult::Rejected => (rejected, is_dropped) = (true, true),
+            PushResult::DeadLettered => rejected = true,
             PushResult::NoMemory => full = true,
         };
         let is_admitted = pending.dead_letter.as_deref().is_some_and(|dead| dead.is_kept)
@@ -103,6 +107,10 @@ impl BrokerState {
                 *queue,
                 QueueEntry::transient(message.clone(), 0),
             );
+        }
+        if is_dropped && pending.request_id().is_none() {
+            // No publisher learns of the rejection.
+            add(&cx.shared.counters.queue_length_dropped, 1);
         }
         // A publisher that does not address queues must not fail because one of them is full.
         let elsewhere = taken

@@ -1,6 +1,7 @@
 //! Publishes a stored record again under the subject that its stream's republish rule gives it.
 
-use broker_api::{Message, Publish, RecordOrigin};
+use broker_api::{Publish, RecordOrigin};
+use model::record::{DeliveryGuarantee, Record};
 use model::subject::Subject;
 use storage::LogId;
 
@@ -40,7 +41,12 @@ impl BrokerHandle {
             let (offset, previous) = (appended.base, appended.previous);
             let position = CommittedRecord { log, offset, previous, republished };
             let subject = stream.stored_subject(subject);
-            self.republish(cx, stream, &subject, &pending.message, position);
+            let mut record = pending.message.record.clone();
+            if pending.reports_position {
+                // Only the stream's acknowledgement has made the original persistent.
+                record.guarantee = DeliveryGuarantee::AtMostOnce;
+            }
+            self.republish(cx, stream, &subject, &record, position);
         }
     }
 
@@ -50,7 +56,7 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         stream: &TargetStream,
         subject: &Subject,
-        message: &Message,
+        stored: &Record,
         position: CommittedRecord,
     ) {
         let Some(rule) = stream.options.republish.as_deref() else { return };
@@ -72,7 +78,6 @@ impl BrokerHandle {
             previous: position.previous,
             headers_only: rule.headers_only,
         };
-        let (stored, unix_ms) = (&message.record, cx.now.unix_ms);
         let mut protocols = cx.shared.protocols.0.iter();
         let annotated = protocols.find_map(|protocol| protocol.republished(&origin, stored));
         let mut record = annotated.unwrap_or_else(|| stored.clone());
@@ -82,7 +87,7 @@ impl BrokerHandle {
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
         }
-        (record.retain, record.timestamp_ms) = (false, unix_ms);
+        (record.retain, record.timestamp_ms) = (false, cx.now.unix_ms);
         let options =
             PublishOptions { republished: position.republished + 1, ..PublishOptions::default() };
         self.publish_admitted(cx, None, options, Publish::new(stream.address_of(to), record));

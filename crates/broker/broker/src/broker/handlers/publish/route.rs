@@ -4,14 +4,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{EXTRA_ADDRESSES_MAX, Message, Publish, RequestError, detach_record};
+use broker_api::{EXTRA_ADDRESSES_MAX, Message, Publish, Reply, RequestError, detach_record};
 use bytes::Bytes;
 use hashbrown::HashSet;
-use model::limits::SizeLimit;
-use model::record::{Address, DeliveryGuarantee, Exchange, Record};
+use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
-use super::reply::{STREAM_SIZE_SETTING, reject_publish, too_large};
+use super::reply::reject_publish;
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
@@ -21,10 +20,11 @@ use crate::context::message::{detach, detached_address, remove_reply_address, re
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
-use crate::queues::dispatch::{QueueTargets, start_queue_ttl};
+use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::exchange_rules::BindingDestination;
+use crate::routing::groups::is_shared_queue;
 use crate::routing::headers::RoutingHeaders;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::router::{Route, count_receivers};
@@ -55,7 +55,7 @@ impl RoutedPublish {
     /// Returns `true` if the message must be on disk before it is delivered and acknowledged,
     /// because the publisher or a queue asks for that.
     pub(crate) fn is_persistent(&self) -> bool {
-        self.message.record.guarantee > DeliveryGuarantee::AtMostOnce || self.targets.must_store
+        self.message.record.is_persistent() || self.targets.must_store
     }
 
     /// Returns `true` if the message has no subscriber, and no stream captures or copies it.
@@ -69,47 +69,48 @@ impl RoutedPublish {
 }
 
 impl BrokerHandle {
-    /// Finds the receivers of a message and decides whether it must be stored.
+    /// Finds the receivers of a message and decides whether it must be stored. `found` is the result
+    /// of an earlier [`Self::find_queues`], which has also checked the exchange.
     pub(crate) fn route_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
         options: PublishOptions,
         publish: Publish,
+        found: Option<&[Bytes]>,
     ) -> RouteOutcome {
         let conn = reply_to.map(|to| to.conn);
         let mut message = Message::new(publish.to, publish.record, conn);
         self.create_reply_alias(cx, &message, &options.principal);
         let route = self.route_with(cx, &message.address, &publish.extra_addresses);
         if reply_to.is_some()
+            && found.is_none()
             && let Err(rejection) = self.check_exchange(&route, &message.address)
         {
             reject_publish(cx, reply_to, rejection);
             return RouteOutcome::Stopped;
         }
-        let (queues, chained_routes) =
+        let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &publish.routing_headers, Some(&message.record));
-        let shared = shared_route(&route, &chained_routes);
-        if let Some(limit) = shared.stream.as_ref().and_then(|stream| stream.max_message_bytes)
-            && message.record.value.as_ref().map_or(0, Bytes::len) > limit
-        {
-            let rejection = too_large(cx, SizeLimit { bytes: limit, setting: STREAM_SIZE_SETTING });
-            self.block_or_reject(cx, reply_to, &message, options, rejection);
-            return RouteOutcome::Stopped;
+        if let Some(names) = found {
+            queues = Cow::Owned(self.with_found_queues(&queues, names));
         }
-        if let Some(rules) =
-            shared.stream.as_ref().and_then(|stream| stream.record_rules.as_deref())
-            && let Err(rejection) = self.apply_record_rules(cx, rules, &mut message.record)
-        {
-            self.block_or_reject(cx, reply_to, &message, options, rejection);
-            return RouteOutcome::Stopped;
+        let shared = shared_route(&route, &chained_routes);
+        if let Some(stream) = &shared.stream {
+            if let Err(rejection) = self.apply_record_rules(cx, stream, &mut message.record) {
+                self.block_or_reject(cx, reply_to, &message, options, rejection);
+                return RouteOutcome::Stopped;
+            }
+            if publish.ack_level == broker_api::AckLevel::Captured && !stream.options.no_ack {
+                message.record.make_persistent();
+            }
         }
         let live_only = queues.is_empty()
             && shared.stream.is_none()
             && !message.record.retain
             && publish.session_state.is_none()
             && options.will_of.is_none()
-            && message.record.guarantee == DeliveryGuarantee::AtMostOnce
+            && !message.record.is_persistent()
             && shared.capture_lease.is_none();
         if live_only {
             return RouteOutcome::Live { message: Arc::new(message), route, chained_routes };
@@ -124,9 +125,9 @@ impl BrokerHandle {
             true => Ok(QueueTargets::default()),
             false => {
                 // A stored message waits for its commit, which must not delay subscribers.
-                let can_spill = message.record.guarantee == DeliveryGuarantee::AtMostOnce
+                let can_spill = !message.record.is_persistent()
                     && count_receivers(&route, &chained_routes, 0) == 0;
-                self.broker.lock().select_or_spill(cx, &queues, &message, can_spill)
+                self.broker.lock().select_or_spill(cx, &queues, &mut message, can_spill)
             }
         };
         let targets = match targets {
@@ -136,9 +137,6 @@ impl BrokerHandle {
                 return RouteOutcome::Stopped;
             }
         };
-        if targets.has_ttl {
-            start_queue_ttl(cx, &mut message.record);
-        }
         if publish.ack_level == broker_api::AckLevel::Captured
             && route.answers_requests()
             && route.receivers() == 0
@@ -147,9 +145,9 @@ impl BrokerHandle {
             // This saves copying an address that nobody will see.
             remove_reply_address(&mut message.record);
         }
-        let Record { guarantee, retain, .. } = message.record;
-        let persistent = guarantee > DeliveryGuarantee::AtMostOnce;
-        if persistent || retain || shared.stream.is_some() || !queues.is_empty() {
+        let record = &message.record;
+        if record.is_persistent() || record.retain || shared.stream.is_some() || !queues.is_empty()
+        {
             // The message outlives this call: it waits for the disk, is queued or is retained.
             detach_routed(&mut message, &route);
         }
@@ -170,6 +168,40 @@ impl BrokerHandle {
                 ..options
             },
         )
+    }
+
+    /// Handles `Request::FindQueues`.
+    pub(crate) fn find_queues(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        mut publish: Publish,
+    ) {
+        if let Some(target) = cx.reply_target.take() {
+            target.redirect(&mut publish);
+        }
+        let route = self.route_with(cx, &publish.to, &publish.extra_addresses);
+        if let Err(rejection) = self.check_exchange(&route, &publish.to) {
+            return cx.reject(reply_to, rejection);
+        }
+        let (ids, _) =
+            resolve_header_bindings(&route, &publish.routing_headers, Some(&publish.record));
+        let queues = &self.broker.lock().queues;
+        let names = ids.iter().filter_map(|id| Some(queues.get(*id)?.declaration.name.clone()));
+        cx.reply(
+            reply_to,
+            Reply::QueueNames(names.filter(|name| !is_shared_queue(name)).collect()),
+        );
+    }
+
+    /// Returns the named queues that still exist, and the queues of shared subscriptions in `routed`.
+    pub(crate) fn with_found_queues(&self, routed: &[QueueId], names: &[Bytes]) -> Vec<QueueId> {
+        let queues = &self.broker.lock().queues;
+        let is_shared = |id: &QueueId| {
+            queues.get(*id).is_some_and(|queue| is_shared_queue(&queue.declaration.name))
+        };
+        let named = names.iter().filter_map(|name| queues.id(name));
+        routed.iter().copied().filter(is_shared).chain(named).collect()
     }
 
     /// Checks that the declared exchange of an address exists and is not internal. The result lasts

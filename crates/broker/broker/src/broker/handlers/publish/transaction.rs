@@ -10,17 +10,15 @@ use broker_api::{
     TransactionPart,
 };
 use catalog::Stream;
-use storage::{
-    BatchKind, Body, Committed, LogId, Op, Producer, ProducerStatus, SubmitError, WriteMode, batch,
-};
+use storage::{BatchKind, LogId, Op, Producer, ProducerStatus, SubmitError, WriteMode, batch};
 
+use super::builder::{BatchPlacement, WriteBuilder};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::coordinators::{CoordinatorEvent, PendingEnd};
-use crate::event::EventKind;
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, subject_of_stream};
@@ -73,8 +71,8 @@ impl BrokerState {
         cx: &mut RequestContext<'_>,
         target: Option<TransactionTarget>,
         producer: &Producer,
-        append: Op,
-        mut pending: Box<PendingAppend>,
+        pending: PendingAppend,
+        placement: BatchPlacement,
     ) {
         let log = pending.log;
         let admitted = match self.remote_append_error(cx, log) {
@@ -89,7 +87,7 @@ impl BrokerState {
         let logs = self.transactions.producers.entry(producer.id).or_default();
         logs.entry(log).or_insert_with(|| subject.clone());
         if self.relays.ends.contains_key(&log) {
-            let PendingAppend { reply_to, subject, batch, .. } = *pending;
+            let PendingAppend { reply_to, subject, batch, .. } = pending;
             let append = RemoteAppend { reply_to, log, subject, batch, producer: *producer };
             return self.append_remotely(cx, append);
         }
@@ -97,15 +95,16 @@ impl BrokerState {
             let handled = self.commits.handled(cx.engine(), log);
             self.withhold(log, subject.clone(), handled..handled, false);
         }
-        let mut ops = vec![append];
+        let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
+        let pending = PendingAppend { role: AppendRole::Withheld, ..pending };
+        write.push_batch(cx, pending, 0..0, Some(placement));
         if let Some(withheld) = self.transactions.logs.get_mut(&log) {
             withheld.in_flight += 1;
-            ops.extend(
+            write.ops.extend(
                 (!withheld.has_cursor).then(|| cursor_op(log, Some(withheld.offsets.start))),
             );
         }
-        pending.role = AppendRole::Withheld;
-        submit(cx, ops, pending);
+        write.submit(cx.shared, cx.worker_of(log));
     }
 
     fn admit_batch(
@@ -201,21 +200,12 @@ impl BrokerState {
                 self.append_remotely(cx, RemoteAppend { reply_to, log, subject, batch, producer });
                 continue;
             }
-            let producer = Some(producer);
-            let body = Body::Batch { bytes: marker.clone(), subject: subject.clone(), producer };
-            let append =
-                storage::Append { log, body, targets: Vec::new(), dedup_id: None, rules: None };
-            let pending = PendingAppend {
-                reply_to: ReplyTo::NOBODY,
-                log,
-                subject,
-                batch: marker.clone(),
-                route: route.clone(),
-                durable: Vec::new(),
-                role: AppendRole::Marker(id),
-                result: Ok(Committed::default()),
-            };
-            submit(cx, vec![Op::Append(append)], Box::new(pending));
+            let mut pending = PendingAppend::new(log, subject, marker.clone(), route.clone());
+            pending.role = AppendRole::Marker(id);
+            let placement = BatchPlacement { producer: Some(producer), ..Default::default() };
+            let mut write = WriteBuilder::new(None, LOG_DEFAULT_MODE);
+            write.push_batch(cx, pending, 0..0, Some(placement));
+            write.submit(cx.shared, cx.worker_of(log));
         }
         self.transactions.ending.insert(id, (*end, writes));
     }
@@ -288,14 +278,6 @@ impl BrokerState {
         }
         self.coordinators.start(cx.now.instant, &mut self.timers);
     }
-}
-
-/// Submits a transactional batch or a marker. The worker of its log handles the result.
-fn submit(cx: &RequestContext<'_>, ops: Vec<Op>, mut pending: Box<PendingAppend>) {
-    cx.shared.submit(ops, LOG_DEFAULT_MODE, cx.shared.worker_of(pending.log), move |result| {
-        pending.result = result;
-        EventKind::Appended(pending)
-    });
 }
 
 /// Returns `false` if aborted records or markers could displace committed records or never be

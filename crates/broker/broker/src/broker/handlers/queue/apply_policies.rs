@@ -10,7 +10,7 @@ use crate::routing::bindings::exchange_named;
 
 impl BrokerState {
     /// Replaces the options of a queue, if it still exists. Returns the operations that store the new
-    /// retention of a stream queue.
+    /// retention of a stream queue, or the earlier TTL of another queue.
     pub(crate) fn set_effective_queue(
         &mut self,
         cx: &RequestContext<'_>,
@@ -19,11 +19,12 @@ impl BrokerState {
     ) -> Vec<Op> {
         let retention = |options: &QueueOptions| (options.max_age_ms, options.max_bytes);
         let before = self.queues.get(id).map(|queue| retention(queue.declaration.options()));
+        let kept_ttl = self.queues.keep_ttl(cx, id, effective.options().message_ttl_ms);
         self.queues.set_effective(cx, &mut self.timers, id, effective.options.clone());
         let options = effective.options();
         match options.is_stream && before.is_some_and(|before| before != retention(options)) {
             true => self.apply_stream_limits(cx, &effective.name, options),
-            false => Vec::new(),
+            false => kept_ttl.into_iter().collect(),
         }
     }
 

@@ -26,7 +26,6 @@ use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::PendingDeadLetter;
-use crate::queues::dispatch::start_queue_ttl;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
@@ -109,7 +108,7 @@ impl BrokerHandle {
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
                 });
             }
-            state.select_queues(cx, &queues, &copy)
+            state.select_queues(cx, &queues, &mut copy)
         };
         let Ok(targets) = targets else {
             let state = &mut *self.broker.lock();
@@ -123,9 +122,6 @@ impl BrokerHandle {
         if dead.is_kept && (targets.rejected || !has_destination) {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
-        }
-        if targets.has_ttl {
-            start_queue_ttl(cx, &mut copy.record);
         }
         detach(&mut copy);
         let routed = RoutedPublish {

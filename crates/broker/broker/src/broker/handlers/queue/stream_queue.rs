@@ -14,7 +14,6 @@ use broker_api::{
 use bytes::Bytes;
 use catalog::Stream;
 use model::filter::Filter;
-use model::limits::SizeLimit;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
 use model::render;
 use model::subject::Subject;
@@ -22,7 +21,6 @@ use security::{Action, Permissions};
 use storage::{LogId, Op};
 
 use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::broker::handlers::publish::route::RoutedPublish;
 use crate::broker::state::BrokerState;
 use crate::context::message::detach;
@@ -229,12 +227,7 @@ impl BrokerHandle {
         }
         let Some(stream) = route.stream.clone() else { return Ok(None) };
         let mut record = stream_record(original, cx.now.unix_ms);
-        if let Some(bytes) = stream.max_message_bytes.filter(|max| record.payload().len() > *max) {
-            return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
-        }
-        if let Some(rules) = &stream.record_rules {
-            self.apply_record_rules(cx, rules, &mut record)?;
-        }
+        self.apply_record_rules(cx, &stream, &mut record)?;
         if cx.shared.resources.any_owner_over_quota() {
             self.broker.lock().owners.check_bytes(&stream.name)?;
         }

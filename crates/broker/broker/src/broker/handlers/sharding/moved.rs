@@ -154,6 +154,7 @@ impl BrokerHandle {
             | Request::PublishSystem(_)
             | Request::PublishAtomic(_)
             | Request::FindPartition(_)
+            | Request::FindQueues(_)
             | Request::Reread(_)
             | Request::AttachSession(_)
             | Request::DetachSession(_)

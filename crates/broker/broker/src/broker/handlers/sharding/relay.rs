@@ -117,7 +117,6 @@ impl BrokerHandle {
                 self.broker.lock().on_step_read(cx, log, channel, step.map(|step| *step))
             }
             RelayEvent::Receive(channel, step) => self.receive_step(cx, channel, *step),
-            RelayEvent::Stored(step) => self.on_step_stored(cx, *step),
             RelayEvent::FloorWritten { log, starts, is_stored } => {
                 self.broker.lock().on_floor_written(cx, log, starts, is_stored)
             }

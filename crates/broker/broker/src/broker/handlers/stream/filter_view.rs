@@ -195,7 +195,7 @@ impl BrokerHandle {
                     record.timestamp_ms,
                     record.timestamp_ms,
                 )?;
-                self.apply_record_rules(cx, rules, &mut record.clone())?;
+                self.apply_record_rules(cx, &target, &mut record.clone())?;
             }
         }
         Ok(())

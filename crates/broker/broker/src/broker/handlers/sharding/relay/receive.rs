@@ -1,17 +1,18 @@
 //! Stores the steps that arrive from the other end of a relay, and acknowledges them.
 
 use storage::{
-    Append, AppendRules, Body, Committed, DiscardPolicy, Engine, LogId, Op, StoredRecord,
-    SubmitError, WriteMode,
+    Append, AppendRules, Body, DiscardPolicy, Engine, LogId, Op, StoredRecord, SubmitError,
+    WriteMode,
 };
 
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::publish::builder::WriteBuilder;
 use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
-use crate::publish::fan_out::LogCommit;
-use crate::publish::pending_relay::{PendingAck, PendingStep, RelayEvent, RelayedDelivery};
+use crate::publish::pending_relay::{PendingAck, PendingStep, RelayEvent};
+use crate::publish::write::WriteEffect;
 use crate::request_context::RequestContext;
 use crate::routing::spread_demand::Demand;
 use crate::sharding::relay::end::StartState;
@@ -71,36 +72,39 @@ impl BrokerHandle {
         };
         let mut pending = Box::new(PendingStep::new(log, channel, received.max(step.next)));
         let entries = step.entries;
-        let appends = match cx.shared.shards.is_home() {
-            true => self.plan_relayed(cx, entries, received, demand, &mut pending),
-            false => Some(plan_forwarded(cx.engine(), entries, received, rules, &mut pending)),
-        };
-        let Some(appends) = appends else {
+        let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), WriteMode::Durable);
+        if !cx.shared.shards.is_home() {
+            write.ops = plan_forwarded(cx.engine(), entries, received, rules, &mut pending);
+        } else if self
+            .plan_relayed(cx, entries, received, demand, &mut pending, &mut write)
+            .is_none()
+        {
             return self.broker.lock().finish_step(cx, (channel, refusal(log, false)));
-        };
-        if appends.is_empty() {
-            return self.on_step_stored(cx, *pending);
+        }
+        let PendingStep { position, count, .. } = *pending;
+        write.effect = WriteEffect::Relay(pending);
+        if write.ops.is_empty() {
+            return self.on_written(cx, write.without_storing());
         }
         // The first operation fails if the stream has been deleted.
-        let mut ops = vec![Op::Advance { log, end: 0, is_exact: false }];
-        ops.extend(appends);
-        ops.push(mark_op(log, pending.position, pending.count));
-        ops.push(position_op(log, pending.position));
+        write.ops.insert(0, Op::Advance { log, end: 0, is_exact: false });
+        write.ops.extend([mark_op(log, position, count), position_op(log, position)]);
         let mut state = self.broker.lock();
         let Some(end) = state.relays.ends.get_mut(&log) else { return };
         end.is_writing = true;
-        let kind = Some(CrossScopeWrite::Records);
-        cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
-            pending.result = result;
-            RelayEvent::Stored(pending).into()
-        });
+        write.submit(cx.shared, cx.worker);
     }
 
-    /// Delivers the records of a step and wakes the readers of its log. The acknowledgement follows
-    /// the deliveries, so a slow fan-out slows the sender down.
-    pub(super) fn on_step_stored(&mut self, cx: &mut RequestContext<'_>, step: PendingStep) {
-        let PendingStep { log, channel, position, count, bytes, deliveries, result } = step;
-        let last = result.as_ref().ok().and_then(|done| Some(done.appended.last()?.last));
+    /// Records the result of a step's write, which is its last offset if it has stored records.
+    /// Returns the acknowledgement.
+    pub(crate) fn on_step_stored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        step: &PendingStep,
+        result: Result<Option<u64>, SubmitError>,
+    ) -> PendingAck {
+        let PendingStep { log, channel, position, count, bytes } = *step;
+        let last = result.as_ref().ok().copied().flatten();
         let is_home = cx.shared.shards.is_home();
         if let Some(end) = self.broker.lock().relays.ends.get_mut(&log) {
             end.is_writing = false;
@@ -109,9 +113,8 @@ impl BrokerHandle {
             let mark = |last: u64| Mark { offsets: last + 1 - count..last + 1, position };
             end.marks.extend(last.map(mark));
         }
-        let mut commits = Vec::with_capacity(deliveries.len() + 1);
         let ack = match result {
-            Ok(committed) => {
+            Ok(_) => {
                 let counters = cx.counters();
                 let relayed = match is_home {
                     true => &counters.relay_records_to_home,
@@ -120,7 +123,6 @@ impl BrokerHandle {
                 let count = usize::try_from(count).unwrap_or(usize::MAX);
                 add(relayed, count);
                 add(&counters.stored, last.map_or(0, |_| count));
-                commits.extend(commits_of(deliveries, committed));
                 let is_full = !is_home && is_at_limit(cx.engine(), log);
                 RelayAck { log: log.0, position, is_refused: false, is_full }
             }
@@ -132,34 +134,12 @@ impl BrokerHandle {
         }
         // Records of this end can have been committed during the write.
         self.send_step(cx, log);
-        commits.push(LogCommit::Relayed((channel, ack)));
-        self.on_log_commits(cx, log, commits);
+        (channel, ack)
     }
 }
 
 fn refusal(log: LogId, is_full: bool) -> RelayAck {
     RelayAck { log: log.0, position: 0, is_refused: true, is_full }
-}
-
-/// Gives each delivery the result of its append, if it has one.
-fn commits_of(
-    deliveries: Vec<RelayedDelivery>,
-    committed: Committed,
-) -> impl Iterator<Item = LogCommit> {
-    let mut appended = committed.appended.into_iter();
-    deliveries.into_iter().map(move |mut delivery| {
-        if let Some(own) = appended.next() {
-            let result = match &mut delivery {
-                RelayedDelivery::Record(pending) => &mut pending.result,
-                RelayedDelivery::Batch(pending) => &mut pending.result,
-            };
-            *result = Ok(Committed { appended: vec![own] });
-        }
-        match delivery {
-            RelayedDelivery::Record(pending) => LogCommit::Publish(pending),
-            RelayedDelivery::Batch(pending) => LogCommit::Append(pending),
-        }
-    })
 }
 
 /// Returns the appends to a partition of the records from the offset `from` on.

@@ -6,31 +6,18 @@ use broker_api::{Message, TargetPartition, WriteRecords};
 use storage::{Appended, Committed, LogId, SubmitError};
 
 use crate::context::sink::ReplyTo;
-use crate::publish::order::WriteTicket;
-use crate::publish::pending::PendingPublish;
 use crate::routing::target::TargetStream;
 use crate::streams::checkpoints::CheckpointWrite;
 
 /// A [`WriteRecords`] request whose write is in flight.
 #[derive(Debug)]
-pub(crate) struct PendingWrite {
+pub(crate) struct PendingRecords {
     pub(crate) reply_to: ReplyTo,
     pub(crate) log: LogId,
     pub(crate) partition: TargetPartition,
-    pub(crate) records: PendingRecords,
     pub(crate) checkpoint: Option<CheckpointWrite>,
-    /// The write's entry in the publisher's order, if it has records for subscribers.
-    pub(crate) ticket: Option<WriteTicket>,
     /// The request and the number of its retries, if a condition can need a lookup.
     pub(crate) retry: Option<(WriteRecords, u8)>,
-    pub(crate) result: Result<Committed, SubmitError>,
-}
-
-/// The records of a write, in the form that their delivery needs.
-#[derive(Debug)]
-pub(crate) enum PendingRecords {
-    Published(Vec<PendingPublish>),
-    Copied(CopiedRecords),
 }
 
 /// Records that are stored without being routed.
@@ -40,7 +27,13 @@ pub(crate) struct CopiedRecords {
     pub(crate) stream: Arc<TargetStream>,
     pub(crate) messages: Vec<Message>,
     /// The position of each message, after the commit.
-    pub(crate) appended: Vec<Appended>,
+    pub(crate) result: Result<Committed, SubmitError>,
     /// The total size of the messages in bytes.
     pub(crate) bytes: usize,
+}
+
+impl CopiedRecords {
+    pub(crate) fn appended(&self) -> &[Appended] {
+        self.result.as_ref().map_or(&[], |committed| &committed.appended)
+    }
 }

@@ -1,0 +1,252 @@
+//! Builds the write of any messages (ADR 104).
+//!
+//! This module alone decides which queues get a stored reference, when they need a copy in the spool,
+//! and when a write must be synced for them.
+
+use std::ops::Range;
+
+use broker_api::Message;
+use model::record::{Address, Record};
+use model::subject::Subject;
+use storage::{
+    Append, AppendRules, Body, Committed, LogId, Op, Producer, RefTarget, StoredRecord, WriteMode,
+};
+
+use super::route::RoutedPublish;
+use crate::context::message::stored_record;
+use crate::context::write_scope::CrossScopeWrite;
+use crate::publish::batch::{BatchedPublish, PendingBatch};
+use crate::publish::fan_out::LogCommit;
+use crate::publish::pending::{PendingAppend, PendingPublish, SpoolCopy};
+use crate::publish::pending_records::CopiedRecords;
+use crate::publish::write::{PendingRecord, WriteEffect};
+use crate::queues::dispatch::QueueTarget;
+use crate::request_context::RequestContext;
+use crate::routing::target::hash;
+use crate::streams::write_rules::WriteRules;
+
+/// Maximum number of queue references in a write of several records.
+pub(super) const REFERENCES_MAX: usize = 200_000;
+
+/// A write that is being built.
+pub(crate) struct WriteBuilder {
+    /// The operations. A caller can add those that change rows, cursors and settlements.
+    pub(crate) ops: Vec<Op>,
+    pub(crate) effect: WriteEffect,
+    pub(super) records: Vec<PendingRecord>,
+    pub(super) kind: Option<CrossScopeWrite>,
+    /// The least durability. Adding a record can raise it.
+    pub(super) mode: WriteMode,
+    /// The number of queue entries that the records create.
+    pub(super) references: usize,
+    /// The number of messages that count as stored when the write is submitted.
+    pub(super) stored: usize,
+}
+
+/// The way in which a stream stores a message.
+#[derive(Default)]
+pub(super) struct Placement {
+    /// The log, or `None` if no stream stores the message.
+    pub(super) log: Option<LogId>,
+    pub(super) rules: WriteRules,
+    /// The address in the stream, if the stream's transform applies.
+    pub(super) transformed: Option<Address>,
+    /// The stream stores the message even if it is not persistent.
+    pub(super) is_captured: bool,
+    /// The stream loses its records at a restart.
+    pub(super) is_volatile: bool,
+    /// The stream's acknowledgement answers the message, so its reply address is not stored.
+    pub(super) is_answered: bool,
+}
+
+/// The way in which a stream stores a client's batch.
+#[derive(Default)]
+pub(super) struct BatchPlacement {
+    pub(super) rules: Option<Box<AppendRules>>,
+    /// The subject in the stream, if the stream's transform applies.
+    pub(super) transformed: Option<Subject>,
+    /// The stream loses its records at a restart.
+    pub(super) is_volatile: bool,
+    pub(super) producer: Option<Producer>,
+}
+
+impl WriteBuilder {
+    /// Starts a write. Without a `kind`, it must have one scope (ADR 47).
+    pub(crate) fn new(kind: Option<CrossScopeWrite>, mode: WriteMode) -> Self {
+        let (ops, records) = (Vec::new(), Vec::new());
+        Self { ops, effect: WriteEffect::None, records, kind, mode, references: 0, stored: 0 }
+    }
+
+    /// Returns the number of further queue references that the write can have.
+    pub(super) fn remaining_references(&self) -> usize {
+        REFERENCES_MAX.saturating_sub(self.references)
+    }
+
+    /// Iterates over the publishes of the write.
+    pub(super) fn publishes(&mut self) -> impl DoubleEndedIterator<Item = &mut PendingPublish> {
+        self.records.iter_mut().filter_map(|record| record.commit.as_publish())
+    }
+
+    /// Adds the appends of a message. The caller completes the returned publish, and passes it to
+    /// [`Self::push_publish`] before it adds another record.
+    pub(super) fn append_message(
+        &mut self,
+        cx: &RequestContext<'_>,
+        routed: RoutedPublish,
+        placement: Placement,
+    ) -> Box<PendingPublish> {
+        let is_persistent = routed.is_persistent();
+        let RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter } =
+            routed;
+        let is_stored = placement.is_captured || message.record.is_persistent();
+        let mut durable = targets.accepted;
+        self.references += durable.len();
+        let transient = durable.extract_if(.., |target| !is_stored_in(target, is_stored)).collect();
+        if is_persistent && !durable.is_empty() {
+            self.mode = WriteMode::Durable;
+        }
+        let needs_spool = placement.log.is_none()
+            || placement.transformed.is_some()
+            || (is_persistent && placement.is_volatile);
+        let spool = (needs_spool && !durable.is_empty()).then(|| spool_log(cx, &message.address));
+        let record = stored_record(&message.record, placement.is_answered);
+        if let Some(log) = placement.log {
+            let address = placement.transformed.as_ref().unwrap_or(&message.address);
+            let queues = if spool.is_some() { &[][..] } else { &durable };
+            let mut append = record_append(log, address, &record, queues);
+            placement.rules.apply(&mut append, &message.address);
+            self.ops.push(Op::Append(append));
+        }
+        if let Some(spool) = spool {
+            self.ops.push(Op::Append(record_append(spool, &message.address, &record, &durable)));
+        }
+        Box::new(PendingPublish {
+            reply_to,
+            durable,
+            transient,
+            dead_lettered: targets.dead_lettered,
+            rejected: targets.rejected,
+            dead_letter,
+            log: placement.log.or(spool).unwrap_or(LogId(0)),
+            spool: placement.log.and(spool),
+            delivered: false,
+            ..PendingPublish::unstored(message, route, chained_routes)
+        })
+    }
+
+    /// Adds a publish that [`Self::append_message`] has returned.
+    pub(super) fn push_publish(&mut self, publish: Box<PendingPublish>) {
+        let appends = usize::from(publish.log != LogId(0)) + usize::from(publish.spool.is_some());
+        self.push(LogCommit::Publish(publish), appends);
+    }
+
+    /// Adds publishes that share one append (ADR 48). `records` has the encoded record of each.
+    pub(super) fn push_batched(
+        &mut self,
+        log: LogId,
+        publishes: Vec<BatchedPublish>,
+        records: Vec<StoredRecord>,
+    ) {
+        let mut targets = Vec::with_capacity(publishes.iter().map(|one| one.queues.len()).sum());
+        for (publish, record) in publishes.iter().zip(0..) {
+            targets.extend(references(record, &publish.queues));
+        }
+        if !targets.is_empty() {
+            self.mode = WriteMode::Durable;
+        }
+        self.stored += records.len();
+        let rules = publishes.first().and_then(|first| first.route.stream.as_ref()?.rules.clone());
+        self.ops.push(Op::Append(Append { rules, ..append(log, Body::Records(records), targets) }));
+        let batch = PendingBatch { log, publishes, result: Ok(Committed::default()) };
+        self.push(LogCommit::Batched(Box::new(batch)), 1);
+    }
+
+    /// Adds a client's batch, which stays opaque. Its durable queues refer to the records with the
+    /// given indexes. Without a `placement`, the batch is not appended to its own log.
+    pub(super) fn push_batch(
+        &mut self,
+        cx: &RequestContext<'_>,
+        mut pending: PendingAppend,
+        indexes: Range<u32>,
+        placement: Option<BatchPlacement>,
+    ) {
+        let mut targets = Vec::with_capacity(indexes.len() * pending.durable.len());
+        if !pending.durable.is_empty() {
+            self.mode = WriteMode::Durable;
+            targets.extend(indexes.clone().flat_map(|index| references(index, &pending.durable)));
+        }
+        self.references += targets.len();
+        let body = |subject: Option<Subject>, producer| Body::Batch {
+            bytes: pending.batch.clone(),
+            subject: subject.unwrap_or_else(|| pending.subject.clone()),
+            producer,
+        };
+        let before = self.ops.len();
+        if let Some(BatchPlacement { rules, transformed, is_volatile, producer }) = placement {
+            let needs_spool = is_volatile || transformed.is_some();
+            let own = if needs_spool { Vec::new() } else { std::mem::take(&mut targets) };
+            let body = body(transformed, producer);
+            self.ops.push(Op::Append(Append { rules, ..append(pending.log, body, own) }));
+        }
+        if !targets.is_empty() {
+            let log = spool_log(cx, &Address::shared(pending.subject.clone()));
+            self.ops.push(Op::Append(append(log, body(None, None), targets)));
+            pending.spool = Some(SpoolCopy { log, skipped: indexes.start });
+        }
+        self.push(LogCommit::Append(Box::new(pending)), self.ops.len() - before);
+    }
+
+    /// Adds the append of a message that is stored without being routed.
+    pub(super) fn append_copy(&mut self, log: LogId, message: &Message, rules: WriteRules) {
+        let mut append = record_append(log, &message.address, &message.record, &[]);
+        rules.apply(&mut append, &message.address);
+        self.ops.push(Op::Append(append));
+        self.stored += 1;
+    }
+
+    /// Adds the messages that were passed to [`Self::append_copy`].
+    pub(super) fn push_copies(&mut self, copies: CopiedRecords) {
+        let appends = copies.messages.len();
+        self.push(LogCommit::Copied(Box::new(copies)), appends);
+    }
+
+    /// Adds a record to which the last `appends` appends belong.
+    pub(super) fn push(&mut self, commit: LogCommit, appends: usize) {
+        self.records.push(PendingRecord { commit, appends });
+    }
+}
+
+/// Returns `true` if a queue gets a stored reference to a message.
+pub(super) fn is_stored_in(target: &QueueTarget, is_stored: bool) -> bool {
+    target.store_all || (is_stored && target.queue.is_durable())
+}
+
+/// Returns the spool log for a message that only queues reference.
+pub(super) fn spool_log(cx: &RequestContext<'_>, address: &Address) -> LogId {
+    let spools = &cx.shared.spools;
+    let seed = match address {
+        Address::Subject(_, subject) => hash(subject.as_bytes()),
+        Address::Queue(name) => hash(name),
+    };
+    #[expect(clippy::cast_possible_truncation, reason = "the remainder is below the count")]
+    spools[(seed % spools.len() as u64) as usize]
+}
+
+fn record_append(log: LogId, to: &Address, record: &Record, queues: &[QueueTarget]) -> Append {
+    let subject = match to {
+        Address::Subject(_, subject) => subject.clone(),
+        Address::Queue(_) => Subject::default(),
+    };
+    let tail = storage::record::encode(to, record);
+    let body = Body::Record(StoredRecord { subject, timestamp_ms: record.timestamp_ms, tail });
+    append(log, body, references(0, queues).collect())
+}
+
+fn append(log: LogId, body: Body, targets: Vec<RefTarget>) -> Append {
+    Append { log, body, targets, dedup_id: None, rules: None }
+}
+
+/// Returns the references of queues to the record with the given index in its append.
+fn references(record: u32, queues: &[QueueTarget]) -> impl Iterator<Item = RefTarget> {
+    queues.iter().map(move |to| RefTarget { record, queue: to.queue.log(), priority: to.priority })
+}

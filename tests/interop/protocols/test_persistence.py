@@ -1,0 +1,142 @@
+"""Acknowledged messages reach offline sessions and durable queues, and expire at the right time (ADR 104)."""
+
+import asyncio
+import contextlib
+
+import pika
+import pytest
+
+from harness import amqp, kafka, mqtt
+from harness.management import Management
+from harness.nats import with_nats
+from harness.waiting import let_time_pass, wait_until
+
+PERSISTENT = pika.BasicProperties(delivery_mode=2)
+
+
+@contextlib.contextmanager
+def open_channel(server):
+    with amqp.connect(server.address("amqp")) as connection:
+        yield connection.channel()
+
+
+def declare(server, queue, subject=None, arguments=None):
+    with open_channel(server) as channel:
+        channel.queue_declare(queue, durable=True, arguments=arguments)
+        if subject:
+            channel.queue_bind(queue, "amq.topic", subject)
+
+
+def drain(server, queue):
+    with open_channel(server) as channel:
+        return list(iter(lambda: channel.basic_get(queue, auto_ack=True)[2], None))
+
+
+def length(server, queue):
+    with open_channel(server) as channel:
+        return channel.queue_declare(queue, passive=True).method.message_count
+
+
+def add_stream(server, name, **options):
+    with_nats(server.address("nats"), lambda nats: nats.jetstream().add_stream(name=name, subjects=[name], **options))
+
+
+def produce(server, topic, values, **options):
+    with kafka.RawClient(server.address("kafka")) as wire:
+        batch = kafka.batch([(None, value, []) for value in values], **options)
+        assert kafka.produce(wire, topic, batch).error_code == 0
+
+
+def test_offline_session_gets_only_the_nats_messages_that_jetstream_acknowledged(robustmq, token):
+    def session():
+        return mqtt.Client(robustmq.address("mqtt"), client_id=token, clean=False, expiry=600)
+
+    async def publish(nats):
+        await nats.publish(token, b"core")
+        await nats.jetstream().publish(token, b"single")
+        batch = {"Nats-Batch-Id": token, "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
+        await nats.jetstream().publish(token, b"atomic", headers=batch)
+
+    add_stream(robustmq, token, allow_atomic=True)
+    with session() as client:
+        client.subscribe(token, 1)
+    with_nats(robustmq.address("nats"), publish)
+    with session() as client:
+        assert [(got.payload, got.qos) for got in client.take(2)] == [(b"single", 1), (b"atomic", 1)]
+
+
+@pytest.mark.without_shards("a partition in memory on another shard reaches queues through the relay")
+def test_durable_queue_keeps_each_message_of_a_memory_stream_once(own_server):
+    async def publish_twice(nats):
+        once = {"Nats-Msg-Id": "1"}
+        await asyncio.gather(*(nats.jetstream().publish("cache", b"nats", headers=once) for _ in range(2)))
+
+    add_stream(own_server, "cache", storage="memory")
+    declare(own_server, "copies", "cache")
+    with_nats(own_server.address("nats"), publish_twice)
+    for _ in range(2):
+        produce(own_server, "cache", [b"a", b"b"], producer_id=7, epoch=0, sequence=0)
+    produce(own_server, "cache", [b"last"])
+    own_server.kill_and_restart()
+    assert drain(own_server, "copies") == [b"nats", b"a", b"b", b"last"]
+
+
+def test_full_queue_dead_letters_the_records_of_kafka_batches(robustmq, token):
+    dead_letters = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"{token}.dead"}
+    add_stream(robustmq, token)
+    declare(robustmq, f"{token}.dead")
+    declare(robustmq, token, token, {"x-max-length": 1, "x-overflow": "reject-publish-dlx"} | dead_letters)
+    produce(robustmq, token, [b"kept", b"same batch"])
+    produce(robustmq, token, [b"next batch"])
+    wait_until(lambda: length(robustmq, f"{token}.dead") == 2, "both records are dead-lettered")
+    assert drain(robustmq, token) == [b"kept"]
+
+
+def test_transaction_uses_the_bindings_at_the_time_of_the_publish(robustmq, token):
+    old, new = f"{token}.old", f"{token}.new"
+    declare(robustmq, old)
+    declare(robustmq, new)
+    with open_channel(robustmq) as channel, open_channel(robustmq) as transaction:
+        channel.exchange_declare(token, "fanout")
+        channel.queue_bind(old, token)
+        transaction.tx_select()
+        transaction.basic_publish(token, "", b"first", PERSISTENT)
+        transaction.queue_bind(new, token)
+        channel.queue_unbind(old, token)
+        transaction.basic_publish(token, "", b"second", PERSISTENT)
+        transaction.exchange_delete(token)
+        transaction.tx_commit()
+    assert (drain(robustmq, old), drain(robustmq, new)) == ([b"first"], [b"second"])
+
+
+def test_ttl_of_a_transactional_message_starts_at_the_commit(robustmq, token):
+    declare(robustmq, token)
+    with open_channel(robustmq) as channel:
+        channel.tx_select()
+        channel.basic_publish("", token, b"offer", pika.BasicProperties(expiration="2000"))
+        let_time_pass(2.1, "the TTL would have ended")
+        channel.tx_commit()
+        assert channel.basic_get(token)[2] == b"offer"
+
+
+def test_message_keeps_the_ttl_of_its_arrival_after_a_restart(own_server):
+    def set_ttl(queue, ttl_ms):
+        Management.of(own_server).put("policies", "/", queue, pattern=queue, definition={"message-ttl": ttl_ms})
+
+    add_stream(own_server, "ticks")
+    ttls = {"added": (None, 1), "shortened": (600_000, 1), "extended": (2_000, 600_000)}
+    for queue, (before, _) in ttls.items():
+        declare(own_server, queue, "ticks")
+        if before:
+            set_ttl(queue, before)
+    produce(own_server, "ticks", [b"kafka"] * 10)
+    with mqtt.Client(own_server.address("mqtt")) as client:
+        client.publish("ticks", b"mqtt", 1)
+    wait_until(lambda: length(own_server, "added") == 11, "all messages are queued")
+    for queue, (_, after) in ttls.items():
+        set_ttl(queue, after)
+    own_server.stop()
+    let_time_pass(2, "the shortest TTL ends")
+    own_server.start()
+    wait_until(lambda: length(own_server, "extended") == 0, "the messages have expired")
+    assert (len(drain(own_server, "added")), len(drain(own_server, "shortened"))) == (11, 11)
