@@ -141,7 +141,7 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
             StartPosition::Offsets(positions)
         };
         let (stream, filter) = (tail.stream.clone(), tail.filter.clone());
-        (shard, Request::Tail(Tail { number: tail.number, stream, filter, from }))
+        (shard, Request::Tail(Tail { stream, filter, from, ..*tail }))
     };
     Ok(groups.into_iter().map(part).collect())
 }
@@ -174,8 +174,13 @@ pub(crate) fn merge_tail(
         let mut answered: Vec<u32> =
             next_offsets.iter().map(|position| position.partition).collect();
         answered.sort_unstable();
+        // An added partition can be on a shard that got no part of the request.
+        let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
+        let added = tail.known_partitions.unwrap_or(count)..count;
         let rest = positions
             .iter()
+            .copied()
+            .chain(added.map(|partition| PartitionOffset { partition, offset: 0 }))
             .filter(|position| answered.binary_search(&position.partition).is_err());
         next_offsets.extend(rest);
     } else if is_complete {

@@ -122,6 +122,7 @@ impl StreamReader {
     pub(crate) fn take_read(&mut self, number: u32) -> Option<Request> {
         Some(Request::Tail(Tail {
             number,
+            known_partitions: self.from.as_ref()?.partitions(),
             from: self.from.take()?,
             stream: StreamRef::Name(self.name.clone()),
             filter: Filter::everything(WildcardScope::All),

@@ -129,11 +129,13 @@ encoded! {
         error_code: i16,
         /// The topics in which the group could have a position before the command.
         topics: Vec<Topic>,
+        /// For each of them, its number of partitions when the group began to read it.
+        initial_partitions: Vec<i32>,
         lock_duration_ms: i32,
         delivery_limit: i32,
         locks_max: i32,
         allows_renewal: bool,
-        /// The start in a new partition, as a timestamp of ListOffsets.
+        /// The start in a new topic, as a timestamp of ListOffsets.
         start: i64,
     }
 }

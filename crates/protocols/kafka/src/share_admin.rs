@@ -2,8 +2,8 @@
 //! operate on the shared consumers of a group.
 
 use broker_api::{
-    ConsumerConfig, ConsumerError, ConsumerOperation, ConsumerStart, ConsumerState, Operation,
-    PutMode, Reply, Request, RequestError,
+    ConsumerError, ConsumerOperation, ConsumerStart, ConsumerState, Operation, PutMode, Reply,
+    Request, RequestError,
 };
 use bytes::Bytes;
 use kafka_codec::messages::alter_share_group_offsets_response::{
@@ -253,10 +253,7 @@ impl Stages for Alter {
             2 => match internal::share_state(replies.pop()) {
                 // A consumer that exists rejects this, and the import then moves it.
                 Ok(state) => self.requests(|offset| {
-                    let config = ConsumerConfig {
-                        start: ConsumerStart::Offset(offset),
-                        ..consumer_config(&state)
-                    };
+                    let config = consumer_config(&state, ConsumerStart::Offset(offset));
                     ConsumerOperation::Put(Box::new(config), PutMode::Create)
                 }),
                 Err(error_code) => Next::respond(AlterShareGroupOffsetsResponse {

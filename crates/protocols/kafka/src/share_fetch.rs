@@ -23,11 +23,12 @@ use kafka_codec::{ErrorCode, Records, Text};
 
 use crate::error;
 use crate::handler::{HandlerResult, RequestContext};
-use crate::internal::{self, FoundTopics, ShareCommand, look_up};
+use crate::internal::{self, FoundTopics, ShareCommand, ShareState, look_up};
 use crate::produce::signed;
 use crate::share_session::{
     FINAL_EPOCH, FOREIGN_CODE, FOREIGN_MESSAGE, INITIAL_EPOCH, NAME_BYTES_MAX, PARTITIONS_MAX,
     PartitionKey, SessionKey, ShareSession, consumer_config, consumer_name, is_foreign, operate,
+    start_of,
 };
 use crate::stages::{self, Next, Stages};
 
@@ -55,6 +56,7 @@ struct ShareFetch {
     bytes: usize,
     wait_ms: u64,
     completes_batch: bool,
+    has_records: bool,
     lock_duration_ms: i32,
     results: BTreeMap<PartitionKey, PartitionData>,
 }
@@ -65,7 +67,7 @@ enum Stage {
     Starting,
     LookingUp(Vec<PartitionKey>),
     ReadingSettings(Vec<(PartitionKey, ConsumerName)>),
-    Describing(Vec<(PartitionKey, ConsumerName)>, Box<ConsumerConfig>),
+    Describing(Vec<(PartitionKey, ConsumerName)>, Box<ShareState>),
     Creating(Vec<(PartitionKey, ConsumerName)>),
     Acquiring(Option<PartitionKey>),
     Waiting(Vec<PartitionKey>),
@@ -263,17 +265,18 @@ impl ShareFetch {
     fn put_consumers(
         &mut self,
         new: Vec<(PartitionKey, ConsumerName)>,
-        wanted: &ConsumerConfig,
+        state: &ShareState,
         replies: Vec<(usize, Reply)>,
     ) -> Next {
         let requests = new.iter().zip(replies).map(|((_, consumer), (_, reply))| {
+            let wanted = consumer_config(state, start_of(state, consumer));
             let existing =
                 if let Reply::Consumers(mut page) = reply { page.consumers.pop() } else { None };
             let operation = match existing.map(|status| status.config) {
-                None => ConsumerOperation::Put(Box::new(wanted.clone()), PutMode::Create),
+                None => ConsumerOperation::Put(Box::new(wanted), PutMode::Create),
                 // A consumer of another protocol is left alone, and the next stage reports it.
                 Some(old) if !old.metadata.is_empty() => ConsumerOperation::Describe,
-                Some(old) => match (ConsumerConfig { start: old.start, ..wanted.clone() }) {
+                Some(old) => match (ConsumerConfig { start: old.start, ..wanted }) {
                     config if config == old => ConsumerOperation::Describe,
                     config => ConsumerOperation::Put(Box::new(config), PutMode::Update),
                 },
@@ -301,6 +304,7 @@ impl ShareFetch {
                 records: self.records,
                 completes_batch: self.completes_batch,
                 max_bytes: self.bytes,
+                has_others: self.has_records,
             };
             requests.push(operate(consumer, ConsumerOperation::Acquire(acquire)));
             self.stage = Stage::Acquiring(Some(key));
@@ -340,7 +344,7 @@ impl ShareFetch {
     fn on_acquired(&mut self, key: PartitionKey, reply: Reply, cx: &mut RequestContext<'_>) {
         // The records of a session that was closed meanwhile are released by their deadline.
         let Some(session) = cx.shares.get_mut(&self.key) else { return };
-        let Reply::Acquired(Acquired { batches, ranges }) = reply else {
+        let Reply::Acquired(Acquired { batches, ranges, is_alone }) = reply else {
             let error = error::from_reply(reply);
             if matches!(
                 error,
@@ -357,7 +361,8 @@ impl ShareFetch {
         }
         let records: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
         self.bytes = self.bytes.saturating_sub(batches.iter().map(Bytes::len).sum());
-        self.records = if self.bytes == 0 {
+        self.has_records = true;
+        self.records = if self.bytes == 0 || is_alone {
             0
         } else {
             self.records.saturating_sub(u32::try_from(records).unwrap_or(u32::MAX))
@@ -435,10 +440,10 @@ impl Stages for ShareFetch {
                     .iter()
                     .map(|(_, name)| operate(name, ConsumerOperation::Describe))
                     .collect();
-                self.stage = Stage::Describing(new, Box::new(consumer_config(&state)));
+                self.stage = Stage::Describing(new, Box::new(state));
                 return Next::All(requests);
             }
-            Stage::Describing(new, config) => return self.put_consumers(new, &config, replies),
+            Stage::Describing(new, state) => return self.put_consumers(new, &state, replies),
             Stage::Creating(new) => {
                 for ((key, consumer), (_, reply)) in new.into_iter().zip(replies) {
                     if is_foreign(&reply) {

@@ -176,14 +176,25 @@ pub(crate) fn consumer_name(group: &Text, topic: &Text, partition: i32) -> Consu
     ConsumerName { stream: copy(topic), partition: partition.cast_unsigned(), name: copy(group) }
 }
 
+/// Returns the first record of a new consumer. The group's setting applies only to the partitions
+/// that the topic had when the group began to read it.
+pub(crate) fn start_of(state: &ShareState, consumer: &ConsumerName) -> ConsumerStart {
+    let at = state.topics.binary_search_by(|topic| topic.name.as_bytes().cmp(&consumer.stream[..]));
+    let initial = at.ok().and_then(|at| state.initial_partitions.get(at));
+    match state.start {
+        _ if initial.is_some_and(|count| consumer.partition >= count.unsigned_abs()) => {
+            ConsumerStart::First
+        }
+        -1 => ConsumerStart::New,
+        ..-1 => ConsumerStart::First,
+        time_ms => ConsumerStart::Time(time_ms),
+    }
+}
+
 /// Returns the configuration of a group's consumers.
-pub(crate) fn consumer_config(state: &ShareState) -> ConsumerConfig {
+pub(crate) fn consumer_config(state: &ShareState, start: ConsumerStart) -> ConsumerConfig {
     ConsumerConfig {
-        start: match state.start {
-            -1 => ConsumerStart::New,
-            ..-1 => ConsumerStart::First,
-            time_ms => ConsumerStart::Time(time_ms),
-        },
+        start,
         ack_wait_ms: vec![state.lock_duration_ms.unsigned_abs().into()],
         max_deliveries: Some(state.delivery_limit.unsigned_abs()),
         max_pending: Some(state.locks_max.unsigned_abs()),

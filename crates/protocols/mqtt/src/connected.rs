@@ -168,9 +168,9 @@ impl Connected {
             }
         }
         for (number, offsets) in streams {
-            let text = self.subscriptions.text(number);
-            if let Some(stream) =
-                text.and_then(|text| StreamSubscription::at(number, text, offsets))
+            if let Some((text, granted)) = self.subscription(number)
+                && let Some(stream) =
+                    StreamSubscription::at(number, text, granted.all_partitions, offsets)
             {
                 self.streams.push(stream);
             }
@@ -391,7 +391,9 @@ impl Connected {
                     resume::subscription_row(number, granted, text),
                     stream_subscription::offsets_row(number, &offsets),
                 ];
-                if let Some(stream) = StreamSubscription::at(number, text, offsets) {
+                if let Some(stream) =
+                    StreamSubscription::at(number, text, granted.all_partitions, offsets)
+                {
                     self.streams.push(stream);
                 }
                 if self.durable() {

@@ -154,6 +154,7 @@ mod tests {
             retain_as_published: true,
             no_local: true,
             exclusive: true,
+            all_partitions: false,
             id: None,
         };
         let (key, value) = subscription_row(9, grant, b"a/#");

@@ -72,10 +72,21 @@ impl StreamFilter {
         Ok(Self { stream: Bytes::copy_from_slice(name), filter, from })
     }
 
+    /// Returns `false` if the start position selects one partition.
+    pub(crate) fn has_all_partitions(&self) -> bool {
+        !matches!(self.from, StartPosition::Offset(Some(_), _))
+    }
+
     /// Builds the tail request.
-    pub(crate) fn request(self, number: u32) -> Request {
+    pub(crate) fn request(self, number: u32, known_partitions: Option<u32>) -> Request {
         let Self { stream, filter, from } = self;
-        Request::Tail(Tail { number, stream: StreamRef::Name(stream), filter, from })
+        Request::Tail(Tail {
+            number,
+            stream: StreamRef::Name(stream),
+            filter,
+            from,
+            known_partitions,
+        })
     }
 }
 
@@ -109,6 +120,8 @@ pub(crate) struct StreamSubscription {
     filter: StreamFilter,
     /// The next offset to read in each partition.
     pub(crate) offsets: Vec<PartitionOffset>,
+    /// Whether added partitions are read too.
+    all_partitions: bool,
     /// Whether a tail request is in flight.
     is_requested: bool,
     /// Number of messages received since the offsets were last stored.
@@ -117,17 +130,23 @@ pub(crate) struct StreamSubscription {
 
 impl StreamSubscription {
     /// Creates the subscription for a topic filter, positioned at `offsets`.
-    pub(crate) fn at(number: u32, text: &[u8], offsets: Vec<PartitionOffset>) -> Option<Self> {
+    pub(crate) fn at(
+        number: u32,
+        text: &[u8],
+        all_partitions: bool,
+        offsets: Vec<PartitionOffset>,
+    ) -> Option<Self> {
         let filter = StreamFilter::read(text, None).ok()?;
-        Some(Self { number, filter, offsets, is_requested: false, unsaved: 0 })
+        Some(Self { number, filter, offsets, all_partitions, is_requested: false, unsaved: 0 })
     }
 
     /// Returns the next tail request, or `None` if one is already in flight.
     pub(crate) fn next_request(&mut self) -> Option<Request> {
         let offsets = self.offsets.clone();
         let from = StartPosition::Offsets(offsets);
+        let known = from.partitions().filter(|_| self.all_partitions);
         (!std::mem::replace(&mut self.is_requested, true))
-            .then(|| StreamFilter { from, ..self.filter.clone() }.request(self.number))
+            .then(|| StreamFilter { from, ..self.filter.clone() }.request(self.number, known))
     }
 
     /// Records a batch and the offsets after it. Returns `true` if the offsets should be stored.

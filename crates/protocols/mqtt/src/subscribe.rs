@@ -380,6 +380,7 @@ fn request(
         retain_as_published: options.retain_as_published,
         no_local: options.no_local,
         exclusive: parsed.exclusive,
+        all_partitions: false,
         id: properties.and_then(|properties| properties.subscription_id),
     };
     let (number, new) = table.insert(text, grant);
@@ -436,12 +437,13 @@ fn stream_request(
         retain_as_published: options.retain_as_published,
         no_local: false,
         exclusive: false,
+        all_partitions: stream_filter.has_all_partitions(),
         id: properties.and_then(|properties| properties.subscription_id),
     };
     let (number, _) = table.insert(text, grant);
     let code = granted(grant.qos);
     let item = FilterResult { code, number: Some(number), is_new: true, has_row: false };
-    Ok((stream_filter.request(number), item))
+    Ok((stream_filter.request(number, None), item))
 }
 
 /// Builds the broker request for a subscription.

@@ -33,12 +33,15 @@ pub(crate) struct GrantedOptions {
     pub(crate) no_local: bool,
     /// No other client may hold the same subscription.
     pub(crate) exclusive: bool,
+    /// A stream subscription reads all partitions, including those that are added later.
+    pub(crate) all_partitions: bool,
     pub(crate) id: Option<SubscriptionId>,
 }
 
 const RETAIN_AS_PUBLISHED: u8 = 0b0100;
 const NO_LOCAL: u8 = 0b1000;
 const EXCLUSIVE: u8 = 0b1_0000;
+const ALL_PARTITIONS: u8 = 0b10_0000;
 
 impl GrantedOptions {
     /// `[qos and flags: u8][subscription identifier: u32 BE, 0 = none]`
@@ -46,7 +49,8 @@ impl GrantedOptions {
         let bit = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = bit(self.retain_as_published, RETAIN_AS_PUBLISHED)
             | bit(self.no_local, NO_LOCAL)
-            | bit(self.exclusive, EXCLUSIVE);
+            | bit(self.exclusive, EXCLUSIVE)
+            | bit(self.all_partitions, ALL_PARTITIONS);
         out.put_u8(self.qos.as_u8() | flags);
         out.put_u32(self.id.map_or(0, SubscriptionId::get));
     }
@@ -60,6 +64,7 @@ impl GrantedOptions {
             retain_as_published: flags & RETAIN_AS_PUBLISHED != 0,
             no_local: flags & NO_LOCAL != 0,
             exclusive: flags & EXCLUSIVE != 0,
+            all_partitions: flags & ALL_PARTITIONS != 0,
             id: SubscriptionId::new(u32::from_be_bytes(*id)),
         };
         Some((grant, rest))
@@ -430,6 +435,7 @@ mod tests {
         retain_as_published: true,
         no_local: false,
         exclusive: false,
+        all_partitions: false,
         id: None,
     };
 

@@ -267,6 +267,7 @@ async fn take(
     let request = PullRequest {
         wait_ms,
         no_wait: true,
+        delivery_limit: Some(group.settings.max_retries + 1),
         ..PullRequest::new(output.to.clone(), pop.messages_max.into())
     };
     let accepted =

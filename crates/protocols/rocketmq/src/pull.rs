@@ -76,7 +76,13 @@ pub(crate) async fn tail(
     let (number, filter) = (connection.next_subscription(), Filter::everything(WildcardScope::All));
     let mut reader = Reader(connection, Some(number));
     let reply = connection
-        .call(Request::Tail(Tail { number, stream: topic.stream_ref(), filter, from }))
+        .call(Request::Tail(Tail {
+            number,
+            stream: topic.stream_ref(),
+            filter,
+            from,
+            known_partitions: None,
+        }))
         .await;
     reader.1.take();
     let Reply::TailBatch(batch) = reply.map_err(|error| failed(topic, &error))? else {

@@ -14,6 +14,9 @@ pub struct Acquire {
     pub completes_batch: bool,
     /// The approximate size limit in bytes. The first batch is always returned in full.
     pub max_bytes: usize,
+    /// `true` if the client gets the result together with other records. It then contains no record
+    /// that [is delivered alone](crate::is_delivered_alone).
+    pub has_others: bool,
 }
 
 /// Consecutive offsets of one delivery. Some of them can have no record.
@@ -36,6 +39,8 @@ pub struct Acquired {
     pub batches: Vec<Bytes>,
     /// The ascending offsets that the client now holds for the acknowledgement wait.
     pub ranges: Vec<AcquiredRange>,
+    /// `true` if this is one record, which the client must not get together with others.
+    pub is_alone: bool,
 }
 
 /// The settlement of acquired records.

@@ -17,6 +17,14 @@ pub const CONSUMER_FILTERS_MAX: usize = 256;
 /// Maximum value of [`PullConfig::max_waiting`].
 pub const WAITING_PULLS_MAX: u32 = 65_536;
 
+/// Returns `true` if the delivery with this number, counted from 1, must contain no other record.
+///
+/// A record that crashes its receiver also uses up a delivery of the records that came with it. The
+/// second half of the deliveries therefore has one record at a time (ADR 103).
+pub const fn is_delivered_alone(delivery: u32, limit: u32) -> bool {
+    limit.div_ceil(2) < delivery && delivery <= limit
+}
+
 /// The full name of a consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
@@ -336,6 +344,12 @@ pub struct PullRequest {
     pub pin: Option<u64>,
     /// The priority ([`PullSelection::Prioritized`]). Lower values are served first.
     pub priority: u8,
+    /// The number of deliveries after which the requester gives up on a record. The request ends
+    /// before or after a record that [is delivered alone](is_delivered_alone).
+    pub delivery_limit: Option<u32>,
+    /// `true` if the requester combines the result with other records, so that it cannot take such
+    /// a record.
+    pub has_others: bool,
 }
 
 impl PullRequest {
@@ -353,6 +367,8 @@ impl PullRequest {
             min_pending: None,
             pin: None,
             priority: 0,
+            delivery_limit: None,
+            has_others: false,
         }
     }
 }

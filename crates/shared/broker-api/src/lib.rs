@@ -62,6 +62,7 @@ pub use consumer::{
     ConsumerOperation, ConsumerOutput, ConsumerPage, ConsumerProgress, ConsumerRequest,
     ConsumerStart, ConsumerState, ConsumerStatus, DeliveryMode, FixedSetting, Inbox, PullConfig,
     PullEnd, PullRequest, PullSelection, PushConfig, PutMode, UnsettledRecord, WAITING_PULLS_MAX,
+    is_delivered_alone,
 };
 pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};

@@ -28,6 +28,9 @@ pub struct Tail {
     pub filter: Filter,
     /// The start position.
     pub from: StartPosition,
+    /// For a reader of the whole stream, the number of partitions in which it has an offset. Once
+    /// the stream has more, the reply adds their first offsets to [`TailBatch::next_offsets`].
+    pub known_partitions: Option<u32>,
 }
 
 /// The position at which tailing starts or resumes.
@@ -47,6 +50,14 @@ pub enum StartPosition {
     /// The offsets from the previous [`TailBatch`]. The reply is delayed until messages are
     /// available and the connection has sent most of its pending output.
     Offsets(Vec<PartitionOffset>),
+}
+
+impl StartPosition {
+    /// Returns the number of partitions of [`Self::Offsets`], for [`Tail::known_partitions`].
+    pub fn partitions(&self) -> Option<u32> {
+        let Self::Offsets(offsets) = self else { return None };
+        u32::try_from(offsets.len()).ok()
+    }
 }
 
 /// A position in a stream.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use broker_api::{
     AckOutcome, AckPolicy, Acquire, Acquired, AcquiredRange, ConsumerError, RangeOutcome, Reply,
-    RequestError,
+    RequestError, is_delivered_alone,
 };
 use model::filter::Filter;
 use storage::{LogId, ReadError, ReadLimits, StoredBatch};
@@ -116,10 +116,6 @@ impl Consumer {
                 }
                 let limit =
                     if request.completes_batch && count > before { ACQUIRED_MAX } else { wanted };
-                if count >= limit.min(ACQUIRED_MAX) || (is_new && room == 0) {
-                    is_complete = false;
-                    break;
-                }
                 let deliveries = match is_new {
                     true => 1,
                     false => self
@@ -127,6 +123,19 @@ impl Consumer {
                         .get(offset)
                         .map_or(1, |record| record.deliveries.saturating_add(1)),
                 };
+                let is_alone = self
+                    .config
+                    .max_deliveries
+                    .is_some_and(|max| is_delivered_alone(deliveries, max));
+                let is_full = acquired.is_alone || count >= limit.min(ACQUIRED_MAX);
+                if is_full
+                    || (is_new && room == 0)
+                    || (is_alone && (count > 0 || request.has_others))
+                {
+                    is_complete = false;
+                    break;
+                }
+                acquired.is_alone = is_alone;
                 if is_new {
                     (next, room) = (offset + 1, room - 1);
                     self.first_deliveries += 1;

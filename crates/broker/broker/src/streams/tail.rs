@@ -34,6 +34,8 @@ pub(crate) struct TailReader {
     pub(crate) stream: StreamRef,
     pub(crate) filter: Filter,
     pub(crate) partitions: Vec<(PartitionReader, PartitionOffset)>,
+    /// See [`broker_api::Tail::known_partitions`].
+    pub(crate) known_partitions: Option<u32>,
 }
 
 impl TailReader {
@@ -51,6 +53,16 @@ impl TailReader {
 
     fn logs(&self) -> impl Iterator<Item = LogId> {
         self.partitions.iter().map(|(log_reader, _)| log_reader.log())
+    }
+
+    /// Returns the reader's offsets and the start of the partitions that it does not know, if a
+    /// stream with `count` partitions has any.
+    pub(crate) fn with_added_partitions(&self, count: u32) -> Option<Vec<PartitionOffset>> {
+        // The reader of a promoted view already has offsets in the partitions of its stream.
+        let known = self.known_partitions?.max(u32::try_from(self.partitions.len()).ok()?);
+        let added = (known..count).map(|partition| PartitionOffset { partition, offset: 0 });
+        let own = self.partitions.iter().map(|(_, position)| *position);
+        (known < count).then(|| own.chain(added).collect())
     }
 
     /// Reads the next messages. Returns `None` if no offset has advanced.
@@ -171,17 +183,17 @@ impl TailReaders {
         reader.map(|reader| cx.sink().reply(key.0, reader.request_id, reply)).is_some()
     }
 
-    /// Sends an empty reply with their current offsets to the readers of views that match one of
-    /// the filters, so that they repeat their requests.
+    /// Sends an empty reply with their current offsets to the selected readers of a log,
+    /// so that they repeat their requests.
     pub(crate) fn reply_with_positions(
         &mut self,
         cx: &mut impl Context,
         log: LogId,
-        filters: &[Filter],
+        is_selected: impl Fn(&TailReader) -> bool,
     ) {
         for key in self.partitions.tail_readers(log) {
             let Some(reader) = self.map.get(&key) else { continue };
-            if reader.partitions.iter().any(|(log_reader, _)| log_reader.is_within(filters)) {
+            if is_selected(reader) {
                 let positions = reader.partitions.iter().map(|(_, position)| *position).collect();
                 let batch =
                     TailBatch { number: key.1, messages: Vec::new(), next_offsets: positions };

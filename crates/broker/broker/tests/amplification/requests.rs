@@ -385,7 +385,13 @@ pub fn limit_subscription(step: &mut Step<'_>) -> Sent {
 pub fn tail_readers(step: &mut Step<'_>) -> Sent {
     let positions = vec![PartitionOffset { partition: 0, offset: 0 }; step.pick(1, 1_024)];
     let (filter, from) = (filter(step.text(STRING)), StartPosition::Offsets(positions));
-    send(Request::Tail(Tail { number: step.number, stream: stream(), filter, from }))
+    send(Request::Tail(Tail {
+        number: step.number,
+        stream: stream(),
+        filter,
+        from,
+        known_partitions: None,
+    }))
 }
 
 pub fn reread(step: &mut Step<'_>) -> Sent {

@@ -75,7 +75,7 @@ fn stalled_disk_delays_only_the_readers_of_backlogs() {
     let filter = Filter::everything(WildcardScope::All);
     let requests = [
         fetch(1),
-        Request::Tail(Tail { number: 1, stream: name("t"), filter, from }),
+        Request::Tail(Tail { number: 1, stream: name("t"), filter, from, known_partitions: None }),
         Request::ListOffset(name("t"), 0, Position::Time(0)),
         pull(true),
     ];

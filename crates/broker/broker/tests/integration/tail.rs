@@ -18,7 +18,7 @@ const READER: u32 = 3;
 
 fn tail(filter: &str, from: StartPosition) -> Request {
     let filter = Filter::mqtt(&Bytes::copy_from_slice(filter.as_bytes())).unwrap();
-    Request::Tail(Tail { number: 7, stream: name("t"), filter, from })
+    Request::Tail(Tail { number: 7, stream: name("t"), filter, from, known_partitions: None })
 }
 
 fn tail_batch(reply: Option<Reply>) -> TailBatch {

@@ -213,7 +213,13 @@ fn at(partition: u32, offset: u64) -> PartitionOffset {
 
 fn tail() -> Request {
     let (filter, from) = (Filter::nats(b"a").unwrap(), vec![at(0, 5), at(1, 6)]);
-    Request::Tail(Tail { number: 3, stream: stream(), filter, from: StartPosition::Offsets(from) })
+    Request::Tail(Tail {
+        number: 3,
+        stream: stream(),
+        filter,
+        from: StartPosition::Offsets(from),
+        known_partitions: None,
+    })
 }
 
 fn is_barrier(request: &Request) -> bool {

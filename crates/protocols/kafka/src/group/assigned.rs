@@ -32,7 +32,7 @@ pub(super) struct AssignedGroup {
     /// The existing topics that members subscribe to, by name.
     pub(super) topics: BTreeMap<Text, Topic>,
     /// The topics in which a share group can have a position. They are stored.
-    pub(super) consumed: BTreeMap<Text, Topic>,
+    pub(super) consumed: BTreeMap<Text, ConsumedTopic>,
     /// The partitions that a member of a consumer group has or is revoking.
     pub(super) owned: Partitions,
     /// The estimated memory of the members, as of the last change of the target assignment.
@@ -79,6 +79,14 @@ impl AssignedMember {
     fn is_reconciled(&self, epoch: i32) -> bool {
         self.epoch == epoch && self.revoking.is_empty() && self.assigned.len() == self.target.len()
     }
+}
+
+/// A topic in which a share group can have a position.
+#[derive(Debug)]
+pub(super) struct ConsumedTopic {
+    pub(super) topic: Topic,
+    /// The number of its partitions when the group began to read it.
+    pub(super) initial_partitions: i32,
 }
 
 impl AssignedGroup {

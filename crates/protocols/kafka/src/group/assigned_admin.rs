@@ -10,7 +10,7 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 
 use super::GroupCoordinator;
-use super::assigned::{AssignedGroup, NAME_BYTES};
+use super::assigned::{AssignedGroup, ConsumedTopic, NAME_BYTES};
 use super::assignor::Partition;
 use super::context::Context;
 use super::migration::CONSUMER;
@@ -78,28 +78,47 @@ impl Group {
         let mut has_changed =
             removed.iter().filter_map(|name| assigned.consumed.remove(name)).count() > 0;
         for topic in added {
-            let name = topic.name.detached();
-            has_changed |=
-                assigned.consumed.insert(name.clone(), Topic { name, ..*topic }).as_ref()
-                    != Some(topic);
+            let old = assigned.consumed.get(&topic.name).filter(|old| old.topic.id == topic.id);
+            if old.is_none_or(|old| old.topic.partitions < topic.partitions) {
+                let initial_partitions = old.map_or(topic.partitions, |old| old.initial_partitions);
+                let topic = Topic { name: topic.name.detached(), ..*topic };
+                assigned
+                    .consumed
+                    .insert(topic.name.clone(), ConsumedTopic { topic, initial_partitions });
+                has_changed = true;
+            }
         }
         if has_changed {
-            let topics: Vec<Topic> = assigned.consumed.values().cloned().collect();
-            let value = (!topics.is_empty()).then(|| internal::encode(&topics));
+            let (topics, initial) = (self.consumed(), self.initial_partitions());
+            let value = (!topics.is_empty())
+                .then(|| [internal::encode(&topics), internal::encode(&initial)].concat().into());
             cx.out.rows.push(([ROW_PREFIX, self.id.as_bytes()].concat().into(), value));
         }
     }
 
     /// Returns the topics in which a share group can have a position.
     pub(super) fn consumed(&self) -> Vec<Topic> {
-        self.assigned.iter().flat_map(|assigned| assigned.consumed.values().cloned()).collect()
+        let all = self.assigned.iter().flat_map(|assigned| assigned.consumed.values());
+        all.map(|consumed| consumed.topic.clone()).collect()
+    }
+
+    /// Returns [`ConsumedTopic::initial_partitions`] for each of these topics.
+    fn initial_partitions(&self) -> Vec<i32> {
+        let all = self.assigned.iter().flat_map(|assigned| assigned.consumed.values());
+        all.map(|consumed| consumed.initial_partitions).collect()
     }
 
     /// Makes this a share group with the topics of a stored row.
     pub(super) fn restore_share(&mut self, row: &[u8]) {
-        let (topics, _) =
+        let (topics, rest) =
             internal::decode::<Vec<Topic>>(Bytes::copy_from_slice(row)).unwrap_or_default();
-        let consumed = topics.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
+        // The rows of earlier versions end after the topics.
+        let (initial, _) = internal::decode::<Vec<i32>>(rest).unwrap_or_default();
+        let consumed = topics.into_iter().enumerate().map(|(at, topic)| {
+            let initial_partitions = initial.get(at).copied().unwrap_or(topic.partitions);
+            (topic.name.clone(), ConsumedTopic { topic, initial_partitions })
+        });
+        let consumed = consumed.collect();
         let assigned = AssignedGroup { is_share: true, consumed, ..AssignedGroup::default() };
         (self.assigned, self.generation) = (Some(Box::new(assigned)), 1);
     }
@@ -108,7 +127,7 @@ impl Group {
         &mut self,
         command: &ShareCommand,
         cx: &mut Context<'_>,
-    ) -> Result<Vec<Topic>, ErrorCode> {
+    ) -> Result<(Vec<Topic>, Vec<i32>), ErrorCode> {
         if !command.added.is_empty() {
             self.convert(true, &Resolution::default(), cx)?;
         }
@@ -124,7 +143,7 @@ impl Group {
         } else if bytes > cx.available_bytes || assigned.consumed.len() + new.count() > TOPICS_MAX {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
-        let before = self.consumed();
+        let before = (self.consumed(), self.initial_partitions());
         self.change_consumed(&command.removed, &command.added, cx);
         Ok(before)
     }
@@ -147,7 +166,9 @@ impl GroupCoordinator {
                 .unwrap_or(Err(ErrorCode::GroupIdNotFound))
         };
         match result {
-            Ok(topics) => ShareState { topics, ..self.share_settings(id, now) },
+            Ok((topics, initial_partitions)) => {
+                ShareState { topics, initial_partitions, ..self.share_settings(id, now) }
+            }
             Err(code) => ShareState { error_code: code.number(), ..ShareState::default() },
         }
     }

@@ -42,6 +42,8 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration:
 /// The highest factor by which repeated timeouts extend [`Reader::SILENCE_MAX`]. One large record
 /// can occupy a slow link for longer than that limit.
 const TIMEOUT_FACTOR_MAX: u32 = 32;
+/// The minimum interval at which a local origin is described again.
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Everything that determines how a source is copied. A change restarts the copier.
 #[derive(Debug, PartialEq, Eq)]
@@ -273,6 +275,7 @@ async fn copy<R: Reader>(
     if consumer.state.backlog == 0 {
         *lock(&copier.progress) = Progress { active: Some(Instant::now()), ..Progress::default() };
     }
+    let mut described_at = Instant::now();
     loop {
         let batch = consumer.receive(R::SILENCE_MAX * retries.timeout_factor).await;
         let batch = batch.inspect_err(|error| {
@@ -288,6 +291,11 @@ async fn copy<R: Reader>(
         let (lag, active) = (consumer.state.backlog, Some(Instant::now()));
         *lock(&copier.progress) = Progress { lag, active, error: None };
         batch.receipts.into_iter().for_each(|receipt| reader.settle(&consumer.name, receipt));
+        // This fails if the origin has gained partitions, whose records would not be copied.
+        if copier.plan.source.is_local() && described_at.elapsed() >= DESCRIBE_INTERVAL {
+            described_at = Instant::now();
+            reader.describe().await?;
+        }
     }
 }
 

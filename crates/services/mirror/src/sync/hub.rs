@@ -392,7 +392,13 @@ impl Hub {
             true => StartPosition::Offsets(from.offsets.iter().map(offset).collect()),
             false => StartPosition::First,
         };
-        let tail = Tail { number: 0, stream: StreamRef::Id(id), filter, from: start };
+        let tail = Tail {
+            number: 0,
+            stream: StreamRef::Id(id),
+            filter,
+            known_partitions: start.partitions(),
+            from: start,
+        };
         let reply = tokio::select! {
             reply = client.send(Request::Tail(tail)) => reply,
             () = caller.disconnected() => return Ok(Bytes::new()),

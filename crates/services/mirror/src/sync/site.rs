@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Alter, Declare, Durability, Request, Retention, StreamDeclaration, StreamOptions, StreamRef,
-    StreamSource, StreamSources,
+    Alter, Declare, Durability, REFRESH_SOURCES, Request, Retention, SOURCES_SERVICE, ServiceCall,
+    StreamDeclaration, StreamOptions, StreamRef, StreamSource, StreamSources,
 };
 use futures_util::FutureExt;
 use model::filter::Filter;
+use model::record::Record;
 use service::{Backoff, LocalClient, ServiceContext};
 use tokio::sync::watch;
 
@@ -26,6 +27,8 @@ use crate::requests::{capturing_stream, find_partition, lock};
 const DOWNLOAD_STREAM: &str = "sync-down";
 /// The size limit of that stream in bytes, when it is created.
 const DOWNLOAD_STREAM_BYTES: u64 = 64 << 20;
+/// The streams that a site creates.
+const OWN_STREAMS: [&str; 2] = [BUFFER_STREAM, DOWNLOAD_STREAM];
 
 /// The settings of a site.
 #[derive(Clone, Debug)]
@@ -50,6 +53,8 @@ pub struct SiteSettings {
 
 /// The time within which the streams must be set up. In a cluster, each reply waits for a quorum.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which a site looks for added partitions in the streams that it uploads.
+const PARTITIONS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The synchronization of this server with its hub.
 #[derive(Debug)]
@@ -89,7 +94,11 @@ impl Site {
         let uplink = connect()?;
         let prepared =
             context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
-        prepared.unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
+        let sources = prepared
+            .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
+        if sources > 0 {
+            context.spawn(follow_partitions(connect()?, settings.clone(), sources));
+        }
         let SiteSettings { schedule, live_first, bandwidth, down, .. } = settings;
         let memory = context.memory("").ok_or(CopyError::TargetDeleted)?;
         let settings = UploadSettings { schedule, live_first, bandwidth };
@@ -169,13 +178,42 @@ impl Site {
     }
 }
 
-/// Makes the buffer hold the subjects that go up, and a stream capture those that come down. The
-/// broker answers every request that this function waits for at once.
-async fn prepare_streams(client: &LocalClient, settings: &SiteSettings) -> Result<(), CopyError> {
-    let own = [BUFFER_STREAM, DOWNLOAD_STREAM];
-    let (mut up, mut down, mut sources) = (Vec::new(), Vec::new(), Vec::new());
+/// Gives the buffer a source for each partition that is added to a stream whose subjects go up.
+async fn follow_partitions(uplink: Uplink, settings: SiteSettings, mut sources: usize) {
+    let client = &uplink.client;
+    loop {
+        tokio::time::sleep(PARTITIONS_INTERVAL).await;
+        let update = async {
+            let count = find_uploads(client, &settings).await?.1.len();
+            if count > sources {
+                prepare_streams(client, &settings).await?;
+                let value = Some(serde_json::json!([BUFFER_STREAM]).to_string().into());
+                let refresh = ServiceCall {
+                    service: SOURCES_SERVICE.into(),
+                    operation: REFRESH_SOURCES.into(),
+                    record: Record { value, ..Record::default() },
+                };
+                let reply = client.send(Request::CallService(Box::new(refresh))).await;
+                reply.map_err(CopyError::of("start the sources"))?;
+            }
+            Ok::<_, CopyError>(count)
+        };
+        match Box::pin(update).await {
+            Ok(count) => sources = count,
+            Err(error) => tracing::warn!("failed to look for added partitions to upload: {error}"),
+        }
+    }
+}
+
+/// Returns the filters that the buffer captures itself, and its sources for the other subjects that
+/// go up.
+async fn find_uploads(
+    client: &LocalClient,
+    settings: &SiteSettings,
+) -> Result<(Vec<Filter>, Vec<StreamSource>), CopyError> {
+    let (mut up, mut sources) = (Vec::new(), Vec::new());
     for filter in &settings.up {
-        let Some(other) = capturing_stream(client, filter, &own).await? else {
+        let Some(other) = capturing_stream(client, filter, &OWN_STREAMS).await? else {
             up.push(filter.clone());
             continue;
         };
@@ -187,8 +225,20 @@ async fn prepare_streams(client: &LocalClient, settings: &SiteSettings) -> Resul
             ..StreamSource::default()
         }));
     }
+    Ok((up, sources))
+}
+
+/// Makes the buffer hold the subjects that go up, and a stream capture those that come down. Returns
+/// the number of the buffer's sources. The broker answers every request that this function waits for
+/// at once.
+async fn prepare_streams(
+    client: &LocalClient,
+    settings: &SiteSettings,
+) -> Result<usize, CopyError> {
+    let (up, sources) = find_uploads(client, settings).await?;
+    let (count, mut down) = (sources.len(), Vec::new());
     for filter in &settings.down {
-        match capturing_stream(client, filter, &own).await? {
+        match capturing_stream(client, filter, &OWN_STREAMS).await? {
             None => down.push(filter.clone()),
             Some(other) if other.declaration.partitions == 1 => {}
             Some(other) => {
@@ -219,7 +269,7 @@ async fn prepare_streams(client: &LocalClient, settings: &SiteSettings) -> Resul
     if has_download_stream || !down.is_empty() {
         put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), first_limits).await?;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Returns `true` if a stream captures a subject of one of the filters.

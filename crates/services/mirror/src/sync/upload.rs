@@ -524,6 +524,7 @@ impl Uploader {
                 stream: self.buffer_ref(),
                 filter: Filter::everything(WildcardScope::All),
                 from: StartPosition::Offsets(vec![offset]),
+                known_partitions: None,
             };
             self.uplink.client.send(Request::Tail(tail)).await
         };

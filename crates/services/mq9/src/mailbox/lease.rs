@@ -12,7 +12,7 @@ use admin_api::MailboxPriority as Priority;
 use broker_api::{
     AckOutcome, Acknowledgement, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
     ConsumerOutput, ConsumerRequest, ConsumerStart, ConsumerStatus, Inbox, PullRequest, PutMode,
-    Reply, Request, RequestError, SendRetained, Subscribe,
+    Reply, Request, RequestError, SendRetained, Subscribe, is_delivered_alone,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -167,7 +167,17 @@ impl Leases {
             group.wakeups.retain(|ms| *ms > started_ms)
         })?;
         let (mut messages, mut bytes, mut has_pulled) = (Vec::new(), 0, false);
+        let delivery_limit = store.update(group.target, |mailbox, _| {
+            mailbox.definition.options.as_ref().and_then(|options| options.max_deliveries)
+        })?;
+        let is_alone = |message: &Message| {
+            let counts = message.deliveries.zip(delivery_limit);
+            counts.is_some_and(|(delivery, limit)| is_delivered_alone(delivery, limit))
+        };
         for priority in Priority::ALL {
+            if messages.first().is_some_and(is_alone) {
+                break;
+            }
             let largest = store.update(group.target, |mailbox, _| mailbox.largest as usize)?;
             let fitting = RESPONSE_BYTES.saturating_sub(bytes) / largest.max(1);
             let wanted =
@@ -175,7 +185,9 @@ impl Leases {
             if wanted == 0 || !self.prepare(group, priority, time).await? {
                 continue;
             }
-            for pulled in self.pull(group, priority, wanted).await? {
+            for pulled in
+                self.pull(group, priority, wanted, delivery_limit, !messages.is_empty()).await?
+            {
                 has_pulled = true;
                 if let Some(message) = self.accept(group, priority, pulled).await? {
                     bytes += message_bytes(&message) as usize;
@@ -236,6 +248,8 @@ impl Leases {
         group: LeaseGroup<'_>,
         priority: Priority,
         limit: usize,
+        delivery_limit: Option<u32>,
+        has_others: bool,
     ) -> Result<Vec<Pulled>> {
         let _permit = self.pulls.acquire().await;
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
@@ -244,8 +258,12 @@ impl Leases {
             Some(puller) => puller,
             None => Puller::connect(&self.store).await?,
         };
-        let request =
-            PullRequest { no_wait: true, ..PullRequest::new(puller.inbox.clone(), limit as u64) };
+        let request = PullRequest {
+            no_wait: true,
+            delivery_limit,
+            has_others,
+            ..PullRequest::new(puller.inbox.clone(), limit as u64)
+        };
         match operate(&self.store, (group.id, priority), ConsumerOperation::Pull(request)).await {
             Ok(_) => {}
             // The group is gone, or an administrator has deleted its consumer, which the next fetch

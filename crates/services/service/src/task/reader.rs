@@ -25,7 +25,7 @@ use crate::task::{Rejected, TaskError, TaskMonitor};
 /// Interval at which a waiting reader checks whether another stream now captures its subjects.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of partitions that are merged by time. Each has a buffer of about 256 KiB.
-const MERGED_PARTITIONS_MAX: u32 = 64;
+const MERGED_PARTITIONS_MAX: usize = 64;
 
 /// The position of a task that has no checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub struct StreamReader {
     /// The partition that the next request reads first, so that all partitions take turns.
     first: usize,
     /// `true` if the records of several partitions are returned in the order of their timestamps.
-    merges: bool,
+    by_time: bool,
     /// `true` if a buffer has run empty, so that the oldest record is unknown.
     needs_refill: bool,
     /// The request for all partitions, which stays pending across calls.
@@ -120,12 +120,6 @@ impl StreamReader {
     ) -> Result<Self, TaskError> {
         let stream = find_stream(&client, &input).await?;
         let name = String::from_utf8_lossy(&stream.name).into_owned();
-        if by_time && stream.partitions > MERGED_PARTITIONS_MAX {
-            return Err(TaskError(format!(
-                "stream {name} has more than {MERGED_PARTITIONS_MAX} partitions, which is the \
-                 limit for windows"
-            )));
-        }
         monitor.update(|status| status.stream = Some(name.clone()));
         if stored.as_ref().is_some_and(|stored| stored.stream_id != stream.id) {
             let task = monitor.label();
@@ -143,7 +137,7 @@ impl StreamReader {
             id: stream.id,
             partitions: Vec::new(),
             first: 0,
-            merges: by_time && stream.partitions > 1,
+            by_time,
             needs_refill: false,
             pending: None,
             check_at: Instant::now() + CHECK_INTERVAL,
@@ -163,7 +157,7 @@ impl StreamReader {
                 (None, Start::First) => contents.first,
                 (None, Start::New) => contents.end,
             };
-            reader.partitions.push(Partition { next, buffer: VecDeque::new() });
+            reader.add_partition(next)?;
         }
         reader.report_position();
         Ok(reader)
@@ -193,7 +187,7 @@ impl StreamReader {
     /// Returns the record that [`Self::pop`] would return.
     pub fn peek(&self) -> Option<&InputRecord> {
         let mut heads = self.partitions.iter().filter_map(|one| one.buffer.front());
-        match (self.merges, self.needs_refill) {
+        match (self.merges(), self.needs_refill) {
             (false, _) => heads.next(),
             (true, false) => heads.min_by_key(|head| head.record.timestamp_ms),
             (true, true) => None,
@@ -218,12 +212,16 @@ impl StreamReader {
         if self.is_empty() && !self.wait(deadline).await? {
             return Ok(false);
         }
-        if self.merges {
-            for partition in 0..self.partitions.len() {
-                if self.partitions[partition].buffer.is_empty() && self.has_more(partition).await? {
+        if self.merges() {
+            let mut partition = 0;
+            while let Some(one) = self.partitions.get(partition) {
+                let count = self.partitions.len();
+                if one.buffer.is_empty() && self.has_more(partition).await? {
                     let reply = self.tail(std::iter::once(partition)).await;
                     self.store(reply).await?;
                 }
+                // A reply that reports added partitions has no records.
+                partition += usize::from(self.partitions.len() == count);
             }
         }
         self.needs_refill = false;
@@ -242,6 +240,22 @@ impl StreamReader {
             }
         }
         Ok(true)
+    }
+
+    fn merges(&self) -> bool {
+        self.by_time && self.partitions.len() > 1
+    }
+
+    fn add_partition(&mut self, next: u64) -> Result<(), TaskError> {
+        if self.by_time && self.partitions.len() >= MERGED_PARTITIONS_MAX {
+            return Err(TaskError(format!(
+                "stream {} has more than {MERGED_PARTITIONS_MAX} partitions, which is the limit \
+                 for windows",
+                self.name
+            )));
+        }
+        self.partitions.push(Partition { next, buffer: VecDeque::new() });
+        Ok(())
     }
 
     fn is_empty(&self) -> bool {
@@ -280,6 +294,7 @@ impl StreamReader {
             stream: StreamRef::Id(self.id),
             filter: self.input.filter.clone(),
             from: StartPosition::Offsets(partitions.map(position).collect()),
+            known_partitions: Some(self.partitions.len() as u32),
         }))
     }
 
@@ -299,7 +314,10 @@ impl StreamReader {
         self.first = batch.next_offsets.first().map_or(0, |first| first.partition as usize);
         for PartitionOffset { partition, offset } in batch.next_offsets {
             let partition = partition as usize;
-            let Some(one) = self.partitions.get(partition) else { continue };
+            while self.partitions.len() <= partition {
+                self.add_partition(0)?;
+            }
+            let one = &self.partitions[partition];
             let skipped = one.next..one.buffer.front().map_or(offset, |first| first.offset);
             if !skipped.is_empty() {
                 let first = self.inspect(partition).await?.contents.first;

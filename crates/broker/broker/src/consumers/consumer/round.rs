@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use broker_api::{
     AckPolicy, AdvisoryKind, ConsumedRecord, ConsumerEnvelope, ConsumerOutput, Inbox, Message,
-    PullEnd, PullSelection, SecureRandom,
+    PullEnd, PullSelection, SecureRandom, is_delivered_alone,
 };
+use model::log_throttle::LogThrottle;
 use model::record::Record;
 
 use super::{Consumer, Effects, Phase, Pin, PushBinding};
@@ -133,12 +134,28 @@ impl Consumer {
                 false => drop(self.acks.remove(offset)),
             }
             self.raise_floor(offset, &mut round.effects);
-            add(&round.cx.counters().queue_delivery_limited, 1);
+            self.report_delivery_limit(round.cx, offset);
             round.effects.advisories.push(self.advisory(
                 offset,
                 record,
                 AdvisoryKind::DeliveryLimit,
             ));
+        }
+    }
+
+    /// Counts and logs a record on which the consumer gives up.
+    fn report_delivery_limit(&self, cx: &impl Context, offset: u64) {
+        static THROTTLE: LogThrottle = LogThrottle::new(10);
+        add(&cx.counters().queue_delivery_limited, 1);
+        if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
+            tracing::info!(
+                suppressed,
+                consumer = ?String::from_utf8_lossy(&self.name.name),
+                stream = ?String::from_utf8_lossy(&self.name.stream),
+                partition = self.name.partition,
+                offset,
+                "gave up on a record that has reached the delivery limit"
+            );
         }
     }
 
@@ -409,6 +426,14 @@ impl Consumer {
                 self.active_ms = round.clock_ms;
                 continue;
             }
+            let is_alone = pull.request.delivery_limit.is_some_and(|limit| {
+                let earlier = self.acks.get(candidate.offset).map_or(0, |record| record.deliveries);
+                is_delivered_alone(earlier.saturating_add(1), limit)
+            });
+            if is_alone && (pull.has_delivered || pull.request.has_others) {
+                self.end_pull(round, pull, PullEnd::NoRecords);
+                continue;
+            }
             if let Some(bytes) = pull.request.bytes {
                 let copy = Candidate { message: candidate.message.clone(), ..candidate };
                 let message = self.envelop(&pull.request.to, copy, None);
@@ -424,20 +449,27 @@ impl Consumer {
             let message = self.envelop(&pull.request.to, candidate, pull.request.pin);
             self.send_record(round, offset, message, &chosen);
             pull.receivers = Some((self.round, receivers));
-            self.after_answer(round, pull);
+            self.after_answer(round, pull, is_alone);
             return true;
         }
         false
     }
 
-    /// Queues a pull request again after it has got a record, unless its credit is used up.
-    fn after_answer(&mut self, round: &mut Round<'_, impl Context>, mut pull: WaitingPull) {
+    /// Queues a pull request again after it has got a record, unless its credit is used up or that
+    /// record must stay alone.
+    fn after_answer(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        mut pull: WaitingPull,
+        is_alone: bool,
+    ) {
         pull.request.records -= 1;
         pull.has_delivered = true;
         self.active_ms = round.clock_ms;
         match (pull.request.records, pull.request.bytes) {
             (0, None) | (_, Some(0)) => {}
             (0, Some(_)) => self.end_pull(round, pull, PullEnd::Completed),
+            _ if is_alone => self.end_pull(round, pull, PullEnd::NoRecords),
             (_, None | Some(_)) => {
                 pull.heartbeat_ms = next_heartbeat(round.clock_ms, pull.request.heartbeat_ms);
                 self.pulls.push(pull);

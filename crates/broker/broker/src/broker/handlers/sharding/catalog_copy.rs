@@ -79,6 +79,7 @@ impl BrokerHandle {
         for name in stored {
             if let Some(stream) = state.catalog.stream(&name).cloned() {
                 state.activate_stream(cx, &stream);
+                state.announce_partitions(cx, &stream.logs);
             }
         }
         state.account_memory(cx);

@@ -120,6 +120,7 @@ impl BrokerState {
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
+        self.announce_partitions(cx, &stream.logs);
         self.account_memory(cx);
     }
 }

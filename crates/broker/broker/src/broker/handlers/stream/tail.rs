@@ -33,7 +33,21 @@ impl BrokerState {
         let Some(stream) = self.catalog.stream(stream) else { return };
         let shared = cx.shared;
         for log in &shared.default_stream.logs {
-            self.tail_readers.reply_with_positions(cx, *log, &stream.filters);
+            self.tail_readers.reply_with_positions(cx, *log, |reader| {
+                reader
+                    .partitions
+                    .iter()
+                    .any(|(log_reader, _)| log_reader.is_within(&stream.filters))
+            });
+        }
+    }
+
+    /// Makes the readers of a whole stream repeat their requests if it has gained partitions.
+    pub(crate) fn announce_partitions(&mut self, cx: &mut RequestContext<'_>, logs: &[u64]) {
+        for log in logs {
+            self.tail_readers.reply_with_positions(cx, storage::LogId(*log), |reader| {
+                reader.known_partitions.is_some_and(|known| (known as usize) < logs.len())
+            });
         }
     }
 
@@ -61,7 +75,7 @@ impl BrokerHandle {
     pub(crate) fn tail(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
-        let Tail { number, mut stream, filter, mut from } = tail;
+        let Tail { number, mut stream, filter, mut from, known_partitions } = tail;
         let key = (conn, number);
         {
             let mut state = self.broker.lock();
@@ -92,8 +106,20 @@ impl BrokerHandle {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         detach_stream(&mut stream);
-        let reader = TailReader { request_id, stream, filter: filter.detached(), partitions };
+        let reader = TailReader {
+            request_id,
+            stream,
+            filter: filter.detached(),
+            partitions,
+            known_partitions,
+        };
         let mut state = self.broker.lock();
+        if let Some(next_offsets) =
+            reader.with_added_partitions(state.partition_count(&reader.stream))
+        {
+            let batch = TailBatch { number, messages: Vec::new(), next_offsets };
+            return cx.reply(reply_to, Reply::TailBatch(batch));
+        }
         // A reader ends with each reply, so the connection's other readers are counted here.
         let bytes = reader.memory() + state.tail_readers.memory_of(conn, COUNTED_READERS);
         if let Err(error) = state.admit(cx, Lifetime::Connection, bytes) {
