@@ -237,6 +237,7 @@ impl Broker {
             authenticating: HashSet::new(),
             direct_publishers: HashSet::new(),
             restricted_writers: HashSet::new(),
+            has_searched_archive: false,
             unmeasured_bytes: 0,
             decoded_for_views: None,
         }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use broker_api::{
     AppendTransaction, ConnId, Coordinator, CoordinatorCommand, CurrentNode, Effects, GroupOffset,
     Reply, RequestError, Requester, Retention, SchemaRegistry, TransactionEnd, TransactionPart,
+    TransactionalIds,
 };
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use model::log_throttle::LogThrottle;
-use storage::{Op, WriteMode};
+use storage::{Op, Table, WriteMode, batch};
 
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -266,6 +267,29 @@ impl Coordinators {
         }
     }
 
+    /// Returns the transactional ids and their table, if the server has transactions.
+    pub(crate) fn transactional_ids(&mut self) -> Option<(Table, &mut dyn TransactionalIds)> {
+        self.0.iter_mut().find_map(|HostedCoordinator { coordinator, .. }| {
+            Some((coordinator.name(), coordinator.transactional_ids()?))
+        })
+    }
+
+    /// Changes the transactional ids, and applies the effects.
+    pub(crate) fn change_transactional_ids(
+        &mut self,
+        cx: &mut impl EventContext<CoordinatorEvent>,
+        timers: &mut Timers<impl From<CoordinatorTimer>>,
+        change: impl FnOnce(&mut dyn TransactionalIds, &mut Effects),
+    ) {
+        for index in 0..self.0.len() {
+            if let Some(ids) = self.0[index].coordinator.transactional_ids() {
+                let mut effects = Effects::default();
+                change(ids, &mut effects);
+                return self.apply_effects(cx, timers, index, effects);
+            }
+        }
+    }
+
     /// Asks the coordinator of a transaction whether a batch belongs to it.
     pub(crate) fn admit_batch(
         &mut self,
@@ -455,4 +479,16 @@ fn row_ops(table: &'static str, rows: Vec<(Bytes, Option<Bytes>)>) -> impl Itera
         Some(value) => Op::Put { table, key, value },
         None => Op::Remove { table, key },
     })
+}
+
+/// Encodes the key and value of a record without headers.
+pub(crate) fn key_value_tail((key, value): &(Bytes, Option<Bytes>)) -> BytesMut {
+    let mut tail = BytesMut::new();
+    for field in [Some(key), value.as_ref()] {
+        let length = field.and_then(|bytes| i32::try_from(bytes.len()).ok());
+        batch::put_varint(&mut tail, length.unwrap_or(-1));
+        tail.extend_from_slice(field.map_or(&[][..], |bytes| bytes));
+    }
+    batch::put_varint(&mut tail, 0);
+    tail
 }

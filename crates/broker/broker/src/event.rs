@@ -16,6 +16,7 @@ use crate::context::loader::LoadPermit;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
+use crate::id_archive::ArchiveEvent;
 use crate::limits::LimitEvent;
 use crate::pins::{PinEvent, PinTimer};
 use crate::publish::broadcast::Barrier;
@@ -82,6 +83,7 @@ pub(crate) enum EventKind {
     Consumer(ConsumerEvent),
     Retained(RetainedEvent),
     Coordinator(CoordinatorEvent),
+    Archive(ArchiveEvent),
     Pin(PinEvent),
     Relay(RelayEvent),
     Order(OrderEvent),
@@ -231,6 +233,7 @@ wrap! {
     Consumer(ConsumerEvent),
     Retained(RetainedEvent),
     Coordinator(CoordinatorEvent),
+    Archive(ArchiveEvent),
     Pin(PinEvent),
     Relay(RelayEvent),
     Order(OrderEvent),

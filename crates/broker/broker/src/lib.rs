@@ -17,6 +17,7 @@
 //! | `queues`, `sessions`, `consumers` | Queues, durable sessions and shared consumers |
 //! | `retained`, `will` | Retained messages and wills |
 //! | `coordinators` | State machines of protocols |
+//! | `id_archive` | Idle transactional ids on disk |
 //! | `streams` | Reads, retention, compaction and purging of streams and views |
 //! | `limits`, `auth`, `connections` | Admission control, permissions and per-connection state |
 //! | `sharding` | The shard of each log, the channels to other shards, and the relay |
@@ -34,6 +35,7 @@ mod consumers;
 mod context;
 mod coordinators;
 mod event;
+mod id_archive;
 mod limits;
 mod log_owners;
 mod node;

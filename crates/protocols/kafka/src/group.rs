@@ -504,6 +504,10 @@ impl Coordinator for GroupCoordinator {
         }
     }
 
+    fn transactional_ids(&mut self) -> Option<&mut dyn broker_api::TransactionalIds> {
+        Some(&mut self.transactions)
+    }
+
     fn admit_batch(
         &mut self,
         now: Now,

@@ -163,7 +163,8 @@ pub(crate) fn commit_offsets(
     cx: &mut RequestContext<'_>,
 ) -> HandlerResult {
     let mut checks = look_up(request.topics.iter().map(|topic| by_name(&topic.name)));
-    // A command is authorized for one name. This one has no effect and checks the transactional id.
+    // A command is authorized for one name. This one checks the transactional id, and brings it
+    // back from the archive.
     let nothing = internal::versioned_command(&DescribeTransactionsRequest::default(), 0, cx);
     checks.push(coordinate(&request.transactional_id, Operation::Transact, nothing));
     stages::begin(CommitOffsets { request, found: None }, Next::All(checks), cx)

@@ -89,6 +89,11 @@ pub trait Coordinator: Send {
         None
     }
 
+    /// Returns the transactional ids, if this coordinator stores them.
+    fn transactional_ids(&mut self) -> Option<&mut dyn TransactionalIds> {
+        None
+    }
+
     /// Checks a transactional batch, directly before it is submitted to storage.
     ///
     /// # Errors
@@ -114,6 +119,40 @@ pub trait Coordinator: Send {
     fn group_offsets(&self) -> Box<dyn Iterator<Item = GroupOffset<'_>> + '_> {
         Box::new(std::iter::empty())
     }
+}
+
+/// The transactional ids of a coordinator. The broker moves idle ones to an archive on disk, and
+/// brings an id back before a command or batch that names it (ADR 103).
+pub trait TransactionalIds {
+    /// Returns `true` if the id is in memory. It is then not idle for a while.
+    fn touch(&mut self, now: Now, id: &Bytes) -> bool;
+
+    /// Returns up to `limit` idle ids that follow `after`, in order. The result is empty while the
+    /// coordinator has few ids in memory.
+    fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId>;
+
+    /// Removes an archived id from memory and from the table, unless it has been used meanwhile.
+    fn evict(&mut self, now: Now, archived: &IdleId, out: &mut Effects);
+
+    /// Returns the key of an id's row.
+    fn row_key(&self, id: &Bytes) -> Bytes;
+
+    /// Restores an id that is not in memory. The broker has stored its row again.
+    fn reload(&mut self, now: Now, archived: &IdleId);
+
+    /// Returns the latest [`IdleId::updated_ms`] of an expired id.
+    fn expired_until_ms(&self, now: Now) -> i64;
+}
+
+/// A transactional id without an open transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdleId {
+    /// The id.
+    pub id: Bytes,
+    /// The value of its row.
+    pub row: Bytes,
+    /// The Unix time of its last change in milliseconds.
+    pub updated_ms: i64,
 }
 
 /// The committed offset of a group in one partition.

@@ -64,7 +64,7 @@ pub use consumer::{
     PullEnd, PullRequest, PullSelection, PushConfig, PutMode, UnsettledRecord, WAITING_PULLS_MAX,
     is_delivered_alone,
 };
-pub use coordinator::{Coordinator, Effects, GroupOffset, Requester};
+pub use coordinator::{Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use detach::{detach, detach_record, detached, detached_address};
 pub use direct::{

@@ -19,6 +19,7 @@ use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
 use crate::event::{BrokerEvent, EventKind, TimerEvent};
+use crate::id_archive::transactional_id;
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
 use crate::queues::clients::CONSUMER_BYTES;
@@ -67,6 +68,12 @@ impl BrokerHandle {
         }
         if let Err(error) = self.authorize(cx, conn, &request) {
             return reject_denied(cx, reply_to, &request, error);
+        }
+        if let Some(id) = transactional_id(&request) {
+            let Some(kept) = self.await_archived_id(cx, reply_to, id.clone(), request) else {
+                return;
+            };
+            request = kept;
         }
         // A settlement needs no order with the publishes, because it can overtake queued writes.
         if !matches!(request, Request::Publish(_) | Request::Settle(_)) {
@@ -220,6 +227,7 @@ impl BrokerHandle {
             EventKind::Coordinator(CoordinatorEvent::End(end, is_ready)) => {
                 broker.lock().end_transaction(cx, end, is_ready);
             }
+            EventKind::Archive(event) => self.on_archive_event(cx, event),
             EventKind::Relay(event) => self.on_relay_event(cx, event),
             EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
             EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {

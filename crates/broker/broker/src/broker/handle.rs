@@ -37,6 +37,8 @@ pub struct BrokerHandle {
     /// Outside the home, the connections whose writes the home must authorize. They stay here, because
     /// a later write must not overtake one that is on its way through the home.
     pub(crate) restricted_writers: HashSet<ConnId>,
+    /// `true` while the worker repeats the requests that have waited for the archive of ids.
+    pub(crate) has_searched_archive: bool,
     /// The bytes that this worker's publishes may have added to the engine's index since it last
     /// measured the index.
     pub(crate) unmeasured_bytes: usize,

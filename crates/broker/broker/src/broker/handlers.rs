@@ -11,6 +11,7 @@ pub(crate) mod access;
 pub(crate) mod cleanup;
 pub(crate) mod consumer;
 pub(crate) mod deadline;
+pub(crate) mod id_archive;
 pub(crate) mod maintenance;
 pub(crate) mod publish;
 pub(crate) mod queue;

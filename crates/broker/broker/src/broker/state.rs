@@ -25,6 +25,7 @@ use crate::context::tables::catalog_ops;
 use crate::context::timers::Timers;
 use crate::coordinators::Coordinators;
 use crate::event::{EventKind, TimerEvent};
+use crate::id_archive::IdArchive;
 use crate::limits::blocked::BlockedPublishes;
 use crate::limits::connect_rate::ConnectRateLimiter;
 use crate::limits::owners::ResourceOwners;
@@ -63,6 +64,7 @@ pub(crate) struct BrokerState {
     pub(super) retained: RetainedDeliveries,
     pub(super) delayed: DelayedMessages,
     pub(super) coordinators: Coordinators,
+    pub(super) id_archive: IdArchive,
     pub(super) reorder: ReorderBuffers<Box<PendingPublish>>,
     pub(super) groups: SubscriptionGroups,
     pub(super) bindings: BindingIds,
@@ -122,6 +124,7 @@ impl BrokerState {
             retained: RetainedDeliveries::default(),
             delayed: DelayedMessages::default(),
             coordinators,
+            id_archive: IdArchive::default(),
             reorder: ReorderBuffers::default(),
             groups: SubscriptionGroups::default(),
             bindings: BindingIds::default(),

@@ -47,6 +47,8 @@ pub(crate) mod table {
     pub(crate) const COMPACTION: Table = "compaction";
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
     pub(crate) const RELAY: Table = "relay";
+    /// The pages of archived transactional ids: key = kind, the last id of the page.
+    pub(crate) const ID_ARCHIVE: Table = "id_archive";
     /// Users, roles and quotas: key = kind, name.
     pub(crate) const SECURITY: Table = "security";
     /// Resource owners: key = kind, name.

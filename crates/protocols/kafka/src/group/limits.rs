@@ -20,8 +20,10 @@ pub const GROUPS_MAX: usize = 100_000;
 /// The maximum number of members of a consumer group or share group, whose assignments the
 /// coordinator computes again for each member that joins.
 pub const ASSIGNED_MEMBERS_MAX: usize = 2_000;
-/// The maximum number of transactional ids.
-pub const TRANSACTIONAL_IDS_MAX: usize = 100_000;
+/// The number of transactional ids in memory above which idle ones move to the disk.
+pub const RESIDENT_TRANSACTIONAL_IDS: usize = 5_000;
+/// The time after a request for which its transactional id stays in memory.
+pub const TRANSACTIONAL_ID_IDLE_TIME: Duration = Duration::from_secs(1);
 /// The maximum length of a transactional id, in bytes.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
 /// The maximum memory of the partitions and offsets of one transaction, in bytes.

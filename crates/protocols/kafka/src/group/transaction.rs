@@ -15,6 +15,7 @@ use bytes::Bytes;
 use kafka_codec::Text;
 
 use super::context::ReplyTo;
+use super::limits::TRANSACTIONAL_ID_IDLE_TIME;
 use super::offsets::CommittedOffset;
 use crate::internal::{self, TopicPartition, encoded};
 
@@ -85,6 +86,8 @@ pub(super) struct Transaction {
     pub(super) deadline: Option<Instant>,
     /// The time under which it is in the set of timers. It is never later than `deadline`.
     pub(super) armed: Option<Instant>,
+    /// The time of the last request that has found the id in memory.
+    pub(super) used_at: Option<Instant>,
 }
 
 encoded! {
@@ -121,6 +124,12 @@ pub(super) fn row_key(id: &Text) -> Bytes {
 }
 
 impl Transaction {
+    /// Returns `true` if the row contains the whole state, and no request is about to use it.
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
+        matches!(self.state, TransactionState::Empty | TransactionState::Ended(_))
+            && self.used_at.is_none_or(|at| at + TRANSACTIONAL_ID_IDLE_TIME <= now)
+    }
+
     pub(super) fn add_partition(&mut self, topic: &Text, partition: i32) {
         if !self.partitions.contains(&(topic.clone(), partition)) {
             self.partitions.insert((topic.detached(), partition));
@@ -139,6 +148,11 @@ impl Transaction {
     }
 
     pub(super) fn to_row(&self, id: &Text) -> (Bytes, Option<Bytes>) {
+        (row_key(id), Some(self.encode()))
+    }
+
+    /// Returns the value of the row.
+    pub(super) fn encode(&self) -> Bytes {
         let (previous_id, previous_epoch) = self.previous.unwrap_or((-1, -1));
         let mut row = TransactionRow {
             format: FORMAT,
@@ -167,7 +181,7 @@ impl Transaction {
                 OffsetRow { group, topic, partition, value: offset.to_row() }
             }));
         }
-        (row_key(id), Some(internal::encode(&row)))
+        internal::encode(&row)
     }
 
     /// Decodes a row. Returns `None` if its format is unknown.

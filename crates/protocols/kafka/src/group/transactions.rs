@@ -4,9 +4,13 @@
 //! epoch of its own. With version 1, the producer registers its partitions first.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::{Duration, Instant};
 
-use broker_api::{Effects, Now, Requester, SecureRandom, Seed, TransactionEnd, TransactionPart};
+use broker_api::{
+    Effects, IdleId, Now, Requester, SecureRandom, Seed, TransactionEnd, TransactionPart,
+    TransactionalIds,
+};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use kafka_codec::messages::EndTxnResponse;
@@ -14,7 +18,7 @@ use kafka_codec::{ErrorCode, Message, Text};
 
 use super::context::ReplyTo;
 use super::limits::{
-    TIMERS_PER_CALL, TRANSACTION_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX, TRANSACTIONAL_IDS_MAX,
+    RESIDENT_TRANSACTIONAL_IDS, TIMERS_PER_CALL, TRANSACTION_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX,
 };
 use super::offsets::{self, CommittedOffset};
 use super::transaction::{
@@ -29,10 +33,13 @@ const WAITERS_MAX: usize = 16;
 /// The first EndTxn version that raises the epoch.
 const FIRST_WITH_NEW_EPOCH: i16 = 5;
 
+/// The config with the lifetime of an unused id.
+const EXPIRATION: &str = "transactional.id.expiration.ms";
+
 /// The producer epoch, the topic and the partition of an open transaction's records.
 type OpenPartition = (i16, Text, i32);
 
-/// The transactions of all transactional ids.
+/// The transactions of the transactional ids that are in memory.
 #[derive(Debug)]
 pub(super) struct Transactions {
     pub(super) by_id: BTreeMap<Text, Transaction>,
@@ -74,13 +81,27 @@ impl Transactions {
     }
 
     pub(super) fn restore(&mut self, id: Text, transaction: Transaction) {
+        self.insert(id, transaction);
+        self.restored.get_or_insert_default();
+    }
+
+    fn insert(&mut self, id: Text, transaction: Transaction) {
         self.bytes += TRANSACTION_BYTES + 3 * id.len() + transaction.entry_bytes;
         transaction
             .offsets
             .keys()
             .for_each(|key| *self.unstable.entry(key.clone()).or_default() += 1);
         self.by_id.insert(id, transaction);
-        self.restored.get_or_insert_default();
+    }
+
+    /// Removes an id that has no open transaction, and its row.
+    fn remove(&mut self, id: &Text, out: &mut Effects) {
+        let Some(transaction) = self.by_id.remove(id) else { return };
+        if let Some(armed) = transaction.armed {
+            self.timers.remove(&(armed, id.clone()));
+        }
+        self.bytes -= TRANSACTION_BYTES + 3 * id.len();
+        out.rows.push((row_key(id), None));
     }
 
     pub(super) fn restore_open(&mut self, part: TransactionPart<'_>) {
@@ -144,9 +165,7 @@ impl Transactions {
                 transaction.started_ms,
                 Duration::from_millis(transaction.timeout_ms.unsigned_abs().into()),
             ),
-            false => {
-                (transaction.updated_ms, self.settings.duration("transactional.id.expiration.ms"))
-            }
+            false => (transaction.updated_ms, self.settings.duration(EXPIRATION)),
         };
         let elapsed =
             Duration::from_millis(now.unix_ms.saturating_sub(since_ms).max(0).unsigned_abs());
@@ -175,9 +194,7 @@ impl Transactions {
                 }
                 (None, TransactionState::Ending(_)) => {}
                 (None, TransactionState::Empty | TransactionState::Ended(_)) => {
-                    self.by_id.remove(&id);
-                    self.bytes -= TRANSACTION_BYTES + 3 * id.len();
-                    out.rows.push((row_key(&id), None));
+                    self.remove(&id, out)
                 }
             }
         }
@@ -205,12 +222,11 @@ impl Transactions {
             let bytes = TRANSACTION_BYTES + 3 * id.len();
             if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
                 return Err(ErrorCode::InvalidRequest);
-            } else if self.by_id.len() >= TRANSACTIONAL_IDS_MAX || bytes > self.available_bytes {
+            } else if bytes > self.available_bytes {
                 return Err(ErrorCode::CoordinatorNotAvailable);
             }
-            self.bytes += bytes;
             let producer = Self::next_producer(&mut self.random, None);
-            self.by_id.insert(id.detached(), Transaction { producer, ..Transaction::default() });
+            self.insert(id.detached(), Transaction { producer, ..Transaction::default() });
         } else if let Some(transaction) = self.by_id.get_mut(id) {
             let is_retry = expected.is_some() && expected == transaction.previous;
             let is_ongoing = transaction.state == TransactionState::Ongoing;
@@ -458,6 +474,53 @@ impl Transactions {
                 }
             }
         }
+    }
+}
+
+impl TransactionalIds for Transactions {
+    fn touch(&mut self, now: Now, id: &Bytes) -> bool {
+        let Some(transaction) = self.by_id.get_mut(&text(id)) else { return false };
+        transaction.used_at = Some(now.instant);
+        true
+    }
+
+    fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId> {
+        // Before the start, an id does not know the transaction that a batch has begun.
+        if self.by_id.len() <= RESIDENT_TRANSACTIONAL_IDS || self.restored.is_some() {
+            return Vec::new();
+        }
+        let following = self.by_id.range((Bound::Excluded(text(after)), Bound::Unbounded));
+        let idle = following.filter(|(_, transaction)| transaction.is_idle(now.instant));
+        let ids = idle.take(limit).map(|(id, transaction)| IdleId {
+            id: id.bytes().clone(),
+            row: transaction.encode(),
+            updated_ms: transaction.updated_ms,
+        });
+        ids.collect()
+    }
+
+    fn evict(&mut self, now: Now, archived: &IdleId, out: &mut Effects) {
+        let id = text(&archived.id);
+        if self.by_id.get(&id).is_some_and(|transaction| {
+            transaction.is_idle(now.instant) && transaction.encode() == archived.row
+        }) {
+            self.remove(&id, out);
+        }
+    }
+
+    fn row_key(&self, id: &Bytes) -> Bytes {
+        row_key(&text(id))
+    }
+
+    fn reload(&mut self, now: Now, archived: &IdleId) {
+        let Some(transaction) = Transaction::from_row(&archived.row) else { return };
+        let id = text(&archived.id).detached();
+        self.insert(id.clone(), Transaction { used_at: Some(now.instant), ..transaction });
+        self.set_deadline(&id, now);
+    }
+
+    fn expired_until_ms(&self, now: Now) -> i64 {
+        now.unix_ms.saturating_sub(self.settings.number(EXPIRATION))
     }
 }
 

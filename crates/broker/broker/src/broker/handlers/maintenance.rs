@@ -185,6 +185,7 @@ impl BrokerState {
         self.consumers.sweep(cx);
         self.announce_push_subjects(cx);
         self.retry_transactions(cx);
+        self.archive_idle_ids(cx);
         self.sweep_relays(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {

@@ -57,6 +57,7 @@ impl BrokerState {
         let cursors = self.sessions.memory()
             + self.consumers.memory()
             + self.coordinators.memory()
+            + self.id_archive.memory()
             + self.fetches.memory()
             + self.relays.memory()
             + self.tail_readers.memory();

@@ -17,6 +17,7 @@ impl BrokerState {
         self.remove_consumers(cx, conn);
         self.consumers.on_connection_ready(cx, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);
+        self.id_archive.remove_connection(conn);
         self.fetches.remove_connection(conn, &mut self.timers);
         self.tail_readers.remove_connection(conn);
         self.drop_blocked(cx, conn);

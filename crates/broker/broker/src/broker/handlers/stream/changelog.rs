@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use broker_api::{Cleanup, ConnId, Durability, Reply, Retention};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use catalog::Stream;
 use model::render;
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
@@ -14,7 +14,7 @@ use storage::{Append, Body, LogId, Op, WriteMode, batch};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
-use crate::coordinators::CompletedWrite;
+use crate::coordinators::{CompletedWrite, key_value_tail};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
@@ -99,7 +99,8 @@ impl BrokerState {
         };
         let log = LogId(stream.logs[0]);
         for chunk in records.chunks(BATCH_RECORDS_MAX) {
-            let tails = (0..).zip(chunk).map(|(at, record)| (at, cx.now.unix_ms, tail(record)));
+            let tails =
+                (0..).zip(chunk).map(|(at, record)| (at, cx.now.unix_ms, key_value_tail(record)));
             let encoded = batch::build(tails, false);
             let bytes = encoded.len();
             let body = Body::Batch { bytes: encoded, subject: subject.clone(), producer: None };
@@ -113,16 +114,4 @@ impl BrokerState {
             });
         }
     }
-}
-
-/// Encodes the key and value of a record without headers.
-fn tail((key, value): &(Bytes, Option<Bytes>)) -> BytesMut {
-    let mut tail = BytesMut::new();
-    for field in [Some(key), value.as_ref()] {
-        let length = field.and_then(|bytes| i32::try_from(bytes.len()).ok());
-        batch::put_varint(&mut tail, length.unwrap_or(-1));
-        tail.extend_from_slice(field.map_or(&[][..], |bytes| bytes));
-    }
-    batch::put_varint(&mut tail, 0);
-    tail
 }

@@ -1,0 +1,154 @@
+//! Moves transactional ids between their coordinator and the archive on disk (ADR 103).
+
+use broker_api::{IdleId, Request, RequestError};
+use bytes::Bytes;
+use model::log_throttle::LogThrottle;
+use storage::{Op, ReadError, WriteMode};
+
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::sink::ReplyTo;
+use crate::context::tables::write_error;
+use crate::context::{Context, EventContext};
+use crate::id_archive::pages::{self, PAGE_BYTES, Page, Rewrite};
+use crate::id_archive::{ArchiveEvent, IdLookup};
+use crate::request_context::RequestContext;
+use crate::streams::source::read_error;
+
+impl BrokerHandle {
+    /// Returns a request if it can be executed now. Otherwise it waits for the lookup of its id.
+    pub(crate) fn await_archived_id(
+        &self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        id: Bytes,
+        request: Request,
+    ) -> Option<Request> {
+        let (state, conn) = (&mut *self.broker.lock(), reply_to.conn);
+        // A batch must not overtake one that waits.
+        if !state.id_archive.is_waiting(conn, &id) {
+            let ids = state.coordinators.transactional_ids();
+            if ids.is_none_or(|(_, ids)| ids.touch(cx.now, &id)) || self.has_searched_archive {
+                return Some(request);
+            }
+            if state.id_archive.count_miss() {
+                state.archive_idle_ids(cx);
+            }
+            let Some(page) = Page::of(cx.engine(), &id) else { return Some(request) };
+            if cx.loader().is_full() {
+                cx.reject(reply_to, RequestError::ResourceExhausted);
+                return None;
+            }
+            let id = id.clone();
+            cx.load(PAGE_BYTES, move |engine, _| {
+                let ids = page.read(engine).map_err(|error| read_error(&error));
+                let result = ids.map(|ids| ids.into_iter().find(|idle| idle.id == id));
+                ArchiveEvent::Lookup(Box::new(IdLookup {
+                    conn,
+                    id,
+                    page,
+                    result,
+                    is_stored: false,
+                }))
+            });
+        }
+        state.id_archive.wait(reply_to, id, request);
+        None
+    }
+
+    pub(crate) fn on_archive_event(&mut self, cx: &mut RequestContext<'_>, event: ArchiveEvent) {
+        match event {
+            ArchiveEvent::Lookup(lookup) => self.continue_lookup(cx, lookup),
+            ArchiveEvent::Merged(rewrite) => self.broker.lock().store_pages(cx, *rewrite),
+            ArchiveEvent::Stored(Some(ids)) => self.broker.lock().evict_ids(cx, &ids),
+            ArchiveEvent::Stored(None) => self.broker.lock().id_archive.end_step(&[]),
+        }
+    }
+
+    /// Restores an id that a lookup has found, and then repeats the requests that wait for it.
+    fn continue_lookup(&mut self, cx: &mut RequestContext<'_>, mut lookup: Box<IdLookup>) {
+        let (mut state, now) = (self.broker.lock(), cx.now);
+        let BrokerState { coordinators, timers, id_archive, .. } = &mut *state;
+        let Some((table, ids)) = coordinators.transactional_ids() else { return };
+        // Otherwise the repeated requests find the id in memory, or begin another lookup.
+        let is_current = !ids.touch(now, &lookup.id)
+            && Page::of(cx.engine(), &lookup.id).as_ref() == Some(&lookup.page);
+        if is_current && let Ok(Some(idle)) = &lookup.result {
+            if lookup.is_stored {
+                coordinators.change_transactional_ids(cx, timers, |ids, _| ids.reload(now, idle));
+            } else if idle.updated_ms > ids.expired_until_ms(now) {
+                // Recovery needs the row to continue a transaction that a batch has begun.
+                let (key, value) = (ids.row_key(&idle.id), Bytes::copy_from_slice(&idle.row));
+                let ops = vec![Op::Put { table, key, value }];
+                return cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
+                    match result {
+                        Ok(_) => lookup.is_stored = true,
+                        Err(error) => lookup.result = Err(write_error(&error)),
+                    }
+                    ArchiveEvent::Lookup(lookup)
+                });
+            }
+        }
+        let waiting = id_archive.take_waiting(lookup.conn, lookup.id);
+        state.account_memory(cx);
+        drop(state);
+        self.has_searched_archive = is_current;
+        for (reply_to, request) in waiting {
+            match lookup.result.as_ref().err().filter(|_| is_current) {
+                Some(error) => cx.reject(reply_to, error.clone()),
+                None => self.request(now, reply_to.conn, reply_to.request_id, request, cx.sink),
+            }
+        }
+        self.has_searched_archive = false;
+    }
+}
+
+impl BrokerState {
+    /// Begins the next step of the archive. The maintenance tick repeats a step that has failed.
+    pub(crate) fn archive_idle_ids(&mut self, cx: &RequestContext<'_>) {
+        if let Some((_, ids)) = self.coordinators.transactional_ids() {
+            self.id_archive.begin_step(cx, ids);
+        }
+    }
+
+    fn store_pages(&mut self, cx: &mut RequestContext<'_>, rewrite: Result<Rewrite, ReadError>) {
+        let unix_ms = cx.now.unix_ms;
+        let Ok(rewrite) = rewrite.inspect_err(|error| report_failure(unix_ms, error)) else {
+            return self.id_archive.end_step(&[]);
+        };
+        let mut ops = Vec::new();
+        let log = pages::log(cx.engine()).unwrap_or_else(|| {
+            let log = self.allocate_log(&mut ops);
+            ops.extend(pages::create_log(log));
+            log
+        });
+        ops.extend(rewrite.ops(log));
+        if ops.is_empty() {
+            return self.evict_ids(cx, &rewrite.added);
+        }
+        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| {
+            let result = result.inspect_err(|error| report_failure(unix_ms, error));
+            ArchiveEvent::Stored(result.ok().map(|_| rewrite.added))
+        });
+    }
+
+    fn evict_ids(&mut self, cx: &mut RequestContext<'_>, archived: &[IdleId]) {
+        let now = cx.now;
+        self.coordinators.change_transactional_ids(cx, &mut self.timers, |ids, out| {
+            archived.iter().for_each(|idle| ids.evict(now, idle, out));
+        });
+        self.account_memory(cx);
+        self.id_archive.end_step(archived);
+        self.archive_idle_ids(cx);
+    }
+}
+
+fn report_failure(unix_ms: i64, error: &impl std::fmt::Display) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    if let Some(suppressed) = THROTTLE.admit(unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "failed to move idle transactional ids to the disk, so they stay in memory: {error}"
+        );
+    }
+}

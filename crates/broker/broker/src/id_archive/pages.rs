@@ -1,0 +1,240 @@
+//! The stored form of the archive: sorted pages in a log, and a directory in a table.
+//!
+//! The engine keeps its tables in memory, but not its records. Each page is one record, and has the
+//! ids after those of the previous page, up to its key. A changed page is appended again.
+//!
+//! ```text
+//! key               value
+//! [0]               the id of the log
+//! [1][last id]      the offset after a page
+//! [2]               the offset after the last page, which has no upper bound
+//!
+//! page = (id, row, time of the last change)*    as the fields of a catalog row
+//! ```
+
+use std::collections::BTreeMap;
+
+use broker_api::IdleId;
+use bytes::Bytes;
+use catalog::row::{DecodeError, Reader, Writer};
+use model::subject::Subject;
+use storage::{Append, Body, Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch};
+
+use crate::context::tables::table::ID_ARCHIVE;
+use crate::coordinators::key_value_tail;
+
+/// The approximate size above which a page is split.
+pub(crate) const PAGE_BYTES: usize = 16 << 10;
+/// Maximum number of pages that one step reads.
+pub(super) const STEP_PAGES: usize = 64;
+const LOG_KEY: &[u8] = &[0];
+const PAGE_PREFIX: &[u8] = &[1];
+const LAST_PAGE_KEY: &[u8] = &[2];
+
+fn key_of(id: &[u8]) -> Bytes {
+    [PAGE_PREFIX, id].concat().into()
+}
+
+fn number(value: &[u8]) -> Option<u64> {
+    value.try_into().ok().map(u64::from_be_bytes)
+}
+
+/// Returns the log of the pages, if any id has ever been archived.
+pub(crate) fn log(engine: &dyn Engine) -> Option<LogId> {
+    number(&engine.get(ID_ARCHIVE, LOG_KEY)?).map(LogId)
+}
+
+/// Returns the operations that create the log of the pages.
+pub(crate) fn create_log(log: LogId) -> [Op; 2] {
+    let (key, value) = (Bytes::from_static(LOG_KEY), Bytes::copy_from_slice(&log.0.to_be_bytes()));
+    [
+        Op::CreateLog { log, mode: WriteMode::Durable, first: 0 },
+        Op::Put { table: ID_ARCHIVE, key, value },
+    ]
+}
+
+/// An entry of the directory.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Page {
+    pub(super) key: Bytes,
+    offset: u64,
+}
+
+impl Page {
+    /// Returns up to `limit` pages, starting at a key.
+    pub(super) fn list(engine: &dyn Engine, from: &[u8], limit: usize) -> Vec<Self> {
+        let rows = engine.scan(ID_ARCHIVE, from.max(PAGE_PREFIX), limit).into_iter();
+        rows.filter_map(|(key, end)| Some(Self { key, offset: number(&end)?.checked_sub(1)? }))
+            .collect()
+    }
+
+    /// Returns the only page that can contain an id.
+    pub(crate) fn of(engine: &dyn Engine, id: &[u8]) -> Option<Self> {
+        Self::list(engine, &key_of(id), 1).pop()
+    }
+
+    /// Reads the ids. A page that was replaced, or that the engine has quarantined, has none.
+    pub(crate) fn read(&self, engine: &dyn Engine) -> Result<Vec<IdleId>, ReadError> {
+        let limits = ReadLimits { max_bytes: 1, include_pinned: true };
+        let batches = engine.read(log(engine).ok_or(ReadError::NoLog)?, self.offset, limits)?;
+        let Some(stored) = batches.first().filter(|stored| stored.base == self.offset) else {
+            return Ok(Vec::new());
+        };
+        let value = batch::records(&stored.bytes).ok().and_then(|mut records| records.pop()?.value);
+        value.and_then(|value| decode(value).ok()).ok_or_else(|| {
+            ReadError::Unreadable(format!("page {} of the archived ids is malformed", self.offset))
+        })
+    }
+}
+
+fn decode(page: Bytes) -> Result<Vec<IdleId>, DecodeError> {
+    let (mut reader, mut ids) = (Reader::new(page)?, Vec::new());
+    while !reader.is_done() {
+        let (id, row) = (reader.bytes()?, reader.bytes()?);
+        ids.push(IdleId { id, row, updated_ms: reader.number()?.cast_signed() });
+    }
+    Ok(ids)
+}
+
+/// Encodes a page as a batch with one record.
+fn encode(ids: &[IdleId]) -> Bytes {
+    let page = ids.iter().fold(Writer::default(), |page, idle| {
+        page.bytes(&idle.id).bytes(&idle.row).number(idle.updated_ms.cast_unsigned())
+    });
+    batch::build([(0, 0, key_value_tail(&(Bytes::new(), Some(page.finish()))))], false)
+}
+
+/// The replacement of some pages.
+#[derive(Debug, Default)]
+pub(crate) struct Rewrite {
+    /// The ids that it adds.
+    pub(crate) added: Vec<IdleId>,
+    old: Vec<Page>,
+    /// The key and the batch of each new page.
+    new: Vec<(Bytes, Bytes)>,
+}
+
+impl Rewrite {
+    /// Adds as many of the ascending ids as belong to [`STEP_PAGES`] pages.
+    pub(super) fn adding(
+        engine: &dyn Engine,
+        mut ids: Vec<IdleId>,
+        expired_until_ms: i64,
+    ) -> Result<Self, ReadError> {
+        let (mut rewrite, mut done) = (Self::default(), 0);
+        while let Some(first) = ids.get(done).filter(|_| rewrite.old.len() < STEP_PAGES) {
+            let page = Page::of(engine, &first.id);
+            let stored = page.as_ref().map_or(Ok(Vec::new()), |page| page.read(engine))?;
+            let end = ids.partition_point(|idle| {
+                page.as_ref().is_none_or(|page| key_of(&idle.id) <= page.key)
+            });
+            let mut merged = BTreeMap::new();
+            merged.extend(stored.iter().chain(&ids[done..end]).map(|idle| (&idle.id, idle)));
+            rewrite.replace(page, merged.into_values().cloned().collect(), expired_until_ms);
+            done = end;
+        }
+        ids.truncate(done);
+        Ok(Self { added: ids, ..rewrite })
+    }
+
+    /// Removes the expired ids of pages.
+    pub(super) fn expiring(
+        engine: &dyn Engine,
+        pages: Vec<Page>,
+        expired_until_ms: i64,
+    ) -> Result<Self, ReadError> {
+        let mut rewrite = Self::default();
+        for page in pages {
+            let ids = page.read(engine)?;
+            if ids.is_empty() || ids.iter().any(|idle| idle.updated_ms <= expired_until_ms) {
+                rewrite.replace(Some(page), ids, expired_until_ms);
+            }
+        }
+        Ok(rewrite)
+    }
+
+    /// Replaces a page by pages of similar sizes. The last of them inherits its key.
+    fn replace(&mut self, old: Option<Page>, mut ids: Vec<IdleId>, expired_until_ms: i64) {
+        ids.retain(|idle| idle.updated_ms > expired_until_ms);
+        let size = |idle: &IdleId| idle.id.len() + idle.row.len();
+        let total: usize = ids.iter().map(size).sum();
+        let target = total.div_ceil(total.div_ceil(PAGE_BYTES).max(1));
+        let (mut first, mut bytes) = (0, 0);
+        for (at, idle) in ids.iter().enumerate() {
+            bytes += size(idle);
+            if at + 1 == ids.len() {
+                let key =
+                    old.as_ref().map_or(Bytes::from_static(LAST_PAGE_KEY), |old| old.key.clone());
+                self.new.push((key, encode(&ids[first..])));
+            } else if bytes >= target {
+                self.new.push((key_of(&idle.id), encode(&ids[first..=at])));
+                (first, bytes) = (at + 1, 0);
+            }
+        }
+        self.old.extend(old);
+    }
+
+    /// Returns the operations that store the change, which must be one write.
+    pub(crate) fn ops(&self, log: LogId) -> Vec<Op> {
+        let (table, mut ops) = (ID_ARCHIVE, Vec::new());
+        for Page { key, offset } in &self.old {
+            ops.push(Op::Remove { table, key: key.clone() });
+            ops.push(Op::Delete { log, ranges: std::iter::once(*offset..offset + 1).collect() });
+        }
+        for (key, bytes) in self.new.iter().cloned() {
+            let body = Body::Batch { bytes, subject: Subject::default(), producer: None };
+            ops.push(Op::Append(Append {
+                log,
+                body,
+                targets: Vec::new(),
+                dedup_id: None,
+                rules: None,
+            }));
+            ops.push(Op::PutEnd { log, table, key });
+        }
+        ops
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_hold_the_latest_version_of_each_id_until_it_expires() {
+        let (engine, log) = (&storage::memory::MemoryEngine::new(), LogId(1));
+        let write = |ops| {
+            let write = storage::WriteBatch { ops, mode: WriteMode::Durable };
+            engine.submit(write, Box::new(|result| drop(result.unwrap())));
+        };
+        write(create_log(log).into());
+        let mut expected = BTreeMap::new();
+        for round in 1..=5_u8 {
+            let idle = |number| IdleId {
+                id: format!("{number:04}").into(),
+                row: vec![round; 2_000].into(),
+                updated_ms: round.into(),
+            };
+            let mut ids: Vec<_> = (0..1_000).step_by(usize::from(round) + 1).map(idle).collect();
+            expected.extend(ids.iter().map(|idle| (idle.id.clone(), idle.clone())));
+            while !ids.is_empty() {
+                let rewrite = Rewrite::adding(engine, ids.clone(), 0).unwrap();
+                write(rewrite.ops(log));
+                ids.drain(..rewrite.added.len());
+            }
+        }
+        let all = || Page::list(engine, b"", 1_000);
+        assert!(all().len() > STEP_PAGES);
+        for expired_until_ms in [0, 3, 5] {
+            write(Rewrite::expiring(engine, all(), expired_until_ms).unwrap().ops(log));
+            expected.retain(|_, idle| idle.updated_ms > expired_until_ms);
+            let stored: Vec<_> = all().iter().flat_map(|page| page.read(engine).unwrap()).collect();
+            assert!(stored.iter().eq(expected.values()));
+            for idle in expected.values() {
+                assert!(Page::of(engine, &idle.id).unwrap().read(engine).unwrap().contains(idle));
+            }
+            assert_eq!(engine.bounds(log).unwrap().records, all().len() as u64);
+        }
+        assert_eq!(all(), []);
+    }
+}
