@@ -4,13 +4,13 @@
 //! is therefore an `async fn` that the session polls after every input. These futures wait only for
 //! the session's own inputs, so they need no runtime, socket or clock.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use broker_api::{Close, Now, Peer, Reply, Request, RequestError, RequestId, SecureRandom};
+use broker_api::{Calls, Close, Now, Peer, Reply, Request, RequestError, SecureRandom};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use model::limits::SizeLimit;
@@ -28,8 +28,6 @@ pub trait Broker: Sync {
 /// The buffers between the tasks of a connection and its session.
 pub(crate) struct Buffers {
     pub(crate) now: Now,
-    pub(crate) requests: Vec<(Option<RequestId>, Request)>,
-    pub(crate) replies: HashMap<u64, oneshot::Sender<Reply>>,
     pub(crate) timers: BTreeMap<(Instant, u64), oneshot::Sender<()>>,
     pub(crate) spawned: Vec<BoxFuture<'static, ()>>,
     /// The bytes from the peer that a task reads, and the waker of that task.
@@ -48,6 +46,7 @@ pub(crate) struct Buffers {
 pub(crate) struct Connection {
     pub(crate) peer: Peer,
     pub(crate) shared: Arc<Shared>,
+    pub(crate) calls: Calls,
     buffers: Mutex<Buffers>,
     memory: Arc<AtomicUsize>,
     /// The bytes from [`Connection::track_output`] that the driver has not written yet.
@@ -63,8 +62,6 @@ impl Connection {
     pub(crate) fn new(now: Now, peer: Peer, shared: Arc<Shared>) -> Self {
         let buffers = Mutex::new(Buffers {
             now,
-            requests: Vec::new(),
-            replies: HashMap::new(),
             timers: BTreeMap::new(),
             spawned: Vec::new(),
             input: BytesMut::new(),
@@ -76,7 +73,14 @@ impl Connection {
             last_id: 0,
             random: SecureRandom::new(peer.seed),
         });
-        Self { peer, shared, buffers, memory: Arc::default(), unsent: Arc::default() }
+        Self {
+            peer,
+            shared,
+            calls: Calls::default(),
+            buffers,
+            memory: Arc::default(),
+            unsent: Arc::default(),
+        }
     }
 
     pub(crate) fn buffers(&self) -> MutexGuard<'_, Buffers> {
@@ -105,7 +109,7 @@ impl Connection {
 
     /// Sends a request that gets no reply.
     pub(crate) fn send_oneway(&self, request: Request) {
-        self.buffers().requests.push((None, request));
+        self.calls.send_oneway(request);
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -196,17 +200,10 @@ impl Connection {
 impl Broker for Connection {
     /// The request is sent at once, so requests keep the order of the calls.
     fn call(&self, request: Request) -> impl Future<Output = Result<Reply, RequestError>> + Send {
-        let (id, (sender, receiver)) = (self.next_id(), oneshot::channel());
-        let mut buffers = self.buffers();
-        buffers.requests.push((Some(RequestId(id)), request));
-        buffers.replies.insert(id, sender);
-        drop(buffers);
+        let reply = self.calls.call(request);
         async move {
-            match receiver.await {
-                Ok(Reply::Error(error)) => Err(error),
-                Ok(reply) => Ok(reply),
-                Err(_) => Err(RequestError::UnknownOutcome),
-            }
+            let reply = reply.await;
+            if let Reply::Error(error) = reply { Err(error) } else { Ok(reply) }
         }
     }
 }

@@ -95,13 +95,7 @@ impl<F: FrontEnd> TaskSession<F> {
             {
                 return Err(Close::Rejected(RequestError::UnknownOutcome.to_string()));
             }
-            Input::Reply(id, reply) => {
-                let sender = self.client.buffers().replies.remove(&id.0);
-                if let Some(sender) = sender {
-                    // The task no longer waits if its request was cancelled.
-                    let _ = sender.send(reply);
-                }
-            }
+            Input::Reply(id, reply) => self.client.calls.complete(id, reply),
             Input::Deliveries(deliveries) => {
                 deliveries
                     .iter()
@@ -184,7 +178,7 @@ impl<F: FrontEnd> Session for TaskSession<F> {
         let result = self.accept(now, input, out);
         self.run_tasks();
         let mut buffers = self.client.buffers();
-        out.requests.append(&mut buffers.requests);
+        out.requests.extend(self.client.calls.take_requests());
         buffers.chunks.drain(..).for_each(|chunk| out.frame(&chunk));
         if buffers.output.capacity() > KEPT_BYTES {
             out.frame(&std::mem::take(&mut buffers.output).freeze());

@@ -46,6 +46,7 @@ mod stream;
 mod stream_api;
 mod sync;
 mod tail;
+mod task;
 mod topology;
 mod transaction;
 mod write;
@@ -125,6 +126,7 @@ pub use stream::{
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
+pub use task::{Calls, ReplyFuture, Task};
 pub use topology::{ClusterNode, CurrentTopology, NodeEndpoint, ReplicaKind, Topology};
 pub use transaction::{
     AppendTransaction, Isolation, ProducerDetails, TransactionEnd, TransactionPart,

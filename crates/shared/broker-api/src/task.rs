@@ -1,0 +1,179 @@
+//! Requests with several steps, written as `async fn` (ADRs 84 and 103).
+//!
+//! Such a function waits only for replies of the broker. Its session polls it after each of them,
+//! so it needs no runtime, socket or clock.
+//!
+//! ```text
+//! async fn --Calls::call--> Calls::take_requests --> Outbox --> broker
+//!     ^                                                           |
+//!     '------- poll <------ Calls::complete <---- Input::Reply <--'
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use crate::{Reply, Request, RequestId};
+
+/// The broker requests of one or more tasks. Clones refer to the same requests.
+#[derive(Clone, Debug, Default)]
+pub struct Calls(Arc<Mutex<CallTable>>);
+
+#[derive(Debug, Default)]
+struct CallTable {
+    requests: Vec<(Option<RequestId>, Request)>,
+    awaited: BTreeMap<RequestId, AwaitedReply>,
+    next_id: u64,
+}
+
+#[derive(Debug, Default)]
+struct AwaitedReply {
+    reply: Option<Box<Reply>>,
+    waker: Option<Waker>,
+}
+
+impl Calls {
+    /// A session that has panicked is never used again, so poisoning does not matter.
+    fn table(&self) -> MutexGuard<'_, CallTable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a request at once, so requests keep the order of the calls. Their ids count up from 0.
+    pub fn call(&self, request: Request) -> ReplyFuture<'_> {
+        let mut table = self.table();
+        let id = RequestId(table.next_id);
+        table.next_id += 1;
+        table.requests.push((Some(id), request));
+        table.awaited.insert(id, AwaitedReply::default());
+        ReplyFuture { calls: self, id }
+    }
+
+    /// Sends several requests together, and returns their replies in the same order.
+    pub async fn call_all(&self, requests: Vec<Request>) -> Vec<Reply> {
+        let pending: Vec<_> = requests.into_iter().map(|request| self.call(request)).collect();
+        let mut replies = Vec::with_capacity(pending.len());
+        for reply in pending {
+            replies.push(reply.await);
+        }
+        replies
+    }
+
+    /// Sends several requests, and returns the index of the first that gets its reply, or `None` if
+    /// there are no requests. All replies are discarded.
+    pub async fn call_any(&self, requests: Vec<Request>) -> Option<usize> {
+        let mut pending: Vec<_> = requests.into_iter().map(|request| self.call(request)).collect();
+        std::future::poll_fn(|context| {
+            let first =
+                pending.iter_mut().position(|reply| Pin::new(reply).poll(context).is_ready());
+            if first.is_some() || pending.is_empty() { Poll::Ready(first) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Sends a request that gets no reply.
+    pub fn send_oneway(&self, request: Request) {
+        self.table().requests.push((None, request));
+    }
+
+    /// Removes the requests that the session must pass to the broker.
+    pub fn take_requests(&self) -> Vec<(Option<RequestId>, Request)> {
+        std::mem::take(&mut self.table().requests)
+    }
+
+    /// Passes a reply to the task that waits for it, if one still does.
+    pub fn complete(&self, id: RequestId, reply: Reply) {
+        let waker = self.table().awaited.get_mut(&id).and_then(|awaited| {
+            awaited.reply = Some(Box::new(reply));
+            awaited.waker.take()
+        });
+        waker.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// The reply to a request. Dropping it discards the reply, but does not cancel the request.
+#[derive(Debug)]
+#[must_use]
+pub struct ReplyFuture<'a> {
+    calls: &'a Calls,
+    id: RequestId,
+}
+
+impl Future for ReplyFuture<'_> {
+    type Output = Reply;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reply> {
+        let mut table = self.calls.table();
+        let awaited = table.awaited.entry(self.id).or_default();
+        if let Some(reply) = awaited.reply.take() {
+            return Poll::Ready(*reply);
+        }
+        awaited.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for ReplyFuture<'_> {
+    fn drop(&mut self) {
+        self.calls.table().awaited.remove(&self.id);
+    }
+}
+
+/// An `async fn` that has its own [`Calls`], and waits for nothing else.
+pub struct Task<T> {
+    future: Pin<Box<dyn Future<Output = T> + Send>>,
+    calls: Calls,
+}
+
+impl<T> Task<T> {
+    /// Creates a task, which starts with the first poll.
+    pub fn new<F: Future<Output = T> + Send + 'static>(start: impl FnOnce(Calls) -> F) -> Self {
+        let calls = Calls::default();
+        Self { future: Box::pin(start(calls.clone())), calls }
+    }
+
+    /// Returns the task's requests.
+    pub fn calls(&self) -> &Calls {
+        &self.calls
+    }
+
+    /// Runs the task until it waits for a reply. It must not be polled after it has ended.
+    pub fn poll(&mut self) -> Poll<T> {
+        self.future.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    /// Returns the size of the function's state in bytes, without the memory that it refers to.
+    pub fn memory(&self) -> usize {
+        size_of_val(&*self.future)
+    }
+}
+
+impl<T> fmt::Debug for Task<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").field("calls", &self.calls).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_replies_are_discarded_and_the_others_keep_the_order_of_their_requests() {
+        let two = || vec![Request::InitProducerId, Request::InitProducerId];
+        let mut task =
+            Task::new(
+                |calls| async move { (calls.call_any(two()).await, calls.call_all(two()).await) },
+            );
+        for (sent, id) in [(2, 1), (2, 0), (0, 3), (0, 2)] {
+            assert!(task.poll().is_pending());
+            assert_eq!(task.calls().take_requests().len(), sent);
+            task.calls().complete(RequestId(id), Reply::ProducerId(id.cast_signed()));
+        }
+        let Poll::Ready((first, replies)) = task.poll() else { panic!("the task still waits") };
+        assert_eq!(first, Some(1));
+        assert!(matches!(replies[..], [Reply::ProducerId(2), Reply::ProducerId(3)]));
+        assert!(task.calls().table().awaited.is_empty());
+    }
+}
