@@ -19,7 +19,7 @@ PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cr
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management cross_protocol rocketmq
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity scenarios schedules sources) objects \
-	leafnode mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views
+	leafnode mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=

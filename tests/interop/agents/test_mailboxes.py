@@ -151,6 +151,18 @@ def test_lease_shares_redelivers_and_dead_letters(client):
         client.fetch(box, "w")
 
 
+def test_last_leases_have_one_message_each(client):
+    box = client.create(max_deliveries=2)
+    for payload, priority in [(b"a", "critical"), (b"b", "normal"), (b"c", "normal")]:
+        client.send(box, payload, priority=priority)
+    for message in client.fetch(box, "w", lease_ms=60_000):
+        client.ack(box, "w", message["msg_id"], action="retry", delay_ms=0)
+    assert payloads(client.fetch(box, "w", WAIT_MS, lease_ms=60_000)) == [b"a"]
+    client.send(box, b"new", priority="critical")
+    for payload in (b"new", b"b", b"c"):
+        assert payloads(client.fetch(box, "w", WAIT_MS, lease_ms=60_000)) == [payload]
+
+
 def test_concurrent_workers_lease_each_message_once(client):
     box = client.create()
     workers = [client.begin_fetch(box, "w", WAIT_MS, limit=1, lease_ms=60_000) for _ in range(40)]

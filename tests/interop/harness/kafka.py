@@ -183,6 +183,20 @@ def create_topic(wire, topic, partitions=1):
     wait_until(lambda: has_leaders(wire, topic, partitions), f"all partitions of {topic} have a leader")
 
 
+def initialize_ids(address, names, connections=200):
+    """Sends InitProducerId for each transactional id, and asserts that all succeed."""
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_connection(address, 60)) for _ in range(connections)]
+        names = iter(names)
+        while step := list(zip(sockets, names, strict=False)):
+            for connection, name in step:
+                request = struct.pack(">hhihh", 22, 1, 0, -1, len(name)) + name.encode() + struct.pack(">i", 60_000)
+                connection.sendall(struct.pack(">i", len(request)) + request)
+            for connection, name in step:
+                (error,) = struct.unpack_from(">h", connection.recv(24, socket.MSG_WAITALL), 12)
+                assert error == 0, f"InitProducerId for {name} failed with error {error}"
+
+
 def has_leaders(wire, topic, partitions):
     request = REQUESTS["ListOffsetsRequest"]
     parts = [

@@ -1,10 +1,10 @@
 """Producers, consumers and settings of confluent-kafka, for the tests of transactions and groups."""
 
 import confluent_kafka
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions
 
-from .kafka import RawClient, create_topic
-from .waiting import TIMEOUT
+from .kafka import RawClient, batch, create_topic, has_leaders, produce
+from .waiting import TIMEOUT, wait_until
 
 # The defaults would add up to a second to each step of a test.
 FAST = {"reconnect.backoff.ms": 20, "reconnect.backoff.max.ms": 200, "retry.backoff.ms": 20, "log_level": 0}
@@ -17,6 +17,19 @@ def settings(server, more=None):
 def new_topic(server, topic, partitions=1):
     with RawClient(server.address("kafka")) as wire:
         create_topic(wire, topic, partitions)
+
+
+def add_partitions(server, topic, total):
+    admin = AdminClient(settings(server))
+    admin.create_partitions([NewPartitions(topic, total)])[topic].result(TIMEOUT)
+    with RawClient(server.address("kafka")) as wire:
+        wait_until(lambda: has_leaders(wire, topic, total), "the added partitions have leaders")
+
+
+def write(server, topic, *values, partition=0):
+    with RawClient(server.address("kafka")) as wire:
+        data = batch([(None, value, []) for value in values])
+        assert produce(wire, topic, data, partition=partition).error_code == 0
 
 
 def transactional_producer(server, name, more=None):

@@ -11,18 +11,21 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from harness import nats
 from harness.api import Api
 from harness.ctl import Ctl
-from harness.kafka import REQUESTS, RawClient, batch, produce
-from harness.librdkafka import abort, commit, configure_group, new_topic, settings, transactional_producer
+from harness.kafka import REQUESTS, RawClient
+from harness.librdkafka import (
+    abort,
+    add_partitions,
+    commit,
+    configure_group,
+    new_topic,
+    settings,
+    transactional_producer,
+    write,
+)
 from harness.waiting import TIMEOUT, wait_until
 
 PROTOCOL = "kafka"
 GROUP_SUBSCRIBED_TO_TOPIC, INVALID_REGULAR_EXPRESSION = 86, 128
-
-
-def write(server, topic, *values, partition=0):
-    with RawClient(server.address("kafka")) as wire:
-        data = batch([(None, value, []) for value in values])
-        assert produce(wire, topic, data, partition=partition).error_code == 0
 
 
 class ConsumerGroup:
@@ -173,6 +176,43 @@ def test_released_record_returns_until_the_delivery_limit(robustmq, token):
         assert (group["kind"], group["members"], group["lag"], group["offsets"][0]["offset"]) == ("share", 1, 0, 4)
     assert Api(robustmq).request("DELETE", f"groups/{token}")[0] == 204
     assert Api(robustmq).request("GET", f"consumers/{token}/{token}")[0] == 404
+
+
+def test_record_that_fails_its_batches_takes_no_other_with_it(robustmq, token):
+    share_group(robustmq, token)
+    add_partitions(robustmq, token, 2)
+    write(robustmq, token, b"a", b"bad", b"b")
+    write(robustmq, token, b"c", b"d", partition=1)
+    done, failures = [], 0
+    with share_consumer(robustmq, token) as client:
+        while len(done) < 4 or failures < 5:
+            messages = acquire(client)
+            fails = any(message.value() == b"bad" for message in messages)
+            outcome = AcknowledgeType.RELEASE if fails else AcknowledgeType.ACCEPT
+            got = settle(client, messages, *[outcome] * len(messages))
+            done += [] if fails else [value for value, _ in got]
+            failures += fails
+    assert sorted(done) == [b"a", b"b", b"c", b"d"]
+
+
+def test_share_group_reads_an_added_partition_from_its_start(own_server, token):
+    share_group(own_server, token, {"share.auto.offset.reset": "latest"})
+    write(own_server, token, b"before the group")
+    with share_consumer(own_server, token) as client:
+
+        def has_position():
+            assert not list(client.poll(0.05))
+            return Api(own_server).request("GET", f"consumers/{token}/{token}")[0] == 200
+
+        wait_until(has_position, "the group has begun to read")
+        add_partitions(own_server, token, 2)
+        write(own_server, token, b"while reading", partition=1)
+        assert settle(client, acquire(client), AcknowledgeType.ACCEPT) == [(b"while reading", 1)]
+    add_partitions(own_server, token, 3)
+    write(own_server, token, b"while away", partition=2)
+    own_server.kill_and_restart()
+    with share_consumer(own_server, token) as client:
+        assert [message.value() for message in acquire(client)] == [b"while away"]
 
 
 def test_expired_lock_passes_a_record_to_another_member(robustmq, token):

@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness import amqp, mqtt, nats
 from harness.api import Api
 from harness.ctl import Ctl
-from harness.kafka import REQUESTS, RawClient, batch, produce
+from harness.kafka import REQUESTS, RawClient, batch, initialize_ids, produce
 from harness.librdkafka import abort, begin, commit, new_topic, read_all, settings, transactional_producer
 from harness.probes import init_admin
 from harness.server import Server
@@ -361,3 +361,38 @@ def test_deleting_a_topic_with_withheld_records_is_logged(robustmq, token, tmp_p
         lambda: any("deleted during a transaction" in line and token in line for line in robustmq.log().splitlines()),
         "the server logs the records that were not released",
     )
+
+
+def test_archived_ids_fence_recover_and_expire(own_server, token):
+    new_topic(own_server, token)
+    fenced, retrying, crashing, expiring = (RawProducer(own_server, token, name=f"a{at}") for at in range(4))
+    assert (retrying.produce(b"committed"), retrying.end(True)) == (0, 0)
+    ongoing = RawProducer(own_server, token, name="b")
+    assert ongoing.produce(b"ongoing") == 0
+    # After a restart no id counts as recently used, and the archive begins with the first one.
+    own_server.kill_and_restart()
+    initialize_ids(own_server.address("kafka"), (f"job-{number}" for number in range(6_000)))
+
+    def first_listed():
+        return Api(own_server).get("transactions?limit=1")["items"][0]["id"]
+
+    wait_until(lambda: first_listed() == "b", "the idle ids have left the memory")
+    assert crashing.produce(b"before the crash") == 0
+    own_server.kill_and_restart()
+
+    assert ongoing.end(True) == 0
+    assert (crashing.produce(b"after the crash"), crashing.end(True)) == (0, 0)
+    retrying.epoch -= 1
+    assert retrying.end(True) == 0, "a restored job repeats its last commit"
+    successor = RawProducer(own_server, token, name=fenced.name)
+    assert (successor.id, successor.epoch) == (fenced.id, fenced.epoch + 1)
+    assert fenced.produce(b"fenced") == INVALID_PRODUCER_EPOCH
+    assert read_all(own_server, token) == [b"committed", b"ongoing", b"before the crash", b"after the crash"]
+
+    resource = REQUESTS["IncrementalAlterConfigsRequest"].AlterConfigsResource
+    entry = resource.AlterableConfig(name="transactional.id.expiration.ms", config_operation=0, value="1")
+    with RawClient(own_server.address("kafka")) as wire:
+        brokers = resource(resource_type=4, resource_name="", configs=[entry])
+        altered = wire.call("IncrementalAlterConfigs", 0, resources=[brokers], validate_only=False)
+    assert altered.responses[0].error_code == 0
+    assert RawProducer(own_server, token, name=expiring.name).id != expiring.id

@@ -8,6 +8,7 @@ import pytest
 
 from harness import kafka
 from harness.api import Api
+from harness.librdkafka import add_partitions, new_topic, write
 from harness.links import Client
 from harness.probes import set_password
 from harness.servers import IS_CLUSTER, ADMIN_PASSWORD, start_with_admin
@@ -268,3 +269,18 @@ def test_grants_and_denies_apply_to_origins_and_copies(tmp_path):
             assert error_code(ada.put("renamed", "watch", **watch)) == code
     finally:
         server.close()
+
+
+def test_mirror_reports_that_its_origin_has_gained_partitions(robustmq, token):
+    new_topic(robustmq, token)
+    client = Streams(robustmq)
+    client.add(f"{token}-copy", mirror={"name": token})
+    write(robustmq, token, b"first")
+    client.await_payloads(f"{token}-copy", ["first"])
+    add_partitions(robustmq, token, 2)
+
+    def error():
+        write(robustmq, token, b"more")
+        return client.info(f"{token}-copy")["mirror"].get("error")
+
+    assert "several partitions" in wait_until(error, "the mirror reports an error")["description"]
