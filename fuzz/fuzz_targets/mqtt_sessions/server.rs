@@ -103,6 +103,7 @@ impl Server {
             audit: broker::AuditRetention::default(),
             quota: Quota::default(),
             retained: broker::RetainedLimits::default(),
+            max_delayed_bytes: None,
             shared_subscriptions: broker::SharedSubscriptionConfig::default(),
             tenant: Arc::default(),
             budget: Arc::default(),

@@ -34,6 +34,7 @@ use crate::connections::PausedConnections;
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
 use crate::context::metrics::{BrokerStats, Counters, set};
+use crate::context::reserved_logs::DELAYED;
 use crate::context::sink::NullSink;
 use crate::context::tables::{OpenError, SPOOL, each_row, table};
 use crate::context::write_scope::ScopeChecker;
@@ -186,6 +187,7 @@ impl Broker {
             secrets,
             &shared.partitions,
         );
+        state.scheduler.set_bytes_max(options.max_delayed_bytes);
         state.restore(&shared, options.builtins, options.now)?;
         state.finish_recovery(&shared, &options.streams, options.now)?;
         Ok(Arc::new(Self {
@@ -266,6 +268,9 @@ impl Broker {
         let counters = &self.shared.counters;
         set(&counters.retained_messages, self.shared.retained.len());
         set(&counters.subscriptions, self.shared.router.read().len());
+        let delayed = self.shared.engine.bounds(DELAYED).unwrap_or_default();
+        counters.delayed_messages.store(delayed.records, Ordering::Relaxed);
+        counters.delayed_bytes.store(delayed.bytes, Ordering::Relaxed);
         set(&counters.direct_routes, self.shared.router.read().direct.len());
         let state = self.lock();
         set(&counters.streams, state.catalog.stream_count());

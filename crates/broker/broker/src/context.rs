@@ -14,6 +14,7 @@ pub(crate) mod loader;
 pub(crate) mod message;
 pub(crate) mod metrics;
 pub(crate) mod random;
+pub(crate) mod reserved_logs;
 pub(crate) mod sink;
 pub(crate) mod tables;
 pub(crate) mod timers;

@@ -27,6 +27,7 @@ use crate::publish::write::PendingWrite;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::retained::RetainedEvent;
 use crate::retained::delivery::RetainedDelivery;
+use crate::scheduler::{SchedulerEvent, SchedulerTimer};
 use crate::sessions::SessionEvent;
 use crate::sharding::shards::ShardEvent;
 use crate::streams::{StreamEvent, StreamTimer};
@@ -77,6 +78,7 @@ pub(crate) enum EventKind {
     Auth(AuthEvent),
     Limit(LimitEvent),
     Deadline(DeadlineEvent),
+    Scheduler(SchedulerEvent),
     Stream(StreamEvent),
     Queue(QueueEvent),
     Session(SessionEvent),
@@ -108,6 +110,8 @@ pub(crate) enum EventKind {
         reply_to: ReplyTo,
         at_ms: i64,
     },
+    /// The write that moves a will to the scheduler has failed.
+    WillNotPostponed(Box<DueWill>),
     /// A durable subscription is stored: the reply can be sent, followed by retained messages.
     Subscribed {
         reply_to: ReplyTo,
@@ -198,6 +202,7 @@ pub(crate) enum BroadcastEvent {
 #[derive(Debug)]
 pub(crate) enum TimerEvent {
     Deadline(DeadlineTimer),
+    Scheduler(SchedulerTimer),
     Stream(StreamTimer),
     Queue(QueueTimer),
     Consumer(ConsumerTimer),
@@ -227,6 +232,7 @@ wrap! {
     Auth(AuthEvent),
     Limit(LimitEvent),
     Deadline(DeadlineEvent),
+    Scheduler(SchedulerEvent),
     Stream(StreamEvent),
     Queue(QueueEvent),
     Session(SessionEvent),
@@ -245,6 +251,7 @@ wrap! {
 wrap! {
     TimerEvent:
     Deadline(DeadlineTimer),
+    Scheduler(SchedulerTimer),
     Stream(StreamTimer),
     Queue(QueueTimer),
     Consumer(ConsumerTimer),

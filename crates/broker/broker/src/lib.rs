@@ -12,10 +12,11 @@
 //! | `broker` | Dispatch, handlers that coordinate components, recovery and admin queries |
 //! | `request_context`, `shared` | The context of a request, and the state outside the state lock |
 //! | `event` | Events and timers |
-//! | `publish` | Pending writes, each publisher's order, broadcasts and delayed messages |
+//! | `publish` | Pending writes, each publisher's order, and broadcasts |
 //! | `pins` | Limits on records that sessions and queues keep past retention |
 //! | `queues`, `sessions`, `consumers` | Queues, durable sessions and shared consumers |
 //! | `retained`, `will` | Retained messages and wills |
+//! | `scheduler` | Delayed messages, which wait on disk |
 //! | `coordinators` | State machines of protocols |
 //! | `id_archive` | Idle transactional ids on disk |
 //! | `streams` | Reads, retention, compaction and purging of streams and views |
@@ -48,6 +49,7 @@ mod request_context;
 mod resource_policies;
 mod retained;
 mod routing;
+mod scheduler;
 mod sessions;
 mod sharding;
 mod shared;
@@ -68,6 +70,7 @@ pub use broker::handle::BrokerHandle;
 pub use broker::options::{BrokerOptions, DefaultStream};
 pub use catalog::PARTITIONS_MAX;
 pub use context::metrics::{BrokerStats, StatEntry};
+pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;
 pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};

@@ -4,7 +4,6 @@
 
 pub(crate) mod batch;
 pub(crate) mod broadcast;
-pub(crate) mod delayed;
 pub(crate) mod fan_out;
 pub(crate) mod order;
 pub(crate) mod pending;

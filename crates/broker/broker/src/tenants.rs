@@ -27,6 +27,7 @@ use self::meta_copy::MetaCopy;
 use crate::broker::Broker;
 use crate::broker::close::ClosedBroker;
 use crate::broker::options::BrokerOptions;
+use crate::context::reserved_logs::RESERVED_LOGS;
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 use crate::event::{BrokerEvent, EventKind, EventSender, LifecycleEvent};
 use crate::log_owners::next_log;
@@ -415,6 +416,9 @@ impl Tenants {
     fn clear(&self, name: &str, number: TenantId) -> Result<(), OpenError> {
         let engine = TenantEngine::new(self.engine.clone(), number);
         let logs = next_log(&engine)?;
+        for log in RESERVED_LOGS.into_iter().filter(|log| engine.bounds(*log).is_some()) {
+            write_blocking(&engine, vec![Op::DropLog(log)])?;
+        }
         loop {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The send cannot fail, because the receiver waits below.

@@ -1,11 +1,9 @@
-//! Wills and delayed messages, and their row format. A will is stored when its client connects, so
-//! that it survives a crash (ADR 47).
+//! Wills and their row format. A will is a delayed message that its session can still cancel. It is
+//! stored when its client connects, so that it survives a crash (ADR 47).
 //!
 //! ```text
 //! key = [id: u64 BE]
-//! row = [due time: number, ms of the engine's clock][flags: retain, delayed message]
-//!       [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
-//! then, for a will:
+//! row = [the fields of a `DelayedMessage`]
 //!       [publish delay after the due time: number, ms][session id: number][session name]
 //!       [will delay: optional number, ms; present until the due time is known]
 //! ```
@@ -21,17 +19,16 @@ use std::sync::Arc;
 
 use broker_api::Publish;
 use bytes::Bytes;
-use catalog::row::{Reader, Writer};
-use model::record::{Address, Exchange};
-use model::subject::Subject;
-use storage::{Engine, Op};
+use catalog::row::Reader;
+use storage::Op;
 
 use crate::auth::authorizer::Authorizer;
 use crate::auth::principal::Principal;
 use crate::context::ids::SessionId;
-use crate::context::message::record_of;
 use crate::context::tables::{session_cursor_name, table};
 use crate::context::timers::add_ms;
+use crate::scheduler::DueSource;
+use crate::scheduler::message::DelayedMessage;
 
 /// A will that is due.
 #[derive(Debug)]
@@ -41,7 +38,7 @@ pub(crate) struct DueWill {
     pub(crate) principal: Option<Arc<Principal>>,
     /// The id of the will's row, which is removed when the will is published.
     pub(crate) row: Option<SessionId>,
-    /// `None` for a delayed message.
+    /// `None` if the session has ended before a restart.
     pub(crate) client: Option<WillClient>,
 }
 
@@ -58,7 +55,7 @@ pub(crate) struct WillClient {
 pub(crate) struct SessionWill {
     /// The message. Its `at_ms` is the time of its timer, which after a crash can be later than
     /// the due time.
-    pub(crate) will: Will,
+    pub(crate) will: DelayedMessage,
     /// The id of the row, or `None` if the will is only in memory.
     pub(crate) row: Option<SessionId>,
     pub(crate) state: WillState,
@@ -111,7 +108,8 @@ impl SessionWill {
         authorizer: &Authorizer,
     ) -> Option<Op> {
         let key = session_cursor_name(self.row?);
-        let row = self.will.encode(false, authorizer)?.number(self.will.publish.delay_ms);
+        let principal = authorizer.encode_principal(&self.will.principal);
+        let row = self.will.write_fields(&principal)?.number(self.will.publish.delay_ms);
         let value = row.number(session.0).bytes(name).optional_number(self.delay_ms()).finish();
         Some(Op::Put { table: table::WILLS, key, value })
     }
@@ -120,17 +118,22 @@ impl SessionWill {
 /// A decoded row of the table of wills.
 #[derive(Debug)]
 pub(crate) enum WillRow {
-    DelayedMessage(Will),
-    Will { will: SessionWill, session: SessionId, name: Option<Bytes> },
+    /// A delayed message of an earlier version, which the scheduler moves to its log.
+    DelayedMessage,
+    Will {
+        will: SessionWill,
+        session: SessionId,
+        name: Option<Bytes>,
+    },
 }
 
 impl WillRow {
     /// Decodes the row with this id.
     pub(crate) fn read(id: SessionId, value: Bytes) -> Option<Self> {
         let mut row = Reader::new(value).ok()?;
-        let (mut will, is_delayed) = Will::decode(&mut row)?;
-        if is_delayed {
-            return Some(Self::DelayedMessage(will));
+        let mut will = DelayedMessage::read_fields(&mut row)?;
+        if !will.is_will {
+            return Some(Self::DelayedMessage);
         }
         if !row.is_done() {
             will.publish.delay_ms = row.number().ok()?;
@@ -147,66 +150,7 @@ impl WillRow {
     }
 }
 
-/// A will or delayed message that is not yet due.
-#[derive(Debug)]
-pub(crate) struct Will {
-    pub(crate) publish: Publish,
-    pub(crate) principal: Option<Arc<Principal>>,
-    /// The due time on the engine's clock.
-    pub(crate) at_ms: i64,
-}
-
-impl Will {
-    /// Returns the operation that stores a delayed message. Its due time includes its delay.
-    pub(crate) fn delayed_row(&self, id: SessionId, authorizer: &Authorizer) -> Option<Op> {
-        let value = self.encode(true, authorizer)?.finish();
-        Some(Op::Put { table: table::WILLS, key: session_cursor_name(id), value })
-    }
-
-    fn encode(&self, is_delayed: bool, authorizer: &Authorizer) -> Option<Writer> {
-        let Self { publish: will, principal, at_ms } = self;
-        // Only subject addresses can be stored.
-        let Address::Subject(exchange, subject) = &will.to else { return None };
-        let row = Writer::default()
-            .number(at_ms.cast_unsigned())
-            .flags(&[will.record.retain, is_delayed])
-            .bytes(exchange.name().unwrap_or_default().as_bytes())
-            .bytes(subject.as_bytes())
-            .number(will.record.timestamp_ms.cast_unsigned())
-            .bytes(&storage::record::encode(&will.to, &will.record))
-            .bytes(&authorizer.encode_principal(principal));
-        Some(row)
-    }
-
-    /// Reads the row with this id.
-    pub(crate) fn find(engine: &dyn Engine, id: SessionId) -> Option<Bytes> {
-        engine.get(table::WILLS, &session_cursor_name(id))
-    }
-
-    /// Decodes the fields that all rows have. The flag is `true` for a delayed message.
-    fn decode(row: &mut Reader) -> Option<(Self, bool)> {
-        let at_ms = row.number().ok()?.cast_signed();
-        let [retain, is_delayed] = row.flags().ok()?;
-        let exchange = row.bytes().ok()?;
-        let exchange = match std::str::from_utf8(&exchange).ok()? {
-            "" => Exchange::SHARED,
-            name => Exchange::named(name),
-        };
-        let subject = Subject::from_canonical(row.bytes().ok()?).ok()?;
-        let timestamp_ms = row.number().ok()?.cast_signed();
-        let mut record = record_of(&subject, timestamp_ms, row.bytes().ok()?)?;
-        record.retain = retain;
-        let encoded = row.bytes().ok()?;
-        let principal = match encoded.is_empty() {
-            true => None,
-            false => Some(Arc::new(Principal::decode(encoded)?)),
-        };
-        let publish = Publish::new(Address::Subject(exchange, subject), record);
-        Some((Self { publish, principal, at_ms }, is_delayed))
-    }
-}
-
 /// Returns the operation that removes the row of a will.
 pub(crate) fn remove_will_op(row: SessionId) -> Op {
-    Op::Remove { table: table::WILLS, key: session_cursor_name(row) }
+    DueSource::Will(row).remove_op()
 }

@@ -114,6 +114,7 @@ fn options(settings: &Settings) -> BrokerOptions {
         tenant: Arc::default(),
         audit: broker::AuditRetention::default(),
         retained: broker::RetainedLimits::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),
         now: driver::read_clocks(),

@@ -170,6 +170,7 @@ pub(crate) fn options(now: Now) -> BrokerOptions {
         tenant: Arc::default(),
         audit: broker::AuditRetention::default(),
         retained: broker::RetainedLimits::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: Arc::<MemoryBudget>::default(),
         now,

@@ -32,9 +32,10 @@ impl ReloadMode {
             | MAX_SESSION_TIMEOUT
             | MIN_SESSION_TIMEOUT => Self::Dynamic,
             ADVERTISED_ADDRESS | TLS_ADVERTISED_ADDRESS | SERVER_REFERENCE => Self::Reload,
-            "limits.max_connections_per_port" | "jetstream.enabled" | "jetstream.domain" => {
-                Self::Restart
-            }
+            "limits.max_connections_per_port"
+            | "limits.max_delayed_bytes"
+            | "jetstream.enabled"
+            | "jetstream.domain" => Self::Restart,
             _ => match key.split('.').next() {
                 Some("alarms" | "jetstream" | "limits" | "quota") => Self::Dynamic,
                 _ => Self::Restart,

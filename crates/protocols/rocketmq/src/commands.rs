@@ -54,16 +54,6 @@ pub(crate) struct Transaction {
     pub(crate) owner: String,
     /// The Unix time of the next check in milliseconds.
     pub(crate) due_ms: i64,
-    /// The approximate memory of the half message.
-    #[serde(default)]
-    pub(crate) bytes: usize,
-}
-
-impl Transaction {
-    /// Returns the user, whose name follows the first space of the owner.
-    pub(crate) fn user(&self) -> &str {
-        self.owner.split_once(' ').map_or("", |(_, user)| user)
-    }
 }
 
 /// A command. The key of the request is the group, if the command has one.
@@ -108,7 +98,8 @@ pub(crate) enum Command {
         owner: String,
         is_active: bool,
     },
-    /// Opens a transaction, unless the user has others and all would exceed this number of bytes.
+    /// Opens a transaction, unless its owner has too many. The number is a limit in bytes, which only
+    /// the coordinator of an earlier version reads during a rolling upgrade.
     Begin(u64, Transaction, usize),
     /// Answer: the [`Transaction`], if it is open.
     Find(u64),
@@ -209,7 +200,7 @@ pub(crate) async fn execute<T: DeserializeOwned>(
         }
         Rejection::OpenTransactions => Error::new(
             ErrorKind::Busy,
-            "the open transactions of this user exceed limits.max_message_bytes; end some first",
+            "this producer group has too many open transactions; end some or raise memory.budget",
         ),
         Rejection::Malformed => Error::unexpected_reply(),
     })

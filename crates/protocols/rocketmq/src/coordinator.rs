@@ -24,6 +24,8 @@ const CHECK_INTERVAL_MS: i64 = 30_000;
 const BUSY_INTERVAL_MS: i64 = 1_000;
 /// Maximum number of checks that one timeout starts.
 const CHECKS_PER_STEP: usize = 256;
+/// An upper bound on the memory of an open transaction, whose message is on disk, in bytes.
+const TRANSACTION_BYTES: usize = 2048;
 
 type Answer = Result<Bytes, Rejection>;
 
@@ -44,8 +46,8 @@ pub(crate) struct GroupCoordinator {
     due: BTreeSet<(i64, u64)>,
     /// The owners and ids of the transactions that wait for a producer.
     parked: BTreeSet<(String, u64)>,
-    /// The memory of the open transactions of each user that has any, in bytes.
-    open_bytes: BTreeMap<String, usize>,
+    /// The number of open transactions of each owner that has any.
+    open_counts: BTreeMap<String, usize>,
     /// The time of the last call, which relates Unix times to deadlines.
     now: Option<Now>,
     available_memory: usize,
@@ -59,7 +61,7 @@ impl Default for GroupCoordinator {
             transactions: BTreeMap::new(),
             due: BTreeSet::new(),
             parked: BTreeSet::new(),
-            open_bytes: BTreeMap::new(),
+            open_counts: BTreeMap::new(),
             now: None,
             available_memory: usize::MAX,
         }
@@ -127,9 +129,9 @@ impl GroupCoordinator {
         let Some(id) = id.map(u64::from_be_bytes) else { return };
         if let Some((old, _)) = self.transactions.remove(&id) {
             self.due.remove(&(old.due_ms, id));
-            let rest = self.open_bytes.remove(old.user()).unwrap_or(0).saturating_sub(old.bytes);
+            let rest = self.open_counts.remove(&old.owner).unwrap_or(0).saturating_sub(1);
             if rest > 0 {
-                self.open_bytes.insert(old.user().to_owned(), rest);
+                self.open_counts.insert(old.owner.clone(), rest);
             }
             self.parked.remove(&(old.owner, id));
         }
@@ -137,7 +139,7 @@ impl GroupCoordinator {
             self.rows.get(key).and_then(|row| serde_json::from_slice::<Transaction>(row).ok())
         {
             self.due.insert((new.due_ms, id));
-            *self.open_bytes.entry(new.user().to_owned()).or_default() += new.bytes;
+            *self.open_counts.entry(new.owner.clone()).or_default() += 1;
             self.transactions.insert(id, (new, 0));
         }
     }
@@ -214,9 +216,10 @@ impl GroupCoordinator {
             Command::Produce { owner, is_active: false } => {
                 self.clients.remove_producer(conn, &owner)
             }
-            Command::Begin(id, transaction, bytes_max) => {
-                let used = self.open_bytes.get(transaction.user());
-                if used.is_some_and(|used| used + transaction.bytes > bytes_max) {
+            Command::Begin(id, transaction, _) => {
+                // An owner leaves at least as much memory to the others as it uses.
+                let open = self.open_counts.get(&transaction.owner);
+                if open.is_some_and(|open| open * TRANSACTION_BYTES > self.available_memory) {
                     return Err(Rejection::OpenTransactions);
                 }
                 self.put(transaction_key(id), json(&transaction))?;
@@ -390,13 +393,23 @@ mod tests {
     }
 
     #[test]
+    fn owner_with_many_open_transactions_does_not_block_another() {
+        let mut fixture = Fixture::new();
+        fixture.0.set_available_memory(TRANSACTION_BYTES);
+        for (id, owner, is_accepted) in
+            [(1, "a", true), (2, "a", true), (3, "a", false), (4, "b", true)]
+        {
+            let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), owner.to_owned());
+            let begin = Command::Begin(id, Transaction { topic, queue, owner, due_ms: 10 }, 0);
+            assert_eq!(fixture.send(0, &begin) == [r#"{"Ok":null}"#], is_accepted, "{id}");
+        }
+    }
+
+    #[test]
     fn transaction_is_checked_only_by_its_owner() {
         let mut fixture = Fixture::new();
         let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), "ada".to_owned());
-        fixture.send(
-            0,
-            &Command::Begin(7, Transaction { topic, queue, owner, due_ms: 10, bytes: 1 }, 1),
-        );
+        fixture.send(0, &Command::Begin(7, Transaction { topic, queue, owner, due_ms: 10 }, 1));
         for (slot, owner, checks) in [(1, "eve", 0), (2, "ada", 1)] {
             fixture.send(slot, &Command::Produce { owner: owner.to_owned(), is_active: true });
             assert!(fixture.send(slot, &Command::Poll).is_empty());

@@ -96,6 +96,25 @@ pub(crate) async fn find_queue(client: &Client, topic: &Topic, message: &Message
 /// Stores a message in the queue that the broker chooses, which is the same for one message group.
 /// Returns its offset, or 0 for a delayed message, which gets one when it is due.
 pub(crate) async fn send(client: &Client, topic: &Topic, message: Message) -> Result<u64> {
+    publish(client, topic, None, message).await
+}
+
+/// Stores a message that enters the given queue when it is due.
+pub(crate) async fn send_delayed(
+    client: &Client,
+    topic: &Topic,
+    queue: u32,
+    message: Message,
+) -> Result<()> {
+    publish(client, topic, Some(queue), message).await.map(drop)
+}
+
+async fn publish(
+    client: &Client,
+    topic: &Topic,
+    delayed_partition: Option<u32>,
+    message: Message,
+) -> Result<u64> {
     let delay_ms = delay_ms(client, &message);
     if delay_ms > DELAY_MS_MAX {
         return Err(Error::invalid(
@@ -108,7 +127,7 @@ pub(crate) async fn send(client: &Client, topic: &Topic, message: Message) -> Re
         find_queue(client, topic, &message).await?;
     }
     let publish = Publish::new(address(topic)?, message.into_record());
-    let publish = Publish { ack_level: AckLevel::Captured, delay_ms, ..publish };
+    let publish = Publish { ack_level: AckLevel::Captured, delay_ms, delayed_partition, ..publish };
     match client.call(Request::Publish(publish)).await {
         Ok(Reply::Stored(stored)) => Ok(stored.offset),
         Ok(_) if delay_ms > 0 => Ok(0),

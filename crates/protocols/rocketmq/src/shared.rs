@@ -13,10 +13,11 @@ pub(crate) enum Counter {
     RolledBack,
     Checked,
     Abandoned,
+    Refused,
 }
 
 /// The name and the description of each [`Counter`], in the same order.
-const COUNTERS: [(&str, &str); 7] = [
+const COUNTERS: [(&str, &str); 8] = [
     ("rocketmq_messages_filtered_total", "Messages that a tag or SQL filter has skipped."),
     ("rocketmq_messages_retried_total", "Messages that RocketMQ consumers got again or sent back."),
     ("rocketmq_messages_dead_lettered_total", "Messages that were copied to a dead-letter topic."),
@@ -26,6 +27,10 @@ const COUNTERS: [(&str, &str); 7] = [
     (
         "rocketmq_transactions_abandoned_total",
         "Transactional messages that were discarded because no check had an answer.",
+    ),
+    (
+        "rocketmq_transactions_refused_total",
+        "Transactions that could not begin, usually for lack of memory.",
     ),
 ];
 

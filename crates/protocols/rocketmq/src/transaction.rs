@@ -1,6 +1,6 @@
 //! Transactional messages (ADR 84).
 //!
-//! A half message is a checkpoint of its queue, so no consumer sees it. The commit appends the message
+//! A half message is a checkpoint on disk, so no consumer sees it. The commit appends the message
 //! and deletes the checkpoint in one write, so a repeated commit has no effect. The coordinator only
 //! keeps the index from which it asks producers for missing outcomes.
 
@@ -25,8 +25,6 @@ use crate::topic::{self, Topic};
 const FIRST_CHECK_MS: i64 = 6_000;
 /// The latest first check that a producer can ask for, in milliseconds.
 const FIRST_CHECK_MS_MAX: i64 = 24 * 3_600_000;
-/// The approximate memory of an open transaction beyond its message, in bytes.
-const TRANSACTION_BYTES: usize = 1024;
 /// The number of checks without an outcome after which a half message is discarded.
 const CHECKS_MAX: u32 = 15;
 
@@ -75,13 +73,16 @@ pub(crate) async fn begin(
         queue: Queue::new(&topic.stream, queue),
         owner,
         due_ms,
-        bytes: TRANSACTION_BYTES + message.encoded_len(),
     };
-    let begin = Command::Begin(id, open, client.peer.node.limits.max_message_bytes);
+    let begin = Command::Begin(id, open, usize::MAX);
     // The index comes first, so that no half message is stored without being checked.
-    commands::for_connection::<()>(client.broker(), &begin).await?;
+    commands::for_connection::<()>(client.broker(), &begin).await.inspect_err(|error| {
+        client.shared.count(Counter::Refused);
+        client.warn(format_args!("failed to begin a transaction: {error}"));
+    })?;
     let value = Some(message.encode_to_vec().into());
-    let checkpoint = Checkpoint { key: checkpoint_key(id), value, expected_version: Some(0) };
+    let checkpoint =
+        Checkpoint { key: checkpoint_key(id), value, expected_version: Some(0), is_on_disk: true };
     if let Err(error) =
         client.call(produce::write_request(topic, queue, Vec::new(), Some(checkpoint))?).await
     {
@@ -123,7 +124,12 @@ async fn resolve(
 ) -> Result<()> {
     let messages =
         if matches!(outcome, Counter::Committed) { vec![stored.message] } else { Vec::new() };
-    let checkpoint = Checkpoint { key: checkpoint_key(id), value: None, expected_version: Some(1) };
+    let checkpoint = Checkpoint {
+        key: checkpoint_key(id),
+        value: None,
+        expected_version: Some(1),
+        is_on_disk: true,
+    };
     match client
         .call(produce::write_request(&topic, stored.queue, messages, Some(checkpoint))?)
         .await

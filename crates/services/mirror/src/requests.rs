@@ -206,6 +206,7 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
             key: self.key.clone(),
             value: json.map(Bytes::from),
             expected_version: Some(self.version),
+            is_on_disk: false,
         });
         let request = Request::WriteRecords(Box::new(WriteRecords { target, records, checkpoint }));
         let reply = client.send(request).await.map_err(CopyError::of("store the records"))?;

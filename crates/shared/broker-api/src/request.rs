@@ -175,6 +175,9 @@ pub struct Publish {
     /// The delay before publishing, in milliseconds. It survives restarts. If the delayed publish
     /// is rejected later, the publisher is not notified.
     pub delay_ms: u64,
+    /// The partition that stores a delayed message, if its stream captures a single subject and has
+    /// this partition when the message is due.
+    pub delayed_partition: Option<u32>,
     /// If `true`, the message is neither stored nor published unless it matches a subscriber or
     /// queue.
     pub mandatory: bool,
@@ -202,6 +205,7 @@ impl Publish {
             ack_level: AckLevel::Routed,
             session_state: None,
             delay_ms: 0,
+            delayed_partition: None,
             mandatory: false,
             block_when_full: false,
             report_queue_drops: false,

@@ -94,6 +94,9 @@ pub struct Checkpoint {
     pub value: Option<Bytes>,
     /// The version that the checkpoint must have, or 0 if it must not exist.
     pub expected_version: Option<u64>,
+    /// `true` if the new value is kept only on disk, and not also in memory. This suits numerous
+    /// checkpoints that are rarely read.
+    pub is_on_disk: bool,
 }
 
 /// The reply to [`WriteRecords`].

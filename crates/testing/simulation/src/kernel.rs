@@ -60,6 +60,7 @@ fn options(seed: Seed, node: Node) -> BrokerOptions {
         tenant: Arc::default(),
         audit: <_>::default(),
         retained: <_>::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),
         now: clock::now(),

@@ -31,7 +31,7 @@ GRPC, REMOTING = "rocketmq", "rocketmq_remoting"
 SOURCES = ["amqp", "grpc", "kafka", "mqtt", "nats", "remoting"]
 # The response codes of the remoting protocol.
 NOT_SUPPORTED, MESSAGE_ILLEGAL, NO_PERMISSION, PULL_NOT_FOUND, OFFSET_MOVED = 3, 13, 16, 19, 21
-BUSY, TOPIC_NOT_FOUND, RETRY_IMMEDIATELY, INVALID_FILTER = 2, 17, 20, 23
+TOPIC_NOT_FOUND, RETRY_IMMEDIATELY, INVALID_FILTER = 17, 20, 23
 
 
 @pytest.fixture(scope="module")
@@ -467,18 +467,33 @@ def test_grpc_signature_needs_a_recent_time(secured):
             assert is_accepted(text), text
 
 
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_open_transactions_are_limited_per_user(secured):
-    server, ada, bob = secured
-    address, body, half = server.address(REMOTING), bytes(600_000), {"TRAN_MSG": "true", "PGROUP": "p"}
-    with RemotingClient(address, **ada) as client, RemotingClient(address, **bob) as other:
-        never = half | {"CHECK_IMMUNITY_TIME_IN_SECONDS": 10**12}
-        assert client.send("orders", b"x", never)["code"] == MESSAGE_ILLEGAL
-        first = client.send("orders", body, half)["extFields"]
-        assert client.send("orders", body, half | {"PGROUP": "another"})["code"] == BUSY
-        assert other.send("orders", body, half)["code"] == 0
-        client.call(37, commitLogOffset=int(first["msgId"][16:], 16), commitOrRollback=12)
-        assert client.send("orders", body, half)["code"] == 0
+def test_open_transactions_of_one_group_do_not_block_another(remoting, token):
+    body, half = bytes(1 << 20), {"TRAN_MSG": "true", "PGROUP": token}
+    assert remoting.send(token, b"x", half | {"CHECK_IMMUNITY_TIME_IN_SECONDS": 10**12})["code"] == MESSAGE_ILLEGAL
+    assert [remoting.send(token, body, half)["code"] for _ in range(17)] == [0] * 17
+    other = remoting.send(token, b"other", half | {"PGROUP": f"{token}-other"})["extFields"]
+    remoting.call(37, commitLogOffset=int(other["msgId"][16:], 16), commitOrRollback=8)
+    assert [body for body, _ in remoting.pull(token, token)[1]] == [b"other"]
+    remoting.call(215, topic=token)
+
+
+def test_delayed_message_enters_the_queue_that_its_producer_chose(remoting, token):
+    remoting.create_topic(token, queues=4)
+    for number in range(4):
+        assert remoting.send(token, b"%d" % number, {"TIMER_DELAY_MS": 200}, queue=number)["code"] == 0
+    for number in range(4):
+        _, found = remoting.pull(token, token, queue=number, wait_ms=5_000)
+        assert [body for body, _ in found] == [b"%d" % number]
+
+
+@pytest.mark.performance
+@pytest.mark.single_node("the test measures the memory of one process")
+def test_delayed_and_half_messages_wait_on_disk(own_server, token):
+    before, body = own_server.rss_bytes(), bytes(1 << 20)
+    with RemotingClient(own_server.address(REMOTING)) as client:
+        for properties, count in ({"DELAY": 18}, 300), ({"TRAN_MSG": "true", "PGROUP": token}, 150):
+            assert [client.send(token, body, properties)["code"] for _ in range(count)] == [0] * count
+    assert own_server.rss_bytes() - before < 120 << 20
 
 
 @pytest.mark.single_node("the first user is created on the node that is asked")

@@ -181,9 +181,11 @@ impl BrokerHandle {
             EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
-                state.deadlines.arm_timer(cx, &mut state.timers, at_ms);
+                state.scheduler.on_stored(cx, &mut state.timers, at_ms);
                 cx.reply(reply_to, Reply::Published(Published { matched: 1, queues: 0 }));
             }
+            EventKind::WillNotPostponed(will) => broker.lock().sessions.put_back_will(*will),
+            EventKind::Scheduler(event) => self.on_scheduler_event(cx, event),
             EventKind::Subscribed { reply_to, retained } => {
                 broker.lock().confirm_subscription(cx, reply_to, retained)
             }
@@ -375,6 +377,7 @@ impl BrokerHandle {
                     let state = &mut *broker.lock();
                     state.coordinators.on_timer(cx, &mut state.timers, index);
                 }
+                TimerEvent::Scheduler(_) => self.on_scheduler_timer(cx),
                 TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
                 TimerEvent::Flush => broker.lock().flush(cx),
                 TimerEvent::SweepSessions => broker.lock().sweep_sessions(cx),

@@ -83,6 +83,8 @@ pub struct BrokerOptions {
     pub audit: AuditRetention,
     /// The limits on retained messages.
     pub retained: RetainedLimits,
+    /// Maximum size of the delayed messages on disk in bytes.
+    pub max_delayed_bytes: Option<u64>,
     /// The settings of shared subscriptions.
     pub shared_subscriptions: SharedSubscriptionConfig,
     /// The memory budget.

@@ -274,12 +274,12 @@ impl BrokerState {
     ) -> Result<(), OpenError> {
         let shared = cx.shared;
         let engine = &*shared.engine;
-        let Self { sessions, queues, deadlines, delayed, exclusive, groups, .. } = self;
+        let Self { sessions, queues, deadlines, scheduler, timers, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
         sessions.restore_claims(cx)?;
         let mut rows = Vec::new();
-        let on_delayed = |row: &Bytes| delayed.restore(row);
-        sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows, on_delayed)?;
+        let has_delayed = sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
+        scheduler.restore(cx, timers, has_delayed);
         // If a write fails, the delay of these wills starts again after the next crash.
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));

@@ -32,7 +32,6 @@ use crate::limits::owners::ResourceOwners;
 use crate::limits::resources::MemoryUsage;
 use crate::partitions::Partitions;
 use crate::pins::PinLimiter;
-use crate::publish::delayed::DelayedMessages;
 use crate::publish::pending::PendingPublish;
 use crate::publish::reorder::ReorderBuffers;
 use crate::queues::Queues;
@@ -41,6 +40,7 @@ use crate::retained::delivery::RetainedDeliveries;
 use crate::routing::bindings::BindingIds;
 use crate::routing::exclusive::ExclusiveFilters;
 use crate::routing::groups::SubscriptionGroups;
+use crate::scheduler::Scheduler;
 use crate::sessions::Sessions;
 use crate::sharding::relay::Relays;
 use crate::sharding::relay::confirmations::Confirmations;
@@ -62,7 +62,7 @@ pub(crate) struct BrokerState {
     pub(super) queues: Queues,
     pub(super) consumers: SharedConsumers,
     pub(super) retained: RetainedDeliveries,
-    pub(super) delayed: DelayedMessages,
+    pub(super) scheduler: Scheduler,
     pub(super) coordinators: Coordinators,
     pub(super) id_archive: IdArchive,
     pub(super) reorder: ReorderBuffers<Box<PendingPublish>>,
@@ -122,7 +122,7 @@ impl BrokerState {
             queues,
             consumers: SharedConsumers::new(partitions.clone()),
             retained: RetainedDeliveries::default(),
-            delayed: DelayedMessages::default(),
+            scheduler: Scheduler::default(),
             coordinators,
             id_archive: IdArchive::default(),
             reorder: ReorderBuffers::default(),

@@ -1,4 +1,4 @@
-//! Durable timers for events that can be very numerous: session expiry, wills and delayed messages.
+//! Durable timers for events that can be very numerous: session expiry and the end of will delays.
 //!
 //! ```text
 //! key = [time: u64 BE, ms of the engine's clock][kind: u8][object: u64 BE]    value is empty
@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum DeadlineKind {
     /// An offline session expires.
     SessionEnd,
-    /// A will or a delayed message is published.
+    /// A will can no longer be cancelled.
     Will,
 }
 

@@ -123,6 +123,12 @@ counters! {
     stream_api_errors,
     /// Messages that schedules have published, including rejected ones.
     scheduled_messages,
+    /// Delayed messages rejected because `limits.max_delayed_bytes` was reached.
+    delayed_messages_rejected,
+    /// Times that a due delayed message or will found no space and was kept for another attempt.
+    delayed_messages_retried,
+    /// Due delayed messages and wills dropped because they were denied, invalid or unroutable.
+    delayed_messages_dropped,
     /// Messages dead-lettered.
     dead_lettered,
     /// Dead letters dropped because they had no destination.
@@ -157,6 +163,10 @@ counters! {
     direct_routes,
     /// Number of retained messages, gauge.
     retained_messages,
+    /// Number of delayed messages that wait on disk, gauge.
+    delayed_messages,
+    /// Bytes of the delayed messages that wait on disk, gauge.
+    delayed_bytes,
     /// Number of in-memory timers, gauge.
     timers,
     /// Number of fetches waiting for data, gauge.

@@ -35,7 +35,7 @@ pub(crate) mod table {
     pub(crate) const CLAIMS: Table = "claims";
     /// Durable timers: key = time, kind, object id.
     pub(crate) const DEADLINES: Table = "deadlines";
-    /// Wills and delayed messages: key = session id.
+    /// Wills, and the delayed messages of earlier versions: key = session id.
     pub(crate) const WILLS: Table = "wills";
     /// The configurations of shared consumers: key = log id, name.
     pub(crate) const CONSUMERS: Table = "consumers";
@@ -43,6 +43,8 @@ pub(crate) mod table {
     pub(crate) const CONSUMER_STATE: Table = "consumer_state";
     /// The checkpoints of writers: key = log id, a key chosen by the writer.
     pub(crate) const CHECKPOINTS: Table = "checkpoints";
+    /// The offset after each checkpoint value that is on disk: key = that of the checkpoint.
+    pub(crate) const CHECKPOINT_ENDS: Table = "checkpoint_ends";
     /// Compaction checkpoints: key = log id.
     pub(crate) const COMPACTION: Table = "compaction";
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.

@@ -9,11 +9,18 @@ use std::sync::{PoisonError, RwLock};
 use hashbrown::HashSet;
 use storage::{LogId, Op, Table};
 
+use super::reserved_logs::{CHECKPOINT_VALUES, DELAYED};
 use super::tables::table;
 
 /// The tables whose rows belong to a partition. Their keys start with the log id, in big endian.
-const PARTITION_TABLES: &[Table] =
-    &[table::CHECKPOINTS, table::COMPACTION, table::CONSUMERS, table::CONSUMER_STATE, table::RELAY];
+const PARTITION_TABLES: &[Table] = &[
+    table::CHECKPOINTS,
+    table::CHECKPOINT_ENDS,
+    table::COMPACTION,
+    table::CONSUMERS,
+    table::CONSUMER_STATE,
+    table::RELAY,
+];
 /// The tables in which a publish can change rows together with its append.
 const PUBLISH_TABLES: &[Table] = &[table::RETAINED, table::SESSION_STATE, table::WILLS];
 
@@ -33,7 +40,7 @@ pub(crate) enum CrossScopeWrite {
     /// An append to one partition, with references in queues to it or to a copy in the spool.
     QueueReferences,
     /// The same, with the retained message, the publisher's receipt or the
-    /// removal of a will.
+    /// removal of a will or a delayed message.
     Publish,
     /// The append of a dead letter, with its references and the settlement of the original.
     DeadLetter,
@@ -57,8 +64,12 @@ impl CrossScopeWrite {
             } else {
                 None
             };
-            is_spool_copy || table.is_some_and(|table| PUBLISH_TABLES.contains(table))
+            is_spool_copy
+                || log_of(op) == Some(DELAYED)
+                || table.is_some_and(|table| PUBLISH_TABLES.contains(table))
         };
+        // Each shard has this log for the checkpoints of its own partitions.
+        let is_checkpoint_value = |op: &Op| log_of(op) == Some(CHECKPOINT_VALUES);
         let is_settlement = |op: &Op| matches!(op, Op::Settle { .. });
         let changes_records = |op: &Op| {
             matches!(
@@ -71,10 +82,18 @@ impl CrossScopeWrite {
             )
         };
         match (self, ops) {
-            (Self::Catalog, _) => !ops.iter().any(changes_records),
-            (Self::AtomicPublish, _) => ops
-                .iter()
-                .all(|op| matches!(op, Op::Append(_) | Op::Put { .. } | Op::Settle { .. })),
+            (Self::Catalog, _) => {
+                ops.iter().all(|op| !changes_records(op) || is_checkpoint_value(op))
+            }
+            (Self::AtomicPublish, _) => ops.iter().all(|op| {
+                matches!(
+                    op,
+                    Op::Append(_)
+                        | Op::Put { .. }
+                        | Op::Settle { .. }
+                        | Op::CreateLog { log: DELAYED, .. }
+                )
+            }),
             (Self::QueueReferences, [Op::Append(_)]) => true,
             (Self::QueueReferences, [Op::Append(_), Op::Append(copy)]) => !is_partition(copy.log),
             (Self::Publish, [Op::Append(append), rest @ ..]) => {
@@ -84,9 +103,9 @@ impl CrossScopeWrite {
             (Self::DeadLetter, [Op::Append(_), rest @ ..]) => {
                 rest.iter().all(|op| is_settlement(op) || is_of_publish(op))
             }
-            (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => {
-                rest.iter().all(|op| log_of(op) == Some(*log) || is_of_publish(op))
-            }
+            (Self::Records, [Op::Advance { log, .. }, rest @ ..]) => rest
+                .iter()
+                .all(|op| log_of(op) == Some(*log) || is_of_publish(op) || is_checkpoint_value(op)),
             (Self::Release, [Op::Cursor { .. }, rest @ ..]) => rest.iter().all(is_of_publish),
             (
                 Self::QueueReferences

@@ -86,8 +86,13 @@ impl ResourceMonitor {
 
     /// Returns the error for a publish that needs storage, or `None` if storing is possible.
     pub(crate) fn storage_error(&self) -> Option<RequestError> {
+        self.disk_or_memory_error()
+            .or_else(|| self.is_over_quota().then_some(RequestError::ResourceExhausted))
+    }
+
+    /// Like [`Self::storage_error`], for a message that already counts against the tenant's quota.
+    pub(crate) fn disk_or_memory_error(&self) -> Option<RequestError> {
         match self.health.load(Ordering::Relaxed) {
-            HEALTH_GOOD if self.is_over_quota() => Some(RequestError::ResourceExhausted),
             HEALTH_GOOD => self.memory_error(),
             HEALTH_POISONED => Some(RequestError::StorageUnavailable),
             _ => Some(RequestError::ResourceExhausted),

@@ -19,6 +19,7 @@ use crate::publish::order::WriteTicket;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::{Route, count_receivers};
+use crate::scheduler::{DueEntry, DueSource};
 use crate::will::WillClient;
 
 /// A write of cursors and settlements that is in flight.
@@ -175,8 +176,8 @@ pub(crate) struct PublishOptions {
     pub(crate) sequence: u64,
     /// The publish was blocked and is being retried.
     pub(crate) was_blocked: bool,
-    /// The id of the row of this will or delayed message. It is removed in the same write.
-    pub(crate) will_of: Option<SessionId>,
+    /// The stored form of this will or delayed message. It is removed in the same write.
+    pub(crate) due: Option<DueSource>,
     pub(crate) will_client: Option<WillClient>,
     /// The principal of a will.
     pub(crate) principal: Option<Arc<Principal>>,
@@ -186,6 +187,14 @@ impl PublishOptions {
     /// Returns options that only wait for the message to be stored.
     pub(crate) fn stored() -> Self {
         Self { ack_level: AckLevel::Stored, ..Self::default() }
+    }
+
+    /// Returns the entry of a message that comes from the scheduler's log.
+    pub(crate) fn scheduled(&self) -> Option<&DueEntry> {
+        match self.due.as_ref()? {
+            DueSource::Scheduler(entry) => Some(entry),
+            DueSource::Will(_) => None,
+        }
     }
 
     /// Rebuilds the original publish, without references to a read buffer.

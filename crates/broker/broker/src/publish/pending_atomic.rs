@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use broker_api::{AtomicPublished, DeliveryTag, Message, Settlement};
-use storage::Op;
 
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
@@ -16,8 +15,7 @@ pub(crate) struct PendingAtomic {
     /// The deliveries to settle. They are not with their connection meanwhile, so that they are not
     /// requeued if it closes.
     pub(crate) deliveries: Vec<(DeliveryTag, UnackedDelivery, Settlement)>,
-    /// The rows of the delayed messages, and the earliest due time.
-    pub(crate) delayed_rows: Vec<Op>,
+    /// The earliest due time of the delayed messages.
     pub(crate) first_due_ms: Option<i64>,
     /// The last slot in the publisher's reorder buffer and the reply that it sends, unless one of the
     /// publishes replies.
@@ -28,13 +26,6 @@ pub(crate) struct PendingAtomic {
 
 impl PendingAtomic {
     pub(crate) fn new(reply_to: ReplyTo) -> Self {
-        Self {
-            reply_to,
-            deliveries: Vec::new(),
-            delayed_rows: Vec::new(),
-            first_due_ms: None,
-            reply: None,
-            retry: None,
-        }
+        Self { reply_to, deliveries: Vec::new(), first_due_ms: None, reply: None, retry: None }
     }
 }

@@ -57,7 +57,10 @@ impl PendingWrite {
             }
         };
         self.result = Ok(appended.last().map(|appended| appended.last));
-        if let [only] = &mut self.records[..] {
+        // Appends to the reserved logs come last, and belong to no record.
+        if let [only] = &mut self.records[..]
+            && only.appends == appended.len()
+        {
             return only.add_positions(appended);
         }
         let mut appended = appended.into_iter();

@@ -20,7 +20,8 @@ use crate::context::durable_timers::{Deadline, DeadlineKind, DurableTimers};
 use crate::context::ids::SessionId;
 use crate::context::tables::{OpenError, each_row, table};
 use crate::routing::target::hash;
-use crate::will::{DueWill, SessionWill, Will, WillClient, WillRow, WillState, remove_will_op};
+use crate::scheduler::message::DelayedMessage;
+use crate::will::{DueWill, SessionWill, WillClient, WillRow, WillState, remove_will_op};
 
 /// The time after a crash in which subscribers can reconnect before the wills of the clients that
 /// were connected are published.
@@ -51,12 +52,6 @@ impl Sessions {
     /// Takes the due wills, which the caller publishes without the broker lock.
     pub(crate) fn take_wills(&mut self) -> Vec<DueWill> {
         std::mem::take(&mut self.wills)
-    }
-
-    /// Queues a delayed message for immediate publication.
-    pub(crate) fn push_due_will(&mut self, will: Will, id: SessionId) {
-        let Will { publish, principal, .. } = will;
-        self.wills.push(DueWill { publish, principal, row: Some(id), client: None });
     }
 
     /// Keeps a due will that was rejected for lack of capacity.
@@ -124,25 +119,22 @@ impl Sessions {
     }
 
     /// Restores all wills. The timers are checked, because a timer row can be removed while its
-    /// will is still waiting for capacity. `ops` receives the rows that have changed.
+    /// will is still waiting for capacity. `ops` receives the rows that have changed. Returns `true`
+    /// if the table also has delayed messages of an earlier version.
     pub(crate) fn restore_wills(
         &mut self,
         cx: &impl Context,
         deadlines: &mut DurableTimers,
         authorizer: &Authorizer,
         ops: &mut Vec<Op>,
-        mut on_delayed: impl FnMut(&Bytes),
-    ) -> Result<(), OpenError> {
-        let engine = cx.engine();
+    ) -> Result<bool, OpenError> {
+        let (engine, mut has_delayed) = (cx.engine(), false);
         each_row(engine, table::WILLS, |key, value| {
             let Ok(id) = key[..].try_into().map(SessionId::from_be_bytes) else { return false };
             self.reserve_id(id);
-            match WillRow::read(id, value.clone()) {
+            match WillRow::read(id, value) {
                 None => return false,
-                Some(WillRow::DelayedMessage(message)) => {
-                    deadlines.expect(engine, DeadlineKind::Will, id.0, [message.at_ms]);
-                    on_delayed(&value);
-                }
+                Some(WillRow::DelayedMessage) => has_delayed = true,
                 Some(WillRow::Will { mut will, session, name }) => {
                     let name = name.filter(|_| will.delay_ms().is_some());
                     let Some(owner) = self.owner_of_will(id, session, name) else {
@@ -156,7 +148,8 @@ impl Sessions {
                 }
             }
             true
-        })
+        })?;
+        Ok(has_delayed)
     }
 
     /// Returns the session that keeps a restored will, or `None` if the will is due at once.
@@ -222,6 +215,6 @@ fn will_deadline(id: SessionId, at_ms: i64) -> Deadline {
 }
 
 fn due_will(will: SessionWill, client: Option<WillClient>) -> DueWill {
-    let Will { publish, principal, .. } = will.will;
+    let DelayedMessage { publish, principal, .. } = will.will;
     DueWill { publish, principal, row: will.row, client }
 }

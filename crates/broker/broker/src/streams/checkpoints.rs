@@ -5,18 +5,25 @@
 //! value = [version: u64 BE][value]
 //! ```
 //!
+//! A value with [`Checkpoint::is_on_disk`] is a record of a reserved log instead. A row with the same
+//! key in a second table has the offset after that record (ADR 102).
+//!
 //! Each key has at most one write in flight, so the committed row is enough to check a version.
 
 use broker_api::{Checkpoint, Durability, RequestError, StoredCheckpoint, StreamViolation};
 use bytes::Bytes;
 use catalog::Catalog;
 use hashbrown::HashSet;
-use storage::{Engine, LogId, Op};
+use storage::{Engine, LogId, Op, ReadError};
 
+use crate::context::reserved_logs::{self, CHECKPOINT_VALUES};
 use crate::context::tables::{TableScanner, table};
 
 /// The number of rows that are read at a time when a log is deleted.
 const PAGE_ROWS: usize = 64;
+/// The value in the row of a checkpoint that is on disk. It is neither JSON nor Protobuf, so an earlier
+/// version fails to decode it during a rolling upgrade, and does not take it for an empty message.
+const ON_DISK: &[u8] = &[0xff];
 
 /// The checkpoints that are being written.
 #[derive(Debug, Default)]
@@ -35,16 +42,24 @@ pub(crate) struct CheckpointWrite {
 }
 
 impl CheckpointWrite {
-    /// Returns the operation that stores the new value.
-    pub(crate) fn op(&self, value: Option<&[u8]>) -> Op {
+    /// Returns the operations that store the new value.
+    pub(crate) fn ops(&self, engine: &dyn Engine, checkpoint: &Checkpoint) -> Vec<Op> {
         let (table, key) = (table::CHECKPOINTS, self.row.clone());
-        match value {
-            Some(value) => {
-                let value = [&self.version.to_be_bytes()[..], value].concat().into();
-                Op::Put { table, key, value }
-            }
-            None => Op::Remove { table, key },
+        let mut ops: Vec<Op> = remove_value_ops(engine, &key).collect();
+        let Some(value) = &checkpoint.value else {
+            ops.push(Op::Remove { table, key });
+            return ops;
+        };
+        let mut row = Bytes::from([&self.version.to_be_bytes()[..], value].concat());
+        if checkpoint.is_on_disk {
+            let log = CHECKPOINT_VALUES;
+            ops.extend(reserved_logs::create_op(engine, log));
+            ops.push(reserved_logs::append_op(log, key.clone(), row.clone()));
+            ops.push(Op::PutEnd { log, table: table::CHECKPOINT_ENDS, key: key.clone() });
+            row = [&self.version.to_be_bytes()[..], ON_DISK].concat().into();
         }
+        ops.push(Op::Put { table, key, value: row });
+        ops
     }
 }
 
@@ -57,7 +72,7 @@ impl Checkpoints {
         checkpoint: &Checkpoint,
     ) -> Result<CheckpointWrite, RequestError> {
         let row = row_key(log, &checkpoint.key);
-        let stored = read(engine, log, &checkpoint.key);
+        let stored = engine.get(table::CHECKPOINTS, &row).and_then(decode);
         let version = stored.as_ref().map_or(0, |stored| stored.version);
         if checkpoint.expected_version.is_some_and(|expected| expected != version)
             || !self.in_flight.insert(row.clone())
@@ -66,7 +81,10 @@ impl Checkpoints {
         }
         let size = |value: Option<&Bytes>| value.map_or(0, |value| row.len() + value.len());
         let old = size(stored.as_ref().map(|stored| &stored.value));
-        let growth = size(checkpoint.value.as_ref()).saturating_sub(old);
+        let new = checkpoint.value.as_ref();
+        // A value on disk needs a second row in place of its own memory.
+        let growth = size(new.map(|value| if checkpoint.is_on_disk { &row } else { value }))
+            .saturating_sub(old);
         let version = if checkpoint.value.is_some() { version + 1 } else { 0 };
         Ok(CheckpointWrite { row, version, growth })
     }
@@ -91,13 +109,49 @@ impl Checkpoints {
                 None => break,
             }
         }
+        // A value on disk whose write is still in flight is removed at the next start.
+        ops.extend(keys.iter().flat_map(|key| remove_value_ops(engine, key)));
         ops.extend(keys.into_iter().map(|key| Op::Remove { table: table::CHECKPOINTS, key }));
     }
 }
 
 /// Returns the committed state of a checkpoint.
-pub(crate) fn read(engine: &dyn Engine, log: LogId, key: &[u8]) -> Option<StoredCheckpoint> {
-    let row = engine.get(table::CHECKPOINTS, &row_key(log, key))?;
+pub(crate) fn read(
+    engine: &dyn Engine,
+    log: LogId,
+    key: &[u8],
+) -> Result<Option<StoredCheckpoint>, ReadError> {
+    let key = row_key(log, key);
+    loop {
+        let offset = value_offset(engine, &key);
+        let row = match offset {
+            Some(offset) => reserved_logs::read(engine, CHECKPOINT_VALUES, offset..offset + 1)?
+                .pop()
+                .and_then(|record| record.value),
+            None => engine.get(table::CHECKPOINTS, &key),
+        };
+        // A write can commit between the two reads.
+        if value_offset(engine, &key) == offset {
+            return Ok(row.and_then(decode));
+        }
+    }
+}
+
+/// Returns the offset of a checkpoint's value, if that is on disk.
+fn value_offset(engine: &dyn Engine, key: &[u8]) -> Option<u64> {
+    u64::from_be_bytes(*engine.get(table::CHECKPOINT_ENDS, key)?.first_chunk()?).checked_sub(1)
+}
+
+/// Returns the removal of a checkpoint's value, if that is on disk.
+fn remove_value_ops(engine: &dyn Engine, key: &Bytes) -> impl Iterator<Item = Op> + use<> {
+    let ops = value_offset(engine, key).map(|offset| {
+        let row = Op::Remove { table: table::CHECKPOINT_ENDS, key: key.clone() };
+        [reserved_logs::delete_op(CHECKPOINT_VALUES, offset), row]
+    });
+    ops.into_iter().flatten()
+}
+
+fn decode(row: Bytes) -> Option<StoredCheckpoint> {
     let version = u64::from_be_bytes(*row.first_chunk()?);
     Some(StoredCheckpoint { value: row.slice(size_of::<u64>()..), version })
 }
@@ -106,12 +160,13 @@ pub(crate) fn read(engine: &dyn Engine, log: LogId, key: &[u8]) -> Option<Stored
 pub(crate) fn remove_volatile(engine: &dyn Engine, catalog: &Catalog) -> Vec<Op> {
     let on_disk = catalog.streams().filter(|stream| stream.durability != Durability::Memory);
     let logs: HashSet<u64> = on_disk.flat_map(|stream| stream.logs.iter().copied()).collect();
-    let is_kept =
-        |key: &Bytes| key.first_chunk().is_some_and(|id| logs.contains(&u64::from_be_bytes(*id)));
-    let keys = TableScanner::new(engine, table::CHECKPOINTS).flatten().map(|(key, _)| key);
-    keys.filter(|key| !is_kept(key))
-        .map(|key| Op::Remove { table: table::CHECKPOINTS, key })
-        .collect()
+    let is_lost =
+        |key: &Bytes| key.first_chunk().is_none_or(|id| !logs.contains(&u64::from_be_bytes(*id)));
+    let lost =
+        |table| TableScanner::new(engine, table).flatten().map(|(key, _)| key).filter(is_lost);
+    let values = lost(table::CHECKPOINT_ENDS).flat_map(|key| remove_value_ops(engine, &key));
+    let rows = lost(table::CHECKPOINTS).map(|key| Op::Remove { table: table::CHECKPOINTS, key });
+    values.chain(rows).collect()
 }
 
 fn row_key(log: LogId, key: &[u8]) -> Bytes {

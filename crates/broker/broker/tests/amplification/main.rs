@@ -196,7 +196,8 @@ fn run(test: &str, case: Case, size: Size) -> Usage {
 /// Returns the memory of the batches that a disk engine would keep in its files. Every batch of
 /// these tests has one record.
 fn stored_bytes(broker: &TestBroker) -> isize {
-    let logs = (1..=requests::LOGS).filter_map(|log| broker.engine.bounds(LogId(log)));
+    let logs = (1..=requests::LOGS).map(LogId).chain(broker::RESERVED_LOGS);
+    let logs = logs.filter_map(|log| broker.engine.bounds(log));
     let bytes = logs.map(|log| (log.bytes + log.pinned_bytes, log.end)).filter(|log| log.0 > 0);
     let bytes = bytes.map(|(bytes, batches)| bytes + batches * STORED_BATCH);
     isize::try_from(bytes.sum::<u64>()).unwrap()

@@ -624,7 +624,12 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
     send(Request::WriteRecords(Box::new(broker_api::WriteRecords {
         target: broker_api::WriteTarget::Copy { partition, end: None },
         records: Vec::new(),
-        checkpoint: Some(broker_api::Checkpoint { key, value, expected_version: None }),
+        checkpoint: Some(broker_api::Checkpoint {
+            key,
+            value,
+            expected_version: None,
+            is_on_disk: false,
+        }),
     })))
 }
 

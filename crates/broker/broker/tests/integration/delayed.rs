@@ -3,12 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{Publish, Reply, Request, RequestError};
+use broker::Quota;
+use broker_api::{
+    Declare, Expiry, Overflow, Publish, PurgeSelector, PurgeStream, QueueOptions, Reply, Request,
+    RequestError, Retention,
+};
 use model::budget::MemoryBudget;
-use model::record::DeliveryGuarantee;
+use model::record::{Address, DeliveryGuarantee, Exchange};
+use model::subject::Subject;
 
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::{TestBroker, TestConfig, conn, memory, message, payload};
+use crate::harness::queues::{binding, create_queue, drain, exchange};
+use crate::harness::{TestBroker, TestConfig, conn, memory, message, payload, subscription};
+use crate::publish::name;
+use crate::retention::{declare, visible};
+
+const SECOND: Duration = Duration::from_secs(1);
 
 fn publish_delayed(broker: &mut TestBroker, body: &str, delay_ms: u64) -> Option<Reply> {
     let publish = Publish { delay_ms, ..message("a", body, DeliveryGuarantee::AtLeastOnce) };
@@ -32,7 +42,7 @@ fn delayed_message_is_delivered_once_when_due() {
     assert_eq!(received(&mut broker), ["first"]);
     broker.advance(Duration::from_secs(60));
     assert_eq!(received(&mut broker), ["second"]);
-    assert!(broker.engine.scan("wills", &[], 10).is_empty(), "the rows were removed");
+    assert_eq!(broker.stats().delayed_messages, 0);
 }
 
 #[test]
@@ -64,20 +74,149 @@ fn delayed_message_due_on_full_disk_is_delivered_after_restart() {
     broker.subscribe(conn(2), 1, "a", false);
     broker.advance(Duration::from_millis(1));
     assert_eq!(received(&mut broker), ["late"]);
-    assert!(broker.engine.scan("wills", &[], 10).is_empty(), "the row was removed");
+    assert_eq!(broker.stats().delayed_messages, 0);
 }
 
 #[test]
-fn delayed_messages_are_limited_to_share_of_memory_budget() {
-    let budget = Arc::new(MemoryBudget::new(100 << 20));
-    let mut broker =
-        TestBroker::with(Arc::new(memory()), TestConfig { budget, ..TestConfig::default() });
-    let body = "x".repeat(1 << 20);
-    let rejected = (0..12).find_map(|_| match publish_delayed(&mut broker, &body, 3_600_000) {
-        Some(Reply::Published(_)) => None,
-        other => other,
-    });
-    let Some(Reply::Error(RequestError::Limit(what))) = rejected else { panic!("{rejected:?}") };
-    assert_eq!(what, "bytes of delayed messages");
-    assert!(matches!(publish_delayed(&mut broker, "small", 0), Some(Reply::Published(_))));
+fn delayed_messages_are_limited_by_their_setting() {
+    let config = TestConfig { max_delayed_bytes: Some(1_500), ..TestConfig::default() };
+    let (mut broker, body) = (TestBroker::with(Arc::new(memory()), config), "x".repeat(1_000));
+    publish_delayed(&mut broker, &body, 1_000);
+    let reply = publish_delayed(&mut broker, &body, 1_000);
+    assert!(matches!(reply, Some(Reply::Error(RequestError::Limit(_)))), "{reply:?}");
+    assert_eq!(broker.stats().delayed_messages_rejected, 1);
+    broker.advance(SECOND);
+    assert!(matches!(publish_delayed(&mut broker, &body, 1_000), Some(Reply::Published(_))));
+}
+
+#[test]
+fn random_delays_end_in_order_across_sorts_restarts_and_failed_writes() {
+    // With this budget, a sorted run has about 200 messages.
+    let config =
+        || TestConfig { budget: Arc::new(MemoryBudget::new(16 << 20)), ..TestConfig::default() };
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::with(engine.clone(), config());
+    broker.subscribe(conn(2), 1, "a", false);
+    let (mut waiting, mut random) = (Vec::new(), 1_u64);
+    for second in 0..60 {
+        for number in 0..if second < 30 { 100 } else { 0 } {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            // No message is due in the seconds in which writes fail.
+            let due = (second + 1 + (random >> 33) % 28).next_multiple_of(2);
+            let padding = " ".repeat(if number == 50 { 50_000 } else { 700 });
+            publish_delayed(
+                &mut broker,
+                &format!("{second}.{number}{padding}"),
+                (due - second) * 1_000,
+            );
+            waiting.push((due, format!("{second}.{number}")));
+        }
+        if second % 7 == 5 {
+            broker = TestBroker::open(engine.clone(), broker.now, config());
+            broker.subscribe(conn(2), 1, "a", false);
+        }
+        engine.set_busy(second % 4 == 2);
+        broker.advance(SECOND / 2);
+        engine.set_busy(false);
+        broker.advance(SECOND / 2);
+        let due = waiting.extract_if(.., |(due, _)| *due == second + 1).map(|(_, body)| body);
+        let bodies: Vec<_> =
+            received(&mut broker).iter().map(|body| body.trim().to_owned()).collect();
+        assert_eq!(bodies, due.collect::<Vec<_>>(), "second {second}");
+        assert_eq!(broker.stats().delayed_messages, waiting.len() as u64);
+    }
+    assert!(waiting.is_empty());
+    let appended = broker.engine.bounds(broker::RESERVED_LOGS[0]).unwrap().end;
+    assert!((5_000..6_000).contains(&appended), "most messages are sorted once: {appended}");
+}
+
+#[test]
+fn due_messages_wait_in_order_while_disk_is_full() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    broker.subscribe(conn(2), 1, "a", false);
+    publish_delayed(&mut broker, "second", 2_000);
+    publish_delayed(&mut broker, "first", 500);
+    engine.set_full(true);
+    (0..6).for_each(|_| broker.advance(SECOND / 2));
+    assert!(received(&mut broker).is_empty());
+    engine.set_full(false);
+    (0..4).for_each(|_| broker.advance(SECOND));
+    assert_eq!(received(&mut broker), ["first", "second"]);
+}
+
+#[test]
+fn message_and_will_wait_for_full_stream_without_blocking_others() {
+    let mut broker = TestBroker::new();
+    let retention = Retention { max_records: Some(1), discard_new: true, ..Retention::default() };
+    declare(&mut broker, "jobs", "jobs", retention);
+    let job = |body| message("jobs", body, DeliveryGuarantee::AtLeastOnce);
+    broker.request(conn(1), Request::Publish(job("old")));
+    broker.request(conn(1), Request::Publish(Publish { delay_ms: 500, ..job("delayed") }));
+    broker.attach_with_will(conn(3), "c", Expiry::After(0), 0, job("will"));
+    broker.disconnect(conn(3));
+    broker.subscribe(conn(2), 1, "a", false);
+    publish_delayed(&mut broker, "other", 1_000);
+    broker.advance(2 * SECOND);
+    assert_eq!(received(&mut broker), ["other"]);
+    assert_eq!(broker.stats().delayed_messages_retried, 3);
+    let mut broker = broker.restarted();
+    for expected in ["delayed", "will"] {
+        let purge = PurgeStream {
+            stream: name("jobs"),
+            partition: 0,
+            selector: PurgeSelector::Below(None),
+        };
+        broker.request(conn(1), Request::PurgeStream(purge));
+        broker.advance(2 * SECOND);
+        assert_eq!(visible(&mut broker, "jobs"), [expected]);
+    }
+}
+
+#[test]
+fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
+    let (mut broker, source) = (TestBroker::new(), Exchange::named("exchange/later"));
+    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("later"))));
+    let options = QueueOptions {
+        max_messages: Some(2),
+        overflow: Overflow::RejectPublish,
+        ..QueueOptions::default()
+    };
+    create_queue(&mut broker, "q", options);
+    let bound = || binding(source.clone(), "q", subscription(1, "a", false).filter);
+    broker.request(conn(1), Request::Bind(bound()));
+    for body in ["1", "2", "3", "4", "5"] {
+        let to = Address::Subject(source.clone(), Subject::from_canonical("a".into()).unwrap());
+        let publish = message("a", body, DeliveryGuarantee::AtLeastOnce);
+        broker.request(conn(1), Request::Publish(Publish { to, delay_ms: 1, ..publish }));
+    }
+    for expected in [["1", "2"], ["3", "4"]] {
+        (0..2).for_each(|_| broker.advance(2 * SECOND));
+        assert_eq!(drain(&mut broker, "q"), expected);
+    }
+    broker.request(conn(1), Request::Unbind(bound()));
+    broker.advance(2 * SECOND);
+    assert_eq!((broker.stats().delayed_messages, broker.stats().delayed_messages_dropped), (0, 1));
+}
+
+#[test]
+fn messages_that_fill_quota_of_tenant_are_still_published() {
+    let mut broker = TestBroker::new();
+    broker.tenants.create("acme").unwrap();
+    assert!(broker.on_connect(conn(1), 1884, false) && broker.on_connect(conn(2), 1884, false));
+    let quota = Quota { stored_bytes: Some(1_000), ..Quota::default() };
+    broker
+        .inner
+        .change_policy(
+            broker::Change::PutQuota(security::Grantee::Tenant("acme".to_owned()), quota),
+            "root",
+            1,
+        )
+        .unwrap();
+    broker.subscribe(conn(2), 1, "a", false);
+    publish_delayed(&mut broker, &"x".repeat(1_000), 3_000);
+    broker.advance(2 * SECOND);
+    assert!(matches!(publish_delayed(&mut broker, "more", 1), Some(Reply::Error(_))));
+    broker.advance(SECOND);
+    assert_eq!(received(&mut broker).len(), 1);
 }

@@ -69,6 +69,30 @@ fn delayed_publish_is_dropped_when_any_name_is_denied() {
 }
 
 #[test]
+fn delayed_publish_outlives_its_user_and_its_allow_but_not_a_deny_for_everyone() {
+    for (is_deleted, is_denied) in [(false, false), (true, false), (true, true)] {
+        let (mut broker, ada) = setup();
+        bind(&mut broker, conn(8), "pay/x");
+        broker.request(
+            ada,
+            Request::Publish(Publish { delay_ms: 1_000, ..message("pay/x", "1", STORED) }),
+        );
+        put_user(&broker, "ada", &[]);
+        if is_deleted {
+            broker.inner.change_policy(Change::RemoveUser("ada".to_owned()), "root", 1).unwrap();
+        }
+        if is_denied {
+            let grants = vec!["deny publish subject pay/x".parse().unwrap()];
+            let role = security::Role { name: "*".to_owned(), grants };
+            broker.inner.change_policy(Change::PutRole(role), "root", 1).unwrap();
+        }
+        broker.advance(Duration::from_secs(2));
+        assert_eq!(drain(&mut broker, "q").len(), usize::from(!is_denied));
+        assert_eq!(broker.stats().delayed_messages_dropped, u64::from(is_denied));
+    }
+}
+
+#[test]
 fn view_is_denied_with_the_stream_that_stores_it() {
     let purge = |view| {
         let selector = PurgeSelector::Below(None);

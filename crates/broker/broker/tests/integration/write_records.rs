@@ -26,6 +26,7 @@ fn request(target: WriteTarget, records: Vec<NewRecord>, expected: Option<u64>) 
         key: "key".into(),
         value: Some(format!("after {version}").into()),
         expected_version: Some(version),
+        is_on_disk: false,
     });
     Request::WriteRecords(Box::new(WriteRecords { target, records, checkpoint }))
 }
@@ -137,4 +138,28 @@ fn checkpoint_lasts_as_long_as_the_records_of_its_stream() {
         broker.request(conn(9), Request::Delete(Delete::Stream(name("copy"))));
         assert!(broker.engine.scan("checkpoints", b"", 1).is_empty());
     }
+}
+
+#[test]
+fn checkpoint_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
+    let mut broker = setup();
+    declare_copy(&mut broker, Durability::Durable);
+    let value = |byte| Bytes::from(vec![byte; 100_000]);
+    for byte in [1, 2] {
+        let checkpoint = Some(Checkpoint {
+            key: "key".into(),
+            value: Some(value(byte)),
+            expected_version: None,
+            is_on_disk: true,
+        });
+        let records = WriteRecords { target: copy(None), records: Vec::new(), checkpoint };
+        write(&mut broker, Request::WriteRecords(Box::new(records))).unwrap();
+    }
+    let mut broker = broker.restarted();
+    let values =
+        |broker: &TestBroker| broker.engine.bounds(broker::RESERVED_LOGS[1]).unwrap().records;
+    assert_eq!((checkpoint(&mut broker, "copy"), values(&broker)), (Some((2, value(2))), 1));
+    assert!(broker.engine.index_memory(0).rows < 10_000);
+    broker.request(conn(9), Request::Delete(Delete::Stream(name("copy"))));
+    assert_eq!(values(&broker), 0);
 }

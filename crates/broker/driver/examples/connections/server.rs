@@ -116,6 +116,7 @@ fn broker_options(settings: &Settings) -> BrokerOptions {
         tenant: Arc::default(),
         audit: broker::AuditRetention::default(),
         retained: broker::RetainedLimits::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),
         now: read_clocks(),

@@ -12,6 +12,9 @@ section! {
         pub max_message_bytes: ByteSize = ByteSize(16 << 20),
         /// Maximum number of headers per message.
         pub max_headers: u32 = 1024,
+        /// Maximum size of a tenant's delayed messages on disk. Further ones are rejected. Unless the
+        /// key is set, the size is at most a quarter of the disk.
+        pub max_delayed_bytes: OptionalLimit<ByteSize> = OptionalLimit(Some(ByteSize(100 << 30))),
         /// Maximum number of concurrent connections. The open file limit of the process also
         /// applies; the server raises it to the hard limit at startup.
         pub max_connections: u32 = 65_536,

@@ -134,17 +134,23 @@ impl Drop for Kernel {
     }
 }
 
-/// Returns the settings of the default stream. A size that the operator has not chosen is reduced
-/// to a quarter of the disk, which leaves room for the WAL, merges and other streams.
+/// Returns the value of a key that limits the use of the disk. A size that the operator has not chosen
+/// is reduced to a quarter of the disk, which leaves room for the WAL, merges and other data.
+fn fit_to_disk(loaded: &LoadedConfig, key: &'static str, bytes: u64) -> u64 {
+    let disk = process::disk(&loaded.config.data_dir).filter(|(_, size)| *size > 0);
+    disk.filter(|_| !loaded.source(key).is_chosen()).map_or(bytes, |(_, size)| bytes.min(size / 4))
+}
+
+/// Returns the settings of the default stream.
 fn default_stream(loaded: &LoadedConfig) -> DefaultStream {
     let keys = &loaded.config.default_stream;
-    let disk = process::disk(&loaded.config.data_dir).filter(|(_, size)| *size > 0);
-    let fitting = disk.filter(|_| !loaded.source("default_stream.max_bytes").is_chosen());
-    let fitting = fitting.map_or(u64::MAX, |(_, size)| size / 4);
     DefaultStream {
         partitions: keys.partitions,
         max_age_ms: keys.max_age.0.map(|span| span.0),
-        max_bytes: keys.max_bytes.0.map(|size| size.0.min(fitting)),
+        max_bytes: keys
+            .max_bytes
+            .0
+            .map(|size| fit_to_disk(loaded, "default_stream.max_bytes", size.0)),
         durability: keys.durability,
     }
 }
@@ -162,6 +168,11 @@ fn options(
     let (audit, quota) = (config.audit.bounds(), config.quota.quota());
     let shared_subscriptions = config.clients.shared_subscriptions();
     let retained = config.clients.retained_limits();
+    let max_delayed_bytes = config
+        .limits
+        .max_delayed_bytes
+        .0
+        .map(|size| fit_to_disk(loaded, "limits.max_delayed_bytes", size.0));
     // The broker and the coordinators of each tenant get independent seeds.
     let seeds = AtomicU64::new(0);
     Box::new(move || {
@@ -183,6 +194,7 @@ fn options(
             services: Some(services.clone()),
             audit,
             quota,
+            max_delayed_bytes,
             shared_subscriptions,
             retained,
             tenant: Arc::default(),

@@ -115,6 +115,7 @@ fn options(settings: Settings) -> OptionsFactory {
         audit: Default::default(),
         quota: Default::default(),
         retained: Default::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: Default::default(),
         tenant: Arc::default(),
         budget: settings.budget.clone(),

@@ -114,7 +114,7 @@ pub(super) async fn send(client: &Arc<Client>, request: &Command) -> Result<Comm
         .await?;
         return Ok(respond(0, &[id]).with("transactionId", message_id));
     } else {
-        Box::pin(produce::send(client, &topic, message)).await?;
+        Box::pin(produce::send_delayed(client, &topic, queue, message)).await?;
     }
     Ok(respond(0, &[0]))
 }

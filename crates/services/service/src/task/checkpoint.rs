@@ -62,6 +62,7 @@ impl CheckpointStore {
             key: self.key.clone(),
             value: Some(value),
             expected_version: Some(self.version),
+            is_on_disk: false,
         };
         let target = WriteTarget::Publish(Some(self.partition.clone()));
         let write = WriteRecords { target, records, checkpoint: Some(checkpoint) };

@@ -1,4 +1,4 @@
-//! Fires durable timers: session expiry, wills and delayed messages.
+//! Fires durable timers: session expiry and the end of will delays.
 
 use crate::broker::state::BrokerState;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
@@ -18,7 +18,6 @@ impl BrokerState {
     pub(crate) fn on_deadlines_removed(&mut self, cx: &mut RequestContext<'_>, removed: bool) {
         self.deadlines.end_removal(cx, &mut self.timers, removed);
         if removed {
-            self.delayed.clear_fired();
             self.fire_due_deadlines(cx);
         }
     }
@@ -27,7 +26,7 @@ impl BrokerState {
     pub(crate) fn fire_deadline(&mut self, cx: &mut RequestContext<'_>, deadline: Deadline) {
         match deadline.kind {
             DeadlineKind::SessionEnd => self.on_session_expiry(cx, deadline),
-            DeadlineKind::Will => self.on_will_due(&*cx.shared.engine, deadline),
+            DeadlineKind::Will => self.sessions.on_will_due(deadline),
         }
     }
 }

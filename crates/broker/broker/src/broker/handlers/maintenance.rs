@@ -11,6 +11,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
+use crate::context::reserved_logs::{self, RESERVED_LOGS};
 use crate::context::tables::table;
 use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
@@ -108,10 +109,12 @@ impl BrokerState {
         }
     }
 
-    /// Returns the total size of all streams and retained messages.
+    /// Returns the total size of all streams, retained messages and waiting messages.
     fn stored_bytes(&self, cx: &RequestContext<'_>) -> u64 {
         let streams: u64 = self.catalog.streams().map(|stream| stored_bytes(cx, stream)).sum();
-        streams + cx.shared.retained.bytes() as u64
+        let waiting: u64 =
+            RESERVED_LOGS.iter().map(|log| reserved_logs::bytes(cx.engine(), *log)).sum();
+        streams + waiting + cx.shared.retained.bytes() as u64
     }
 
     fn post_all(&self, cx: &RequestContext<'_>, event: LimitEvent) {
@@ -131,8 +134,10 @@ impl BrokerState {
         };
         let counters = &cx.shared.counters;
         let budget = cx.shared.resources.budget();
-        let cursors =
-            self.sessions.buffered_memory() + self.expiry.memory() + self.timers.len() * TIMER;
+        let cursors = self.sessions.buffered_memory()
+            + self.expiry.memory()
+            + self.scheduler.memory()
+            + self.timers.len() * TIMER;
         let routing =
             self.memory_usage.unacked + cx.shared.aliases.memory() + cx.shared.authorizer.memory();
         // All tenants share one engine, so these values are set and not added up.

@@ -25,6 +25,7 @@ pub(crate) mod commit;
 pub(crate) mod conditional;
 pub(crate) mod delayed;
 pub(crate) mod deliver;
+mod due;
 pub(crate) mod order;
 pub(crate) mod persist;
 pub(crate) mod produce;
@@ -39,7 +40,6 @@ pub(crate) mod republish;
 pub(crate) mod route;
 pub(crate) mod transaction;
 mod unsubscribe_barrier;
-pub(crate) mod will;
 mod write;
 
 use broker_api::{Publish, Published, Reply, RequestError};
@@ -117,6 +117,9 @@ impl BrokerHandle {
         } else if pending.result.is_err() {
             self.on_publish_failed(cx, pending);
         } else {
+            if pending.options.as_ref().is_some_and(|options| options.scheduled().is_some()) {
+                self.broker.lock().scheduler.finish_one(cx);
+            }
             self.republish_published(cx, &pending);
             let delivered = if pending.delivered {
                 if let Some(appended) = pending.appended() {

@@ -16,7 +16,7 @@ use broker_api::{
     RequestError, SessionAttached, SessionClaim,
 };
 use bytes::Bytes;
-use storage::{Engine, LogId, Op, ReadError, WriteMode};
+use storage::{LogId, Op, ReadError, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
 use crate::auth::permissions::can_consume;
@@ -361,15 +361,6 @@ impl BrokerState {
             self.sessions.store_offline(cx, &cx.shared.authorizer, id, clock_ms);
         } else {
             self.end_session(cx, id);
-        }
-    }
-
-    /// Handles a will timer. It is ignored if a client has attached since.
-    pub(crate) fn on_will_due(&mut self, engine: &dyn Engine, due: Deadline) {
-        if self.sessions.get(SessionId(due.object)).is_some() {
-            self.sessions.on_will_due(due);
-        } else if let Some(will) = self.delayed.take_due(engine, due) {
-            self.sessions.push_due_will(will, SessionId(due.object));
         }
     }
 

@@ -116,6 +116,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
         audit: broker::AuditRetention::default(),
         quota: broker::Quota::default(),
         retained: broker::RetainedLimits::default(),
+        max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         tenant: Arc::default(),
         budget: Arc::default(),

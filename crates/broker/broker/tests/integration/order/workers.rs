@@ -139,6 +139,7 @@ impl Server {
             audit: config.audit,
             quota: config.quota,
             retained: config.retained,
+            max_delayed_bytes: None,
             shared_subscriptions: config.shares,
             tenant: Arc::default(),
             budget: config.budget,

@@ -140,6 +140,7 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         ack_level: AckLevel::Routed,
         session_state: None,
         delay_ms: 0,
+        delayed_partition: _,
         mandatory: false,
         block_when_full: _,
         report_queue_drops: _,

@@ -22,7 +22,6 @@ use super::persist::target_log;
 use super::reply::reject_publish;
 use super::route::{RouteOutcome, RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
@@ -132,6 +131,7 @@ impl BrokerHandle {
             }
             admit(cx, &mut publish)?;
             if publish.delay_ms > 0 {
+                self.check_delayed(cx, &publish)?;
                 delayed.push(publish);
                 continue;
             }
@@ -149,8 +149,11 @@ impl BrokerHandle {
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth())?;
-        state.plan_delayed(cx, delayed, &mut pending)?;
-        plan.write.ops.extend(pending.delayed_rows.iter().cloned());
+        for publish in delayed {
+            let (ops, at_ms) = state.accept_delayed(cx, conn, publish)?;
+            plan.write.ops.extend(ops);
+            pending.first_due_ms = pending.first_due_ms.into_iter().chain([at_ms]).min();
+        }
         let mut acknowledged: HashMap<QueueId, Vec<u64>> = HashMap::new();
         for settle in settlements {
             for tag in settle.tags {
@@ -289,7 +292,7 @@ impl BrokerHandle {
         let Some((slot, result)) = write.reply else { return };
         let (conn, state) = (write.reply_to.conn, &mut *self.broker.lock());
         if let Some(at_ms) = write.first_due_ms {
-            state.deadlines.arm_timer(cx, &mut state.timers, at_ms);
+            state.scheduler.on_stored(cx, &mut state.timers, at_ms);
         }
         let deliveries = write.deliveries.into_iter().map(|(_, one, outcome)| (one, outcome));
         state.settle_taken(cx, conn, deliveries);
@@ -312,7 +315,6 @@ impl BrokerHandle {
         let conn = write.reply_to.conn;
         {
             let state = &mut *self.broker.lock();
-            state.delayed.cancel(&write.delayed_rows);
             let orphans: Vec<_> = (write.deliveries.into_iter())
                 .filter_map(|(tag, delivery, _)| state.queues.return_delivery(conn, tag, delivery))
                 .collect();
@@ -332,24 +334,5 @@ impl BrokerHandle {
             }
             None => reject_publish(cx, reply_to, rejection),
         }
-    }
-}
-
-impl BrokerState {
-    /// Reserves capacity for all delayed messages of a write, or for none of them.
-    fn plan_delayed(
-        &mut self,
-        cx: &RequestContext<'_>,
-        publishes: Vec<Publish>,
-        write: &mut PendingAtomic,
-    ) -> Result<(), RequestError> {
-        for publish in publishes {
-            let accepted = self.accept_delayed(cx, write.reply_to.conn, publish);
-            let (rows, at_ms) =
-                accepted.inspect_err(|_| self.delayed.cancel(&write.delayed_rows))?;
-            write.delayed_rows.extend(rows);
-            write.first_due_ms = Some(write.first_due_ms.map_or(at_ms, |first| first.min(at_ms)));
-        }
-        Ok(())
     }
 }

@@ -73,7 +73,7 @@ impl BrokerHandle {
             republished: 0,
             sequence: _,
             was_blocked: _,
-            will_of: None,
+            due: None,
             will_client: None,
             principal: None,
         } = options

@@ -4,16 +4,19 @@ use broker_api::{ConnId, Publish, RequestError};
 use model::record::Address;
 use storage::{Op, WriteMode};
 
+use super::due::{drop_due, is_storage_failure};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::context::durable_timers::{Deadline, store_deadlines};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table, write_error};
 use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
-use crate::will::{DueWill, Will, remove_will_op};
+use crate::routing::target::connection_hash;
+use crate::scheduler::DueSource;
+use crate::scheduler::message::DelayedMessage;
+use crate::will::{DueWill, remove_will_op};
 
 impl BrokerHandle {
     /// Stores a delayed message, and replies when it is durable.
@@ -23,16 +26,8 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         publish: Publish,
     ) {
-        // The publisher could no longer learn of a rejection when the message is due.
-        if let Address::Subject(exchange, subject) = &publish.to
-            && let Some(stream) = cx.shared.router.target_stream(subject)
-            && exchange.is_shared()
-            && let Err(error) = self.apply_record_rules(cx, &stream, &mut publish.record.clone())
-        {
-            return cx.reject(reply_to, error);
-        }
-        let mut state = self.broker.lock();
-        match state.accept_delayed(cx, reply_to.conn, publish) {
+        let checked = self.check_delayed(cx, &publish);
+        match checked.and_then(|()| self.broker.lock().accept_delayed(cx, reply_to.conn, publish)) {
             Err(error) => cx.reject(reply_to, error),
             Ok((ops, at_ms)) => {
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
@@ -46,22 +41,40 @@ impl BrokerHandle {
         }
     }
 
-    /// Converts a due will that has a publish delay of its own into a delayed message.
-    pub(crate) fn postpone_will(&self, cx: &mut RequestContext<'_>, due: DueWill) {
-        let DueWill { publish, principal, row, client } = due;
+    /// Checks the rules of the target stream now, while the publisher can learn of a rejection.
+    pub(super) fn check_delayed(
+        &self,
+        cx: &RequestContext<'_>,
+        publish: &Publish,
+    ) -> Result<(), RequestError> {
+        if let Address::Subject(exchange, subject) = &publish.to
+            && exchange.is_shared()
+            && let Some(stream) = cx.shared.router.target_stream(subject)
+        {
+            self.apply_record_rules(cx, &stream, &mut publish.record.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Moves a due will to the scheduler, where it waits for the delay of its publish.
+    pub(super) fn postpone_will(&self, cx: &RequestContext<'_>, will: DueWill) {
+        let DueWill { publish, principal, row, client } = will;
         let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
-        let will = Will { publish, principal, at_ms };
-        let mut state = self.broker.lock();
-        match state.store_delayed(cx, &will) {
-            Ok((delayed, deadline)) => {
-                let rows = row.map(remove_will_op).into_iter().chain([delayed]).collect();
-                store_deadlines(cx, rows, vec![deadline]);
+        let message = DelayedMessage { publish, principal, at_ms, is_will: true };
+        let ops = self.broker.lock().delay_ops(cx, &message, client.map(|client| client.hash));
+        let will = DueWill { publish: message.publish, principal: message.principal, row, client };
+        match ops {
+            Ok(mut ops) => {
+                ops.extend(row.map(remove_will_op));
+                cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
+                    Ok(_) => EventKind::DelayedStored { reply_to: ReplyTo::NOBODY, at_ms },
+                    Err(_) => EventKind::WillNotPostponed(Box::new(will)),
+                });
             }
-            Err(error) => {
-                drop(state);
-                let Will { publish, principal, .. } = will;
-                self.reject_will(cx, DueWill { publish, principal, row, client }, &error);
+            Err(error) if row.is_some() && is_storage_failure(&error) => {
+                self.broker.lock().sessions.put_back_will(will);
             }
+            Err(error) => drop_due(cx, &will.publish.to, row.map(DueSource::Will), &error),
         }
     }
 }
@@ -70,7 +83,7 @@ impl BrokerState {
     /// Returns the operations that store a client's delayed message and its session state, and the
     /// due time.
     pub(super) fn accept_delayed(
-        &mut self,
+        &self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         mut publish: Publish,
@@ -78,9 +91,10 @@ impl BrokerState {
         self.check_quotas(cx, &publish.to)?;
         let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
         let receipt = publish.session_state.take();
-        let will = Will { publish, principal: cx.shared.authorizer.principal(conn), at_ms };
-        let (row, deadline) = self.store_delayed(cx, &will)?;
-        let mut ops = vec![row, deadline.put()];
+        let principal = cx.shared.authorizer.principal(conn);
+        let message = DelayedMessage { publish, principal, at_ms, is_will: false };
+        let publisher = self.client_hash(conn).unwrap_or_else(|| connection_hash(conn));
+        let mut ops = self.delay_ops(cx, &message, Some(publisher))?;
         if let Some((key, value)) = receipt {
             let session = self.session_of(conn).ok_or(RequestError::NotFound)?;
             let (table, key) = (table::SESSION_STATE, session_key(session, &key));
@@ -89,16 +103,17 @@ impl BrokerState {
         Ok((ops, at_ms))
     }
 
-    /// Reserves capacity for a delayed message and returns its row and timer.
-    fn store_delayed(
-        &mut self,
+    /// Returns the operations that add a message to the scheduler, if there is space for it.
+    fn delay_ops(
+        &self,
         cx: &RequestContext<'_>,
-        will: &Will,
-    ) -> Result<(Op, Deadline), RequestError> {
+        message: &DelayedMessage,
+        publisher: Option<u64>,
+    ) -> Result<Vec<Op>, RequestError> {
         if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);
         }
-        self.delayed.insert(cx, &cx.shared.authorizer, self.sessions.allocate_id(), will)
+        self.scheduler.insert_ops(cx, message, publisher)
     }
 
     /// Checks the storage quotas for a message that is published later. They are checked on

@@ -25,14 +25,13 @@ use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
 use crate::streams::registry::can_access_stream;
-use crate::will::remove_will_op;
 
 /// The limits on retained messages are reached.
 struct RetainedStoreFull;
@@ -119,9 +118,14 @@ impl BrokerHandle {
         let (conn, persistent) = (reply_to.map(|to| to.conn), routed.is_persistent());
         let QueueTargets { must_wait, must_store, .. } = routed.targets;
         let shared = shared_route(&routed.route, &routed.chained_routes);
-        let publisher =
-            || will_client.map(|client| client.hash).or_else(|| Some(self.publisher_hash(conn?)));
+        let scheduled = options.scheduled();
+        let hash = will_client.map(|client| client.hash).or_else(|| scheduled?.publisher);
+        let publisher = || hash.or_else(|| Some(self.publisher_hash(conn?)));
         let (log, mode) = target_log(cx, &routed.message, shared, publisher);
+        let log = log.map(|log| chosen_log(shared, &options).unwrap_or(log));
+        // The scheduler waits for the write, so it must not be a lazy one.
+        let mode = if scheduled.is_some() { WriteMode::Durable } else { mode };
+        let due_message = options.due.is_some().then(|| routed.message.clone());
         let captured = shared.stream.is_some() && log.is_some();
         let kind = match routed.dead_letter {
             Some(_) => CrossScopeWrite::DeadLetter,
@@ -132,7 +136,9 @@ impl BrokerHandle {
         let mut pending = match self.plan_message(cx, &mut write, routed, log, &options) {
             Ok(pending) => pending,
             Err(rejection) => {
-                options.will_of.into_iter().for_each(|row| self.remove_will(cx, row));
+                if let Some(message) = due_message {
+                    return self.reject_due(cx, &message, options, &rejection);
+                }
                 if let Some(dead) = dead_letter {
                     let state = &mut *self.broker.lock();
                     state.queues.on_dead_letter_unrouted(cx, &mut state.timers, *dead);
@@ -161,7 +167,11 @@ impl BrokerHandle {
         if !ops.is_empty() {
             ops.extend(pending.dead_letter.as_deref().and_then(|dead| dead.settle_op()));
         }
-        ops.extend(options.will_of.map(remove_will_op));
+        if let Some(source) = &options.due {
+            ops.push(source.remove_op());
+            // No publisher could be told that a queue has become full during the write.
+            pending.atomic = Some(AtomicRole::Member);
+        }
         let log = Some(pending.log).filter(|log| *log != LogId(0));
         let (retained_order, worker, delivered) =
             begin_delivery(cx, log, retained.as_ref(), persistent || captured);
@@ -259,14 +269,20 @@ fn is_only_in_memory(routed: &RoutedPublish, options: &PublishOptions) -> bool {
         && !routed.targets.must_wait
         && !routed.message.record.retain
         && options.session_state.is_none()
-        && options.will_of.is_none()
+        && options.due.is_none()
+}
+
+/// Returns the log of the partition that the producer of a delayed message has chosen.
+fn chosen_log(route: &Route, options: &PublishOptions) -> Option<LogId> {
+    let partition = options.scheduled()?.partition?;
+    let stream = route.stream.as_ref().filter(|stream| stream.single_subject)?;
+    stream.logs.get(partition as usize).copied()
 }
 
 /// Returns a copy of the options if the publish can be retried after a failed write.
 fn retry_options(options: &PublishOptions) -> Option<PublishOptions> {
     let is_conditional = options.stream_write.as_deref().is_some_and(needs_options);
-    (options.block_when_full || options.will_of.is_some() || is_conditional)
-        .then(|| options.clone())
+    (options.block_when_full || options.due.is_some() || is_conditional).then(|| options.clone())
 }
 
 fn session_state_op(session: SessionId, key: &[u8], value: Bytes) -> Op {

@@ -51,6 +51,8 @@ use crate::streams::write_rules::WriteRules;
 
 /// The number of headers that the server can add to a record that it copies, beyond a client's limit.
 const ADDED_HEADERS_MAX: usize = 4;
+/// The assumed size of the batch that a read of a checkpoint from the disk returns, in bytes.
+const CHECKPOINT_READ_BYTES: usize = 1 << 20;
 const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
 const NOT_STORABLE: RequestError =
     RequestError::InvalidRecord("the address of a record is not a subject that a stream can store");
@@ -142,8 +144,18 @@ impl BrokerHandle {
         read: &ReadCheckpoint,
     ) {
         let log = self.broker.lock().partition_log(&read.partition).map(|(_, log)| log);
-        let found = log.map(|log| checkpoints::read(cx.engine(), log, &read.key));
-        cx.reply(reply_to, found.map_or_else(Reply::Error, Reply::Checkpoint));
+        let log = match log {
+            Ok(log) => log,
+            Err(error) => return cx.reject(reply_to, error),
+        };
+        if let Ok(found) = checkpoints::read(cx.engine(), log, &read.key) {
+            return cx.reply(reply_to, Reply::Checkpoint(found));
+        }
+        let key = Bytes::copy_from_slice(&read.key);
+        cx.load_reply(reply_to, CHECKPOINT_READ_BYTES, move |engine, _| {
+            let failed = Reply::Error(RequestError::StorageUnavailable);
+            checkpoints::read(engine, log, &key).map_or(failed, Reply::Checkpoint)
+        });
     }
 
     pub(crate) fn find_partition(
@@ -261,8 +273,9 @@ impl BrokerHandle {
             .as_ref()
             .map(|checkpoint| self.broker.lock().begin_checkpoint(cx, to.log, checkpoint));
         let reserved = reserved.transpose()?;
-        let change = reserved.as_ref().zip(checkpoint.as_ref());
-        write.ops.extend(change.map(|(row, checkpoint)| row.op(checkpoint.value.as_deref())));
+        if let Some((row, checkpoint)) = reserved.as_ref().zip(checkpoint.as_ref()) {
+            write.ops.extend(row.ops(cx.engine(), checkpoint));
+        }
         add(&cx.shared.counters.messages_in, count);
         add(&cx.shared.counters.bytes_in, bytes);
         let Destination { log, partition, .. } = to;

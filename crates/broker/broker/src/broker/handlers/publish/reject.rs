@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use broker_api::{ConnId, Message, Publish, Published, Reply, RequestError};
-use storage::Committed;
+use storage::{Committed, WriteMode};
 
 use super::persist::target_log;
 use super::reply::reject_publish;
@@ -19,7 +19,6 @@ use crate::limits::blocked::{BYTES_MAX, SHARE};
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
-use crate::will::DueWill;
 
 /// Maximum number of publishes retried per event-loop iteration.
 const BURST: usize = 256;
@@ -92,19 +91,25 @@ impl BrokerHandle {
             || options.session_state.is_some()
             || shared.stream.is_some()
             || shared.capture_lease.is_some();
-        let rejection = if to_disk { resources.storage_error() } else { resources.memory_error() };
+        let rejection = if options.scheduled().is_some() {
+            resources.disk_or_memory_error()
+        } else if to_disk {
+            resources.storage_error()
+        } else {
+            resources.memory_error()
+        };
         if rejection.is_some() {
             return rejection;
         }
         // Wills and delayed messages passed the quota check when they were accepted.
         if let Some(stream) = &shared.stream
-            && options.will_of.is_none()
+            && options.due.is_none()
             && resources.any_owner_over_quota()
             && let Err(rejection) = self.broker.lock().owners.check_bytes(&stream.name)
         {
             return Some(rejection);
         }
-        if cx.shared.forwarding.has_rejections() && options.will_of.is_none() {
+        if cx.shared.forwarding.has_rejections() && options.due.is_none() {
             let publisher = || Some(self.publisher_hash(routed.reply_to?.conn));
             let (log, _) = target_log(cx, &routed.message, shared, publisher);
             if let Some(rejection) = log.and_then(|log| cx.shared.forwarding.rejection(log)) {
@@ -131,13 +136,13 @@ impl BrokerHandle {
         rejection: RequestError,
     ) {
         let reply_to = routed.reply_to;
-        let persistent = routed.is_persistent();
-        if !persistent && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
+        let can_wait = routed.is_persistent() || options.scheduled().is_some();
+        if !can_wait && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
             let chained_routes = &routed.chained_routes[..];
             let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
             add(&cx.shared.counters.publishes_rejected, 1);
-            if let Some(session) = options.will_of {
-                return self.remove_will(cx, session);
+            if let Some(source) = options.due {
+                return cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
             }
             if matched == 0 {
                 return if let Some(reply_to) = reply_to {
@@ -161,11 +166,8 @@ impl BrokerHandle {
         options: PublishOptions,
         rejection: RequestError,
     ) {
-        if options.will_of.is_some() {
-            let (row, client) = (options.will_of, options.will_client);
-            let principal = options.principal.clone();
-            let publish = options.into_publish(message);
-            return self.reject_will(cx, DueWill { publish, principal, row, client }, &rejection);
+        if options.due.is_some() {
+            return self.reject_due(cx, message, options, &rejection);
         }
         let sequence = options.sequence;
         let is_blocked = options.block_when_full

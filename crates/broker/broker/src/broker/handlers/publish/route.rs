@@ -109,7 +109,7 @@ impl BrokerHandle {
             && shared.stream.is_none()
             && !message.record.retain
             && publish.session_state.is_none()
-            && options.will_of.is_none()
+            && options.due.is_none()
             && !message.record.is_persistent()
             && shared.capture_lease.is_none();
         if live_only {

@@ -112,8 +112,8 @@ impl BrokerHandle {
         };
         let mut pending = write.append_message(cx, routed, placement);
         let stored_in = Some(pending.log).filter(|log| *log != LogId(0));
-        // A dead letter or a delayed message replaces one that is already stored.
-        if conn.is_some() || options.will_client.is_some() {
+        // A dead letter replaces a message that is already stored.
+        if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
             self.admit_stored(cx, &pending.message, stored_in, options.session_state.is_some())?;
         }
         if let Some(conn) = conn {

@@ -14,7 +14,8 @@ use crate::context::ids::SessionId;
 use crate::context::message::detach_publish;
 use crate::context::metrics::add;
 use crate::request_context::RequestContext;
-use crate::will::{SessionWill, Will, WillState, remove_will_op};
+use crate::scheduler::message::DelayedMessage;
+use crate::will::{SessionWill, WillState, remove_will_op};
 
 impl BrokerState {
     /// Checks the will of an attach request. It is dropped if the scope of the client's credential
@@ -60,7 +61,12 @@ impl BrokerState {
             log_unstored(cx, name);
         }
         let will = SessionWill {
-            will: Will { publish, principal: cx.shared.authorizer.principal(conn), at_ms: 0 },
+            will: DelayedMessage {
+                publish,
+                principal: cx.shared.authorizer.principal(conn),
+                at_ms: 0,
+                is_will: true,
+            },
             row: can_store.then(|| self.sessions.allocate_id()),
             state: WillState::Connected { delay_ms },
         };

@@ -1,0 +1,277 @@
+//! Publishes the delayed messages and wills that are due, and retries or drops the rejected ones.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use broker_api::{Message, Publish, RequestError, StreamViolation};
+use hashbrown::HashMap;
+use model::log_throttle::LogThrottle;
+use model::record::Address;
+use storage::WriteMode;
+
+use super::admit;
+use super::records::check_publish_address;
+use super::route::{RouteOutcome, RoutedPublish, shared_route};
+use crate::auth::permissions::resource_of;
+use crate::auth::principal::Principal;
+use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_headers_of};
+use crate::context::Context;
+use crate::context::ids::QueueId;
+use crate::context::metrics::add;
+use crate::publish::pending::PublishOptions;
+use crate::queues::dispatch::QueueGrowth;
+use crate::request_context::RequestContext;
+use crate::routing::bindings::declared_name;
+use crate::routing::router::count_receivers;
+use crate::scheduler::entry::LogEntry;
+use crate::scheduler::message::DelayedMessage;
+use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};
+use crate::will::DueWill;
+
+/// The messages of a round that are on their way into each queue.
+type RoundGrowth = HashMap<QueueId, QueueGrowth>;
+
+impl BrokerHandle {
+    pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
+        let state = &mut *self.broker.lock();
+        state.scheduler.start_round(cx, &mut state.timers, can_store(cx));
+    }
+
+    pub(crate) fn on_scheduler_event(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        event: SchedulerEvent,
+    ) {
+        let due = {
+            let state = &mut *self.broker.lock();
+            state.scheduler.on_event(cx, &mut state.timers, event, can_store(cx))
+        };
+        let mut growth = RoundGrowth::new();
+        due.into_iter().for_each(|entry| self.publish_entry(cx, entry, &mut growth));
+    }
+
+    /// Publishes the wills that became due while the broker lock was held.
+    pub(crate) fn publish_wills(&mut self, cx: &mut RequestContext<'_>) {
+        let wills = self.broker.lock().sessions.take_wills();
+        wills.into_iter().for_each(|will| self.publish_will(cx, will));
+    }
+
+    /// Publishes a will that can no longer be cancelled.
+    pub(crate) fn publish_will(&mut self, cx: &mut RequestContext<'_>, will: DueWill) {
+        if will.publish.delay_ms > 0 {
+            return self.postpone_will(cx, will);
+        }
+        let DueWill { publish, principal, row, client: will_client } = will;
+        let due = row.map(DueSource::Will);
+        let options = PublishOptions { due, will_client, principal, ..PublishOptions::default() };
+        self.publish_due(cx, publish, options, true, &mut RoundGrowth::new());
+    }
+
+    /// Publishes a message from the scheduler's log.
+    fn publish_entry(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        entry: LogEntry,
+        growth: &mut RoundGrowth,
+    ) {
+        let Some((delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
+            add(&cx.shared.counters.delayed_messages_dropped, 1);
+            tracing::error!("dropped a delayed message: its stored form cannot be decoded");
+            return scheduler::submit(cx, vec![entry.remove_op()]);
+        };
+        let DelayedMessage { mut publish, principal, at_ms, is_will } = delayed;
+        // The stored form has neither the extra addresses nor the routing headers.
+        let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
+        publish.extra_addresses = extra_addresses_of(cx, &message);
+        let route = self.route_with(cx, &message.address, &publish.extra_addresses);
+        publish.routing_headers = routing_headers_of(cx, &route, &message);
+        publish.record = message.record;
+        let entry = DueEntry { entry, at_ms, partition: publish.delayed_partition, publisher };
+        let due = Some(DueSource::Scheduler(Arc::new(entry)));
+        let options = PublishOptions { due, principal, ..PublishOptions::default() };
+        self.publish_due(cx, publish, options, is_will, growth);
+    }
+
+    fn publish_due(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut publish: Publish,
+        options: PublishOptions,
+        is_will: bool,
+        growth: &mut RoundGrowth,
+    ) {
+        if let Err(denied_action) = self.authorize_due(cx, &options.principal, &publish, is_will) {
+            cx.deny_principal(&options.principal, None, denied_action);
+            return drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
+        }
+        if is_will && let Err(rejection) = admit(cx, &mut publish) {
+            return drop_due(cx, &publish.to, options.due, &rejection);
+        }
+        match self.route_publish(cx, None, options, publish, None) {
+            RouteOutcome::Live { message, route, chained_routes } => {
+                self.deliver_unstored(cx, &message, &route, &chained_routes);
+            }
+            RouteOutcome::Persist(routed, options) if reaches_nothing(&routed) => {
+                let rejection = match routed.targets.rejected {
+                    true => RequestError::Limit("messages per queue"),
+                    false => RequestError::Unmatched,
+                };
+                self.reject_due(cx, &routed.message, options, &rejection);
+            }
+            RouteOutcome::Persist(routed, options) => {
+                if let Err(rejection) = self.reserve_queues(&routed, growth) {
+                    return self.reject_due(cx, &routed.message, options, &rejection);
+                }
+                // A retry would repeat the message for its other receivers.
+                if routed.targets.rejected && routed.targets.dead_lettered.is_empty() {
+                    let reason = "one of its queues is full; its other receivers get it";
+                    drop_due(cx, &routed.message.address, None, &reason);
+                }
+                self.persist(cx, routed, options);
+            }
+            RouteOutcome::Stopped => {}
+        }
+    }
+
+    /// Checks that the queues of a message have room for it after the earlier messages of its round.
+    fn reserve_queues(
+        &self,
+        routed: &RoutedPublish,
+        growth: &mut RoundGrowth,
+    ) -> Result<(), RequestError> {
+        let mut grown = RoundGrowth::new();
+        // A message that is not persistent usually enters its queues before the next one is routed.
+        for target in routed.targets.accepted.iter().filter(|_| routed.is_persistent()) {
+            let earlier = growth.get(&target.queue).copied().unwrap_or_default();
+            grown
+                .entry(target.queue)
+                .or_insert(earlier)
+                .add(&routed.message, !target.queue.is_durable());
+        }
+        if grown.keys().any(|queue| growth.contains_key(queue)) {
+            self.broker.lock().queues.check_growth(&grown)?;
+        }
+        growth.extend(grown);
+        Ok(())
+    }
+
+    /// Checks the current permissions of a publisher. A will needs an allow. Any other message was
+    /// authorized when it was accepted, so only a deny stops it.
+    fn authorize_due(
+        &mut self,
+        cx: &RequestContext<'_>,
+        principal: &Option<Arc<Principal>>,
+        publish: &Publish,
+        is_will: bool,
+    ) -> Result<(), String> {
+        let permissions = if is_will {
+            let permissions = cx.shared.authorizer.permissions_of(principal);
+            check_publish_address(&permissions, &publish.to)?;
+            permissions
+        } else {
+            cx.shared.authorizer.denies_of(principal)
+        };
+        self.check_publish_denies(cx, None, &permissions, &publish.to, publish)
+    }
+
+    /// Handles a rejected message that has no client to report to. It is retried if capacity was
+    /// lacking, and is otherwise dropped.
+    pub(super) fn reject_due(
+        &self,
+        cx: &mut RequestContext<'_>,
+        message: &Message,
+        mut options: PublishOptions,
+        rejection: &RequestError,
+    ) {
+        let expiry = message.record.properties.as_ref().and_then(|all| all.expires_at_ms);
+        let is_full = matches!(
+            rejection,
+            RequestError::Limit(_) | RequestError::Stream(StreamViolation::SubjectLimit)
+        );
+        let can_wait = is_storage_failure(rejection)
+            || (is_full && expiry.is_none_or(|at_ms| at_ms > cx.now.unix_ms));
+        let Some(source) = options.due.take_if(|_| can_wait) else {
+            return drop_due(cx, &message.address, options.due, rejection);
+        };
+        count_retry(cx, &message.address, rejection);
+        match source {
+            DueSource::Scheduler(due) => {
+                scheduler::submit(cx, due.entry.retry_ops(due.retry_ms(cx.engine().clock_ms())));
+            }
+            DueSource::Will(row) => {
+                let (principal, client) = (options.principal.take(), options.will_client);
+                let publish = options.into_publish(message);
+                let mut will = DueWill { publish, principal, row: Some(row), client };
+                if is_full {
+                    will.publish.delay_ms = RETRY_MIN_MS.unsigned_abs();
+                    self.postpone_will(cx, will);
+                } else {
+                    self.broker.lock().sessions.put_back_will(will);
+                }
+            }
+        }
+    }
+}
+
+/// Returns `true` if an error means that no message can be stored at present.
+pub(super) fn is_storage_failure(error: &RequestError) -> bool {
+    use RequestError::{ResourceExhausted, StorageUnavailable, UnknownOutcome};
+    matches!(error, ResourceExhausted | StorageUnavailable | UnknownOutcome)
+}
+
+/// Counts and logs a message that is given up, and removes its stored form.
+pub(super) fn drop_due(
+    cx: &RequestContext<'_>,
+    to: &Address,
+    source: Option<DueSource>,
+    reason: &dyn Display,
+) {
+    static THROTTLE: LogThrottle = LogThrottle::new(10);
+    add(&cx.shared.counters.publishes_rejected, 1);
+    add(&cx.shared.counters.delayed_messages_dropped, 1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        let to = describe(to);
+        tracing::warn!(suppressed, "dropped a delayed message or a will for {to}: {reason}");
+    }
+    match source {
+        Some(DueSource::Scheduler(due)) => scheduler::submit(cx, vec![due.entry.remove_op()]),
+        Some(row @ DueSource::Will(_)) => {
+            cx.submit_detached(vec![row.remove_op()], WriteMode::Memory)
+        }
+        None => {}
+    }
+}
+
+fn count_retry(cx: &RequestContext<'_>, to: &Address, reason: &RequestError) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    add(&cx.shared.counters.delayed_messages_retried, 1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "failed to store a delayed message or a will for {}: {reason}; it is retried until \
+             there is space",
+            describe(to)
+        );
+    }
+}
+
+fn describe(to: &Address) -> String {
+    resource_of(to).map_or_else(
+        || "an internal address".to_owned(),
+        |(kind, name)| format!("{} {}", kind.as_str(), name.escape_ascii()),
+    )
+}
+
+fn can_store(cx: &RequestContext<'_>) -> bool {
+    cx.shared.resources.disk_or_memory_error().is_none()
+}
+
+/// Returns `true` if a message for a declared exchange reaches no subscriber, queue or stream.
+fn reaches_nothing(routed: &RoutedPublish) -> bool {
+    let RoutedPublish { message, route, chained_routes, targets, .. } = routed;
+    let queues = targets.accepted.len() + targets.dead_lettered.len();
+    matches!(&message.address, Address::Subject(exchange, _) if declared_name(exchange).is_some())
+        && !shared_route(route, chained_routes).shared
+        && count_receivers(route, chained_routes, queues) == 0
+}

@@ -1,0 +1,82 @@
+//! The logs in which a tenant's broker keeps its own data on disk (ADR 102).
+//!
+//! They belong to no stream, so no client can read them. Each kernel has its own, under ids that the
+//! catalog never reaches. A log is created by its first write.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::record::{Address, Record};
+use model::subject::Subject;
+use storage::batch::{self, RecordView};
+use storage::{Append, Body, Engine, LogId, Op, ReadError, ReadLimits, StoredRecord, WriteMode};
+
+/// The messages that wait in the scheduler.
+pub(crate) const DELAYED: LogId = LogId((1 << 40) - 1);
+/// The values of the checkpoints that are not kept in memory.
+pub(crate) const CHECKPOINT_VALUES: LogId = LogId((1 << 40) - 2);
+/// The logs of a tenant that belong to no stream or queue.
+pub const RESERVED_LOGS: [LogId; 2] = [DELAYED, CHECKPOINT_VALUES];
+
+/// Returns the operation that creates a log, unless it exists.
+pub(crate) fn create_op(engine: &dyn Engine, log: LogId) -> Option<Op> {
+    let create = Op::CreateLog { log, mode: WriteMode::Durable, first: 0 };
+    engine.bounds(log).is_none().then_some(create)
+}
+
+/// Returns the append of one record.
+pub(crate) fn append_op(log: LogId, key: Bytes, value: Bytes) -> Op {
+    let record = StoredRecord { subject: Subject::NONE, timestamp_ms: 0, tail: encode(key, value) };
+    append(log, Body::Record(record))
+}
+
+/// Returns the append of keys and values as a batch of their own.
+pub(crate) fn append_batch_op(log: LogId, records: impl Iterator<Item = (Bytes, Bytes)>) -> Op {
+    let records = (0..).zip(records).map(|(offset, (key, value))| (offset, 0, encode(key, value)));
+    let bytes = batch::build(records, true);
+    append(log, Body::Batch { bytes, subject: Subject::NONE, producer: None })
+}
+
+/// Returns the deletion of one record.
+pub(crate) fn delete_op(log: LogId, offset: u64) -> Op {
+    Op::Delete { log, ranges: storage::ranges::of([offset]) }
+}
+
+/// Returns the records in `offsets` of the first batch that has any. The list is empty only if the
+/// range has no records.
+pub(crate) fn read(
+    engine: &dyn Engine,
+    log: LogId,
+    offsets: Range<u64>,
+) -> Result<Vec<RecordView>, ReadError> {
+    let (mut from, mut records) = (offsets.start, Vec::new());
+    while records.is_empty() && from < offsets.end {
+        match engine.read(log, from, ReadLimits { max_bytes: 1, include_pinned: false }) {
+            Err(ReadError::OutOfRange { first, .. }) if first > from => from = first,
+            Err(error) => return Err(error),
+            Ok(batches) => {
+                let Some(stored) = batches.first() else { break };
+                records = batch::records(&stored.bytes)
+                    .map_err(|error| ReadError::Unreadable(error.to_string()))?;
+                // A batch can still have the deleted records below the start of the log.
+                records.retain(|record| (from..offsets.end).contains(&record.offset));
+                from = stored.last + 1;
+            }
+        }
+    }
+    Ok(records)
+}
+
+/// Returns the size of a log's records in bytes.
+pub(crate) fn bytes(engine: &dyn Engine, log: LogId) -> u64 {
+    engine.bounds(log).map_or(0, |bounds| bounds.bytes)
+}
+
+fn encode(key: Bytes, value: Bytes) -> Bytes {
+    let record = Record { key: Some(key), value: Some(value), ..Record::default() };
+    storage::record::encode(&Address::shared(Subject::NONE), &record)
+}
+
+fn append(log: LogId, body: Body) -> Op {
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
+}

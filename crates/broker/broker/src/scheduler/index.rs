@@ -1,0 +1,251 @@
+//! Finds the due messages in the scheduler's log with an external merge sort.
+//!
+//! The index has one slot for each new message. When these messages reach a size limit, they are
+//! rewritten as a run in the order of their due times, which needs only one slot. The index is derived
+//! from the log alone, and rebuilding it reads one batch of each run.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use catalog::row::Reader;
+use storage::{Engine, Op, ReadError};
+
+use super::entry::{DueKey, LogEntry, insert_op, run_end, sort_ops};
+use super::message::DelayedMessage;
+use crate::context::durable_timers::{Deadline, DeadlineKind};
+use crate::context::reserved_logs::{self, DELAYED};
+use crate::context::tables::table;
+
+/// Maximum number of messages that one round publishes.
+const ROUND_MESSAGES: usize = 1_000;
+/// A read of a run also keeps the messages that are due within this time.
+const READ_AHEAD_MS: i64 = 10_000;
+/// Messages are sorted only if a run has room for this many of their size.
+const RUN_MESSAGES_MIN: usize = 4;
+/// The approximate memory of a slot in bytes.
+const SLOT_BYTES: usize = 80;
+
+#[derive(Debug)]
+enum Slot {
+    Unsorted {
+        offset: u64,
+        bytes: usize,
+    },
+    /// The rest of a sorted run. The slot has the key of its first message.
+    Run(Range<u64>),
+    /// A message of a run that was read ahead.
+    Loaded(Box<LogEntry>),
+}
+
+/// The work of one round. All of it must complete before the next round is read.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    /// The due messages in order.
+    pub(super) due: Vec<LogEntry>,
+    /// A write that moves messages to the end of the log.
+    pub(super) ops: Vec<Op>,
+}
+
+/// The waiting messages in the order of their due times.
+#[derive(Debug, Default)]
+pub(crate) struct DueIndex {
+    slots: BTreeMap<DueKey, Slot>,
+    /// The offset of the first record that the index does not cover.
+    end: u64,
+    runs: usize,
+    unsorted_bytes: usize,
+    loaded_bytes: usize,
+    /// The key at which the search for the messages of earlier versions continues.
+    legacy_from: Option<Vec<u8>>,
+}
+
+impl DueIndex {
+    /// Creates an empty index. `has_legacy_rows` says that the table of wills has delayed messages.
+    pub(super) fn new(has_legacy_rows: bool) -> Self {
+        Self { legacy_from: has_legacy_rows.then(Vec::new), ..Self::default() }
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.slots.len() * SLOT_BYTES + self.loaded_bytes
+    }
+
+    pub(super) fn first_due_ms(&self) -> Option<i64> {
+        self.slots.first_key_value().map(|(key, _)| key.at_ms)
+    }
+
+    /// Reads the next round, and can wait for the disk. `buffer_bytes` limits each of the due
+    /// messages, the unsorted ones and those that are read ahead. An error invalidates the index.
+    pub(super) fn next_round(
+        &mut self,
+        engine: &dyn Engine,
+        buffer_bytes: usize,
+    ) -> Result<Round, ReadError> {
+        let mut round = Round { due: Vec::new(), ops: self.move_legacy_rows(engine, buffer_bytes) };
+        if round.ops.is_empty() {
+            let clock_ms = engine.clock_ms();
+            self.scan(engine, buffer_bytes)?;
+            round.due = self.take_due(engine, clock_ms, buffer_bytes)?;
+            if self.unsorted_bytes >= buffer_bytes {
+                round.ops = sort_ops(read_entries(engine, self.take_unsorted(buffer_bytes))?);
+            }
+        }
+        Ok(round)
+    }
+
+    /// Adds the records that were appended since the last call.
+    fn scan(&mut self, engine: &dyn Engine, buffer_bytes: usize) -> Result<(), ReadError> {
+        let end = engine.bounds(DELAYED).map_or(0, |bounds| bounds.end);
+        while self.end < end {
+            let records = reserved_logs::read(engine, DELAYED, self.end..end)?;
+            if records.is_empty() {
+                self.end = end;
+            }
+            for record in records {
+                let (offset, bytes) = (record.offset, record.value.as_ref().map_or(0, Bytes::len));
+                if offset < self.end {
+                    continue;
+                }
+                let run_end = run_end(&record);
+                self.end = run_end.unwrap_or(offset + 1);
+                let slot = if run_end.is_some() || bytes > buffer_bytes / RUN_MESSAGES_MIN {
+                    self.runs += 1;
+                    Slot::Run(offset..self.end)
+                } else {
+                    self.unsorted_bytes += bytes;
+                    Slot::Unsorted { offset, bytes }
+                };
+                self.slots.insert(DueKey::of(&record), slot);
+            }
+        }
+        Ok(())
+    }
+
+    fn take_due(
+        &mut self,
+        engine: &dyn Engine,
+        clock_ms: i64,
+        buffer_bytes: usize,
+    ) -> Result<Vec<LogEntry>, ReadError> {
+        let (mut due, mut unread, mut total) = (Vec::new(), Vec::new(), 0);
+        while due.len() + unread.len() < ROUND_MESSAGES
+            && total < buffer_bytes
+            && let Some(first) = self.slots.first_entry()
+            && first.key().at_ms <= clock_ms
+        {
+            match first.remove() {
+                Slot::Unsorted { offset, bytes } => {
+                    self.unsorted_bytes -= bytes;
+                    total += bytes;
+                    unread.push(offset);
+                }
+                Slot::Loaded(entry) => {
+                    self.loaded_bytes -= entry.value.len();
+                    total += entry.value.len();
+                    due.push(*entry);
+                }
+                Slot::Run(offsets) => {
+                    let until_ms = clock_ms.saturating_add(READ_AHEAD_MS);
+                    self.load_run(engine, offsets, until_ms, buffer_bytes / self.runs)?;
+                }
+            }
+        }
+        due.append(&mut read_entries(engine, unread)?);
+        due.sort_unstable_by_key(|entry| entry.key);
+        Ok(due)
+    }
+
+    /// Loads the first message of a run, and further ones within the limits.
+    fn load_run(
+        &mut self,
+        engine: &dyn Engine,
+        mut offsets: Range<u64>,
+        until_ms: i64,
+        bytes_max: usize,
+    ) -> Result<(), ReadError> {
+        let mut loaded = 0;
+        loop {
+            let records = reserved_logs::read(engine, DELAYED, offsets.clone())?;
+            if records.is_empty() {
+                self.runs -= 1;
+                return Ok(());
+            }
+            for record in records {
+                let (key, bytes) =
+                    (DueKey::of(&record), record.value.as_ref().map_or(0, Bytes::len));
+                if loaded > 0 && (key.at_ms > until_ms || loaded + bytes > bytes_max) {
+                    self.slots.insert(key, Slot::Run(record.offset..offsets.end));
+                    return Ok(());
+                }
+                loaded += SLOT_BYTES + bytes;
+                self.loaded_bytes += bytes;
+                self.slots.insert(key, Slot::Loaded(Box::new(LogEntry::of(&record))));
+                offsets.start = record.offset + 1;
+            }
+        }
+    }
+
+    /// Removes the oldest unsorted messages, and returns their offsets.
+    fn take_unsorted(&mut self, bytes_max: usize) -> Vec<u64> {
+        let unsorted = self.slots.iter().filter_map(|(key, slot)| match slot {
+            Slot::Unsorted { offset, bytes } => Some((*offset, *bytes, *key)),
+            Slot::Run(_) | Slot::Loaded(_) => None,
+        });
+        let mut unsorted: Vec<_> = unsorted.collect();
+        unsorted.sort_unstable();
+        let (mut offsets, mut total) = (Vec::new(), 0);
+        for (offset, bytes, key) in unsorted {
+            self.slots.remove(&key);
+            offsets.push(offset);
+            total += bytes;
+            if total >= bytes_max {
+                break;
+            }
+        }
+        self.unsorted_bytes -= total;
+        offsets
+    }
+
+    /// Returns a write that moves delayed messages from the table of wills, where earlier versions
+    /// have stored them, to the log. It is empty if none is left.
+    fn move_legacy_rows(&mut self, engine: &dyn Engine, bytes_max: usize) -> Vec<Op> {
+        let (mut ops, mut total) = (Vec::new(), 0);
+        while total < bytes_max
+            && let Some(from) = self.legacy_from.take()
+            && let Some((key, value)) = engine.scan(table::WILLS, &from, 1).pop()
+        {
+            self.legacy_from = Some([&key[..], &[0]].concat());
+            if let Ok(mut row) = Reader::new(value.clone())
+                && let Some(message) = DelayedMessage::read_fields(&mut row)
+                && !message.is_will
+                && let Ok(object) = key[..].try_into().map(u64::from_be_bytes)
+            {
+                if ops.is_empty() {
+                    ops.extend(reserved_logs::create_op(engine, DELAYED));
+                }
+                total += value.len() + 3 * size_of::<Op>();
+                ops.push(insert_op(message.at_ms, value));
+                ops.push(Op::Remove { table: table::WILLS, key });
+                ops.push(
+                    Deadline { at_ms: message.at_ms, kind: DeadlineKind::Will, object }.remove(),
+                );
+            }
+        }
+        ops
+    }
+}
+
+/// Reads entries in offset order. Records that the engine has reported as damaged are missing.
+fn read_entries(engine: &dyn Engine, mut offsets: Vec<u64>) -> Result<Vec<LogEntry>, ReadError> {
+    offsets.sort_unstable();
+    let (mut entries, mut rest) = (Vec::with_capacity(offsets.len()), &offsets[..]);
+    while let Some((first, last)) = rest.first().zip(rest.last()) {
+        let records = reserved_logs::read(engine, DELAYED, *first..last + 1)?;
+        let Some(reached) = records.last().map(|record| record.offset) else { break };
+        let (wanted, later) = rest.split_at(rest.partition_point(|offset| *offset <= reached));
+        let found = records.iter().filter(|record| wanted.binary_search(&record.offset).is_ok());
+        entries.extend(found.map(LogEntry::of));
+        rest = later;
+    }
+    Ok(entries)
+}

@@ -1,0 +1,89 @@
+//! A message that is published later, and its stored form.
+//!
+//! ```text
+//! [due time: number, ms of the engine's clock][flags: retain, not a will]
+//! [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
+//! then, in the scheduler's log, unless an earlier version has stored the message:
+//! [partition: optional number][hash of the publisher: optional number]
+//! ```
+
+use std::sync::Arc;
+
+use broker_api::Publish;
+use bytes::Bytes;
+use catalog::row::{Reader, Writer};
+use model::record::{Address, Exchange};
+use model::subject::Subject;
+
+use crate::auth::principal::Principal;
+use crate::context::message::record_of;
+
+/// A delayed message, a retry or a will.
+#[derive(Debug)]
+pub(crate) struct DelayedMessage {
+    pub(crate) publish: Publish,
+    pub(crate) principal: Option<Arc<Principal>>,
+    /// The due time on the engine's clock.
+    pub(crate) at_ms: i64,
+    /// A will is authorized when it is published, and any other message when it is accepted.
+    pub(crate) is_will: bool,
+}
+
+impl DelayedMessage {
+    /// Encodes the message for the scheduler's log. `publisher` is the hash that selects a partition.
+    pub(crate) fn encode(&self, publisher: Option<u64>) -> Option<Bytes> {
+        let principal = self.principal.as_ref().map(|principal| principal.encode_with_client());
+        let row = self.write_fields(&principal.unwrap_or_default())?;
+        let partition = self.publish.delayed_partition.map(u64::from);
+        Some(row.optional_number(partition).optional_number(publisher).finish())
+    }
+
+    /// Reverses [`Self::encode`].
+    pub(crate) fn decode(value: Bytes) -> Option<(Self, Option<u64>)> {
+        let mut row = Reader::new(value).ok()?;
+        let mut message = Self::read_fields(&mut row)?;
+        if row.is_done() {
+            return Some((message, None));
+        }
+        let partition = row.optional_number().ok()?;
+        message.publish.delayed_partition = partition.map(u32::try_from).transpose().ok()?;
+        Some((message, row.optional_number().ok()?))
+    }
+
+    /// Writes the fields that the row of a will also has. Only a subject address can be stored.
+    pub(crate) fn write_fields(&self, principal: &[u8]) -> Option<Writer> {
+        let Publish { to, record, .. } = &self.publish;
+        let Address::Subject(exchange, subject) = to else { return None };
+        let row = Writer::default()
+            .number(self.at_ms.cast_unsigned())
+            .flags(&[record.retain, !self.is_will])
+            .bytes(exchange.name().unwrap_or_default().as_bytes())
+            .bytes(subject.as_bytes())
+            .number(record.timestamp_ms.cast_unsigned())
+            .bytes(&storage::record::encode(to, record))
+            .bytes(principal);
+        Some(row)
+    }
+
+    /// Reverses [`Self::write_fields`].
+    pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
+        let at_ms = row.number().ok()?.cast_signed();
+        let [retain, is_delayed] = row.flags().ok()?;
+        let exchange = row.bytes().ok()?;
+        let exchange = match std::str::from_utf8(&exchange).ok()? {
+            "" => Exchange::SHARED,
+            name => Exchange::named(name),
+        };
+        let subject = Subject::from_canonical(row.bytes().ok()?).ok()?;
+        let timestamp_ms = row.number().ok()?.cast_signed();
+        let mut record = record_of(&subject, timestamp_ms, row.bytes().ok()?)?;
+        record.retain = retain;
+        let encoded = row.bytes().ok()?;
+        let principal = match encoded.is_empty() {
+            true => None,
+            false => Some(Arc::new(Principal::decode(encoded)?)),
+        };
+        let publish = Publish::new(Address::Subject(exchange, subject), record);
+        Some(Self { publish, principal, at_ms, is_will: !is_delayed })
+    }
+}
