@@ -194,13 +194,17 @@ fn run(test: &str, case: Case, size: Size) -> Usage {
 }
 
 /// Returns the memory of the batches that a disk engine would keep in its files. Every batch of
-/// these tests has one record.
+/// these tests has one record, except in the reserved logs.
 fn stored_bytes(broker: &TestBroker) -> isize {
-    let logs = (1..=requests::LOGS).map(LogId).chain(broker::RESERVED_LOGS);
-    let logs = logs.filter_map(|log| broker.engine.bounds(log));
+    let logs = (1..=requests::LOGS).filter_map(|log| broker.engine.bounds(LogId(log)));
     let bytes = logs.map(|log| (log.bytes + log.pinned_bytes, log.end)).filter(|log| log.0 > 0);
     let bytes = bytes.map(|(bytes, batches)| bytes + batches * STORED_BATCH);
-    isize::try_from(bytes.sum::<u64>()).unwrap()
+    let reserved = broker::RESERVED_LOGS.into_iter().filter_map(|log| {
+        let limits = storage::ReadLimits { max_bytes: 1 << 30, include_pinned: false };
+        Some(broker.engine.read(log, broker.engine.bounds(log)?.first, limits).unwrap())
+    });
+    let reserved = reserved.flatten().map(|batch| batch.bytes.len() as u64 + STORED_BATCH);
+    isize::try_from(bytes.chain(reserved).sum::<u64>()).unwrap()
 }
 
 /// Returns `true` if a new client can attach, subscribe and publish a persistent message.

@@ -254,6 +254,9 @@ pub fn find_queues(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn atomic_publishes(step: &mut Step<'_>) -> Sent {
+    if step.number == 0 {
+        step.broker.publish(conn(0), STREAM, "the subject of the other client", AtLeastOnce);
+    }
     let delayed = Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) };
     let publishes = vec![step.message(&step.text(STRING), AtLeastOnce), delayed];
     let atomic = broker_api::AtomicPublish { publishes, ..Default::default() };
