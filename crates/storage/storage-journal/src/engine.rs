@@ -365,6 +365,10 @@ impl Engine for JournalEngine {
         self.read_state.reader(log).query().subject(log, subject)
     }
 
+    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
+        self.read_state.reader(log).query().subject_count(log)
+    }
+
     fn subjects(
         &self,
         log: LogId,

@@ -52,6 +52,8 @@ use crate::wal::reserve::ReserveDemand;
 pub(crate) const DEDICATED_FILES_MAX: usize = 64;
 /// How long size-tiered merges are suspended after one failed on a full disk.
 const TIERS_RETRY: Duration = Duration::from_secs(60);
+/// How long one step waits for the object tier in order to free subjects.
+const RESOLVE_REMOTE_WAIT: Duration = Duration::from_millis(250);
 /// With an object tier, a file above this fraction of the disk is not merged for size.
 const TIERED_FILE_SHARE: u64 = 512;
 /// A data file is rewritten when the percentage of live records falls below this value.
@@ -275,6 +277,7 @@ impl Maintenance {
         if !std::mem::replace(&mut self.lengths_checked, true) {
             self.check_lengths();
         }
+        self.resolve_subjects();
         // Eviction comes first, because continuous flushes would otherwise fill the disk.
         if self.evict() {
             self.save(None, sync_barrier)?;
@@ -305,6 +308,21 @@ impl Maintenance {
         let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
         self.merge(&data_files, sync_barrier)?;
         Ok(true)
+    }
+
+    /// Frees the subjects of which only a search can tell that they have no record left. After a
+    /// failure, the next deletion in the log repeats the search.
+    fn resolve_subjects(&self) {
+        let mut state = self.read_state.state_mut();
+        let logs: Vec<_> = std::iter::from_fn(|| state.take_unresolved_log()).collect();
+        drop(state);
+        storage::limit_remote_wait(RESOLVE_REMOTE_WAIT, || {
+            for log in logs {
+                if let Err(error) = self.read_state.reader(log).query().resolve_subjects(log) {
+                    tracing::debug!(%error, ?log, "failed to search for subjects without records");
+                }
+            }
+        });
     }
 
     /// Evicts extents that are in the object tier. Returns `true` if there were any.

@@ -130,6 +130,10 @@ impl Engine for RocksDbEngine {
         self.shared.query().subject(log, subject)
     }
 
+    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
+        self.shared.query().subject_count(log)
+    }
+
     fn subjects(
         &self,
         log: LogId,

@@ -282,8 +282,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a checkpoint or syncs, if either is due.
+    /// Frees subjects, writes a checkpoint or syncs, if any of them is due.
     fn maintain(&mut self) -> Result<(), rocksdb::Error> {
+        let unresolved = self.shared.state_mut().take_unresolved_log();
+        if let Some(log) = unresolved {
+            self.shared.query().resolve_subjects(log).expect("a log without extents needs no read");
+        }
         let state = self.shared.state();
         let is_changed = state.applied() > self.checkpoint_lsn;
         let has_many_rows = state.changed_rows() >= self.options.checkpoint_rows;

@@ -802,6 +802,13 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         limit: usize,
     ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
 
+    /// Returns the number of subjects that have a visible record, without visiting them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError`] if a data file is unreadable.
+    fn subject_count(&self, log: LogId) -> Result<u64, ReadError>;
+
     /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on
     /// the engine clock, or the log end if there is none.
     ///

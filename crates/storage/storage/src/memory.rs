@@ -157,6 +157,11 @@ impl Engine for MemoryEngine {
             }
             // This engine writes no checkpoints, so it does not need the dirty rows.
             state.clear_dirty();
+            let unresolved = state.take_unresolved_log();
+            drop(state);
+            if let Some(log) = unresolved {
+                self.query().resolve_subjects(log).expect("a log without extents needs no read");
+            }
         }
         callback(committed);
     }
@@ -216,6 +221,10 @@ impl Engine for MemoryEngine {
 
     fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
         self.query().subject(log, subject)
+    }
+
+    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
+        self.query().subject_count(log)
     }
 
     fn subjects(

@@ -8,7 +8,7 @@
 //! transactions     open transactions and excluded offsets; planned_transactions for the planner
 //! log, log_table   the state of one log, and the table of all logs
 //! batch_index      a log's extents and WAL batches (wal_batches)
-//! subjects         a log's subject table
+//! subjects         a log's subject table; subject_removal updates it when records are removed
 //! references       queue references and their counts
 //! table, cursors   the rows of a table, and the cursors of all logs
 //! dirty            the keys of the changed rows
@@ -26,13 +26,12 @@
 //! by group. Applying the mutations at commit time gives the same state as loading a checkpoint and
 //! replaying the groups after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Range;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use model::subject::Subject;
 
 pub use self::checkpoint_rows::{LogValue, RowKey, RowValue};
 use self::cursors::Cursors;
@@ -74,6 +73,7 @@ pub mod query;
 mod references;
 mod repair;
 mod retention;
+mod subject_removal;
 mod subjects;
 mod table;
 mod tier;
@@ -117,6 +117,8 @@ pub struct State<P> {
     dead_files: Vec<u64>,
     /// Data files in which records may have become garbage.
     touched_files: HashSet<u64>,
+    /// See [`State::take_unresolved_log`].
+    unresolved_logs: BTreeSet<LogId>,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The retention policies that logs without other additional state share.
@@ -144,6 +146,7 @@ impl<P: Location> State<P> {
             files: HashMap::new(),
             dead_files: Vec::new(),
             touched_files: HashSet::new(),
+            unresolved_logs: BTreeSet::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
             policies: model::intern::Interner::default(),
@@ -158,6 +161,10 @@ impl<P: Location> State<P> {
         self.applied = known;
         for log in self.logs.iter_mut() {
             log.loaded();
+        }
+        // A checkpoint does not say which subjects are unresolved.
+        for id in self.logs.ids().collect::<Vec<_>>() {
+            self.update_subjects(id, std::slice::from_ref(&(0..Offset::MAX)));
         }
     }
 
@@ -273,6 +280,8 @@ impl<P: Location> State<P> {
             let (bytes, before) = (log.bytes, log.subjects.heap_subjects());
             let _ = log.free(meta.base, meta.last + 1);
             log.bytes = bytes;
+            log.release_deleted_subjects(&(meta.base..meta.last + 1));
+            log.subjects.sweep();
             self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
         }
     }
@@ -368,7 +377,7 @@ impl<P: Location> State<P> {
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.changed(id);
             self.free(id, from, to);
-            self.sweep_subjects(id);
+            self.update_subjects(id, std::slice::from_ref(&(from..to)));
             self.trim_excluded(id);
         }
     }
@@ -379,16 +388,6 @@ impl<P: Location> State<P> {
         let Some(log) = self.logs.get(id) else { return };
         let blocks = log.extra().deleted.blocks(below);
         self.dirty.extend(blocks.into_iter().map(|block| RowKey::Deleted(id, block)));
-    }
-
-    fn sweep_subjects(&mut self, id: LogId) {
-        let Some(log) = self.logs.get_mut(id) else { return };
-        let before = log.subjects.heap_subjects();
-        let swept = log.subjects.sweep(log.row.first);
-        self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
-        for removed in swept {
-            self.dirty.add(RowKey::Subject(id, removed));
-        }
     }
 
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
@@ -485,6 +484,8 @@ impl<P: Location> State<P> {
             self.free(id, base, last + 1);
         }
         self.trim(id, 0);
+        self.release_deleted_subjects(id, ranges);
+        self.update_subjects(id, ranges);
     }
 
     fn apply_unpin(&mut self, id: LogId, ranges: &[Range<Offset>]) {
@@ -534,6 +535,7 @@ impl<P: Location> State<P> {
         if let Some((from, to)) = freed {
             self.clear_unpinned(id, to);
             self.free(id, from, to);
+            self.release_deleted_subjects(id, std::slice::from_ref(&(from..to)));
         }
     }
 
@@ -638,6 +640,7 @@ impl<P: Location> State<P> {
         let touched = log.extent_from(from).filter(|extent| extent.base < to);
         let before = log.subjects.heap_subjects();
         let removed = log.free(from, to);
+        log.subjects.sweep();
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         if removed.is_empty() {
             self.touched_files.extend(touched.map(|extent| extent.file));
@@ -786,26 +789,6 @@ impl<P: Location> State<P> {
             not_before_ms: reference.not_before_ms,
         })
         .collect()
-    }
-
-    /// Corrects a subject's last offset from `from` to `to`, after a query found that record
-    /// deleted.
-    pub fn correct_last(&mut self, id: LogId, subject: &Subject, from: Offset, to: Option<Offset>) {
-        let Some(log) = self.logs.get_mut(id) else { return };
-        let first = log.row.first;
-        let Some(slot) = log.subjects.find(subject) else { return };
-        if log.subjects.get(slot).is_none_or(|slot| slot.last != Some(from)) {
-            return;
-        }
-        log.subjects.correct_last(slot, to);
-        self.dirty.add(RowKey::Subject(id, subject.clone()));
-        if to.is_none()
-            && let Some(log) = self.logs.get_mut(id)
-        {
-            let before = log.subjects.heap_subjects();
-            log.subjects.remove_if_idle(slot, first);
-            self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
-        }
     }
 }
 

@@ -223,6 +223,10 @@ impl Engine for TenantEngine {
         self.engine.subject(self.log(log), subject)
     }
 
+    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
+        self.engine.subject_count(self.log(log))
+    }
+
     fn subjects(
         &self,
         log: LogId,

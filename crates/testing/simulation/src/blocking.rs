@@ -175,6 +175,7 @@ impl Engine for TurnTakingEngine {
         fn offsets(log: LogId, filter: &Filter, range: Range<Offset>, limit: usize)
             -> Result<Vec<Offset>, ReadError>;
         fn subject(log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError>;
+        fn subject_count(log: LogId) -> Result<u64, ReadError>;
         fn subjects(log: LogId, filter: &Filter, after: Option<&Subject>, limit: usize)
             -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
         fn appended_since(log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;

@@ -48,13 +48,8 @@ pub(crate) fn fill_contents(
         return Ok(());
     }
     let all = Filter::everything(WildcardScope::All);
-    let mut last = contents.first;
-    without_wait_limit(|| {
-        each_subject(engine, log, &all, |_, span| {
-            contents.subject_count += 1;
-            last = last.max(span.last);
-        })
-    })?;
+    contents.subject_count = without_wait_limit(|| engine.subject_count(log))?;
+    let last = without_wait_limit(|| engine.last(log, &all))?.unwrap_or(contents.first);
     let mut reader = RecordReader::new(engine, cache, log);
     // The description must not depend on the object tier, so it can lack the times.
     let mut time_of = |offset| match reader.record(offset) {
@@ -85,7 +80,7 @@ fn without_wait_limit<T>(search: impl FnOnce() -> T) -> T {
 }
 
 /// Visits the matching subjects that have a record, in order.
-pub(crate) fn each_subject(
+fn each_subject(
     engine: &dyn Engine,
     log: LogId,
     filter: &Filter,

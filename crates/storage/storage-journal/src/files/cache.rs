@@ -191,9 +191,13 @@ impl ExtentQueries<'_> {
         self.damage.map_or(Ok(()), DamageSink::check_fatal).map(|()| found)
     }
 
-    /// Returns the last offset of each subject in an extent.
-    pub(crate) fn subjects(&self, extent: &Extent) -> Result<Vec<(Subject, Offset)>, FetchError> {
-        self.with(extent, |open| open.last_per_subject(None))
+    /// Returns the last visible offset of each subject in an extent.
+    pub(crate) fn subjects(
+        &self,
+        extent: &Extent,
+        hidden: &DeletedOffsets,
+    ) -> Result<Vec<(Subject, Offset)>, FetchError> {
+        self.with(extent, |open| open.last_per_subject(Some(&|offset| hidden.hides(offset))))
     }
 
     pub(crate) fn read(

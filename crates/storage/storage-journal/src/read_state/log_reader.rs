@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::filter::Filter;
+use model::subject::Subject;
 use storage::state::query::{BatchSource, FetchError, Query, Search};
 use storage::state::{DeletedOffsets, Extent, LocatedBatch};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
@@ -237,6 +238,14 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
             return self.evicted.last(extent, filter, before, hidden);
         }
         self.extents().last(extent, filter, before, hidden)
+    }
+
+    fn last_per_subject(
+        &self,
+        extent: &Extent,
+        hidden: &DeletedOffsets,
+    ) -> Result<Option<Vec<(Subject, Offset)>>, FetchError> {
+        (!extent.is_evicted()).then(|| self.extents().subjects(extent, hidden)).transpose()
     }
 
     fn offsets(

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use storage::state::mutation::LogRow;
-use storage::state::{Extent, LogValue, RowKey, RowValue, State};
+use storage::state::{DeletedOffsets, Extent, LogValue, RowKey, RowValue, State};
 use storage::{LogId, WriteMode};
 
 use super::{Findings, Layout, RepairError};
@@ -171,7 +171,8 @@ fn restore_subjects(data_files: &DataFileCache, rows: &mut Rows) {
     }
     for (log, extent) in extents {
         // An unreadable extent is quarantined when its log is read.
-        for (subject, newest) in data_files.queries(None).subjects(&extent).unwrap_or_default() {
+        let subjects = data_files.queries(None).subjects(&extent, &DeletedOffsets::default());
+        for (subject, newest) in subjects.unwrap_or_default() {
             let known = RowValue::Subject { first: extent.base, last: newest, newest: Vec::new() };
             let row = rows.entry(RowKey::Subject(log, subject)).or_insert(known);
             if let RowValue::Subject { first, last, .. } = row {

@@ -9,5 +9,6 @@ mod non_blocking;
 mod pool;
 mod recovery;
 mod state_tables;
+mod subjects;
 mod throttling;
 mod writer;

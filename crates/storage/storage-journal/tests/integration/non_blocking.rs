@@ -59,7 +59,6 @@ fn non_blocking_query_reads_no_file_and_blocking_query_succeeds() {
         journal.read(LOG, RECORDS - 1, ONE).err(),
         journal.seek(LOG, 0).err(),
         journal.next(LOG, &filter, 0).err(),
-        journal.count(LOG, &filter, 0..RECORDS).err(),
         journal.offsets(LOG, &filter, 0..RECORDS, 1).err(),
         journal.appended_since(LOG, i64::MIN).err(),
     ];

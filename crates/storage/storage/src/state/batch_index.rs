@@ -258,6 +258,12 @@ impl<P> BatchIndex<P> {
             .chain(many.flat_map(move |many| many.wal.below(offset)).map(BatchView::of))
     }
 
+    /// Returns the subject slot of a record, if its batch has one slot per record.
+    pub(super) fn slot_mut(&mut self, offset: Offset) -> Option<&mut u32> {
+        let Repr::Many(many) = &mut self.0 else { return None };
+        many.wal.slot_mut(offset)
+    }
+
     /// Appends a batch. Returns `false` if it does not begin after the last batch.
     pub(super) fn push(&mut self, batch: WalBatch<P>) -> bool {
         match &mut self.0 {

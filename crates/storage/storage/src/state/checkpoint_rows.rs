@@ -114,10 +114,10 @@ impl<P: Location> State<P> {
         let mut rows = Vec::with_capacity(keys.len());
         let mut packed = None;
         for key in keys {
-            if let RowKey::Unpinned(log, _) = key
+            if let RowKey::Deleted(log, _) | RowKey::Unpinned(log, _) = key
                 && packed.replace(log) != Some(log)
             {
-                self.optimize_unpinned(log);
+                self.optimize_offset_sets(log);
             }
             let value = self.row_value(&key);
             self.mark_clean(&key);
@@ -126,8 +126,9 @@ impl<P: Location> State<P> {
         rows
     }
 
-    fn optimize_unpinned(&mut self, id: LogId) {
+    fn optimize_offset_sets(&mut self, id: LogId) {
         if let Some(log) = self.logs.get_mut(id) {
+            log.extra_mut().deleted.optimize();
             log.extra_mut().unpinned.optimize();
         }
     }

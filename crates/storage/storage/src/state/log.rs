@@ -873,6 +873,7 @@ impl<P: Location> Log<P> {
 
     /// Restores the invariants after the checkpoint rows are loaded.
     pub(super) fn loaded(&mut self) {
+        self.subjects.loaded();
         let first = self.row.first;
         if let Some(extra) = self.own_extra() {
             extra.dedup.sort();

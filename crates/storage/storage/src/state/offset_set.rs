@@ -28,8 +28,12 @@ impl OffsetSet {
         if base == last {
             return u64::from(set.contains(base));
         }
-        let below = base.checked_sub(1).map_or(0, |below| set.rank(below));
-        set.rank(last) - below
+        set.range_cardinality(base..=last)
+    }
+
+    /// Returns `true` if the set contains every offset of a range that is not empty.
+    pub(super) fn contains_all(&self, range: Range<Offset>) -> bool {
+        self.0.as_ref().is_some_and(|set| set.contains_range(range))
     }
 
     /// Returns the first offset at or after `from`.

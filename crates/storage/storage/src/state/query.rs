@@ -5,21 +5,27 @@
 //! query repeats the lookup.
 
 use std::ops::Range;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use model::filter::{Filter, WildcardScope};
+use model::filter::Filter;
 use model::subject::Subject;
 
+use self::by_subject::SearchScope;
+pub use self::by_subject::is_prefix_filter;
 use super::log::{DeletedOffsets, Extent, LocatedBatch, Log};
-use super::subjects::Column;
+use super::subjects::{Column, REMOVED_SLOT, Slot};
 use super::{Location, State};
-use crate::engine::{Bounds, LogId, Offset, ReadError, ReadLimits, StoredBatch, SubjectSpan};
+use crate::engine::{Bounds, LogId, Offset, ReadError, ReadLimits, StoredBatch};
 use crate::format::batch;
 use crate::transaction::Isolation;
 
+mod by_subject;
+
 /// The number of records that a search scans directly before it consults the subject table.
 const NEAR_RECORDS: usize = 64;
+/// The number of subjects for which a scan remembers whether they match.
+const RECENT_SLOTS: usize = 32;
 /// The length from which a read skips a range of excluded offsets without reading it.
 const SKIPPED_MIN: u64 = 1_024;
 /// Maximum number of retries after the data was moved.
@@ -106,6 +112,20 @@ pub trait BatchSource<P> {
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError>;
 
+    /// Returns the last visible offset of each subject of an extent, sorted by the bytes of the
+    /// subjects, or `None` if the source can only search for one subject at a time.
+    ///
+    /// # Errors
+    ///
+    /// See [`BatchSource::read`].
+    fn last_per_subject(
+        &self,
+        _extent: &Extent,
+        _hidden: &DeletedOffsets,
+    ) -> Result<Option<Vec<(Subject, Offset)>>, FetchError> {
+        Ok(None)
+    }
+
     /// Returns the visible offsets of an extent that `search` selects.
     ///
     /// # Errors
@@ -183,6 +203,10 @@ enum LogPart<T> {
 impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     fn state(&self) -> RwLockReadGuard<'_, State<P>> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, State<P>> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the next extent from `from` on or, if there is none, the result of `rest` for the
@@ -285,18 +309,29 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut from = {
             let state = self.state();
             let Some(found) = state.existing(log) else { return Ok(None) };
-            if found.extents().next().is_none() {
-                return Ok(found.next_in_wal(filter, from));
+            let from = from.max(found.row.first);
+            if !filter.is_literal() && found.extent_from(from).is_none() {
+                let near = from..from.saturating_add(NEAR_RECORDS as u64);
+                if let Some(next) = found.matching_in_wal(filter, &near).next() {
+                    return Ok(Some(next));
+                }
             }
-            let candidates = found.subjects.candidates(filter, from.max(found.row.first));
-            if candidates.is_empty() {
-                return Ok(None);
+            let remaining = found.row.next.saturating_sub(from);
+            match found.scope(filter, &(from..Offset::MAX)) {
+                SearchScope::Offsets(offsets) => return Ok(offsets.first().copied()),
+                SearchScope::Range(range) => range.start,
+                SearchScope::Unknown if remaining <= NEAR_RECORDS as u64 => from,
+                SearchScope::Unknown => match found.subjects.nearest(filter, from) {
+                    Some(nearest) => nearest,
+                    None => return Ok(None),
+                },
             }
-            from.max(candidates.nearest)
         };
         let mut attempts = 0;
         loop {
-            let log_part = self.next_part(log, from, |log, _| log.next_in_wal(filter, from));
+            let log_part = self.next_part(log, from, |log, _| {
+                log.matching_in_wal(filter, &(from..Offset::MAX)).next()
+            });
             match log_part {
                 Err(_) => return Ok(None),
                 Ok(LogPart::Wal(found)) => return Ok(found),
@@ -320,6 +355,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ///
     /// Returns the same errors as the engine method.
     pub fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
+        if let Some(subject) = filter.as_literal() {
+            return Ok(self.subject(log, &subject)?.map(|span| span.last));
+        }
         let known = {
             let state = self.state();
             let Some(found) = state.existing(log) else { return Ok(None) };
@@ -327,24 +365,26 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         };
         match known {
             LastKnown::Is(last) => Ok(last),
-            LastKnown::Below(before) => self.last_below(log, filter, before),
+            LastKnown::Below(before) => self.last_within(log, filter, 0..before),
         }
     }
 
-    /// Scans backward for the last visible matching record below `before`.
-    fn last_below(
+    /// Scans backward for the last visible matching record in `range`. No such record must precede
+    /// the range.
+    fn last_within(
         &self,
         log: LogId,
         filter: &Filter,
-        before: Offset,
+        range: Range<Offset>,
     ) -> Result<Option<Offset>, ReadError> {
-        let mut before = before;
+        let mut before = range.end;
         let mut attempts = 0;
         loop {
             let (extent, hidden) = {
                 let state = self.state();
                 let Some(found) = state.existing(log) else { return Ok(None) };
-                let hidden = found.hidden_from_search();
+                let mut hidden = found.hidden_from_search();
+                hidden.first = hidden.first.max(range.start);
                 if let Some(last) = found.last_in_wal(filter, before, &hidden) {
                     return Ok(Some(last));
                 }
@@ -363,89 +403,25 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         }
     }
 
-    /// See [`Engine::subject`](crate::Engine::subject).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as the engine method.
-    pub fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        let (first, last, hidden) = {
-            let state = self.state();
-            let Some(found) = state.existing(log) else { return Ok(None) };
-            let slot = found.subjects.find(subject).and_then(|slot| found.subjects.get(slot));
-            let Some((first, last)) = slot.and_then(|slot| Some((slot.first, slot.last?))) else {
-                return Ok(None);
-            };
-            (first, last, found.hidden_from_search())
-        };
-        if last < hidden.first {
-            return Ok(None);
-        }
-        let first = first.max(hidden.first);
-        if !hidden.is_deleted(last) {
-            return Ok(Some(SubjectSpan { first, last }));
-        }
-        let before = hidden.stable_limit.map_or(last, |limit| limit.min(last));
-        let found = self.last_below(log, &Filter::literal(subject), before)?;
-        // A transaction that is open can still make the last record visible.
-        if !hidden.is_unstable(last) {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-            state.correct_last(log, subject, last, found);
-        }
-        Ok(found.map(|last| SubjectSpan { first, last }))
-    }
-
-    /// See [`Engine::subjects`](crate::Engine::subjects).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as the engine method.
-    pub fn subjects(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        after: Option<&Subject>,
-        limit: usize,
-    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        let mut spans = Vec::new();
-        let mut after = after.cloned();
-        while spans.len() < limit {
-            let page: Vec<Subject> = {
-                let state = self.state();
-                let Some(found) = state.existing(log) else { return Ok(spans) };
-                let first = found.row.first;
-                let matching = found.subjects.matching(filter, after.as_ref());
-                let visible = matching.filter(|(_, slot)| slot.last.is_some_and(|l| l >= first));
-                let subjects = visible.map(|(_, slot)| slot.subject());
-                subjects.take(limit - spans.len()).collect()
-            };
-            let Some(last) = page.last() else { break };
-            after = Some(last.clone());
-            for subject in page {
-                if let Some(span) = self.subject(log, &subject)? {
-                    spans.push((subject, span));
-                }
-            }
-        }
-        Ok(spans)
-    }
-
     /// See [`Engine::offsets`](crate::Engine::offsets).
     ///
     /// # Errors
     ///
     /// Returns the same errors as the engine method.
     pub fn offsets(&self, log: LogId, search: &Search<'_>) -> Result<Vec<Offset>, ReadError> {
-        let mut all = Vec::new();
         let mut left = search.clone();
-        self.walk(log, search.range.start, |log_part| {
+        match self.scope(log, search)? {
+            SearchScope::Offsets(all) => return Ok(all.into_iter().take(search.limit).collect()),
+            SearchScope::Range(range) => left.range = range,
+            SearchScope::Unknown => {}
+        }
+        let mut all = Vec::new();
+        self.walk(log, left.range.clone(), |log_part| {
             left.limit = search.limit.saturating_sub(all.len());
             let found = match log_part {
                 LogPart::Extent(extent, hidden) => self.source.offsets(&extent, &left, &hidden)?,
                 LogPart::Wal(log) => {
-                    let found = log.visible_in_wal(&left.range, &log.hidden_from_search());
-                    let matching = found.filter(|(_, slot)| log.matches(left.filter, *slot));
-                    matching.map(|(at, _)| at).take(left.limit).collect()
+                    log.matching_in_wal(left.filter, &left.range).take(left.limit).collect()
                 }
             };
             all.extend(found);
@@ -460,19 +436,21 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
     ///
     /// Returns the same errors as the engine method.
     pub fn count(&self, log: LogId, search: &Search<'_>) -> Result<u64, ReadError> {
-        if *search.filter == Filter::everything(WildcardScope::All) {
-            let state = self.state();
-            let log = state.existing(log).ok_or(ReadError::NoLog)?;
+        if let Some(log) = self.state().existing(log).filter(|log| log.matches_all(search.filter)) {
             let range = search.range.start.max(log.row.first)..search.range.end;
             return Ok(log.committed_in(&range));
         }
+        let search = &match self.scope(log, search)? {
+            SearchScope::Offsets(all) => return Ok(all.len() as u64),
+            SearchScope::Range(range) => Search { range, ..*search },
+            SearchScope::Unknown => search.clone(),
+        };
         let mut count = 0;
-        self.walk(log, search.range.start, |log_part| {
+        self.walk(log, search.range.clone(), |log_part| {
             count += match log_part {
                 LogPart::Extent(extent, hidden) => self.source.count(&extent, search, &hidden)?,
                 LogPart::Wal(log) => {
-                    let found = log.visible_in_wal(&search.range, &log.hidden_from_search());
-                    found.filter(|(_, slot)| log.matches(search.filter, *slot)).count() as u64
+                    log.matching_in_wal(search.filter, &search.range).count() as u64
                 }
             };
             Ok(true)
@@ -480,21 +458,26 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(count)
     }
 
-    /// Visits the extents of a log from `from` on and then its WAL batches, until `visit` returns
+    fn scope(&self, log: LogId, search: &Search<'_>) -> Result<SearchScope, ReadError> {
+        Ok(self.state().existing(log).ok_or(ReadError::NoLog)?.scope(search.filter, &search.range))
+    }
+
+    /// Visits the extents of a log in `range` and then its WAL batches, until `visit` returns
     /// `false`.
     fn walk(
         &self,
         log: LogId,
-        from: Offset,
+        range: Range<Offset>,
         mut visit: impl FnMut(LogPart<&Log<P>>) -> Result<bool, FetchError>,
     ) -> Result<(), ReadError> {
-        let mut from = from;
+        let mut from = range.start;
         let mut attempts = 0;
         loop {
             let (extent, hidden) = {
                 let state = self.state();
                 let found = state.existing(log).ok_or(ReadError::NoLog)?;
                 match found.extent_from(from.max(found.row.first)) {
+                    Some(extent) if extent.base >= range.end => return Ok(()),
                     Some(extent) => (extent, found.hidden_from_search()),
                     None => return visit(LogPart::Wal(found)).map(|_| ()).map_err(failed),
                 }
@@ -756,52 +739,35 @@ impl<P: Location> Log<P> {
         self.subjects.get(slot).is_some_and(|slot| filter.matches_canonical(slot.name))
     }
 
-    /// Iterates over the visible offsets in WAL batches, with their subject slots.
-    fn visible_in_wal<'a>(
+    /// Iterates over the visible offsets in WAL batches that match a filter.
+    fn matching_in_wal<'a>(
         &'a self,
+        filter: &'a Filter,
         range: &Range<Offset>,
-        hidden: &DeletedOffsets,
-    ) -> impl Iterator<Item = (Offset, u32)> + use<'a, P> {
+    ) -> impl Iterator<Item = Offset> + use<'a, P> {
+        let hidden = self.hidden_from_search();
         let from = range.start.max(self.row.first);
         let end = range.end.min(hidden.stable_limit.unwrap_or(Offset::MAX));
-        let hidden = hidden.clone();
         let batches = self.index.from(from).take_while(move |batch| batch.base < end);
-        batches.flat_map(move |batch| {
-            let last = batch.last.min(end - 1);
-            let hidden = hidden.clone();
-            (from.max(batch.base)..=last)
-                .filter(move |offset| !hidden.is_deleted(*offset))
+        let records = batches.flat_map(move |batch| {
+            (from.max(batch.base)..end.min(batch.last + 1))
                 .map(move |offset| (offset, batch.column.of(batch.index(offset))))
-        })
-    }
-
-    /// Returns the first visible matching offset in the WAL batches.
-    fn next_in_wal(&self, filter: &Filter, from: Offset) -> Option<Offset> {
-        let hidden = self.hidden_from_search();
-        let mut from = from.max(self.row.first);
-        if !filter.is_literal() {
-            let near = self.visible_in_wal(&(from..Offset::MAX), &hidden);
-            let near: Vec<_> = near.take(NEAR_RECORDS).collect();
-            // Adjacent records often have the same subject, so cache the last match result.
-            let mut matched = None;
-            let mut matches = |slot: u32| match matched {
-                Some((known, hit)) if known == slot => hit,
-                Some(_) | None => matched.insert((slot, self.matches(filter, slot))).1,
-            };
-            if let Some((hit, _)) = near.iter().find(|(_, slot)| matches(*slot)) {
-                return Some(*hit);
+        });
+        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
+        // Subjects repeat, so the results for the most recent slots are kept.
+        let mut recent = [(REMOVED_SLOT, false); RECENT_SLOTS];
+        let mut matches = move |slot: u32| {
+            if let Some(literal) = literal {
+                return literal == Some(slot);
             }
-            match near.last() {
-                Some((offset, _)) if near.len() == NEAR_RECORDS => from = offset + 1,
-                Some(_) | None => return None,
+            let known = &mut recent[slot as usize % RECENT_SLOTS];
+            if known.0 != slot {
+                *known = (slot, self.matches(filter, slot));
             }
-        }
-        let candidates = self.subjects.candidates(filter, from);
-        if candidates.is_empty() {
-            return None;
-        }
-        let mut shown = self.visible_in_wal(&(from.max(candidates.nearest)..Offset::MAX), &hidden);
-        shown.find(|(_, slot)| candidates.contains(*slot)).map(|(offset, _)| offset)
+            known.1
+        };
+        records
+            .filter_map(move |(at, slot)| (matches(slot) && !hidden.is_deleted(at)).then_some(at))
     }
 
     /// Returns the last visible matching offset below `before` in the WAL batches.
@@ -832,30 +798,15 @@ impl<P: Location> Log<P> {
     }
 
     fn last_known(&self, filter: &Filter) -> LastKnown {
-        let hidden = self.hidden_from_search();
-        // Track the highest visible offset and the highest deleted one, below which a visible
-        // record might exist.
-        let (mut shown, mut unsure) = (None, None);
-        let mut visit = |last: Option<Offset>| {
-            let Some(last) = last.filter(|last| *last >= hidden.first) else { return };
-            if hidden.is_deleted(last) {
-                unsure = unsure.max(Some(last));
-            } else {
-                shown = shown.max(Some(last));
-            }
-        };
-        match filter.as_literal() {
-            Some(subject) => {
-                let slot = self.subjects.find(&subject).and_then(|slot| self.subjects.get(slot));
-                visit(slot.and_then(|slot| slot.last));
-            }
-            None => {
-                self.subjects.matching(filter, None).for_each(|(_, slot)| visit(slot.last));
-            }
-        }
-        match unsure {
-            Some(unsure) if Some(unsure) > shown => LastKnown::Below(unsure),
-            Some(_) | None => LastKnown::Is(shown),
+        let is_match = |(_, slot): &(u32, Slot<'_>)| filter.matches_canonical(slot.name);
+        let recent =
+            self.subjects.ending_in(0..Offset::MAX).rev().take(NEAR_RECORDS).find(is_match);
+        let last = recent.and_then(|(_, slot)| slot.last).or_else(|| {
+            self.subjects.matching(filter, None).filter_map(|(_, slot)| slot.last).max()
+        });
+        match last {
+            Some(last) if self.hidden_from_search().hides(last) => LastKnown::Below(last),
+            Some(_) | None => LastKnown::Is(last),
         }
     }
 

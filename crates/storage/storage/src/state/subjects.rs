@@ -4,10 +4,11 @@
 //! nothing for a batch with one subject. Data files have their own columns. A log's only subject is
 //! stored inline, and several subjects in a [`SubjectMap`].
 //!
-//! A slot stores an upper bound on the subject's last visible offset. If that record was deleted, a
-//! query finds the previous one and corrects the slot. Trimming the log does not update the slots.
+//! A slot stores the subject's last visible offset, or an upper bound while the subject is
+//! [unresolved](super::subject_removal).
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,8 +25,18 @@ use crate::engine::{Offset, Subjects};
 
 mod entries;
 mod inline;
+mod last_offsets;
 mod map;
 mod order;
+
+/// The slot in a column of a deleted record whose subject has been released.
+pub(super) const REMOVED_SLOT: u32 = u32::MAX;
+
+/// Returns the subject that stands for [`REMOVED_SLOT`]. It is private, so that the wildcards of
+/// sessions do not match it.
+fn removed_subject() -> Subject {
+    Subject::from_canonical(Bytes::from_static(b"$removed")).expect("the name is a valid subject")
+}
 
 /// The subject slots of the records of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,9 +68,10 @@ enum Repr {
     /// A single subject, in slot 0.
     Single {
         dirty: bool,
+        unresolved: bool,
         wal_records: u32,
         first: Offset,
-        /// The offset after the last record, or 0 if there never was one.
+        /// The offset after the last record, or 0 if there is none.
         end: Offset,
         name: InlineSubject,
     },
@@ -71,12 +83,17 @@ impl Repr {
         let mut map = Box::<SubjectMap>::default();
         match self {
             Self::Empty => {}
-            Self::Single { dirty, wal_records, first, end, name } => {
+            Self::Single { dirty, unresolved, wal_records, first, end, name } => {
                 let slot = map.insert(name.as_bytes());
                 map.change(slot, |entry| {
                     (entry.first, entry.end, entry.wal_records) = (first, end, wal_records);
                     entry.set_dirty(dirty)
                 });
+                map.index_last_offsets();
+                map.release(slot, 0);
+                if unresolved {
+                    map.mark_unresolved(slot);
+                }
             }
             Self::Map(map) => return map,
         }
@@ -91,7 +108,7 @@ pub(super) struct Slot<'a> {
     pub(super) name: &'a [u8],
     /// A lower bound on the first visible offset.
     pub(super) first: Offset,
-    /// An upper bound on the last visible offset, or `None` if there never was a record.
+    /// An upper bound on the last visible offset, or `None` if there is no record.
     pub(super) last: Option<Offset>,
     /// The newest offsets, oldest first, if the log has a per-subject limit.
     pub(super) newest: Option<&'a VecDeque<Offset>>,
@@ -195,7 +212,14 @@ impl SubjectTable {
         }
         if let Repr::Empty = self.0 {
             let name = InlineSubject::of(subject);
-            self.0 = Repr::Single { dirty: false, wal_records: 0, first: 0, end: 0, name };
+            self.0 = Repr::Single {
+                dirty: false,
+                unresolved: false,
+                wal_records: 0,
+                first: 0,
+                end: 0,
+                name,
+            };
             return 0;
         }
         self.map_mut().insert(subject.as_bytes())
@@ -231,21 +255,58 @@ impl SubjectTable {
         }
     }
 
-    /// Replaces the last offset of a slot.
-    pub(super) fn correct_last(&mut self, slot: u32, last: Option<Offset>) {
+    /// Completes the table after the last call of [`Self::load`].
+    pub(super) fn loaded(&mut self) {
+        if let Repr::Map(map) = &mut self.0 {
+            map.index_last_offsets();
+        }
+    }
+
+    /// Replaces the last offset of a slot. Returns `true` if the slot became dirty.
+    pub(super) fn set_last(&mut self, slot: u32, last: Option<Offset>) -> bool {
+        match &mut self.0 {
+            Repr::Empty => false,
+            Repr::Single { dirty, unresolved, end, .. } => {
+                (*end, *unresolved) = (last.map_or(0, |last| last.saturating_add(1)), false);
+                !std::mem::replace(dirty, true)
+            }
+            Repr::Map(map) => map.set_last(slot, last),
+        }
+    }
+
+    /// Records that only a search can find the last record of a slot. Returns `true` if there are
+    /// enough such slots to justify it.
+    pub(super) fn mark_unresolved(&mut self, slot: u32) -> bool {
         match &mut self.0 {
             Repr::Empty => {}
-            Repr::Single { dirty, end, .. } => {
-                *end = last.map_or(0, |last| last.saturating_add(1));
-                *dirty = true;
-            }
-            Repr::Map(map) => {
-                map.change(slot, |entry| {
-                    entry.end = last.map_or(0, |last| last.saturating_add(1));
-                    entry.set_dirty(true)
-                });
-            }
+            Repr::Single { unresolved, .. } => *unresolved = true,
+            Repr::Map(map) => return map.mark_unresolved(slot),
         }
+        false
+    }
+
+    /// Returns the slots that [`Self::mark_unresolved`] has marked.
+    pub(super) fn unresolved(&self) -> Vec<u32> {
+        match &self.0 {
+            Repr::Empty => Vec::new(),
+            Repr::Single { unresolved, .. } => Vec::from_iter(unresolved.then_some(0)),
+            Repr::Map(map) => map.unresolved(),
+        }
+    }
+
+    /// Returns the number of subjects that have a last offset.
+    pub(super) fn len(&self) -> usize {
+        self.map().map_or_else(|| self.all().count(), SubjectMap::len)
+    }
+
+    /// Iterates over the slots whose last offset is in `range`, in the order of that offset.
+    pub(super) fn ending_in(
+        &self,
+        range: Range<Offset>,
+    ) -> impl DoubleEndedIterator<Item = (u32, Slot<'_>)> {
+        let single = self.single().and_then(|slot| range.contains(&slot.last?).then_some(0));
+        let several = self.map().map(|map| map.ending_in(range)).into_iter().flatten();
+        several.chain(single).filter_map(|slot| Some((slot, self.get(slot)?)))
     }
 
     /// Records a visible record of the slot at `offset`. Returns `true` if the slot became dirty.
@@ -257,60 +318,62 @@ impl SubjectTable {
         limit: u32,
         hidden: &DeletedOffsets,
     ) -> bool {
-        if let Repr::Single { dirty, first, end, .. } = &mut self.0
+        if let Repr::Single { first, end, .. } = &mut self.0
             && limit <= 1
         {
             if *end == 0 {
                 *first = offset;
             }
-            *end = offset.saturating_add(1).max(*end);
-            return !std::mem::replace(dirty, true);
+            let last = offset.max(end.saturating_sub(1));
+            return self.set_last(slot, Some(last));
         }
         self.map_mut().add_record(slot, offset, limit, hidden)
     }
 
     /// Releases the slots of a column whose batch has left the WAL index.
     pub(super) fn release(&mut self, column: &Column, count: u64) {
-        let mut release = |slot: u32, records: u32| match &mut self.0 {
+        match column {
+            Column::One(slot) => self.release_slot(*slot, u32::try_from(count).unwrap_or(u32::MAX)),
+            Column::Each(slots) => slots.iter().for_each(|slot| self.release_slot(*slot, 1)),
+        }
+    }
+
+    /// Records that this many records in WAL batches no longer refer to a slot.
+    pub(super) fn release_slot(&mut self, slot: u32, records: u32) {
+        match &mut self.0 {
             Repr::Empty => {}
             Repr::Single { wal_records, .. } => *wal_records = wal_records.saturating_sub(records),
-            Repr::Map(map) => {
-                map.change(slot, |entry| {
-                    entry.wal_records = entry.wal_records.saturating_sub(records)
-                });
-            }
+            Repr::Map(map) => map.release(slot, records),
+        }
+    }
+
+    /// Frees the subjects that have no record and that no WAL batch refers to, unless they are few.
+    pub(super) fn sweep(&mut self) {
+        if let Repr::Map(map) = &mut self.0 {
+            map.sweep();
+        }
+    }
+
+    /// Iterates over the names of the first and the last subject.
+    pub(super) fn outermost(&self) -> impl Iterator<Item = &[u8]> {
+        let several = self.map().into_iter().flat_map(SubjectMap::outermost);
+        several.chain(self.single().map(|slot| slot.name))
+    }
+
+    /// Returns the slots that match `filter`, or `None` if more than `examined` subjects would have
+    /// to be examined.
+    pub(super) fn few_matching(&self, filter: &Filter, examined: usize) -> Option<Vec<Slot<'_>>> {
+        let found = match (self.map(), filter.as_literal()) {
+            (Some(map), None) => return map.few_matching(filter, examined),
+            (_, Some(subject)) => self.find(&subject).and_then(|slot| self.get(slot)),
+            (None, None) => self.single().filter(|slot| filter.matches_canonical(slot.name)),
         };
-        match column {
-            Column::One(slot) => release(*slot, u32::try_from(count).unwrap_or(u32::MAX)),
-            Column::Each(slots) => slots.iter().for_each(|slot| release(*slot, 1)),
-        }
-    }
-
-    /// Frees a slot if no WAL batch refers to it and it has no visible record.
-    pub(super) fn remove_if_idle(&mut self, slot: u32, first: Offset) {
-        match &mut self.0 {
-            Repr::Empty => {}
-            Repr::Single { wal_records, end, .. } => {
-                if *wal_records == 0 && *end <= first {
-                    self.0 = Repr::Empty;
-                }
-            }
-            Repr::Map(map) => map.remove_if_idle(slot, first),
-        }
-    }
-
-    /// Frees and returns the subjects that have no record at or after the log start `first`. To
-    /// amortize the cost, it does nothing until the table has doubled since the last sweep.
-    pub(super) fn sweep(&mut self, first: Offset) -> Vec<Subject> {
-        match &mut self.0 {
-            Repr::Empty | Repr::Single { .. } => Vec::new(),
-            Repr::Map(map) => map.sweep(first),
-        }
+        Some(Vec::from_iter(found))
     }
 
     /// Resolves a column to its subjects.
     pub(super) fn subjects(&self, column: &Column) -> Subjects {
-        let name = |slot: &u32| self.get(*slot).map_or(Subject::NONE, |slot| slot.subject());
+        let name = |slot: &u32| self.get(*slot).map_or_else(removed_subject, |slot| slot.subject());
         match column {
             Column::One(slot) => Subjects::One(name(slot)),
             Column::Each(slots) => {
@@ -346,78 +409,24 @@ impl SubjectTable {
         }
     }
 
-    /// Iterates over all subjects that have had a visible record.
+    /// Iterates over all subjects that have a last offset.
     pub(super) fn all(&self) -> impl Iterator<Item = Slot<'_>> {
         let all = self.single().into_iter().chain(self.map().into_iter().flat_map(SubjectMap::all));
         all.filter(|slot| slot.last.is_some())
     }
 
-    /// Returns the slots that match `filter` and might have a visible record at or after `from`.
-    pub(super) fn candidates(&self, filter: &Filter, from: Offset) -> Candidates {
-        let mut candidates = Candidates { nearest: Offset::MAX, slots: Slots::None };
-        let mut found = Vec::new();
-        let mut visit = |index: u32, slot: &Slot<'_>| {
-            if slot.last.is_some_and(|last| last >= from) {
-                candidates.nearest = candidates.nearest.min(slot.first.max(from));
-                found.push(index);
+    /// Returns a lower bound on the first visible offset at or after `from` that matches `filter`,
+    /// or `None` if there is no such record. It examines all subjects that the filter can match.
+    pub(super) fn nearest(&self, filter: &Filter, from: Offset) -> Option<Offset> {
+        let later = self.matching(filter, None).filter(|(_, slot)| slot.last >= Some(from));
+        let mut nearest = None;
+        for (_, slot) in later {
+            if slot.first <= from {
+                return Some(from);
             }
-        };
-        match filter.as_literal() {
-            Some(subject) => {
-                if let Some((index, slot)) =
-                    self.find(&subject).and_then(|index| Some((index, self.get(index)?)))
-                {
-                    visit(index, &slot);
-                }
-            }
-            None => self.matching(filter, None).for_each(|(index, slot)| visit(index, &slot)),
+            nearest = Some(slot.first.min(nearest.unwrap_or(Offset::MAX)));
         }
-        candidates.slots = match found.as_slice() {
-            [] => Slots::None,
-            [one] => Slots::One(*one),
-            map => {
-                let slot_count = map.iter().max().map_or(0, |slot| *slot as usize + 1);
-                let mut bits = vec![0_u64; slot_count.div_ceil(64)];
-                for slot in map {
-                    if let Some(word) = bits.get_mut(*slot as usize / 64) {
-                        *word |= 1 << (slot % 64);
-                    }
-                }
-                Slots::Several(bits)
-            }
-        };
-        candidates
-    }
-}
-
-/// A set of slots.
-#[derive(Debug)]
-pub(super) struct Candidates {
-    /// A lower bound on the next visible offset of these slots.
-    pub(super) nearest: Offset,
-    slots: Slots,
-}
-
-#[derive(Debug)]
-enum Slots {
-    None,
-    One(u32),
-    Several(Vec<u64>),
-}
-
-impl Candidates {
-    pub(super) fn is_empty(&self) -> bool {
-        matches!(self.slots, Slots::None)
-    }
-
-    pub(super) fn contains(&self, slot: u32) -> bool {
-        match &self.slots {
-            Slots::None => false,
-            Slots::One(one) => *one == slot,
-            Slots::Several(bits) => {
-                bits.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
-            }
-        }
+        nearest
     }
 }
 
@@ -439,11 +448,11 @@ mod tests {
     #[test]
     fn single_subject_state_survives_conversion_to_map() {
         let (mut table, hidden) = (SubjectTable::default(), DeletedOffsets::default());
-        let column = table.intern(&Subjects::One(subject("a")), 2);
+        table.intern(&Subjects::One(subject("a")), 2);
         assert!(table.add_record(0, 5, 0, &hidden), "the slot becomes dirty");
         assert!(!table.add_record(0, 6, 0, &hidden));
         assert!(matches!(table.0, Repr::Single { .. }) && table.heap_subjects() == 0);
-        for expected in [8, 8] {
+        for expected in [11, 11] {
             assert_eq!(span_of(&table, "a"), Some((5, Some(6))));
             let matching = |filter: &[u8]| {
                 let filter = Filter::mqtt(&filter.to_vec().into()).unwrap();
@@ -454,25 +463,7 @@ mod tests {
             assert_eq!(table.heap_subjects(), expected);
         }
         assert!(!table.add_record(0, 7, 0, &hidden), "the slot is still dirty");
-        table.remove_if_idle(0, 100);
-        assert!(span_of(&table, "a").is_some(), "a WAL batch refers to the subject");
-        table.release(&column, 2);
-        table.remove_if_idle(0, 100);
-        assert_eq!(span_of(&table, "a"), None);
-    }
-
-    #[test]
-    fn single_subject_is_removed_when_idle() {
-        let mut table = SubjectTable::default();
-        let column = table.intern(&Subjects::One(subject("a")), 1);
-        table.add_record(0, 5, 0, &DeletedOffsets::default());
-        table.remove_if_idle(0, 6);
-        assert!(span_of(&table, "a").is_some());
-        table.release(&column, 1);
-        table.remove_if_idle(0, 5);
-        assert!(span_of(&table, "a").is_some());
-        table.remove_if_idle(0, 6);
-        assert!(matches!(table.0, Repr::Empty));
+        assert!(table.ending_in(0..8).map(|(slot, _)| slot).eq([0]));
     }
 
     #[test]

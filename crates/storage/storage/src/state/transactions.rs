@@ -84,7 +84,7 @@ impl<P: Location> State<P> {
             excluded.clear();
         }
         excluded.push(meta.base..meta.last + 1);
-        for range in excluded {
+        for range in &excluded {
             let last = range.end - 1;
             transactions.excluded.add(range.start..=last);
             transactions.counted.add(range.start..=last);
@@ -96,6 +96,7 @@ impl<P: Location> State<P> {
             let blocks = block_of(range.start)..=block_of(last);
             self.dirty.extend(blocks.map(|block| RowKey::Excluded(id, block)));
         }
+        self.update_subjects(id, &excluded);
     }
 
     /// Discards the excluded offsets below the first indexed batch, which no read can return.

@@ -104,6 +104,14 @@ impl<P> WalBatches<P> {
         batch.location.as_ref()
     }
 
+    /// Returns the subject slot of a record, if its batch has one slot per record.
+    pub(super) fn slot_mut(&mut self, offset: Offset) -> Option<&mut u32> {
+        let at = self.search(offset);
+        let batch = self.batches.get_mut(at)?;
+        let Column::Each(slots) = &mut batch.column else { return None };
+        slots.get_mut(usize::try_from(offset.checked_sub(batch.base)?).ok()?)
+    }
+
     /// Removes the batch that begins at `base`.
     pub(super) fn remove(&mut self, base: Offset) -> Option<(P, Column)> {
         let at = self.search(base);

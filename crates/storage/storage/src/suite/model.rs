@@ -711,6 +711,11 @@ fn filters() -> Vec<Filter> {
 }
 
 fn subjects_difference(engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
+    let subjects: BTreeSet<_> = log.visible().map(|(_, record)| record.subject.bytes()).collect();
+    let result = differ("subject count", &engine.subject_count(id), &Ok(subjects.len() as u64));
+    if result.is_some() {
+        return result;
+    }
     for filter in filters() {
         let matching: Vec<_> = log
             .visible()

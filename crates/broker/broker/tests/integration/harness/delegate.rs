@@ -105,6 +105,10 @@ macro_rules! delegate_lookups {
             self.inner.subject(log, subject)
         }
 
+        fn subject_count(&self, log: storage::LogId) -> Result<u64, storage::ReadError> {
+            self.inner.subject_count(log)
+        }
+
         fn subjects(
             &self,
             log: storage::LogId,

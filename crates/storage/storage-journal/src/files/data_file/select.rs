@@ -1,9 +1,12 @@
 //! Matches a filter against the subject dictionary of an extent.
 //!
-//! The dictionary is sorted. A literal filter is a binary search, and a wildcard filter is tested
-//! only against the subjects that start with its literal prefix.
+//! The dictionary is sorted. A literal filter and a filter for all subjects below a prefix are
+//! binary searches. Other filters are tested against the subjects with their literal prefix.
 
-use model::filter::{Filter, FilterToken};
+use std::ops::Range;
+
+use model::filter::{Filter, FilterToken, WildcardScope};
+use storage::state::query::is_prefix_filter;
 
 use super::extent_index::ExtentIndex;
 
@@ -12,7 +15,7 @@ use super::extent_index::ExtentIndex;
 pub(super) enum SubjectSelection {
     None,
     All,
-    One(u32),
+    Range(Range<u32>),
     Several(Vec<u64>),
 }
 
@@ -21,7 +24,7 @@ impl SubjectSelection {
         match self {
             Self::None => false,
             Self::All => true,
-            Self::One(one) => *one == id,
+            Self::Range(ids) => ids.contains(&id),
             Self::Several(bits) => {
                 let word = usize::try_from(id / 64).ok().and_then(|word| bits.get(word));
                 word.is_some_and(|word| word >> (id % 64) & 1 == 1)
@@ -53,21 +56,23 @@ fn literal_prefix(filter: &Filter) -> Vec<u8> {
 impl ExtentIndex {
     /// Returns the subjects that match `filter`, or `None` if a stored subject is invalid.
     pub(super) fn select(&self, filter: &Filter) -> Option<SubjectSelection> {
-        let mut selection = Vec::new();
-        let mut count = 0_u32;
-        if let Some(subject) = filter.as_literal() {
-            let id = self.lower_bound(subject.as_bytes());
-            if self.bytes_of(id) == Some(subject.as_bytes()) {
-                return Some(if self.subject_count() == 1 {
-                    SubjectSelection::All
-                } else {
-                    SubjectSelection::One(id)
-                });
-            }
-            return Some(SubjectSelection::None);
+        if *filter == Filter::everything(WildcardScope::All) {
+            return Some(SubjectSelection::All);
         }
         let prefix = literal_prefix(filter);
-        for id in self.lower_bound(&prefix)..self.subject_count() {
+        let first = self.lower_bound(&prefix);
+        let matches_prefix =
+            self.bytes_of(first) == Some(&prefix[..]) && filter.matches_canonical(&prefix);
+        if filter.is_literal() {
+            return Some(self.select_range(first..first + u32::from(matches_prefix)));
+        }
+        if is_prefix_filter(filter) && !matches_prefix {
+            let bound = |next: u8| self.lower_bound(&[&prefix[..], &[next]].concat());
+            return Some(self.select_range(bound(b'/')..bound(b'/' + 1)));
+        }
+        let mut selection = Vec::new();
+        let mut count = 0_u32;
+        for id in first..self.subject_count() {
             if !self.bytes_of(id)?.starts_with(&prefix) {
                 break;
             }
@@ -83,6 +88,14 @@ impl ExtentIndex {
             all if all == self.subject_count() => SubjectSelection::All,
             _ => SubjectSelection::Several(selection),
         })
+    }
+
+    fn select_range(&self, ids: Range<u32>) -> SubjectSelection {
+        match ids.end.saturating_sub(ids.start) {
+            0 => SubjectSelection::None,
+            all if all == self.subject_count() => SubjectSelection::All,
+            _ => SubjectSelection::Range(ids),
+        }
     }
 
     /// Returns the index of the first subject that is not less than `name`.
@@ -143,7 +156,7 @@ mod tests {
                 assert_eq!(selection.contains(id as u32), filter.matches(name), "{text} {name}");
             }
         }
-        let everything = index.select(&Filter::everything(model::filter::WildcardScope::All));
+        let everything = index.select(&Filter::everything(WildcardScope::All));
         assert!(matches!(everything, Some(SubjectSelection::All)));
     }
 }

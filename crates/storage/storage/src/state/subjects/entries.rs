@@ -17,7 +17,7 @@ const FREE: u32 = u32::MAX;
 pub(in crate::state) struct Entry {
     /// See [`Slot::first`](super::Slot::first).
     pub(super) first: Offset,
-    /// The offset after the last record, or 0 if there never was one.
+    /// The offset after the last record, or 0 if there is none.
     pub(super) end: Offset,
     /// The number of records in WAL batches that refer to this slot.
     pub(super) wal_records: u32,
@@ -34,8 +34,8 @@ impl Entry {
     }
 
     /// Returns `true` if no WAL batch refers to the subject and it has no visible record.
-    pub(super) fn is_idle(&self, first: Offset) -> bool {
-        self.wal_records == 0 && self.end <= first
+    pub(super) fn is_idle(&self) -> bool {
+        self.wal_records == 0 && self.end == 0
     }
 }
 
@@ -46,9 +46,15 @@ struct Chunk {
     names: Vec<u8>,
     /// The approximate bytes of `names` that belong to freed slots.
     unused: usize,
+    /// The free slots among `entries`.
+    free: Vec<u32>,
 }
 
 impl Chunk {
+    fn is_full(&self) -> bool {
+        self.free.is_empty() && self.entries.len() == CHUNK_SLOTS
+    }
+
     fn compact(&mut self) {
         let mut names = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.name != FREE) {
@@ -76,15 +82,15 @@ fn name_of<'a>(names: &'a [u8], entry: &Entry) -> &'a [u8] {
 #[derive(Debug, Default)]
 pub(super) struct Entries {
     chunks: Vec<Chunk>,
-    free: Vec<u32>,
+    /// The numbers of the chunks that are not full.
+    open: Vec<usize>,
 }
 
 impl Entries {
-    /// Returns the number of slots, including free ones.
-    fn slots(&self) -> usize {
-        self.chunks
-            .last()
-            .map_or(0, |last| (self.chunks.len() - 1) * CHUNK_SLOTS + last.entries.len())
+    /// Returns the last offset of the subject in a slot.
+    pub(super) fn last(&self, slot: u32) -> Option<Offset> {
+        let chunk = self.chunks.get(slot as usize / CHUNK_SLOTS)?;
+        chunk.entries.get(slot as usize % CHUNK_SLOTS)?.end.checked_sub(1)
     }
 
     /// Returns the name and the state of the subject in a slot.
@@ -106,41 +112,50 @@ impl Entries {
 
     /// Adds a subject without records, and returns its slot.
     pub(super) fn insert(&mut self, name: &[u8]) -> u32 {
-        let next = u32::try_from(self.slots()).expect("fewer subjects than 2^32");
-        let slot = self.free.pop().unwrap_or(next);
-        let (number, index) = (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS);
+        let number = self.open.pop().unwrap_or(self.chunks.len());
         if number == self.chunks.len() {
             // Most logs never need a second chunk.
             self.chunks.reserve_exact(usize::from(number == 0));
             self.chunks.push(Chunk::default());
         }
         let chunk = &mut self.chunks[number];
+        let next = number * CHUNK_SLOTS + chunk.entries.len();
+        let next = u32::try_from(next).expect("fewer subjects than 2^32");
+        let slot = chunk.free.pop().unwrap_or(next);
         let entry = Entry { name: push_name(&mut chunk.names, name), ..Entry::default() };
-        match chunk.entries.get_mut(index) {
+        match chunk.entries.get_mut(slot as usize % CHUNK_SLOTS) {
             Some(free) => *free = entry,
             None => chunk.entries.push(entry),
         }
-        if slot == next && index + 1 == CHUNK_SLOTS {
+        if !chunk.is_full() {
+            self.open.push(number);
+        } else if slot == next {
             chunk.names = chunk.names.clone();
         }
         slot
     }
 
-    /// Frees an occupied slot.
+    /// Frees an occupied slot whose subject is idle.
     pub(super) fn remove(&mut self, slot: u32) {
-        let unused = 1 + self.name(slot).len();
-        let chunk = &mut self.chunks[slot as usize / CHUNK_SLOTS];
+        let (unused, number) = (1 + self.name(slot).len(), slot as usize / CHUNK_SLOTS);
+        let chunk = &mut self.chunks[number];
+        if chunk.is_full() {
+            self.open.push(number);
+        }
         chunk.entries[slot as usize % CHUNK_SLOTS].name = FREE;
         chunk.unused += unused;
-        if chunk.unused > chunk.names.len() / 2 {
+        chunk.free.push(slot);
+        if chunk.free.len() == chunk.entries.len() {
+            *chunk = Chunk::default();
+        } else if chunk.unused > chunk.names.len() / 2 {
             chunk.compact();
         }
-        self.free.push(slot);
     }
 
     /// Iterates over the occupied slots.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Entry)> {
-        let all = (0..).zip(self.chunks.iter().flat_map(|chunk| &chunk.entries));
+        let chunks = (0_u32..).step_by(CHUNK_SLOTS).zip(&self.chunks);
+        let all = chunks.flat_map(|(first, chunk)| (first..).zip(&chunk.entries));
         all.filter(|(_, entry)| entry.name != FREE)
     }
 }

@@ -1,7 +1,8 @@
 //! The subject table of a log with more than one subject.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
+use std::ops::Range;
 
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::filter::Filter;
@@ -9,14 +10,21 @@ use model::subject::Subject;
 
 use super::Slot;
 use super::entries::{Entries, Entry};
+use super::last_offsets::LastOffsets;
 use super::order::SlotOrder;
 use crate::engine::Offset;
 use crate::state::log::DeletedOffsets;
 use crate::state::memory_usage::SUBJECT_NAME_BYTES;
 
 /// The number of subjects that need as much memory as an empty map, and as a short list of offsets.
-const MAP_WEIGHT: usize = 6;
+const MAP_WEIGHT: usize = 9;
 const NEWEST_WEIGHT: usize = 2;
+/// The number of idle subjects that are kept, because a log that is drained often needs them again.
+const IDLE_KEPT: usize = 64;
+/// One pass over all subjects is cheaper than a search for each of one in this many.
+const PASS_RATIO: usize = 16;
+/// The number of unresolved subjects below which their memory does not justify a search.
+const UNRESOLVED_MIN: usize = 256;
 
 /// Maps subjects to reusable slot numbers and tracks the offsets of each subject.
 #[derive(Debug, Default)]
@@ -28,8 +36,11 @@ pub(super) struct SubjectMap {
     hasher: DefaultHashBuilder,
     /// See [`Slot::newest`].
     newest: HashMap<u32, VecDeque<Offset>>,
-    /// The number of subjects after the last sweep.
-    swept: usize,
+    by_last: LastOffsets,
+    /// The slots whose last record was removed, and whose previous record is unknown.
+    unresolved: BTreeSet<u32>,
+    /// The slots that have been idle at some time since the last sweep.
+    idle: Vec<u32>,
     /// The sum of the name lengths, each divided by [`SUBJECT_NAME_BYTES`].
     long_names: usize,
 }
@@ -40,16 +51,9 @@ impl SubjectMap {
         MAP_WEIGHT + self.by_hash.len() + self.long_names + NEWEST_WEIGHT * self.newest.len()
     }
 
-    /// Removes an occupied slot from the indexes and makes it reusable.
-    fn free_slot(&mut self, slot: u32) {
-        let name = self.entries.name(slot);
-        if let Ok(found) = self.by_hash.find_entry(self.hasher.hash_one(name), |it| *it == slot) {
-            found.remove();
-        }
-        self.long_names -= name.len() / SUBJECT_NAME_BYTES;
-        self.in_order.remove(&self.entries, slot);
-        self.newest.remove(&slot);
-        self.entries.remove(slot);
+    /// Returns the number of subjects that have a last offset.
+    pub(super) fn len(&self) -> usize {
+        self.by_last.len()
     }
 
     /// See [`SubjectTable::find`](super::SubjectTable::find).
@@ -109,28 +113,96 @@ impl SubjectMap {
                 newest.pop_front();
             }
         }
-        entry.end = entry.end.max(offset.saturating_add(1));
-        !entry.set_dirty(true)
+        let last = offset.max(entry.end.saturating_sub(1));
+        self.set_last(slot, Some(last))
     }
 
-    /// See [`SubjectTable::remove_if_idle`](super::SubjectTable::remove_if_idle).
-    pub(super) fn remove_if_idle(&mut self, slot: u32, first: Offset) {
-        if self.entries.get(slot).is_some_and(|(_, entry)| entry.is_idle(first)) {
-            self.free_slot(slot);
+    /// See [`SubjectTable::set_last`](super::SubjectTable::set_last).
+    pub(super) fn set_last(&mut self, slot: u32, last: Option<Offset>) -> bool {
+        let Some(entry) = self.entries.get_mut(slot) else { return false };
+        let before = entry.end.checked_sub(1);
+        entry.end = last.map_or(0, |last| last + 1);
+        let was_dirty = entry.set_dirty(true);
+        if before != last {
+            match last {
+                Some(last) => self.by_last.insert(last, slot),
+                None => self.release(slot, 0),
+            }
+            if let Some(before) = before {
+                self.by_last.remove(&self.entries, before);
+            }
+            self.unresolved.remove(&slot);
+        }
+        !was_dirty
+    }
+
+    /// Indexes the last offsets that were set with [`Self::change`].
+    pub(super) fn index_last_offsets(&mut self) {
+        self.by_last = LastOffsets::of(&self.entries);
+    }
+
+    /// See [`SubjectTable::ending_in`](super::SubjectTable::ending_in).
+    pub(super) fn ending_in(&self, range: Range<Offset>) -> impl DoubleEndedIterator<Item = u32> {
+        self.by_last.within(&self.entries, range)
+    }
+
+    /// See [`SubjectTable::mark_unresolved`](super::SubjectTable::mark_unresolved).
+    pub(super) fn mark_unresolved(&mut self, slot: u32) -> bool {
+        self.unresolved.insert(slot);
+        self.unresolved.len() >= UNRESOLVED_MIN.max(self.len() / PASS_RATIO)
+    }
+
+    pub(super) fn unresolved(&self) -> Vec<u32> {
+        self.unresolved.iter().copied().collect()
+    }
+
+    /// See [`SubjectTable::release_slot`](super::SubjectTable::release_slot).
+    pub(super) fn release(&mut self, slot: u32, records: u32) {
+        let Some(entry) = self.entries.get_mut(slot) else { return };
+        entry.wal_records = entry.wal_records.saturating_sub(records);
+        if entry.is_idle() && (self.idle.len() > IDLE_KEPT || !self.idle.contains(&slot)) {
+            self.idle.push(slot);
         }
     }
 
     /// See [`SubjectTable::sweep`](super::SubjectTable::sweep).
-    pub(super) fn sweep(&mut self, first: Offset) -> Vec<Subject> {
-        if self.by_hash.len() < 2 * self.swept + 64 {
-            return Vec::new();
+    pub(super) fn sweep(&mut self) {
+        if self.idle.len() <= IDLE_KEPT {
+            return;
         }
-        let idle = self.entries.iter().filter(|(_, entry)| entry.is_idle(first));
-        let idle: Vec<u32> = idle.map(|(slot, _)| slot).collect();
-        let removed = idle.iter().filter_map(|slot| Some(self.get(*slot)?.subject())).collect();
-        idle.into_iter().for_each(|slot| self.free_slot(slot));
-        self.swept = self.by_hash.len();
-        removed
+        let is_one_pass = self.idle.len() > self.by_hash.len() / PASS_RATIO;
+        for slot in std::mem::take(&mut self.idle) {
+            let idle = self.entries.get(slot).filter(|(_, entry)| entry.is_idle());
+            let Some((name, _)) = idle else { continue };
+            let hash = self.hasher.hash_one(name);
+            if let Ok(found) = self.by_hash.find_entry(hash, |other| *other == slot) {
+                found.remove();
+            }
+            if !is_one_pass {
+                self.in_order.remove(&self.entries, slot);
+            }
+            self.long_names -= name.len() / SUBJECT_NAME_BYTES;
+            self.newest.remove(&slot);
+            self.entries.remove(slot);
+        }
+        if is_one_pass {
+            self.in_order.retain(|slot| self.entries.get(*slot).is_some());
+        }
+        let capacity = 4 * (self.by_hash.len() + IDLE_KEPT);
+        self.by_hash.shrink_to(capacity, |slot| self.hasher.hash_one(self.entries.name(*slot)));
+        self.newest.shrink_to(capacity);
+    }
+
+    /// See [`SubjectTable::outermost`](super::SubjectTable::outermost).
+    pub(super) fn outermost(&self) -> impl Iterator<Item = &[u8]> {
+        self.in_order.outermost().map(|slot| self.entries.name(slot))
+    }
+
+    /// See [`SubjectTable::few_matching`](super::SubjectTable::few_matching).
+    pub(super) fn few_matching(&self, filter: &Filter, examined: usize) -> Option<Vec<Slot<'_>>> {
+        let mut scan = self.in_order.scan(&self.entries, filter, None);
+        let found = scan.by_ref().take(examined).filter_map(|slot| self.get(slot?)).collect();
+        scan.next().is_none().then_some(found)
     }
 
     /// See [`SubjectTable::matching`](super::SubjectTable::matching).
@@ -139,7 +211,7 @@ impl SubjectMap {
         filter: &'a Filter,
         after: Option<&Subject>,
     ) -> Box<dyn Iterator<Item = (u32, Slot<'a>)> + 'a> {
-        let found = self.in_order.matching(&self.entries, filter, after);
+        let found = self.in_order.scan(&self.entries, filter, after).flatten();
         Box::new(found.filter_map(|slot| Some((slot, self.get(slot)?))))
     }
 
@@ -178,7 +250,8 @@ mod tests {
                     expected.insert(&subject, map.insert(subject.as_bytes()));
                 }
                 Some(slot) if step >= 10_000 => {
-                    map.remove_if_idle(slot, 0);
+                    map.idle = vec![slot; if step % 50 == 0 { 1_000 } else { IDLE_KEPT + 1 }];
+                    map.sweep();
                     expected.remove(&subject);
                 }
                 Some(_) | None => {}

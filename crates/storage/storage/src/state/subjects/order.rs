@@ -61,13 +61,29 @@ impl SlotOrder {
         }
     }
 
-    /// Iterates in order over the slots that match `filter`, starting after `after`.
-    pub(super) fn matching<'a>(
+    /// Keeps only the slots for which `keep` returns `true`.
+    pub(super) fn retain(&mut self, keep: impl Fn(&u32) -> bool) {
+        self.runs.retain_mut(|slots| {
+            slots.retain(&keep);
+            slots.shrink_to(2 * slots.len());
+            !slots.is_empty()
+        });
+    }
+
+    /// Iterates over the first and the last slot.
+    pub(super) fn outermost(&self) -> impl Iterator<Item = u32> {
+        let mut all = self.runs.iter().flatten().copied();
+        all.next().into_iter().chain(all.next_back())
+    }
+
+    /// Iterates in order over the slots that match `filter`, starting after `after`. Every other
+    /// slot that is examined gives `None`, so that the caller can limit the cost.
+    pub(super) fn scan<'a>(
         &'a self,
         entries: &'a Entries,
         filter: &'a Filter,
         after: Option<&Subject>,
-    ) -> impl Iterator<Item = u32> + use<'a> {
+    ) -> impl Iterator<Item = Option<u32>> + use<'a> {
         let mut position = self.seek(entries, first_reachable(filter).as_bytes());
         if let Some(after) = after {
             // The separator sorts first, so no name lies between `after` and this one.
@@ -81,13 +97,14 @@ impl SlotOrder {
                 };
                 position.1 += 1;
                 match scan_action(filter, entries.name(slot)) {
-                    ScanAction::Match => return Some(slot),
+                    ScanAction::Match => return Some(Some(slot)),
                     ScanAction::Next => {}
                     ScanAction::Seek(to) => {
                         position = position.max(self.seek(entries, to.as_bytes()));
                     }
                     ScanAction::End => position = (self.runs.len(), 0),
                 }
+                return Some(None);
             }
         })
     }

@@ -1,0 +1,281 @@
+//! The queries that the subject table answers or narrows, so that their cost follows their result
+//! and not the size of the log (ADR 101).
+
+use std::ops::Range;
+
+use hashbrown::HashMap;
+use model::filter::{Filter, FilterToken, WildcardScope};
+use model::subject::Subject;
+
+use super::{ATTEMPTS, BatchSource, FetchError, Query, failed};
+use crate::engine::{LogId, Offset, ReadError, SubjectSpan};
+use crate::state::Location;
+use crate::state::log::{DeletedOffsets, Extent, Log};
+
+/// The bounds on the number of subjects that are examined to narrow a search.
+const EXAMINED_MIN: usize = 4;
+const EXAMINED_MAX: usize = 512;
+/// The number of offsets that a search must cover for each further subject that is examined.
+const OFFSETS_PER_EXAMINED: u64 = 64;
+/// The number of unresolved subjects up to which each gets its own search.
+const SEARCHES_MAX: usize = 16;
+/// Maximum number of subjects that one pass over the log resolves.
+const PASS_SUBJECTS: usize = 1 << 16;
+/// The number of subjects that are corrected per acquisition of the lock.
+const CORRECTED_PER_LOCK: usize = 1_024;
+
+/// The subject table's answer to a search.
+pub(super) enum SearchScope {
+    /// These ascending offsets are the result.
+    Offsets(Vec<Offset>),
+    /// All matching records are in this range, which is not empty.
+    Range(Range<Offset>),
+    /// The filter can match too many subjects to examine them.
+    Unknown,
+}
+
+/// Returns `true` if a filter is one or more literal tokens followed by a wildcard for the rest.
+/// The subjects that it matches are adjacent in the order of their tokens.
+pub fn is_prefix_filter(filter: &Filter) -> bool {
+    let is_literal = |token: &FilterToken<'_>| matches!(token, FilterToken::Literal(_));
+    filter.tokens().next().as_ref().is_some_and(is_literal)
+        && matches!(
+            filter.tokens().find(|token| !is_literal(token)),
+            Some(FilterToken::TailZero | FilterToken::TailOne)
+        )
+}
+
+impl<P: Location> Log<P> {
+    /// Returns `true` if the filter is known to match every record.
+    pub(super) fn matches_all(&self, filter: &Filter) -> bool {
+        *filter == Filter::everything(WildcardScope::All)
+            || (filter.is_literal() || is_prefix_filter(filter))
+                && self.subjects.outermost().all(|name| filter.matches_canonical(name))
+    }
+
+    /// Finds the part of `range` in which `filter` can match.
+    pub(super) fn scope(&self, filter: &Filter, range: &Range<Offset>) -> SearchScope {
+        let end = range.end.min(self.stable_limit().unwrap_or(self.row.next));
+        let range = range.start.max(self.row.first)..end;
+        if range.is_empty() {
+            return SearchScope::Offsets(Vec::new());
+        }
+        if !filter.is_literal() && self.matches_all(filter) {
+            return SearchScope::Range(range);
+        }
+        let affordable = usize::try_from((end - range.start) / OFFSETS_PER_EXAMINED);
+        let examined = affordable.unwrap_or(usize::MAX).clamp(EXAMINED_MIN, EXAMINED_MAX);
+        let Some(slots) = self.subjects.few_matching(filter, examined) else {
+            return SearchScope::Unknown;
+        };
+        let (mut offsets, mut is_complete) = (Vec::new(), true);
+        for slot in slots {
+            let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
+            if let Some(known) = self.known_offsets(&slot) {
+                offsets.extend(known.filter(|offset| range.contains(offset)));
+            } else if slot.first < end {
+                offsets.extend([slot.first.max(range.start), last.min(end - 1)]);
+                is_complete = false;
+            }
+        }
+        offsets.sort_unstable();
+        match offsets[..] {
+            [first, .., last] if !is_complete => SearchScope::Range(first..last + 1),
+            _ => SearchScope::Offsets(offsets),
+        }
+    }
+}
+
+/// A subject whose last record was removed.
+struct UnresolvedSubject {
+    subject: Subject,
+    /// The offsets that can have its other records. The removed record is at the end.
+    range: Range<Offset>,
+    /// The last visible record, once it is found.
+    found: Option<Offset>,
+}
+
+impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
+    /// See [`Engine::subject`](crate::Engine::subject).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the engine method.
+    pub fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
+        let (first, last, hidden) = {
+            let state = self.state();
+            let Some(found) = state.existing(log) else { return Ok(None) };
+            let slot = found.subjects.find(subject).and_then(|slot| found.subjects.get(slot));
+            let Some((last, slot)) = slot.and_then(|slot| Some((slot.last?, slot))) else {
+                return Ok(None);
+            };
+            let first = found.known_offsets(&slot).and_then(|mut offsets| offsets.next());
+            (first.unwrap_or(slot.first).max(found.row.first), last, found.hidden_from_search())
+        };
+        if !hidden.hides(last) {
+            return Ok(Some(SubjectSpan { first, last }));
+        }
+        let before = hidden.stable_limit.map_or(last, |limit| limit.min(last));
+        let found = self.last_within(log, &Filter::literal(subject), first..before)?;
+        // A transaction that is open can still make the last record visible.
+        if !hidden.is_unstable(last) {
+            self.state_mut().correct_last(log, subject, last, found);
+        }
+        Ok(found.map(|last| SubjectSpan { first, last }))
+    }
+
+    /// See [`Engine::subjects`](crate::Engine::subjects).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the engine method.
+    pub fn subjects(
+        &self,
+        log: LogId,
+        filter: &Filter,
+        after: Option<&Subject>,
+        limit: usize,
+    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
+        let mut spans = Vec::new();
+        let mut after = after.cloned();
+        while spans.len() < limit {
+            let page: Vec<Subject> = {
+                let state = self.state();
+                let Some(found) = state.existing(log) else { return Ok(spans) };
+                let matching = found.subjects.matching(filter, after.as_ref());
+                let visible = matching.filter(|(_, slot)| slot.last.is_some());
+                let subjects = visible.map(|(_, slot)| slot.subject());
+                subjects.take(limit - spans.len()).collect()
+            };
+            let Some(last) = page.last() else { break };
+            after = Some(last.clone());
+            for subject in page {
+                if let Some(span) = self.subject(log, &subject)? {
+                    spans.push((subject, span));
+                }
+            }
+        }
+        Ok(spans)
+    }
+
+    /// See [`Engine::subject_count`](crate::Engine::subject_count).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the engine method.
+    pub fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
+        self.resolve_subjects(log)?;
+        let (mut count, unstable) = {
+            let state = self.state();
+            let Some(found) = state.existing(log) else { return Ok(0) };
+            let stable = found.stable_limit().unwrap_or(Offset::MAX);
+            let unstable = found.subjects.ending_in(stable..Offset::MAX);
+            let unstable: Vec<_> = unstable.map(|(_, slot)| slot.subject()).collect();
+            (found.subjects.len() - unstable.len(), unstable)
+        };
+        for subject in unstable {
+            count += usize::from(self.subject(log, &subject)?.is_some());
+        }
+        Ok(count as u64)
+    }
+
+    /// Searches for the last records of the unresolved subjects of a log, and frees the subjects
+    /// that have none.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError`] if a data file is unreadable.
+    pub fn resolve_subjects(&self, log: LogId) -> Result<(), ReadError> {
+        let slots = self.state().existing(log).map(|log| log.subjects.unresolved());
+        for slots in slots.unwrap_or_default().chunks(PASS_SUBJECTS) {
+            let (mut subjects, flushed) = self.resolve_in_wal(log, slots);
+            let (mut before, mut attempts) = (flushed, 0);
+            loop {
+                let open = subjects.iter().filter(|one| one.found.is_none());
+                let ends = open.filter(|one| one.range.start < before).map(|one| one.range.end);
+                let Some((extent, hidden)) = ends.max().and_then(|end| {
+                    let state = self.state();
+                    let log = state.existing(log)?;
+                    Some((log.index.extent_below(end.min(before))?, log.hidden_from_search()))
+                }) else {
+                    break;
+                };
+                match self.resolve_in_extent(&extent, &hidden, &mut subjects) {
+                    Ok(()) => before = extent.base,
+                    Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
+                    Err(error) => return Err(failed(error)),
+                }
+            }
+            for part in subjects.chunks(CORRECTED_PER_LOCK) {
+                let mut state = self.state_mut();
+                for one in part {
+                    state.correct_last(log, &one.subject, one.range.end, one.found);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the unresolved subjects among `slots` with their last records in the WAL, and the
+    /// offset below which the extents must be searched.
+    fn resolve_in_wal(&self, log: LogId, slots: &[u32]) -> (Vec<UnresolvedSubject>, Offset) {
+        let state = self.state();
+        let Some(log) = state.existing(log) else { return (Vec::new(), 0) };
+        let hidden = log.hidden_from_search();
+        let (mut subjects, mut open) = (Vec::new(), HashMap::new());
+        let (mut start, mut end) = (Offset::MAX, 0);
+        for index in slots {
+            if let Some(slot) = log.subjects.get(*index)
+                && let Some(last) =
+                    slot.last.filter(|at| hidden.hides(*at) && !hidden.is_unstable(*at))
+            {
+                let range = slot.first.max(hidden.first)..last;
+                (start, end) = (start.min(range.start), end.max(last));
+                open.insert(*index, subjects.len());
+                subjects.push(UnresolvedSubject { subject: slot.subject(), range, found: None });
+            }
+        }
+        for batch in log.index.below(end).rev() {
+            if open.is_empty() || batch.last < start {
+                break;
+            }
+            for offset in (batch.base..=batch.last).rev().filter(|at| !hidden.hides(*at)) {
+                if let Some(position) = open.remove(&batch.column.of(batch.index(offset))) {
+                    subjects[position].found = Some(offset);
+                }
+            }
+        }
+        (subjects, log.index.last_extent().map_or(0, |extent| extent.last + 1))
+    }
+
+    fn resolve_in_extent(
+        &self,
+        extent: &Extent,
+        hidden: &DeletedOffsets,
+        subjects: &mut [UnresolvedSubject],
+    ) -> Result<(), FetchError> {
+        let is_open = |one: &&mut UnresolvedSubject| {
+            one.found.is_none() && one.range.start <= extent.last && one.range.end > extent.base
+        };
+        let open: Vec<_> = subjects.iter_mut().filter(is_open).collect();
+        let listed = match open.len() > SEARCHES_MAX {
+            true => self.source.last_per_subject(extent, hidden)?,
+            false => None,
+        };
+        for one in open {
+            one.found = match &listed {
+                Some(listed) => listed
+                    .binary_search_by_key(&one.subject.as_bytes(), |(name, _)| name.as_bytes())
+                    .ok()
+                    .map(|at| listed[at].1),
+                None => self.source.last(
+                    extent,
+                    &Filter::literal(&one.subject),
+                    one.range.end,
+                    hidden,
+                )?,
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Updates the subject table when records are removed, and frees the subjects that have no record
+//! left (ADR 101).
+//!
+//! When the last record of a subject is removed, the state usually knows the previous one, or that
+//! there is none. Otherwise the subject is *unresolved* until a query has searched the log.
+
+use std::ops::Range;
+
+use model::subject::Subject;
+
+use super::log::Log;
+use super::memory_usage::EntryKind;
+use super::subjects::{REMOVED_SLOT, Slot};
+use super::{Location, State};
+use crate::engine::{LogId, Offset};
+
+impl<P: Location> Log<P> {
+    /// Returns `true` if no search can ever find the record again.
+    fn is_removed(&self, offset: Offset) -> bool {
+        let extra = self.extra();
+        offset < self.row.first
+            || extra.deleted.contains(offset)
+            || extra.transactions.as_ref().is_some_and(|all| all.excluded.contains(offset))
+    }
+
+    /// Returns the ascending offsets of all remaining records of a subject, or `None` if only a
+    /// search can find them.
+    pub(super) fn known_offsets<'a>(
+        &'a self,
+        slot: &Slot<'a>,
+    ) -> Option<impl DoubleEndedIterator<Item = Offset> + use<'a, P>> {
+        let (first, extra) = (slot.first.max(self.row.first), self.extra());
+        let is_counted = extra.policy.max_per_subject.is_some() && first >= extra.counted_from;
+        let is_alone = |last| last <= first || extra.deleted.contains_all(first..last);
+        if !is_counted && !slot.last.is_none_or(is_alone) {
+            return None;
+        }
+        let last = slot.last;
+        let older = slot.newest.into_iter().flatten().copied().filter(move |at| Some(*at) < last);
+        Some(older.chain(last).filter(|offset| !self.is_removed(*offset)))
+    }
+
+    /// Makes the WAL batches forget the subjects of the deleted records in `range` that no reader
+    /// can reach. Otherwise one remaining record would keep all subjects of its batch in memory.
+    pub(super) fn release_deleted_subjects(&mut self, range: &Range<Offset>) {
+        let flushed = self.index.last_extent().map_or(0, |extent| extent.last + 1);
+        let (start, end) =
+            (range.start.max(flushed), range.end.min(self.floor().unwrap_or(u64::MAX)));
+        if self.extra().deleted.next(start).is_none_or(|next| next >= end) {
+            return;
+        }
+        let batches = self.index.from(start).take_while(|batch| batch.base < end);
+        let offsets = batches.flat_map(|batch| batch.base.max(start)..end.min(batch.last + 1));
+        let deleted = offsets.filter(|at| self.extra().deleted.contains(*at));
+        let unneeded: Vec<_> = deleted.filter(|at| !self.is_record_needed(*at)).collect();
+        for offset in unneeded {
+            if let Some(slot) = self.index.slot_mut(offset) {
+                self.subjects.release_slot(std::mem::replace(slot, REMOVED_SLOT), 1);
+            }
+        }
+    }
+}
+
+impl<P: Location> State<P> {
+    /// Updates the subjects whose last record is in one of the ranges and has been removed.
+    pub(super) fn update_subjects(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        let Some(log) = self.logs.get(id) else { return };
+        let slots = ranges.iter().flat_map(|range| log.subjects.ending_in(range.clone()));
+        let removed = slots.filter(|(_, slot)| slot.last.is_some_and(|last| log.is_removed(last)));
+        for slot in removed.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            self.update_subject(id, slot);
+        }
+        self.sweep_subjects(id);
+    }
+
+    /// Replaces the last offset of a slot if that record has been removed.
+    fn update_subject(&mut self, id: LogId, index: u32) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let is_stale = |slot: &Slot<'_>| slot.last.is_some_and(|last| log.is_removed(last));
+        let Some(slot) = log.subjects.get(index).filter(is_stale) else { return };
+        let known = log.known_offsets(&slot).map(|mut offsets| offsets.next_back());
+        if let Some(last) = known {
+            self.set_last(id, index, last);
+        } else if log.subjects.mark_unresolved(index) {
+            self.unresolved_logs.insert(id);
+        }
+    }
+
+    fn set_last(&mut self, id: LogId, slot: u32, last: Option<Offset>) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        if log.subjects.set_last(slot, last)
+            && let Some(slot) = log.subjects.get(slot)
+        {
+            self.dirty.mark_subject(id, slot.name);
+        }
+    }
+
+    /// See [`Log::release_deleted_subjects`].
+    pub(super) fn release_deleted_subjects(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        ranges.iter().for_each(|range| log.release_deleted_subjects(range));
+        self.sweep_subjects(id);
+    }
+
+    /// Frees the subjects of a log that nothing refers to.
+    fn sweep_subjects(&mut self, id: LogId) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let before = log.subjects.heap_subjects();
+        log.subjects.sweep();
+        self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
+    }
+
+    /// Corrects a subject's last offset from `from` to `to`, after a query found that record
+    /// deleted.
+    pub(super) fn correct_last(
+        &mut self,
+        id: LogId,
+        subject: &Subject,
+        from: Offset,
+        to: Option<Offset>,
+    ) {
+        let Some(log) = self.logs.get(id) else { return };
+        let Some(slot) = log.subjects.find(subject) else { return };
+        if log.subjects.get(slot).is_some_and(|slot| slot.last == Some(from)) {
+            self.set_last(id, slot, to);
+            // The record that the query found can have been removed since.
+            self.update_subject(id, slot);
+            self.sweep_subjects(id);
+        }
+    }
+
+    /// Returns a log that has so many unresolved subjects that the engine should call
+    /// [`Query::resolve_subjects`](super::query::Query::resolve_subjects) to free their memory.
+    pub fn take_unresolved_log(&mut self) -> Option<LogId> {
+        self.unresolved_logs.pop_first()
+    }
+}
