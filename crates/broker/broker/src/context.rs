@@ -82,8 +82,12 @@ pub(crate) trait Context {
     /// message in a queue. A denial is recorded in the audit log.
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool;
 
-    /// Sends a reply, unless the request was sent without a request id.
+    /// Sends a reply, unless the request was sent without a request id. A limit error is reported
+    /// in both cases.
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
+        if let Reply::Error(RequestError::Limit(limit)) = reply {
+            model::reached_limits::report(limit);
+        }
         if let Some(request_id) = reply_to.request_id {
             self.sink().reply(reply_to.conn, request_id, reply);
         }

@@ -53,10 +53,6 @@ use crate::routing::balance::BalanceStrategy;
 use crate::routing::groups::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
 use crate::streams::single_records::LoadedRecords;
 
-/// Maximum number of messages over all queues.
-const ENTRIES_MAX: usize = 100_000_000;
-/// Maximum memory of transient messages over all queues. Further ones are rejected.
-const TRANSIENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum share of the memory budget for transient messages, in percent.
 const TRANSIENT_SHARE: u64 = 50;
 /// Maximum number of references that one operation settles or updates.
@@ -251,7 +247,7 @@ impl Queues {
 
     /// Returns the memory limit for transient messages.
     fn transient_max(&self) -> usize {
-        self.budget.share(TRANSIENT_SHARE, TRANSIENT_BYTES_MAX)
+        self.budget.share(TRANSIENT_SHARE, usize::MAX)
     }
 
     /// Recomputes the bytes that durable queues cache, and those that packing saves.
@@ -270,7 +266,7 @@ impl Queues {
 
     /// Returns `true` if the limits over all queues allow more messages.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.entries < ENTRIES_MAX && self.transient_bytes < self.transient_max()
+        self.transient_bytes < self.transient_max()
     }
 
     /// Estimates the memory of all queued messages in bytes.

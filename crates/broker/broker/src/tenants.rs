@@ -35,8 +35,6 @@ use crate::peers::Peers;
 use crate::sharding::shards::shard_channels::ShardChannels;
 use crate::sharding::shards::{HAS_SHARDS, Shards};
 
-/// Maximum number of tenants besides the default tenant.
-const TENANTS_MAX: usize = 10_000;
 /// Maximum number of a removed tenant's rows and logs that are deleted per write.
 const CLEAR_BATCH: usize = 4_096;
 /// The key of the next tenant id. It cannot collide with a tenant's row, because stored names are
@@ -88,7 +86,7 @@ pub enum TenantError {
     #[error("shard {0} not found; name shard 0 or a data shard of the cluster")]
     NoShard(ShardId),
     /// The limit on the number of tenants is reached.
-    #[error("too many tenants: the limit is {TENANTS_MAX}")]
+    #[error("too many tenants; delete one or raise limits.max_tenants")]
     TooMany,
     /// The tenant's data could not be read or written.
     #[error(transparent)]
@@ -107,6 +105,7 @@ pub struct Tenants {
     engine: Arc<dyn Engine>,
     events: Arc<dyn TenantEventSender>,
     options: OptionsFactory,
+    node: broker_api::CurrentNode,
     workers: u16,
     ports: TenantPorts,
     others: RwLock<OtherTenants>,
@@ -149,7 +148,8 @@ impl Tenants {
         let post = move |worker, event| {
             of_shard_channels.post(worker, 0, BrokerEvent(EventKind::Shard(event)))
         };
-        let shard_channels = ShardChannels::new(shard, first_options.node.clone(), Box::new(post));
+        let node = first_options.node.clone();
+        let shard_channels = ShardChannels::new(shard, node.clone(), Box::new(post));
         let peers = Arc::new(Peers::new(workers));
         let shards = Shards::new(shard_channels, 0, ShardId::META);
         let first = Broker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
@@ -162,8 +162,18 @@ impl Tenants {
         })?;
         let (others, change_lock) = (RwLock::default(), Mutex::default());
         let meta = MetaCopy::open(&*engine, shard);
-        let tenants =
-            Self { first, engine, events, options, workers, ports, others, change_lock, meta };
+        let tenants = Self {
+            first,
+            engine,
+            events,
+            options,
+            node,
+            workers,
+            ports,
+            others,
+            change_lock,
+            meta,
+        };
         for (name, number, home) in known {
             if number & DELETING == 0 {
                 tenants.open_tenant(name, number, home)?;
@@ -272,7 +282,8 @@ impl Tenants {
             if self.engine.get(table::TENANTS, name.as_bytes()).is_some() {
                 return Err(TenantError::Exists(name.to_owned()));
             }
-            if others.names.len() >= TENANTS_MAX {
+            if others.names.len() >= self.node.get().limits.max_tenants {
+                model::reached_limits::report("tenants");
                 return Err(TenantError::TooMany);
             }
         }

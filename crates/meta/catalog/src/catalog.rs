@@ -30,8 +30,6 @@ use crate::stream_options::{Extension, read_extension, write_extension};
 
 /// Maximum number of partitions per stream.
 pub const PARTITIONS_MAX: u32 = 1024;
-/// Maximum number of streams per catalog, without the internal ones.
-pub const STREAMS_MAX: usize = 100_000;
 /// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
 /// Maximum length of [`StreamOptions::copied_filters`].
@@ -449,11 +447,6 @@ impl Catalog {
         if self.streams.contains_key(name) || self.filter_views.contains_key(name) {
             return Err(RequestError::Exists);
         }
-        if self.streams.len() >= STREAMS_MAX
-            && self.streams().filter(|stream| !stream.internal).count() >= STREAMS_MAX
-        {
-            return Err(RequestError::Limit("streams"));
-        }
         check_options(&declaration.options)?;
         if declaration.options.no_capture {
             let is_valid = declaration.filters.is_empty();
@@ -520,16 +513,6 @@ impl Catalog {
     pub fn add_view(&mut self, view: View, changes: &mut Vec<RowChange>) {
         changes.push((view_key(&view.name), Some(write_view(&view))));
         self.insert_view(view);
-    }
-
-    /// Returns the number of exchanges.
-    pub fn exchange_count(&self) -> usize {
-        self.exchanges.len()
-    }
-
-    /// Returns the number of bindings.
-    pub fn binding_count(&self) -> usize {
-        self.bindings.len()
     }
 
     /// Returns the exchanges whose names sort after `after`.

@@ -141,6 +141,7 @@ impl Collector for ServerCollector {
         for (name, help, value) in node::registry::protocols::rocketmq_shared().counters() {
             out.counter(name, help, value)?;
         }
+        reached_limits(out)?;
         workers(out, node)?;
         memory(out, node)?;
         storage(out, node)?;
@@ -163,6 +164,16 @@ impl Collector for ServerCollector {
         status.management.encode(out)?;
         totals::encode(out, status, services)
     }
+}
+
+fn reached_limits(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+    let help = "Rejections and evictions at a limit. A fixed limit has no setting.";
+    let mut family = out.counters("limits_reached_total", help)?;
+    for (limit, count) in model::reached_limits::counts() {
+        let setting = model::reached_limits::setting(limit).unwrap_or_default();
+        family.sample(&[("limit", limit), ("setting", setting)], count)?;
+    }
+    Ok(())
 }
 
 /// Emits the metrics that are added up over all shards.

@@ -99,6 +99,8 @@ impl LoadedConfig {
         limits.max_pending_bytes = to_usize(config.limits.max_pending_bytes.0);
         limits.max_queued_messages = config.limits.max_queued_messages as usize;
         limits.max_subscriptions = config.limits.max_subscriptions as usize;
+        limits.max_filter_views = config.limits.max_filter_views as usize;
+        limits.max_tenants = config.limits.max_tenants as usize;
         limits.max_keep_alive_secs = self.keep_alive_secs()?;
         for text in &config.clients.auto_subscribe {
             let named = text.replace("${client}", "client").replace("${user}", "user");

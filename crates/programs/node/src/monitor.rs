@@ -3,6 +3,7 @@
 
 mod alarms;
 mod damage;
+mod limit_log;
 
 use std::io;
 use std::path::PathBuf;
@@ -184,7 +185,9 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
         let mut progress = WriterProgress::new(Instant::now(), &sources.storage.stats());
         let mut damage = DamageSampler::default();
+        let mut limits = limit_log::LimitLog::default();
         loop {
+            limits.write(Instant::now());
             poll(&sources, &mut progress, &mut damage, &seen);
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -79,6 +79,7 @@ impl OpenConnection {
             return Err(AmqpError::new(ReplyCode::NotAllowed, text));
         }
         if self.consumers.len() >= self.node.limits.max_subscriptions {
+            model::reached_limits::report("subscriptions per connection");
             let text = format!(
                 "consumer limit reached: a connection can have at most {} consumers",
                 self.node.limits.max_subscriptions

@@ -70,7 +70,7 @@ use crate::metadata::text;
 use crate::settings::Settings;
 use command::{ClientIdentity, Command};
 use context::{Context, ParkedByConnection, Random, ReplyTo};
-use limits::{GROUP_ID_BYTES_MAX, GROUPS_MAX, NODE_BYTES_MAX, TIMERS_PER_CALL};
+use limits::{GROUP_ID_BYTES_MAX, INITIAL_MEMORY_BYTES, NEW_GROUP_BYTES, TIMERS_PER_CALL};
 use member::JoinCommand;
 use offsets::CommittedOffset;
 use state::{Group, GroupState};
@@ -116,7 +116,7 @@ impl GroupCoordinator {
             parked: ParkedByConnection::new(),
             random: Random::new(seed),
             memory_bytes: 0,
-            memory_limit: NODE_BYTES_MAX,
+            memory_limit: INITIAL_MEMORY_BYTES,
             restored: false,
         }
     }
@@ -162,12 +162,13 @@ impl GroupCoordinator {
         Some(result)
     }
 
-    /// Creates the group if it does not exist. Returns `false` if the group limit is reached.
+    /// Creates the group if it does not exist. Returns `false` if there is no memory for it.
     fn create(&mut self, id: &Text, now: Now) -> bool {
         if self.groups.contains_key(id) {
             return true;
         }
-        if self.groups.len() >= GROUPS_MAX {
+        if self.memory_bytes + NEW_GROUP_BYTES > self.memory_limit {
+            model::reached_limits::report("memory for consumer groups");
             return false;
         }
         let group = Group::new(id, now.unix_ms);
@@ -548,7 +549,7 @@ impl Coordinator for GroupCoordinator {
 
     fn set_available_memory(&mut self, bytes: usize) {
         self.transactions.available_bytes = bytes;
-        self.memory_limit = self.memory_bytes.saturating_add(bytes).min(NODE_BYTES_MAX);
+        self.memory_limit = self.memory_bytes.saturating_add(bytes);
     }
 
     fn changelog_name(&self) -> Option<&'static str> {

@@ -384,7 +384,9 @@ impl Connected {
         let TailBatch { number, next_offsets: offsets, .. } = batch;
         let reply = match self.subscription(number) {
             Some(_) if self.streams.as_slice().len() >= MAX_STREAMS => {
-                Reply::Error(RequestError::Limit("stream subscriptions per connection"))
+                let limit = "stream subscriptions per connection";
+                model::reached_limits::report(limit);
+                Reply::Error(RequestError::Limit(limit))
             }
             Some((text, granted)) => {
                 let rows = vec![

@@ -373,6 +373,7 @@ fn request(
     let text = filter.as_bytes();
     let parsed = ParsedFilter::read(text).ok_or((ReasonCode::TopicFilterInvalid, None))?;
     if table.len() >= scope.limits.max_subscriptions && !table.contains(text) {
+        model::reached_limits::report("subscriptions per connection");
         return Err((ReasonCode::QuotaExceeded, None));
     }
     let grant = GrantedOptions {
@@ -430,6 +431,7 @@ fn stream_request(
         }
     }
     if table.len() >= scope.limits.max_subscriptions {
+        model::reached_limits::report("subscriptions per connection");
         return Err((ReasonCode::QuotaExceeded, None));
     }
     let grant = GrantedOptions {

@@ -361,6 +361,7 @@ impl NatsSession {
             return Ok(());
         };
         if self.subscriptions.len() >= self.peer.node.limits.max_subscriptions {
+            model::reached_limits::report("subscriptions per connection");
             encode::err(out.buffer(), "maximum subscriptions exceeded");
             return Ok(());
         }

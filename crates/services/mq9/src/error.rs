@@ -56,6 +56,12 @@ impl Error {
         Self { kind, message: message.into() }
     }
 
+    /// Reports that the limit with this name was reached, and returns its error.
+    pub(crate) fn limit(limit: &'static str, message: impl Into<String>) -> Self {
+        model::reached_limits::report(limit);
+        Self::new(ErrorKind::Limit, message)
+    }
+
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }

@@ -50,7 +50,9 @@ impl Connections {
         let idle = || InFlight { calls: 0, bytes: 0, connection: watch::Sender::new(()) };
         let own = connections.entry(conn).or_insert_with(idle);
         if own.calls >= CALLS_MAX || own.bytes >= CALL_BYTES_MAX {
-            return Err(RequestError::Limit("service calls in flight"));
+            let limit = "service calls in flight";
+            model::reached_limits::report(limit);
+            return Err(RequestError::Limit(limit));
         }
         own.calls += 1;
         own.bytes += bytes;

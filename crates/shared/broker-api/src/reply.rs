@@ -129,7 +129,7 @@ pub enum RequestError {
     Reserved,
     /// The message is too large. Contains the limit in bytes.
     TooLarge(usize),
-    /// A limit was reached. Contains the name of the limit.
+    /// A limit was reached. Contains its name, for which [`model::reached_limits`] has the setting.
     Limit(&'static str),
     /// The offset is outside the log.
     OutOfRange,
@@ -191,9 +191,7 @@ impl fmt::Display for RequestError {
             Self::TooLarge(limit) => {
                 return write!(f, "message exceeds the size limit of {limit} bytes");
             }
-            Self::Limit(what) => {
-                return write!(f, "limit of {what} reached; use fewer or raise the limit");
-            }
+            Self::Limit(what) => return f.write_str(&model::reached_limits::describe(what)),
             Self::OutOfRange => "offset out of range",
             Self::Corrupt => "record batch is corrupt",
             Self::InvalidRecord(why) => why,

@@ -30,6 +30,7 @@ pub mod intern;
 pub mod limits;
 pub mod log_throttle;
 pub mod packed;
+pub mod reached_limits;
 pub mod record;
 pub mod render;
 pub mod sharded;

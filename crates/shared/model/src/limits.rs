@@ -33,6 +33,10 @@ pub struct Limits {
     pub max_queued_messages: usize,
     /// Maximum number of subscriptions per connection.
     pub max_subscriptions: usize,
+    /// Maximum number of views over filters per tenant.
+    pub max_filter_views: usize,
+    /// Maximum number of tenants besides the default tenant.
+    pub max_tenants: usize,
     /// Maximum keep-alive interval in seconds, for protocols in which the server can set it.
     pub max_keep_alive_secs: Option<u16>,
 }
@@ -49,6 +53,8 @@ impl Default for Limits {
             slow_consumer_bytes: 64 << 20,
             max_queued_messages: 1000,
             max_subscriptions: 100_000,
+            max_filter_views: 1_000,
+            max_tenants: 10_000,
             max_keep_alive_secs: None,
         }
     }

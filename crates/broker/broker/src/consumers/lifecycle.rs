@@ -22,8 +22,6 @@ use crate::context::tables::write_error;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 
-/// Maximum number of shared consumers of a tenant.
-const CONSUMERS_MAX: usize = 1_000_000;
 /// Maximum length of the name of a consumer or of one of its groups, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 const METADATA_BYTES_MAX: usize = 256 << 10;
@@ -132,9 +130,6 @@ impl SharedConsumers {
                 let limits = stream.options.max_consumers.map(u64::from).into_iter();
                 if limits.chain(server_limit).any(|limit| self.count(put.log) as u64 >= limit) {
                     return Err(ConsumerError::TooMany.into());
-                }
-                if self.map.len() >= CONSUMERS_MAX {
-                    return Err(RequestError::Limit("consumers"));
                 }
             }
         }

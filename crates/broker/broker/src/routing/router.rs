@@ -534,6 +534,7 @@ impl SubjectRouter {
             return Some(lease.clone());
         }
         if self.leases.len() >= LEASES_MAX {
+            model::reached_limits::report("views that capture transient messages");
             return None;
         }
         let lease = Arc::new(AtomicI64::new(0));

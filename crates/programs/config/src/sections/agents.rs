@@ -15,6 +15,10 @@ section! {
         pub max_agents: u32 = 10_000,
         /// Maximum number of agents that one user owns. All anonymous clients count as one user.
         pub max_agents_per_user: u32 = 2_500,
+        /// Maximum number of tools, and of agent pipelines, per tenant.
+        pub max_tools: u32 = 1_000,
+        /// Maximum number of tools, and of agent pipelines, that one user owns.
+        pub max_tools_per_user: u32 = 250,
         /// Maximum number of unfinished tasks, and of unfinished pipeline runs, per tenant.
         pub max_tasks: u32 = 10_000,
         /// Maximum number of unfinished tasks, and of unfinished pipeline runs, that one user has
@@ -49,6 +53,7 @@ impl LoadedConfig {
             ("agents.max_tasks", agents.max_tasks.into()),
             ("agents.max_tasks_per_user", agents.max_tasks_per_user.into()),
             ("mq9.max_messages_per_mailbox", mq9.max_messages_per_mailbox.into()),
+            ("mq9.max_groups_per_mailbox", mq9.max_groups_per_mailbox.into()),
             ("mq9.max_bytes_per_mailbox", mq9.max_bytes_per_mailbox.0),
         ];
         if let Some((path, _)) = positive.into_iter().find(|(_, value)| *value == 0) {

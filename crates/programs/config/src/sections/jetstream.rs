@@ -21,7 +21,8 @@ section! {
         pub domain: String = String::new(),
         /// Tenants whose clients cannot use the JetStream API. `""` is the default tenant.
         pub disabled_tenants: Vec<String> = Vec::new(),
-        /// Maximum number of streams of each tenant, whichever protocol creates them.
+        /// Maximum number of streams of each tenant, whichever protocol creates them. `none`
+        /// allows 100,000, and announces no limit to clients.
         pub max_streams: OptionalLimit<u32> = OptionalLimit(None),
         /// Maximum number of consumers of each stream.
         pub max_consumers: OptionalLimit<u32> = OptionalLimit(None),

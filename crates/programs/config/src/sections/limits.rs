@@ -39,6 +39,10 @@ section! {
         pub max_queued_messages: u32 = 1_000,
         /// Maximum number of subscriptions per connection.
         pub max_subscriptions: u32 = 100_000,
+        /// Maximum number of views over filters per tenant.
+        pub max_filter_views: u32 = 1_000,
+        /// Maximum number of tenants besides the default tenant.
+        pub max_tenants: u32 = 10_000,
     }
 }
 

@@ -18,6 +18,8 @@ section! {
         pub max_messages_per_mailbox: u32 = 10_000,
         /// Maximum size of the messages in a mailbox.
         pub max_bytes_per_mailbox: ByteSize = ByteSize(256 << 20),
+        /// Maximum number of groups that read one mailbox.
+        pub max_groups_per_mailbox: u32 = 64,
     }
 }
 
@@ -32,6 +34,7 @@ impl Mq9Config {
             bytes_per_user: self.max_bytes_per_user.0.map_or(u64::MAX, |size| size.0),
             messages_per_mailbox: self.max_messages_per_mailbox.into(),
             bytes_per_mailbox: self.max_bytes_per_mailbox.0,
+            groups_per_mailbox: self.max_groups_per_mailbox as usize,
         }
     }
 }

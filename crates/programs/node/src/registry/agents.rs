@@ -17,6 +17,8 @@ pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
     let agents = &config.agents;
     Ok(AgentOptions {
         heartbeat_timeout: Duration::from_millis(agents.heartbeat_timeout.0),
+        max_tools: agents.max_tools as usize,
+        max_tools_per_user: agents.max_tools_per_user as usize,
         max_agents: agents.max_agents as usize,
         max_agents_per_user: agents.max_agents_per_user as usize,
         max_tasks: agents.max_tasks as usize,

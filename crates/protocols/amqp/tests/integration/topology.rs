@@ -241,7 +241,7 @@ fn broker_errors_map_to_rabbitmq_errors() {
             RequestError::Limit("queues per user"),
             406,
             "PRECONDITION_FAILED - queue 'q' in vhost '/': limit of queues per user \
-             reached; use fewer or raise the limit",
+             reached; use fewer or raise quota.queues",
         ),
         (
             bind("q", "amq.topic", "k").into(),

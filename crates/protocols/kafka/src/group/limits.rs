@@ -15,8 +15,8 @@ pub const PROTOCOLS_MAX: usize = 100;
 /// The maximum length of the client ID prefix of a generated member ID, in bytes.
 pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
 
-/// The maximum number of groups on a node.
-pub const GROUPS_MAX: usize = 100_000;
+/// The memory that must be available for a new group, in bytes.
+pub const NEW_GROUP_BYTES: usize = 4096;
 /// The maximum number of members of a consumer group or share group, whose assignments the
 /// coordinator computes again for each member that joins.
 pub const ASSIGNED_MEMBERS_MAX: usize = 2_000;
@@ -37,8 +37,8 @@ pub const OFFSETS_PER_GROUP_MAX: usize = 100_000;
 /// The maximum length of the metadata of a committed offset, in bytes
 /// (`offset.metadata.max.bytes`).
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
-/// The maximum memory use of all groups on a node, in bytes.
-pub const NODE_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The memory that all groups can use until the broker reports what is available, in bytes.
+pub const INITIAL_MEMORY_BYTES: usize = 512 * 1024 * 1024;
 
 /// The maximum time that a new member's first JoinGroup waits for the other members. The member
 /// must then retry.

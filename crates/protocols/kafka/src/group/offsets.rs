@@ -175,7 +175,11 @@ impl CommittedOffsets {
             return metadata.saturating_sub(old.metadata.len()) <= available_bytes;
         }
         let named = if self.topics.contains_key(topic) { 0 } else { TOPIC_BYTES + topic.len() };
-        self.count < OFFSETS_PER_GROUP_MAX && OFFSET_BYTES + named + metadata <= available_bytes
+        if self.count >= OFFSETS_PER_GROUP_MAX {
+            model::reached_limits::report("committed offsets per group");
+            return false;
+        }
+        OFFSET_BYTES + named + metadata <= available_bytes
     }
 
     pub(super) fn put(&mut self, topic: &Text, partition: i32, committed: CommittedOffset) {

@@ -14,7 +14,7 @@ use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
 
 use super::GroupCoordinator;
 use super::context::ReplyTo;
-use super::limits::{GROUP_ID_BYTES_MAX, GROUPS_MAX, OFFSET_METADATA_BYTES_MAX};
+use super::limits::{GROUP_ID_BYTES_MAX, OFFSET_METADATA_BYTES_MAX};
 use super::offsets::CommittedOffset;
 use super::state::Group;
 use super::transaction::{ENTRY_BYTES, TransactionState};
@@ -207,9 +207,7 @@ impl GroupCoordinator {
                     self.memory_limit.saturating_sub(self.memory_bytes),
                 )
             }),
-            None => {
-                self.groups.len() < GROUPS_MAX && self.memory_bytes + bytes <= self.memory_limit
-            }
+            None => self.memory_bytes + bytes <= self.memory_limit,
         };
         if !has_room {
             return Err(ErrorCode::InvalidCommitOffsetSize);

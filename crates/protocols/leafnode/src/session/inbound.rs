@@ -57,6 +57,7 @@ impl LeafLinkSession {
             return Ok(());
         }
         if !is_known && self.subscriptions.len() >= self.peer.node.limits.max_subscriptions {
+            model::reached_limits::report("subscriptions per connection");
             self.reject(format_args!("a subscription: raise limits.max_subscriptions"));
             return Ok(());
         }

@@ -36,8 +36,6 @@ use crate::requests::{Stored, capturing_stream, header, lock, stream_id};
 const PREFIX: &str = "sites";
 /// The header that marks a record from the backlog.
 const BACKLOG_HEADER: &str = "Sync-Backlog";
-/// Maximum number of sites per tenant.
-const SITES_MAX: usize = 100_000;
 /// The approximate memory of a listed site in bytes.
 const SITE_BYTES: usize = 1 << 10;
 /// The number of installations of a site whose positions are kept. If two servers use one name by
@@ -226,9 +224,6 @@ impl Hub {
         let mut sites = lock(&tenant.directory.sites);
         if sites.contains_key(site) {
             return Ok(());
-        }
-        if sites.len() >= SITES_MAX {
-            return Err(CopyError::other("the hub has reached its limit of 100,000 sites"));
         }
         let mut memory = self.context.memory(&tenant.name).ok_or(CopyError::TargetDeleted)?;
         match is_new {

@@ -16,6 +16,10 @@ pub struct AgentOptions {
     pub max_agents: usize,
     /// Maximum number of agents that one user owns.
     pub max_agents_per_user: usize,
+    /// Maximum number of tools, and of pipelines, of a tenant.
+    pub max_tools: usize,
+    /// Maximum number of tools, and of pipelines, that one user owns.
+    pub max_tools_per_user: usize,
     /// Maximum number of unfinished tasks, and of unfinished pipeline runs.
     pub max_tasks: usize,
     /// Maximum number of unfinished tasks, and of unfinished pipeline runs, that one user has started.

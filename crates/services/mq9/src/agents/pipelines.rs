@@ -12,14 +12,10 @@ use super::environment::{Environment, check_length, deadline, invalid, lock, not
 use super::registration::{DOCUMENT_BYTES_MAX, PIPELINE_PREFIX, check_name};
 use super::registry::Target;
 use super::usage::{ObjectKind, UserCharge};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// The prefix of the keys of pipelines in the store.
 pub(super) const KEY_PREFIX: &str = "pipeline/";
-/// Maximum number of pipelines of a tenant.
-const PIPELINES_MAX: usize = 1_000;
-/// Maximum number of pipelines that one user owns.
-const USER_PIPELINES_MAX: usize = 250;
 /// Maximum number of steps of a pipeline.
 const STEPS_MAX: usize = 32;
 /// Maximum number of retries of a step.
@@ -59,11 +55,17 @@ impl Pipelines {
             new.owner = owner;
         } else {
             self.env.authorize(caller, Action::Create, &resource(&new.name), "")?;
-            if lock(&self.by_name).len() >= PIPELINES_MAX {
-                let message = format!("the tenant has {PIPELINES_MAX} pipelines; delete one");
-                return Err(Error::new(ErrorKind::Limit, message));
+            let max = self.env.options.max_tools;
+            if lock(&self.by_name).len() >= max {
+                let message =
+                    format!("the tenant has {max} pipelines; delete one or raise agents.max_tools");
+                return Err(Error::limit("agent pipelines per tenant", message));
             }
-            self.env.usage.check_count(caller.user(), ObjectKind::Pipeline, USER_PIPELINES_MAX)?;
+            self.env.usage.check_count(
+                caller.user(),
+                ObjectKind::Pipeline,
+                self.env.options.max_tools_per_user,
+            )?;
             new.owner = caller.user().as_ref().to_owned();
         }
         let charge = self.env.usage.reserve(&new.owner, ObjectKind::Pipeline, memory(&new))?;

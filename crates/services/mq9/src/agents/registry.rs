@@ -20,10 +20,6 @@ use crate::mailbox::NewMailbox;
 
 /// The prefix of the keys of registrations in the store.
 pub(super) const KEY_PREFIX: &str = "agent/";
-/// Maximum number of tools of a tenant.
-const TOOLS_MAX: usize = 1_000;
-/// Maximum number of tools that one user owns.
-const USER_TOOLS_MAX: usize = 250;
 /// Maximum length of the text of a heartbeat in bytes.
 const REPORT_BYTES_MAX: usize = 1024;
 
@@ -379,8 +375,11 @@ impl Registry {
         } else {
             self.env.authorize(caller, Action::Create, &resource, "")?;
             self.check_limit(new.is_tool)?;
-            let max =
-                if new.is_tool { USER_TOOLS_MAX } else { self.env.options.max_agents_per_user };
+            let max = if new.is_tool {
+                self.env.options.max_tools_per_user
+            } else {
+                self.env.options.max_agents_per_user
+            };
             self.env.usage.check_count(caller.user(), kind_of(&new), max)?;
             new.owner = caller.user().as_ref().to_owned();
         }
@@ -401,16 +400,18 @@ impl Registry {
     fn check_limit(&self, is_tool: bool) -> Result<()> {
         let state = lock(&self.state);
         let agents = state.documents.len();
+        let tools = state.entries.len() - agents;
+        let limit = if is_tool { "tools per tenant" } else { "agents per tenant" };
         let message = match is_tool {
-            true if state.entries.len() - agents >= TOOLS_MAX => {
-                format!("the tenant has {TOOLS_MAX} tools, which is the limit; deregister one")
+            true if tools >= self.env.options.max_tools => {
+                format!("the tenant has {tools} tools; deregister one or raise agents.max_tools")
             }
             false if agents >= self.env.options.max_agents => {
                 format!("the tenant has {agents} agents; deregister one or raise agents.max_agents")
             }
             true | false => return Ok(()),
         };
-        Err(Error::new(ErrorKind::Limit, message))
+        Err(Error::limit(limit, message))
     }
 
     /// Tasks are sent with the service's permissions, so the mailbox must belong to the agent's owner.

@@ -149,7 +149,7 @@ impl Runs {
         if self.count() >= max {
             let message =
                 format!("the tenant has {max} unfinished runs; wait or raise agents.max_tasks");
-            return Err(Error::new(ErrorKind::Limit, message));
+            return Err(Error::limit("unfinished tasks or runs per tenant", message));
         }
         let Environment { usage, options, .. } = &*self.env;
         usage.check_count(caller.user(), ObjectKind::Run, options.max_tasks_per_user)?;

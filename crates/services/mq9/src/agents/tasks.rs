@@ -182,7 +182,7 @@ impl Tasks {
         if self.count() >= max {
             let message =
                 format!("the tenant has {max} unfinished tasks; wait or raise agents.max_tasks");
-            return Err(Error::new(ErrorKind::Limit, message));
+            return Err(Error::limit("unfinished tasks or runs per tenant", message));
         }
         let Environment { usage, options, .. } = &*self.env;
         usage.check_count(caller.user(), ObjectKind::Task, options.max_tasks_per_user)?;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use model::budget::MemoryAccount;
 use service::MemoryCharge;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// The percentage of a tenant's memory that the objects of one user can use.
 const USER_SHARE: u64 = 25;
@@ -54,14 +54,15 @@ impl Usage {
         if self.users().get(user).map_or(0, |usage| usage.counts[kind as usize]) < max {
             return Ok(());
         }
-        let detail = match kind {
-            ObjectKind::Agent => "agents; deregister one or raise agents.max_agents_per_user",
-            ObjectKind::Tool => "tools, which is the limit; deregister one",
-            ObjectKind::Pipeline => "pipelines, which is the limit; delete one",
-            ObjectKind::Task => "unfinished tasks; wait or raise agents.max_tasks_per_user",
-            ObjectKind::Run => "unfinished runs; wait or raise agents.max_tasks_per_user",
+        let (limit, detail) = match kind {
+            ObjectKind::Agent => ("agents per user", "agents; deregister one"),
+            ObjectKind::Tool => ("tools per user", "tools; deregister one"),
+            ObjectKind::Pipeline => ("agent pipelines per user", "pipelines; delete one"),
+            ObjectKind::Task => ("unfinished tasks or runs per user", "unfinished tasks; wait"),
+            ObjectKind::Run => ("unfinished tasks or runs per user", "unfinished runs; wait"),
         };
-        Err(Error::new(ErrorKind::Limit, format!("the user has {max} {detail}")))
+        let setting = model::reached_limits::setting(limit).unwrap_or_default();
+        Err(Error::limit(limit, format!("the user has {max} {detail} or raise {setting}")))
     }
 
     /// Charges a new object, if the user's share and the tenant's memory have room.
@@ -110,7 +111,7 @@ impl UserCharge {
         if usage.bytes + bytes > self.usage.memory.share(USER_SHARE, usize::MAX) {
             let message = "the user's agents, tasks and runs have reached their share of the \
                            memory; wait, cancel some, or raise memory.budget";
-            return Err(Error::new(ErrorKind::Limit, message));
+            return Err(Error::limit("memory for a user's agents", message));
         }
         self.memory.try_add(bytes)?;
         usage.bytes += bytes;

@@ -278,7 +278,7 @@ impl Mailboxes {
         if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
             let message =
                 "the user has too many mailboxes; delete some, or raise mq9.max_mailboxes_per_user";
-            return Err(Error::new(ErrorKind::Limit, message));
+            return Err(Error::limit("mailboxes per user", message));
         }
         index.admit_memory(&owner, self.store.owner_memory_max())?;
         let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;

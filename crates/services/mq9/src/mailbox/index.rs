@@ -193,7 +193,7 @@ impl Index {
         if self.usage_of(owner).memory >= owner_max {
             let message = "the owner's mailboxes have reached their share of the memory; delete \
                            mailboxes or messages, or raise memory.budget";
-            return Err(Error::new(ErrorKind::Limit, message));
+            return Err(Error::limit("memory for a user's mailboxes", message));
         }
         self.accounts.charge.try_add(GROWTH_BYTES)?;
         self.accounts.charge.release(GROWTH_BYTES);
@@ -230,20 +230,21 @@ impl Index {
         // Strangers must not take the room that the owner's other mailboxes need.
         let share = |limit: u64| if mailbox.is_open() { limit - limit / 4 } else { limit };
         let (owner_bytes, owner_max) = (share(limits.bytes_per_user), share(owner_max));
-        let setting =
-            if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox {
-                "max_messages_per_mailbox"
-            } else if usage.bytes + bytes > limits.bytes_per_mailbox {
-                "max_bytes_per_mailbox"
-            } else if self.usage_of(&owner).bytes + bytes > owner_bytes {
-                "max_bytes_per_user"
-            } else {
-                return self.admit_memory(&owner, owner_max);
-            };
+        let limit = if usage.messages + u64::from(replaced.is_none()) > limits.messages_per_mailbox
+        {
+            "messages per mailbox"
+        } else if usage.bytes + bytes > limits.bytes_per_mailbox {
+            "bytes per mailbox"
+        } else if self.usage_of(&owner).bytes + bytes > owner_bytes {
+            "mailbox bytes per user"
+        } else {
+            return self.admit_memory(&owner, owner_max);
+        };
         let message = format!(
-            "mailbox {} is full; acknowledge or delete its messages, or raise mq9.{setting}",
-            target.address
+            "mailbox {} is full; acknowledge or delete its messages, or raise {}",
+            target.address,
+            model::reached_limits::setting(limit).unwrap_or_default()
         );
-        Err(Error::new(ErrorKind::Limit, message))
+        Err(Error::limit(limit, message))
     }
 }

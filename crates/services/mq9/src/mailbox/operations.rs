@@ -30,6 +30,8 @@ pub struct Limits {
     pub messages_per_mailbox: u64,
     /// Maximum size of the messages in a mailbox, in bytes.
     pub bytes_per_mailbox: u64,
+    /// Maximum number of groups of a mailbox.
+    pub groups_per_mailbox: usize,
 }
 
 /// The statistics of the mailboxes of all tenants.

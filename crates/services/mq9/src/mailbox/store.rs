@@ -23,8 +23,6 @@ use crate::stream::InternalStream;
 const OWNER_SHARE: u64 = 25;
 /// Reads up to this size in bytes are served even when the memory is exhausted.
 const SMALL_READ_BYTES: usize = 64 << 10;
-/// Maximum number of groups per mailbox.
-const GROUPS_MAX: usize = 64;
 /// Maximum length of the name of a group in bytes.
 const GROUP_NAME_BYTES_MAX: usize = 128;
 
@@ -337,12 +335,12 @@ impl Store {
                 Ok(is_unsaved) => return Ok(is_unsaved),
                 Err(missing) => missing,
             };
-            if groups >= GROUPS_MAX {
+            if groups >= self.limits.groups_per_mailbox {
                 let message = format!(
-                    "mailbox {} has {GROUPS_MAX} groups; delete unused ones",
+                    "mailbox {} has {groups} groups; delete some, or raise mq9.max_groups_per_mailbox",
                     target.address
                 );
-                return Err(Error::new(ErrorKind::Limit, message));
+                return Err(Error::limit("groups per mailbox", message));
             }
             index.admit_memory(&owner, self.owner_memory_max())?;
             index.update(target, |mailbox, _| {

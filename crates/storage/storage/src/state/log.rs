@@ -286,6 +286,9 @@ impl DedupWindow {
         {
             self.order.pop_front();
             if self.seen.get(&old).is_some_and(|(_, seen)| *seen == at) {
+                if at >= oldest {
+                    model::reached_limits::report("message ids in deduplication windows");
+                }
                 self.seen.remove(&old);
                 removed.push(old);
             }
@@ -777,6 +780,7 @@ impl<P: Location> Log<P> {
         let mut removed = Vec::new();
         let max = if over_budget { PRODUCERS_MAX_OVER_BUDGET } else { PRODUCERS_MAX };
         if producers.len() >= max && !producers.contains_key(&id) {
+            model::reached_limits::report("remembered idempotent producers");
             let newest =
                 |window: &ProducerState| window.batches.back().map_or(0, |batch| batch.base);
             let mut all: Vec<_> = producers.values().map(newest).collect();

@@ -38,9 +38,6 @@ use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
 use crate::routing::target::hash;
 use crate::sessions::Sessions;
 
-/// Maximum number of queues.
-const QUEUES_MAX: usize = 1_000_000;
-
 impl BrokerState {
     /// Handles `Request::Cancel`. A client that waits for the reply still accepts deliveries, so it
     /// first gets the messages that have left the queue for its consumer (ADR 96).
@@ -187,9 +184,6 @@ impl BrokerState {
         declaration: &QueueDeclaration,
         counted: bool,
     ) -> Result<(), RequestError> {
-        if self.queues.len() >= QUEUES_MAX {
-            return Err(RequestError::Limit("queues"));
-        }
         let lifetime = if declaration.exclusive { Lifetime::Connection } else { Lifetime::Shared };
         let rows = 2 * (ROW_BYTES + declaration.name.len()) + declaration.arguments.len();
         self.admit(cx, lifetime, declared_memory(declaration) + rows)?;

@@ -41,8 +41,6 @@ use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
 use crate::streams::single_records::LoadedRecords;
 
-/// Maximum number of sessions.
-pub(crate) const SESSIONS_MAX: usize = 5_000_000;
 /// Approximate maximum bytes that one session reads per event-loop iteration.
 const ITERATION_BYTES: usize = 1 << 20;
 /// Maximum number of reads of one session per event-loop iteration.
@@ -122,9 +120,6 @@ impl BrokerState {
             )
         {
             return cx.reject(reply_to, RequestError::Limit("connects per minute of a client"));
-        }
-        if self.sessions.len() >= SESSIONS_MAX && known.is_none() {
-            return cx.reject(reply_to, RequestError::Limit("sessions"));
         }
         let limit = cx.shared.authorizer.quota(conn).sessions;
         let owned = user.and_then(|user| self.sessions.count_of_user(&user));

@@ -66,8 +66,6 @@ use crate::streams::{StreamEvent, sources, views};
 /// Duration of a capture lease: how long non-persistent messages are stored after a view was last
 /// read.
 const LEASE_MS: i64 = 30_000;
-/// Maximum number of named views.
-const VIEWS_MAX: usize = 1_000_000;
 /// The offset gap that a promoted stream leaves for writes to its predecessor log that are still in
 /// flight. Backpressure stops reading sockets long before this many writes are pending.
 const IN_FLIGHT_OFFSETS_MAX: u64 = 1 << 18;
@@ -253,9 +251,6 @@ impl BrokerState {
         // it.
         let spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
         if !spread && (holds || (captured && create)) {
-            if self.catalog.view_count() >= VIEWS_MAX {
-                return Err(RequestError::Limit("named views"));
-            }
             self.admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
             let view = View {
                 name: Bytes::copy_from_slice(name),

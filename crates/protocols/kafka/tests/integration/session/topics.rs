@@ -219,7 +219,7 @@ fn create_topic_over_the_limit_reports_the_remedy() {
     let AnyResponse::CreateTopics(response) = response else { panic!() };
     let topic = &response.topics[0];
     assert_eq!(topic.error_code, ErrorCode::PolicyViolation.number());
-    let reported = "limit of streams per user reached; use fewer or raise the limit";
+    let reported = "limit of streams per user reached; use fewer or raise quota.streams";
     assert_eq!(topic.error_message.as_deref(), Some(reported));
 }
 

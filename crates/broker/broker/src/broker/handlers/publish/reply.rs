@@ -112,7 +112,5 @@ pub(super) fn reject_publish(
     rejection: RequestError,
 ) {
     add(&cx.shared.counters.publishes_rejected, 1);
-    if let Some(reply_to) = reply_to {
-        cx.reject(reply_to, rejection);
-    }
+    cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), rejection);
 }

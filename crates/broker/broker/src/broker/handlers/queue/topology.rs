@@ -24,11 +24,6 @@ use crate::routing::router::{
     EXCHANGE_STEPS, QUEUE_STEPS, RouteTarget, SubjectRouter, index_memory,
 };
 
-/// Maximum number of exchanges.
-const EXCHANGES_MAX: usize = 100_000;
-/// Maximum number of bindings.
-const BINDINGS_MAX: usize = 10_000_000;
-
 impl BrokerState {
     pub(crate) fn declare(
         &mut self,
@@ -53,9 +48,6 @@ impl BrokerState {
     ) {
         let existing = self.catalog.exchange(&exchange.name).cloned();
         let is_new = existing.is_none();
-        if is_new && self.catalog.exchange_count() >= EXCHANGES_MAX {
-            return cx.reject(reply_to, RequestError::Limit("exchanges"));
-        }
         let bytes = 2 * exchange_memory(&exchange) + ROW_BYTES;
         if is_new && let Err(error) = self.admit(cx, Lifetime::Shared, bytes) {
             return cx.reject(reply_to, error);
@@ -158,9 +150,6 @@ impl BrokerState {
         cx: &RequestContext<'_>,
         binding: &Binding,
     ) -> Result<(), RequestError> {
-        if self.catalog.binding_count() >= BINDINGS_MAX {
-            return Err(RequestError::Limit("bindings"));
-        }
         let (lifetime, steps, next_hop) = match &binding.target {
             BindTarget::Queue(name) => {
                 let queue = self.queues.id(name).and_then(|id| self.queues.get(id));

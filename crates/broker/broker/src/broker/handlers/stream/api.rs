@@ -111,6 +111,9 @@ impl BrokerHandle {
     }
 }
 
+/// The number of streams that a tenant can have unless a limit is configured.
+const DEFAULT_STREAMS: u64 = 100_000;
+
 impl BrokerState {
     fn client_streams(&self) -> impl Iterator<Item = &Stream> {
         self.catalog.streams().filter(|stream| !stream.internal)
@@ -122,7 +125,7 @@ impl BrokerState {
             self.catalog.stream_count() as u64 >= limit
                 && self.client_streams().count() as u64 >= limit
         };
-        match cx.shared.node.get().stream_limits.streams.is_some_and(is_reached) {
+        match is_reached(cx.shared.node.get().stream_limits.streams.unwrap_or(DEFAULT_STREAMS)) {
             true => Err(RequestError::Limit("streams per tenant")),
             false => Ok(()),
         }

@@ -29,8 +29,6 @@ use crate::routing::router::index_memory;
 use crate::streams::filter_views::SUBJECT_HEADER;
 use crate::streams::registry::{StreamOrView, max_age_of_view};
 
-/// Maximum number of filter views.
-const FILTER_VIEWS_MAX: usize = 1_000;
 const TOO_MANY_PARTITIONS: RequestError = RequestError::Limit("partitions per view");
 pub(super) const NO_OWN_SETTINGS: RequestError = RequestError::InvalidRecord(
     "a view has no settings of its own; change the stream that stores its records",
@@ -75,7 +73,9 @@ impl BrokerState {
             return Err(RequestError::Exists);
         } else if self.coordinators.is_changelog(name) || security::is_service_stream(name) {
             return Err(RequestError::Reserved);
-        } else if self.catalog.filter_views().count() >= FILTER_VIEWS_MAX {
+        } else if self.catalog.filter_views().count()
+            >= cx.shared.node.get().limits.max_filter_views
+        {
             return Err(RequestError::Limit("views over filters"));
         } else if let Some(error) = cx.shared.resources.storage_error() {
             return Err(error);

@@ -1,0 +1,78 @@
+//! Counts how often each limit is reached, and knows the setting that raises it (ADR 101).
+//!
+//! Code that rejects or evicts something at a limit calls [`report`]; the broker does so for every
+//! limit error that it replies with. The server turns the counts into a metric and into log lines.
+//! The counts belong to the process, so that a state machine needs no context to report a limit.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+/// The limits that can be raised, with their settings. All other limits are fixed.
+const SETTINGS: &[(&str, &str)] = &[
+    ("agent pipelines per tenant", "agents.max_tools"),
+    ("agent pipelines per user", "agents.max_tools_per_user"),
+    ("agents per tenant", "agents.max_agents"),
+    ("agents per user", "agents.max_agents_per_user"),
+    ("bytes per mailbox", "mq9.max_bytes_per_mailbox"),
+    ("connections per port", "limits.max_connections_per_port"),
+    ("connections per tenant", "the tenant's quota of connections"),
+    ("connections per user", "quota.connections"),
+    ("connects per minute of a client", "quota.connects_per_minute"),
+    ("groups per mailbox", "mq9.max_groups_per_mailbox"),
+    ("headers per message", "limits.max_headers"),
+    ("mailbox bytes per user", "mq9.max_bytes_per_user"),
+    ("mailboxes per user", "mq9.max_mailboxes_per_user"),
+    ("memory for a user's agents", "memory.budget"),
+    ("memory for a user's mailboxes", "memory.budget"),
+    ("memory for consumer groups", "memory.budget"),
+    ("memory for session state", "memory.budget"),
+    ("memory for subscriptions, sessions and queues (memory.budget)", "memory.budget"),
+    ("memory for subscriptions, sessions and queues (quota memory_bytes)", "the tenant's quota"),
+    ("memory for the subjects of stored messages", "memory.budget"),
+    ("memory for transient messages", "memory.budget"),
+    ("messages in all queues", "memory.budget"),
+    ("messages per mailbox", "mq9.max_messages_per_mailbox"),
+    ("messages per queue", "the queue's length limit"),
+    ("queues per tenant", "the tenant's quota of queues"),
+    ("queues per user", "quota.queues"),
+    ("records per stream", "the stream's max_records or max_bytes"),
+    ("retained messages", "mqtt.max_retained_messages or mqtt.max_retained_bytes"),
+    ("sessions per tenant", "the tenant's quota of sessions"),
+    ("sessions per user", "quota.sessions"),
+    ("streams per tenant", "jetstream.max_streams or the tenant's quota of streams"),
+    ("streams per user", "quota.streams"),
+    ("subscriptions per connection", "limits.max_subscriptions"),
+    ("tenants", "limits.max_tenants"),
+    ("tools per tenant", "agents.max_tools"),
+    ("tools per user", "agents.max_tools_per_user"),
+    ("unfinished tasks or runs per tenant", "agents.max_tasks"),
+    ("unfinished tasks or runs per user", "agents.max_tasks_per_user"),
+    ("views over filters", "limits.max_filter_views"),
+];
+
+static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
+
+/// Counts one rejection or eviction at a limit. The name is a noun phrase, such as
+/// `queues per user`.
+#[cold]
+pub fn report(limit: &'static str) {
+    *COUNTS.lock().unwrap_or_else(PoisonError::into_inner).entry(limit).or_default() += 1;
+}
+
+/// Returns how often each limit has been reached since the start of the process.
+pub fn counts() -> BTreeMap<&'static str, u64> {
+    COUNTS.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Returns the setting that raises a limit, or `None` if the limit is fixed.
+pub fn setting(limit: &str) -> Option<&'static str> {
+    SETTINGS.iter().find(|(name, _)| *name == limit).map(|(_, setting)| *setting)
+}
+
+/// Returns the text for an error or a log line about a limit that was reached.
+pub fn describe(limit: &str) -> String {
+    match setting(limit) {
+        Some(setting) => format!("limit of {limit} reached; use fewer or raise {setting}"),
+        None => format!("limit of {limit} reached; use fewer"),
+    }
+}
