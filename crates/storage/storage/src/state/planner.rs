@@ -37,6 +37,9 @@ pub(crate) const VALUE_BYTES_MAX: usize = 257 << 20;
 pub(crate) const BATCH_BYTES_MAX: usize = 263 << 20;
 /// An open batch is closed at this size in bytes.
 const OPEN_BATCH_BYTES_MAX: usize = 1 << 20;
+/// An open batch with several subjects is closed at this size in bytes, because a reader of one
+/// subject must load the whole batch.
+const MIXED_BATCH_BYTES_MAX: usize = 128 << 10;
 /// Maximum number of acknowledged ranges, and of pending records, per cursor.
 const CURSOR_RANGES_MAX: usize = 4096;
 
@@ -142,7 +145,9 @@ impl OpenBatch {
 
     fn can_append(&self, next: Offset, bytes: usize) -> bool {
         let follows = self.records.last().is_none_or(|(last, ..)| last + 1 == next);
-        follows && self.bytes + bytes <= OPEN_BATCH_BYTES_MAX
+        let is_mixed_and_full =
+            self.bytes >= MIXED_BATCH_BYTES_MAX && self.subjects.first() != self.subjects.last();
+        follows && !is_mixed_and_full && self.bytes + bytes <= OPEN_BATCH_BYTES_MAX
     }
 }
 
