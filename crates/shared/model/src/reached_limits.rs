@@ -29,6 +29,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("memory for subscriptions, sessions and queues (memory.budget)", "memory.budget"),
     ("memory for subscriptions, sessions and queues (quota memory_bytes)", "the tenant's quota"),
     ("memory for the subjects of stored messages", "memory.budget"),
+    ("memory for transactions", "memory.budget"),
     ("memory for transient messages", "memory.budget"),
     ("messages in all queues", "memory.budget"),
     ("messages per mailbox", "mq9.max_messages_per_mailbox"),

@@ -416,6 +416,7 @@ impl AssignedGroup {
         }
         let old = self.remove(group, &previous, cx);
         if old.is_none() && self.members.len() >= ASSIGNED_MEMBERS_MAX {
+            model::reached_limits::report("members per consumer group");
             return Err(ErrorCode::GroupMaxSizeReached);
         }
         let is_new = old.is_none();

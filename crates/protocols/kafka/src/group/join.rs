@@ -79,6 +79,7 @@ impl Group {
             return self.replace_static_member(&current, join, cx);
         }
         if self.members.len() + self.pending.len() >= MEMBERS_MAX {
+            model::reached_limits::report("members per consumer group");
             return Err(ErrorCode::GroupMaxSizeReached);
         }
         let id = new_member_id(join, cx);

@@ -223,6 +223,7 @@ impl Transactions {
             if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
                 return Err(ErrorCode::InvalidRequest);
             } else if bytes > self.available_bytes {
+                model::reached_limits::report("memory for transactions");
                 return Err(ErrorCode::CoordinatorNotAvailable);
             }
             let producer = Self::next_producer(&mut self.random, None);
@@ -288,6 +289,7 @@ impl Transactions {
         if transaction.entry_bytes + bytes > TRANSACTION_BYTES_MAX {
             return Err(ErrorCode::InvalidRequest);
         } else if bytes > available_bytes {
+            model::reached_limits::report("memory for transactions");
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
         if transaction.state != TransactionState::Ongoing {

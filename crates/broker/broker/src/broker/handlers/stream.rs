@@ -164,6 +164,8 @@ impl BrokerState {
                                 reply_to.conn,
                                 describe_permission((Action::Describe, ResourceKind::Stream, name)),
                             );
+                        } else if let RequestError::Limit(limit) = error {
+                            model::reached_limits::report(limit);
                         }
                         error_status(stream, error)
                     }
