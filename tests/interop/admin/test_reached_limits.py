@@ -45,7 +45,7 @@ request, or divide work into steps that clients do not notice. Where a protocol 
 gets that protocol's error, and the metric does not count it.
 """
 
-CONSTANT = re.compile(r"((?: *///.*\n)*) *(?:pub\S* )?const (\w+): ([^=]+?) =\s*([^;]+);\n")
+CONSTANT = re.compile(r"^((?: *///.*\n)*) *(?:pub\S* )?const (\w+): ([^=]+?) =\s*([^;]+);\n", re.MULTILINE)
 LIMIT_NAME = re.compile(r"^MAX_|_MAX$|_MAX_|_LIMIT$")
 NUMERIC_TYPE = re.compile(r"[uif]\d+|usize|Offset|.*Duration|\(.*\)")
 # These constants are codes or positions in a format.

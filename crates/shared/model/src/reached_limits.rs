@@ -13,6 +13,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("agent pipelines per user", "agents.max_tools_per_user"),
     ("agents per tenant", "agents.max_agents"),
     ("agents per user", "agents.max_agents_per_user"),
+    ("bytes of delayed messages", "limits.max_delayed_bytes"),
     ("bytes per mailbox", "mq9.max_bytes_per_mailbox"),
     ("connections per port", "limits.max_connections_per_port"),
     ("connections per tenant", "the tenant's quota of connections"),
