@@ -164,10 +164,15 @@ impl SharedConsumers {
     fn update_partition(&mut self, log: LogId) {
         let partition = self.by_log.get(&log);
         let needs_commits = partition.is_some_and(|partition| partition.needs_commits());
+        let limited = partition.filter(|partition| partition.has_limited_interest());
+        let interest = limited.map(|partition| partition.interested.clone());
         if partition.is_some_and(|partition| partition.is_unused()) {
             self.by_log.remove(&log);
         }
-        self.partitions.update(log, |state| state.has_consumers = needs_commits);
+        self.partitions.update(log, |state| {
+            state.has_consumers = needs_commits;
+            state.interest = interest;
+        });
     }
 }
 

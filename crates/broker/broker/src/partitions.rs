@@ -6,13 +6,17 @@
 //!
 //! A reader registers first and reads afterwards, so it cannot miss a commit.
 
+pub(crate) mod interest;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use broker_api::ConnId;
 use hashbrown::HashMap;
-use storage::LogId;
+use storage::{LogId, Op};
+
+use self::interest::SharedIndex;
 
 /// The number of locks that the partitions are divided among.
 const LOCKS: usize = 16;
@@ -51,6 +55,8 @@ pub(crate) struct PartitionState {
     pub(crate) has_consumers: bool,
     /// The next record can have a deadline for which no timer is set.
     pub(crate) awaits_deadline: bool,
+    /// The consumers, if the stream has interest retention and a limit.
+    pub(crate) interest: Option<SharedIndex>,
 }
 
 impl PartitionState {
@@ -59,6 +65,7 @@ impl PartitionState {
             && self.tail_readers.is_empty()
             && !self.has_consumers
             && !self.awaits_deadline
+            && self.interest.is_none()
     }
 }
 
@@ -73,7 +80,11 @@ pub(crate) struct WokenReaders {
 
 /// The state of all partitions of a tenant. A partition without readers takes no memory.
 #[derive(Debug, Default)]
-pub(crate) struct Partitions([Mutex<HashMap<LogId, PartitionState>>; LOCKS]);
+pub(crate) struct Partitions {
+    states: [Mutex<HashMap<LogId, PartitionState>>; LOCKS],
+    /// A partition has had a [`PartitionState::interest`]. Until then, writes take no lock here.
+    has_interest: AtomicBool,
+}
 
 impl Partitions {
     /// Changes the state of a partition. The closure must not take a lock.
@@ -81,8 +92,25 @@ impl Partitions {
         let mut partitions = self.lock(log);
         let partition = partitions.entry(log).or_default();
         change(partition);
+        if partition.interest.is_some() {
+            self.has_interest.store(true, Ordering::Relaxed);
+        }
         if partition.is_empty() {
             partitions.remove(&log);
+        }
+    }
+
+    /// Marks the records of a write that must not count toward the limits of their partition.
+    pub(crate) fn mark_unwanted(&self, ops: &mut [Op]) {
+        if !self.has_interest.load(Ordering::Relaxed) {
+            return;
+        }
+        for op in ops {
+            if let Op::Append(append) = op
+                && let Some(interest) = self.read(append.log, |state| state.interest.clone())
+            {
+                interest.mark_unwanted(append);
+            }
         }
     }
 
@@ -110,7 +138,7 @@ impl Partitions {
 
     fn lock(&self, log: LogId) -> MutexGuard<'_, HashMap<LogId, PartitionState>> {
         let index = usize::from(log.0.to_le_bytes()[0]) % LOCKS;
-        self.0[index].lock().expect("a partition lock is poisoned by an earlier panic")
+        self.states[index].lock().expect("a partition lock is poisoned by an earlier panic")
     }
 }
 

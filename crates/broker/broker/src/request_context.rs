@@ -25,6 +25,7 @@ use crate::publish::pending::PendingCreate;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::sharding::shards::message::{Denial, TenantMessage};
 use crate::shared::SharedState;
+use crate::streams::measurement::Measurement;
 use crate::streams::registry::can_access_stream;
 
 /// The context of one request, event or timer, including the work that it defers.
@@ -133,6 +134,28 @@ impl RequestContext<'_> {
     /// the catalog and their partitions.
     pub(crate) fn reply_after_catalog_change(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
         self.reply_after_write(Some(CrossScopeWrite::Catalog), ops, reply_to, reply);
+    }
+
+    /// Like [`Self::reply_after_catalog_change`], for a change that gives `log` a byte limit. The
+    /// reply waits until the limit applies to the existing records.
+    pub(crate) fn reply_after_new_byte_limit(
+        &self,
+        ops: Vec<Op>,
+        log: LogId,
+        reply_to: ReplyTo,
+        reply: Reply,
+    ) {
+        let (kind, create) = (Some(CrossScopeWrite::Catalog), PendingCreate::new(reply_to, &ops));
+        self.shared.submit_as(
+            kind,
+            ops,
+            WriteMode::Durable,
+            self.worker,
+            move |result| match result {
+                Ok(_) => Measurement::start(vec![log], Some((reply_to, reply))).into(),
+                Err(error) => EventKind::create_failed(create, &error),
+            },
+        );
     }
 
     fn reply_after_write(

@@ -133,12 +133,13 @@ impl SharedState {
     pub(crate) fn submit_as(
         &self,
         kind: Option<CrossScopeWrite>,
-        ops: Vec<Op>,
+        mut ops: Vec<Op>,
         mode: WriteMode,
         worker: u16,
         then: impl FnOnce(Result<Committed, SubmitError>) -> EventKind + Send + 'static,
     ) {
         self.scopes.check(&ops, kind);
+        self.partitions.mark_unwanted(&mut ops);
         if HAS_SHARDS
             && kind == Some(CrossScopeWrite::Catalog)
             && let Some(change) = self.shards.change_of(&ops)

@@ -7,6 +7,7 @@ pub(crate) mod contents;
 pub(crate) mod delayed_fetch;
 pub(crate) mod expiry;
 pub(crate) mod filter_views;
+pub(crate) mod measurement;
 pub(crate) mod offset_lookup;
 pub(crate) mod producer_ids;
 pub(crate) mod purge;
@@ -88,6 +89,8 @@ pub(crate) enum StreamEvent {
     ExpirySelected(Box<ExpiryPass>),
     /// The deletion of these records has succeeded (`true`) or failed.
     ExpiryDeleted(Box<ExpiryPass>, bool),
+    /// A measurement of record sizes continues with its next step.
+    Measure(Box<measurement::Measurement>),
     /// A purge continues with its next page.
     Purge(Box<PendingPurge>),
     /// The next withheld records of a log can be released.

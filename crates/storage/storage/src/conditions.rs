@@ -1,5 +1,7 @@
 //! The conditions and side effects that an append can have (ADR 51).
 
+use std::ops::Range;
+
 use model::filter::Filter;
 
 /// Maximum number of subjects that the filter of [`AppendRules::expected_subject_end`] can match.
@@ -12,7 +14,8 @@ pub const CONDITION_SUBJECTS_MAX: usize = 4_096;
 /// condition fails, the whole write is rejected and takes no offset. A duplicate is not checked.
 ///
 /// An append with rules that replaces a record, by a rollup or at the limit per subject, does not
-/// count against the record limit of a log that discards new records.
+/// count against the record limit of a log that discards new records. Nor does it count against the
+/// byte limit, unless it is larger than the records that it replaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppendRules {
     /// `true` if the append must fail, because the caller has closed the log.
@@ -33,12 +36,16 @@ pub struct AppendRules {
     pub reports_previous: bool,
     /// `true` to compress the batch that the engine builds, if this build has the codecs.
     pub compress: bool,
+    /// The records that expire in their own commit and count toward no limit, as a set of
+    /// [ranges](crate::ranges) of their indexes in the append.
+    pub unwanted: Vec<Range<u64>>,
 }
 
 impl AppendRules {
-    /// Returns `true` if no rule depends on an individual record.
+    /// Returns `true` if a list of records can have these rules.
     pub fn is_unconditional(&self) -> bool {
-        *self == Self { compress: self.compress, ..Self::default() }
+        *self
+            == Self { compress: self.compress, unwanted: self.unwanted.clone(), ..Self::default() }
     }
 }
 

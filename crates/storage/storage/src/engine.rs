@@ -22,6 +22,7 @@ use model::subject::Subject;
 
 use crate::conditions::{AppendRules, FailedCondition};
 use crate::ranges;
+use crate::sizes::SizeRun;
 use crate::transaction::{BatchKind, Isolation, ProducerStatus};
 
 /// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
@@ -77,6 +78,14 @@ pub enum Op {
         log: LogId,
         /// The new policy.
         policy: RetentionPolicy,
+    },
+    /// Completes the sizes of a log that [lacks some](Bounds::lacks_sizes), and applies its byte
+    /// limit. [`measure`](crate::measure()) builds the operation.
+    SetSizes {
+        /// The log.
+        log: LogId,
+        /// Ascending sizes. The engine estimates those of the other records.
+        runs: Vec<SizeRun>,
     },
     /// Deletes a log with its records and cursors. Records that queues reference stay pinned.
     DropLog(LogId),
@@ -208,8 +217,8 @@ pub struct RefTarget {
 pub struct RetentionPolicy {
     /// Maximum number of visible records.
     pub max_records: Option<u64>,
-    /// Maximum total size of the visible batches in bytes. The newest batch is kept regardless of
-    /// its size.
+    /// Maximum total [size](crate::sizes) of the visible records in bytes. The limit removes a
+    /// client's batch only as a whole, and never removes the newest record.
     pub max_bytes: Option<u64>,
     /// Maximum number of visible records per subject, from 1 to [`PER_SUBJECT_MAX`]. Only records
     /// appended after the limit was set or lowered are counted.
@@ -249,7 +258,8 @@ pub enum DiscardPolicy {
     /// The oldest records expire.
     #[default]
     Old,
-    /// The append is rejected with [`SubmitError::Limit`].
+    /// The append is rejected with [`SubmitError::Limit`]. The two limits never remove a record,
+    /// even if they are lowered.
     New,
 }
 
@@ -477,8 +487,14 @@ pub struct Bounds {
     pub unstable: u64,
     /// The number of visible records.
     pub records: u64,
-    /// The approximate size of the visible batches in bytes.
+    /// The size of the visible records in bytes, as the byte limit counts it. For a log without that
+    /// limit, it is the approximate size of the batches that have a visible record.
     pub bytes: u64,
+    /// `true` if the log has records from before its byte limit, so it needs [`Op::SetSizes`]. Until
+    /// then `bytes` is approximate, and only the newer records can cause a removal.
+    pub lacks_sizes: bool,
+    /// The space that the log's batches occupy in bytes, including the expired records in them.
+    pub stored_bytes: u64,
     /// The approximate size of the expired but pinned batches in bytes.
     pub pinned_bytes: u64,
 }
@@ -557,8 +573,8 @@ pub struct IndexMemory {
     pub rows: u64,
     /// The subject tables of logs.
     pub subjects: u64,
-    /// Queue references, producers and deduplication ids. For tenant 0, it includes the logs and
-    /// extents of all tenants.
+    /// Queue references, record sizes, producers and deduplication ids. For tenant 0, it includes
+    /// the logs and extents of all tenants.
     pub other: u64,
 }
 

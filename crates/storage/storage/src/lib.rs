@@ -7,6 +7,7 @@
 //! engine   the Engine trait: atomic writes, reads and searches
 //! blocking whether the current thread may wait for the disk
 //! ranges   sets of offsets as lists of ranges
+//! sizes    the sizes that byte limits count; measure reads those of existing records
 //! format   record batch v2 (batch), its codecs (compression) and the encoding of records (record)
 //! state    the index, write planner and query code that engines share
 //! memory   the in-memory engine
@@ -21,10 +22,12 @@ mod blocking;
 mod conditions;
 pub mod engine;
 mod format;
+mod measure;
 pub mod memory;
 mod namespace;
 pub mod ranges;
 pub mod replica;
+pub mod sizes;
 pub mod state;
 pub mod suite;
 mod tenant;
@@ -37,6 +40,7 @@ pub use blocking::{
 pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 pub use engine::*;
 pub use format::{batch, compression, record};
+pub use measure::measure;
 pub use namespace::tenant_of_log;
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

@@ -3,6 +3,7 @@
 //! ```text
 //! planner          writes -> mutations: validates, assigns offsets, batches single records
 //! retention        the planner's enforcement of retention policies
+//! capacity         the planner's record and byte limits; size_index has the sizes of records
 //! mutation         idempotent state changes, as stored in the WAL
 //! producers        sequence checks for idempotent producers
 //! transactions     open transactions and excluded offsets; planned_transactions for the planner
@@ -55,6 +56,7 @@ use crate::engine::{
 use crate::ranges;
 
 mod batch_index;
+mod capacity;
 pub mod checkpoint_rows;
 mod conditions;
 mod cursors;
@@ -73,6 +75,7 @@ pub mod query;
 mod references;
 mod repair;
 mod retention;
+mod size_index;
 mod subject_removal;
 mod subjects;
 mod table;
@@ -188,6 +191,7 @@ impl<P: Location> State<P> {
         match mutation {
             Mutation::Log(row) => self.apply_log(row),
             Mutation::SetRetention { log, policy } => self.apply_policy(*log, policy),
+            Mutation::SetSizes { log, runs } => self.complete_sizes(*log, runs),
             Mutation::Batch(_) => debug_assert!(false, "batches are applied with apply_batch"),
             Mutation::Delete { log, ranges } => self.apply_delete(*log, ranges),
             Mutation::Unpin { log, ranges } => self.apply_unpin(*log, ranges),
@@ -258,6 +262,7 @@ impl<P: Location> State<P> {
         for targets in meta.targets.chunk_by(|one, next| one.queue == next.queue) {
             self.apply_targets(meta, targets);
         }
+        self.add_sizes(meta.log, &meta.sizes);
         self.note_segment(segment_id, meta);
         let log = self.log_mut(meta.log);
         if log.row.dropped || meta.last < log.row.first {
@@ -379,6 +384,7 @@ impl<P: Location> State<P> {
             self.free(id, from, to);
             self.update_subjects(id, std::slice::from_ref(&(from..to)));
             self.trim_excluded(id);
+            self.trim_sizes(id, to);
         }
     }
 
@@ -406,6 +412,9 @@ impl<P: Location> State<P> {
         let extra = self.log_mut(id).extra_mut();
         extra.policy = policy.clone();
         extra.readers = readers.unwrap_or_default();
+        if policy.max_bytes.is_none() {
+            self.trim_sizes(id, Offset::MAX);
+        }
         self.changed(id);
         self.expire_acked(id, Vec::new());
         self.share_policy(id);
@@ -427,6 +436,7 @@ impl<P: Location> State<P> {
                 self.apply_cursor(&name, id, None);
             }
         }
+        self.trim_sizes(id, Offset::MAX);
         self.clear_deleted_rows(id, Offset::MAX);
         let Some(log) = self.logs.get_mut(id) else { return };
         log.clear_floors();
@@ -478,6 +488,7 @@ impl<P: Location> State<P> {
                 self.dirty.add(RowKey::Deleted(id, block));
             }
         }
+        self.remove_sizes(id, ranges);
         self.changed(id);
         touched.dedup();
         for (base, last) in touched {

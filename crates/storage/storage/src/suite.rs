@@ -16,6 +16,7 @@ use crate::engine::{Committed, Engine, SubmitError, WriteBatch};
 mod cases;
 mod conditions;
 mod generate;
+mod limits;
 mod model;
 mod queues;
 mod transactions;
@@ -29,7 +30,8 @@ pub use model::Model;
 ///
 /// Panics if the engine violates a guarantee.
 pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
-    for case in [cases::ALL, queues::ALL, conditions::ALL, transactions::ALL].concat() {
+    for case in [cases::ALL, queues::ALL, conditions::ALL, limits::ALL, transactions::ALL].concat()
+    {
         let engine = open();
         case(engine.as_ref());
         engine.close();
@@ -51,6 +53,7 @@ pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
 /// Panics if the engine violates a guarantee.
 pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
     transactions::survive_restarts(|| open(10));
+    limits::measured_sizes_survive_restarts(|| open(11));
     for seed in 0..10 {
         let mut model = Model::default();
         for round in 0..4 {

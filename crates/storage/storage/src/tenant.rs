@@ -111,6 +111,7 @@ impl TenantEngine {
             | Op::Advance { log, .. }
             | Op::Trim { log, .. }
             | Op::Delete { log, .. }
+            | Op::SetSizes { log, .. }
             | Op::Unpin { log, .. } => *log = self.log(*log),
             Op::Append(append) => {
                 append.log = self.log(append.log);

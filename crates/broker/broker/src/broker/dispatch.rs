@@ -440,6 +440,7 @@ impl BrokerHandle {
             StreamEvent::ExpiryDeleted(pass, is_deleted) => {
                 self.broker.lock().finish_expiry(cx, *pass, is_deleted)
             }
+            StreamEvent::Measure(measurement) => self.continue_measurement(cx, measurement),
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
             StreamEvent::Release(log) => self.release(cx, log),
             StreamEvent::ReleaseLoaded(log, step) => self.on_release_read(cx, log, step),

@@ -212,11 +212,17 @@ impl SharedConsumers {
         id: ConsumerId,
         config: ConsumerConfig,
     ) -> Option<ConsumerConfig> {
-        let has_new_filters = self.map.get(&id)?.config.filters != config.filters;
+        let consumer = self.map.get(&id)?;
+        let has_new_filters = consumer.config.filters != config.filters;
+        // Concurrent writes must find the filters while the consumer is not in the index.
+        let interested = self.by_log.get(&consumer.log())?.interested.clone();
+        let (filters, placeholder) = (consumer.selection.filters.clone(), ConsumerId(u64::MAX));
+        interested.write().insert(&filters, placeholder);
         let (mut consumer, rules) = self.take(cx, id, has_new_filters)?;
         let before = consumer.set_config(config);
         consumer.active_ms = cx.engine().clock_ms();
         self.insert(id, consumer, rules);
+        interested.write().remove(&filters, placeholder);
         self.wake(cx, id);
         Some(before)
     }
@@ -271,7 +277,7 @@ impl SharedConsumers {
         partition.count += 1;
         partition.rules = rules;
         if partition.has_interest_retention() {
-            partition.interested.insert(&consumer.selection.filters, id);
+            partition.interested.write().insert(&consumer.selection.filters, id);
         }
         consumer.partitions = rules.partitions;
         consumer.holds_records = rules.consumption != Consumption::Limits;
@@ -302,7 +308,7 @@ impl SharedConsumers {
         }
         let partition = self.by_log.get_mut(&consumer.log())?;
         partition.count -= 1;
-        partition.interested.remove(&consumer.selection.filters, id);
+        partition.interested.write().remove(&consumer.selection.filters, id);
         let rules = partition.rules;
         if releases && partition.has_interest_retention() {
             partition.queue_scan(consumer.floor()..partition.scanned_to);

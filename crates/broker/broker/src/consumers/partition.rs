@@ -5,20 +5,18 @@
 //! with interest retention the same scan finds the records that no consumer needs.
 
 use std::collections::BTreeSet;
-use std::hash::BuildHasher;
 use std::ops::Range;
 
 use broker_api::Consumption;
 use catalog::Stream;
-use hashbrown::{DefaultHashBuilder, HashMap};
-use model::filter::Filter;
-use model::index::FilterIndex;
+use hashbrown::HashMap;
 use model::subject::Subject;
 use storage::ranges;
 
 use super::consumer::Consumer;
 use crate::context::ids::ConsumerId;
 use crate::context::sink::ReplyTo;
+use crate::partitions::interest::{ConsumerIndex, SharedIndex};
 
 /// The number of queued ranges above which they are merged into one.
 const UNSCANNED_MAX: usize = 65_536;
@@ -26,46 +24,14 @@ const UNSCANNED_MAX: usize = 65_536;
 /// The consumers by id.
 pub(super) type ConsumerMap = HashMap<ConsumerId, Box<Consumer>>;
 
-/// A filter index that takes no memory while it is empty.
-#[derive(Debug, Default)]
-pub(super) struct ConsumerIndex(Option<Box<FilterIndex<ConsumerId>>>);
-
-impl ConsumerIndex {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_none()
-    }
-
-    pub(super) fn insert(&mut self, filters: &[Filter], id: ConsumerId) {
-        // With a known seed, a client could choose filters whose hashes collide.
-        let new = || Box::new(FilterIndex::seeded(DefaultHashBuilder::default().hash_one(0)));
-        let index = self.0.get_or_insert_with(new);
-        for filter in filters {
-            index.insert(filter, id);
-        }
-    }
-
-    pub(super) fn remove(&mut self, filters: &[Filter], id: ConsumerId) {
-        let Some(index) = &mut self.0 else { return };
-        for filter in filters {
-            index.remove(filter, &id);
-        }
-        self.0.take_if(|index| index.is_empty());
-    }
-
-    /// Calls `report` for the consumers that match a subject, once for each matching filter.
-    pub(super) fn matches(&self, subject: &Subject, mut report: impl FnMut(ConsumerId)) {
-        if let Some(index) = &self.0 {
-            index.matches(subject, |id| report(*id));
-        }
-    }
-}
-
 /// The settings of a stream that concern its consumers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamRules {
     pub(crate) consumption: Consumption,
     /// The engine expires the records that all cursors have passed, so consumers need cursors.
     pub(crate) needs_cursors: bool,
+    /// The stream limits its records or bytes.
+    pub(crate) is_limited: bool,
     pub(crate) partitions: u32,
 }
 
@@ -74,6 +40,7 @@ impl StreamRules {
         Self {
             consumption: stream.options.consumption,
             needs_cursors: stream.retention.interest_based,
+            is_limited: stream.retention.max_records.or(stream.retention.max_bytes).is_some(),
             partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
         }
     }
@@ -89,7 +56,7 @@ pub(super) struct PartitionConsumers {
     /// The consumers with filters that wait for a record.
     pub(super) waiting_filtered: ConsumerIndex,
     /// All consumers, if the stream has interest retention.
-    pub(super) interested: ConsumerIndex,
+    pub(super) interested: SharedIndex,
     /// The records below this offset were scanned or are listed in `unscanned`.
     pub(super) scanned_to: u64,
     /// The offsets whose subjects must be scanned, in any order.
@@ -102,6 +69,10 @@ pub(super) struct PartitionConsumers {
     pub(super) changed: BTreeSet<ConsumerId>,
     /// The requests that get their reply when the next write is durable.
     pub(super) confirmations: Vec<ReplyTo>,
+    /// The confirmations that first wait for the next scan, and for the running one. The scan deletes
+    /// the acknowledged records, so that their space is free when the client gets the reply.
+    pub(super) before_scan: Vec<ReplyTo>,
+    pub(super) during_scan: Vec<ReplyTo>,
     /// The consumers and pages of the write in flight. The next write waits for it, because a
     /// position must not be stored without the pages of a write that has failed.
     pub(super) writing: Option<Vec<(ConsumerId, BTreeSet<u64>)>>,
@@ -110,6 +81,11 @@ pub(super) struct PartitionConsumers {
 impl PartitionConsumers {
     pub(super) fn has_interest_retention(&self) -> bool {
         self.rules.consumption == Consumption::Interest
+    }
+
+    /// Returns `true` if a record that no consumer needs could take the space of another one.
+    pub(super) fn has_limited_interest(&self) -> bool {
+        self.has_interest_retention() && self.rules.is_limited
     }
 
     /// Returns `true` if the subjects of new records matter.
@@ -145,13 +121,14 @@ impl PartitionConsumers {
     }
 
     pub(super) fn has_unscanned(&self) -> bool {
-        !self.unscanned.is_empty()
+        !self.unscanned.is_empty() || !self.before_scan.is_empty()
     }
 
     /// Takes the ascending offsets to scan, including the new records below `end`.
     pub(super) fn take_unscanned(&mut self, end: u64) -> Vec<Range<u64>> {
         let from = std::mem::replace(&mut self.scanned_to, end);
         self.queue_scan(from..end);
+        self.during_scan.append(&mut self.before_scan);
         let all = normalized(std::mem::take(&mut self.unscanned));
         if self.needs_subjects() { all } else { Vec::new() }
     }
@@ -164,7 +141,7 @@ impl PartitionConsumers {
         subject: &Subject,
     ) {
         let (mut passed, mut held) = (run, Vec::new());
-        self.interested.matches(subject, |id| {
+        self.interested.read().matches(subject, |id| {
             let Some(consumer) = consumers.get(&id).filter(|_| !passed.is_empty()) else { return };
             passed.end = passed.end.min(consumer.position.next).max(passed.start);
             held.extend(consumer.acks.held(passed.clone()));

@@ -38,10 +38,22 @@ impl SharedConsumers {
         reply_to: ReplyTo,
     ) {
         let Some(partition) = self.by_log.get_mut(&log) else { return };
+        if partition.has_limited_interest() && partition.is_scanning {
+            return partition.before_scan.push(reply_to);
+        }
         partition.confirmations.push(reply_to);
         // The acknowledgements that arrive until the event is handled share one write.
         if partition.confirmations.len() == 1 && partition.writing.is_none() {
             cx.post(cx.worker(), ConsumerEvent::Write(log));
+        }
+    }
+
+    /// Writes the changes of a log if confirmations have waited for the scan that has just ended.
+    pub(super) fn confirm_scanned(&mut self, cx: &impl EventContext<ConsumerEvent>, log: LogId) {
+        let Some(partition) = self.by_log.get_mut(&log) else { return };
+        if !partition.during_scan.is_empty() {
+            partition.confirmations.append(&mut partition.during_scan);
+            self.write(cx, log);
         }
     }
 
@@ -136,9 +148,10 @@ impl SharedConsumers {
 
     /// Fails the confirmations that wait for a write to a deleted log.
     pub(super) fn drop_partition(&mut self, cx: &mut impl EventContext<ConsumerEvent>, log: LogId) {
-        for reply_to in
-            self.by_log.remove(&log).into_iter().flat_map(|partition| partition.confirmations)
-        {
+        let waiting = self.by_log.remove(&log).map(|partition| {
+            [partition.confirmations, partition.during_scan, partition.before_scan]
+        });
+        for reply_to in waiting.into_iter().flatten().flatten() {
             cx.reject(reply_to, RequestError::NotFound);
         }
         self.update_partition(log);

@@ -352,7 +352,7 @@ impl SharedConsumers {
             Err(_) => {
                 ranges.into_iter().for_each(|range| partition.queue_scan(range));
                 timers.schedule(cx, cx.now().instant + RETRY_INTERVAL, ConsumerTimer::Scan(log));
-                return;
+                return self.confirm_scanned(cx, log);
             }
         };
         let mut woken = Vec::new();
@@ -376,6 +376,7 @@ impl SharedConsumers {
             self.schedule_scan(cx, log);
         }
         self.remove_consumed(cx, log);
+        self.confirm_scanned(cx, log);
         self.update_partition(log);
         woken.into_iter().for_each(|id| self.wake(cx, id));
     }

@@ -79,6 +79,7 @@ impl CrossScopeWrite {
                     | Op::Trim { .. }
                     | Op::Delete { .. }
                     | Op::Unpin { .. }
+                    | Op::SetSizes { .. }
             )
         };
         match (self, ops) {
@@ -187,6 +188,7 @@ fn log_of(op: &Op) -> Option<LogId> {
         | Op::Trim { log, .. }
         | Op::Delete { log, .. }
         | Op::Unpin { log, .. }
+        | Op::SetSizes { log, .. }
         | Op::PutEnd { log, .. } => Some(*log),
         // The name of a session's cursor is the session id.
         Op::Cursor { name, log, .. } => (name.len() != size_of::<u64>()).then_some(*log),

@@ -249,7 +249,7 @@ pub(crate) struct MemoryUsage {
 /// Returns the size of a stream's logs, including pinned records.
 pub(crate) fn stored_bytes(cx: &impl Context, stream: &Stream) -> u64 {
     let bounds = stream.logs.iter().filter_map(|log| cx.partition_bounds(LogId(*log)));
-    bounds.map(|bounds| bounds.bytes + bounds.pinned_bytes).sum()
+    bounds.map(|bounds| bounds.stored_bytes).sum()
 }
 
 /// Logs a change of the reason for blocking, with the remedy.

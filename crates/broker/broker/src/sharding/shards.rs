@@ -218,7 +218,11 @@ impl Shards {
             return Some(own);
         }
         let remote = self.reports().log(log).bounds();
-        Some(Bounds { pinned_bytes: remote.pinned_bytes + own.pinned_bytes, ..remote })
+        Some(Bounds {
+            pinned_bytes: remote.pinned_bytes + own.pinned_bytes,
+            stored_bytes: remote.stored_bytes + own.pinned_bytes,
+            ..remote
+        })
     }
 
     /// Returns the timestamp at an offset of a remote partition if it is known, and otherwise asks for

@@ -2,15 +2,18 @@
 //!
 //! The engine enforces the limits on bytes, records and records per subject on append, through each
 //! log's policy. The age limit is applied here, to a limited number of logs per tick. It uses the
-//! engine's clock, so records never expire early.
+//! engine's clock, so records never expire early. The same sweep finds the logs that need a
+//! [`Measurement`].
 
 use broker_api::{MessageTtl, Retention};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
 
+use super::StreamEvent;
+use super::measurement::Measurement;
 use super::subject_limit::{deferred_limit, engine_limit};
-use crate::context::Context;
+use crate::context::EventContext;
 use crate::context::tables::SPOOL;
 
 /// Maximum number of logs checked for age per tick.
@@ -25,13 +28,19 @@ const TIMED_AGE_MAX_MS: u64 = 60_000;
 pub(crate) struct AgeRetention {
     /// The last stream that the current round has visited.
     last_stream: Option<Bytes>,
+    /// The measurement of an earlier sweep is not complete.
+    is_measuring: bool,
 }
 
 impl AgeRetention {
     /// Applies the age limit to the next logs. Returns those of their streams that also have timers
     /// of their own.
-    pub(crate) fn expire(&mut self, cx: &impl Context, catalog: &Catalog) -> Vec<Bytes> {
-        let mut timed = Vec::new();
+    pub(crate) fn expire(
+        &mut self,
+        cx: &impl EventContext<StreamEvent>,
+        catalog: &Catalog,
+    ) -> Vec<Bytes> {
+        let (mut timed, mut unmeasured) = (Vec::new(), Vec::new());
         let engine = cx.engine();
         let mut looked_at = 0;
         let from = self.last_stream.take();
@@ -46,10 +55,14 @@ impl AgeRetention {
             let age = max_age(&stream.retention).filter(|_| !has_timer);
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
-            let Some(age) = age else { continue };
+            if age.or(stream.retention.max_bytes).is_none() {
+                continue;
+            }
             for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
                 looked_at += 1;
                 let Some(bounds) = engine.bounds(log).filter(|b| b.first < b.end) else { continue };
+                unmeasured.extend(bounds.lacks_sizes.then_some(log));
+                let Some(age) = age else { continue };
                 let first = cx.loader().older_than(log, age);
                 if first > bounds.first {
                     cx.submit_detached(vec![Op::Trim { log, first }], WriteMode::Async);
@@ -59,7 +72,15 @@ impl AgeRetention {
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
         }
+        if !unmeasured.is_empty() && !std::mem::replace(&mut self.is_measuring, true) {
+            cx.post(cx.worker(), Measurement::start(unmeasured, None));
+        }
         timed
+    }
+
+    /// Lets the next sweep start a measurement.
+    pub(crate) fn on_measured(&mut self) {
+        self.is_measuring = false;
     }
 }
 

@@ -21,23 +21,26 @@ const PASS_RECORDS: usize = 16_384;
 /// The approximate number of bytes of new records whose subjects one pass collects.
 const PASS_BYTES: usize = 4 << 20;
 
-/// The highest limit that the storage engine applies to a stream that removes old records. The
+/// The highest limit that the storage engine applies to a stream without other limits. The
 /// engine keeps that many offsets per subject in memory, and copies them in each commit.
 const ENGINE_LIMIT_MAX: u32 = 64;
 
 /// Returns the limit per subject that the storage engine applies to new records. Only the engine
-/// can reject a record, so it gets higher limits for that.
+/// can reject a record, or remove one before it counts toward another limit, so it gets higher
+/// limits for that.
 pub(crate) fn engine_limit(retention: &Retention, options: &StreamOptions) -> Option<u32> {
-    let max =
-        if options.discard_new_per_subject { storage::PER_SUBJECT_MAX } else { ENGINE_LIMIT_MAX };
+    let must_be_exact =
+        options.discard_new_per_subject || retention.max_records.or(retention.max_bytes).is_some();
+    let max = if must_be_exact { storage::PER_SUBJECT_MAX } else { ENGINE_LIMIT_MAX };
     retention.max_per_subject.filter(|limit| *limit <= max)
 }
 
 /// Returns the limit per subject of a stream, if the storage engine does not enforce it fully.
 pub(crate) fn deferred_limit(stream: &Stream) -> Option<u32> {
     let (retention, options) = (&stream.retention, &*stream.options);
-    let is_deferred = engine_limit(retention, options).is_none() || options.has_uncounted;
-    retention.max_per_subject.filter(|_| is_deferred)
+    // Under a high limit, the engine has not counted the records that an earlier version wrote.
+    let is_high = |limit: u32| limit > ENGINE_LIMIT_MAX && !options.discard_new_per_subject;
+    retention.max_per_subject.filter(|limit| is_high(*limit) || options.has_uncounted)
 }
 
 /// The progress of the passes over one log.

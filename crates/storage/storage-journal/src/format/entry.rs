@@ -7,6 +7,7 @@
 //!       targets   [n: u32]([index: u32][queue: u64][queue offset: u64][priority: u8])*
 //!       producer  [0] or [kind: u8][id: i64][epoch: i16][first sequence: i32][count: i32]
 //!       dedup     [n: u32]([index: u32][id: u128])*
+//!       sizes     the rest: runs as in `storage::sizes`, if the log has a byte limit
 //! META  ([tag: u8][mutation])*
 //! ```
 //!
@@ -21,7 +22,7 @@ use storage::state::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
 use storage::state::producers::{ProducerBatch, ProducerState};
 use storage::{
     BatchKind, CursorState, DiscardPolicy, LogId, Offset, PendingRecord, Producer, RefState,
-    RetentionPolicy, Subjects, WriteMode,
+    RetentionPolicy, Subjects, WriteMode, sizes,
 };
 
 use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length, put_numbers};
@@ -72,6 +73,7 @@ pub(crate) fn put_batch(
         out.put_u32_le(*index);
         out.put_u128_le(*id);
     }
+    sizes::encode(out, &mutation.sizes);
 }
 
 fn put_subjects(out: &mut Vec<u8>, subjects: &Subjects, count: usize) {
@@ -167,6 +169,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
         targets,
         producer,
         dedup_ids,
+        sizes: sizes::decode(&fields.rest).ok_or(EntryError("sizes"))?,
     })
 }
 
@@ -201,6 +204,7 @@ mod tag {
     pub(super) const POLICY: u8 = 7;
     pub(super) const RELEASE: u8 = 8;
     pub(super) const WAIVE: u8 = 9;
+    pub(super) const SIZES: u8 = 10;
 }
 
 /// Appends one mutation to the body of a META frame. Batches use DATA frames instead.
@@ -215,6 +219,13 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             out.put_u8(tag::POLICY);
             out.put_u64_le(log.0);
             put_policy(out, policy);
+        }
+        Mutation::SetSizes { log, runs } => {
+            out.put_u8(tag::SIZES);
+            out.put_u64_le(log.0);
+            let mut encoded = Vec::new();
+            sizes::encode(&mut encoded, runs);
+            put_bytes(out, &encoded);
         }
         Mutation::Delete { log, ranges } => {
             out.put_u8(tag::DELETE);
@@ -409,6 +420,10 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
         }
         tag::DELETE => Mutation::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
         tag::WAIVE => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::SIZES => Mutation::SetSizes {
+            log: LogId(fields.u64()?),
+            runs: sizes::decode(&fields.bytes()?).ok_or(EntryError("sizes"))?,
+        },
         tag::SETTLE => {
             Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
         }
@@ -464,6 +479,11 @@ mod tests {
         Subject::from_canonical(Bytes::from_static(text.as_bytes())).expect("canonical")
     }
 
+    fn runs() -> Vec<sizes::SizeRun> {
+        let batch = sizes::SizeRun { base: 10, count: 2, bytes: 300, is_batch: true };
+        vec![batch, sizes::SizeRun { base: 12, count: 1, bytes: 20, is_batch: false }]
+    }
+
     fn mutation() -> BatchMeta {
         let (a, b) = (subject("a/b"), subject("c"));
         BatchMeta {
@@ -475,6 +495,7 @@ mod tests {
             targets: vec![BatchRef { index: 2, queue: LogId(9), queue_offset: 77, priority: 3 }],
             appended_ms: 6,
             dedup_ids: vec![(1, u128::MAX - 5)],
+            sizes: Vec::new(),
             producer: Some(Producer {
                 id: 4,
                 epoch: 2,
@@ -487,7 +508,7 @@ mod tests {
 
     #[test]
     fn batch_and_columns_round_trip() {
-        let written = mutation();
+        let written = BatchMeta { sizes: runs(), ..mutation() };
         let frame = frame(FrameKind::Data, 0, |out| {
             put_batch(out, &written, |out| out.extend_from_slice(&[7; 70]));
         });
@@ -529,6 +550,7 @@ mod tests {
         let released = RefState { queue_offset: 4, deliveries: 2, not_before_ms: 8 };
         let written = [
             Mutation::Log(row),
+            Mutation::SetSizes { log: LogId(1), runs: runs() },
             Mutation::Delete { log: LogId(1), ranges: vec![1..3, 9..u64::MAX] },
             Mutation::Unpin { log: LogId(1), ranges: vec![4..6, 7..8] },
             Mutation::SetRetention { log: LogId(1), policy },

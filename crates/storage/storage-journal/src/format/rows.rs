@@ -18,6 +18,7 @@
 //! 9 [log: u64][block: u64]                   as 7, for unpinned records
 //! 18 [log: u64][producer: i64]               [n: u32]([start: u64][end: u64])*, an open transaction
 //! 19 [log: u64][block: u64]                  as 7, for markers and aborted records
+//! 20 [log: u64][offset: u64]                 runs of record sizes, as in `storage::sizes`
 //! ```
 //!
 //! Integers in keys are big-endian, so that keys sort numerically. Integers in values are
@@ -86,6 +87,10 @@ pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
             of_log(&mut out, 18, log);
             out.put_i64(*id);
         }
+        RowKey::Sizes(log, offset) => {
+            of_log(&mut out, 20, log);
+            out.put_u64(*offset);
+        }
         RowKey::Excluded(log, block) => {
             of_log(&mut out, 19, log);
             out.put_u64(*block);
@@ -119,7 +124,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
         RowValue::Log(value) => put_log(&mut out, value),
         RowValue::Cursor(state) => entry::put_cursor(&mut out, state),
         RowValue::Producer(window) => entry::put_producer_state(&mut out, window),
-        RowValue::Row(value) => out.put_slice(value),
+        RowValue::Row(value) | RowValue::Sizes(value) => out.put_slice(value),
         RowValue::Subject { first, last, newest } => {
             out.put_u64_le(*first);
             out.put_u64_le(*last);
@@ -232,6 +237,11 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
         19 => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
             (RowKey::Excluded(log, block), RowValue::Records(records(block, &mut fields)?))
+        }
+        20 => {
+            let offset = rest.try_get_u64().map_err(|_| bad)?;
+            storage::sizes::decode(&fields.rest).ok_or(EntryError("sizes"))?;
+            (RowKey::Sizes(log, offset), RowValue::Sizes(fields.rest))
         }
         _ => return Err(EntryError("row type")),
     })

@@ -64,6 +64,8 @@ pub(super) fn load(
         rows.extend([row]);
     }
     if incomplete.is_some() {
+        // An outdated page of sizes can overlap the others.
+        rows.retain(|key, _| !matches!(key, RowKey::Sizes(..)));
         restore_logs(vfs, layout, &mut rows, findings)?;
         restore_subjects(data_files, &mut rows);
     }
@@ -110,6 +112,7 @@ fn log_of(key: &RowKey) -> Option<LogId> {
         | RowKey::DedupId(log, _)
         | RowKey::Transaction(log, _)
         | RowKey::Excluded(log, _)
+        | RowKey::Sizes(log, _)
         | RowKey::Unpinned(log, _) => Some(*log),
         RowKey::Row(..) => None,
     }

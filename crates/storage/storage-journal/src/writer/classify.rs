@@ -53,6 +53,8 @@ impl WriteClass {
                 }
                 Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
                 Op::SetRetention { .. } => (0, false, true),
+                // The sizes let the byte limit remove records.
+                Op::SetSizes { runs, .. } => (size_of_val(&runs[..]), true, false),
                 // The rows of the object tier permit evictions, so they too free space.
                 Op::Put { table, key, value } => {
                     (key.len() + value.len(), uses_reserve || tier_rows::is_tier_table(table), true)
@@ -156,9 +158,10 @@ impl ConflictSet {
         write.ops.is_empty()
             || write.ops.iter().any(|op| match op {
                 // Earlier appends to the log must be applied first.
-                Op::DropLog(log) | Op::Trim { log, .. } | Op::Delete { log, .. } => {
-                    is_touched(ConflictKey::Log(*log))
-                }
+                Op::DropLog(log)
+                | Op::Trim { log, .. }
+                | Op::Delete { log, .. }
+                | Op::SetSizes { log, .. } => is_touched(ConflictKey::Log(*log)),
                 Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
                     is_touched(ConflictKey::Extent(*log))
                 }
@@ -197,9 +200,10 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
                 touch(ConflictKey::Log(*log));
                 touch(ConflictKey::Extent(*log));
             }
-            Op::Advance { log, .. } | Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
-                touch(ConflictKey::Log(*log))
-            }
+            Op::Advance { log, .. }
+            | Op::SetSizes { log, .. }
+            | Op::Settle { queue: log, .. }
+            | Op::Unpin { log, .. } => touch(ConflictKey::Log(*log)),
             Op::UpdateRefs { queue, .. } => {
                 touch(ConflictKey::Log(*queue));
                 touch(ConflictKey::References(*queue));

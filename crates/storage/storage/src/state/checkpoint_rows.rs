@@ -43,6 +43,8 @@ pub enum RowKey {
     Transaction(LogId, i64),
     /// The markers and aborted records in one block of 65,536 offsets.
     Excluded(LogId, u64),
+    /// The page of record sizes that starts at an offset.
+    Sizes(LogId, Offset),
 }
 
 /// The value of a checkpoint row.
@@ -73,6 +75,8 @@ pub enum RowValue {
     DedupId(Offset, i64),
     /// The ascending offsets of an open transaction.
     Ranges(Vec<Range<Offset>>),
+    /// Record sizes, in the encoding of [`crate::sizes`].
+    Sizes(Bytes),
 }
 
 /// The checkpoint row of a log.
@@ -191,6 +195,9 @@ impl<P: Location> State<P> {
                 let ranges = persistent(log)?.extra().transactions.as_ref()?.excluded.block(*block);
                 (!ranges.is_empty()).then_some(RowValue::Records(ranges))
             }
+            RowKey::Sizes(log, key) => {
+                persistent(log)?.sizes().page(*key).map(Bytes::copy_from_slice).map(RowValue::Sizes)
+            }
             RowKey::DedupId(log, id) => {
                 let (offset, at_ms) = persistent(log)?.extra().dedup.seen.get(id)?;
                 Some(RowValue::DedupId(*offset, *at_ms))
@@ -223,6 +230,7 @@ impl<P: Location> State<P> {
             | RowKey::DedupId(..)
             | RowKey::Transaction(..)
             | RowKey::Excluded(..)
+            | RowKey::Sizes(..)
             | RowKey::Unpinned(..) => {}
         }
     }
@@ -277,6 +285,7 @@ impl<P: Location> State<P> {
                     self.log_mut(log).extra_mut().transactions.get_or_insert_default();
                 transactions.excluded.load(ranges);
             }
+            (RowKey::Sizes(log, key), RowValue::Sizes(page)) => self.load_sizes(log, key, &page),
             (key, _) => debug_assert!(false, "row value does not match its key: {key:?}"),
         }
     }

@@ -1,33 +1,47 @@
 //! Evaluates the [`AppendRules`] of an append while its commit group is planned.
 
+use std::collections::VecDeque;
+
 use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
 
 use super::Location;
+use super::capacity::Usage;
 use super::planner::Planner;
 use crate::conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 use crate::engine::{Append, Body, LogId, Offset, SubmitError};
 
-/// The effect of an accepted append on the number of records.
+/// The effect of an accepted append on the size of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Growth {
     /// The log grows by the appended records.
     Adds,
-    /// The append expires at least as many records as it adds.
-    Replaces,
-    /// The append is a duplicate or expires all other records, so no limit applies.
+    /// The append expires these records of its subject.
+    Replaces(Usage),
+    /// The append expires all other records.
+    ReplacesAll,
+    /// The append is a duplicate or is unwanted, so no limit applies.
     Exempt,
 }
 
+/// The records of a subject after the earlier appends of a write, oldest first.
+#[derive(Debug)]
+pub(super) struct SubjectHistory {
+    /// The offsets of the records from before the write.
+    present: VecDeque<Offset>,
+    /// The sizes of the records of the write.
+    added: VecDeque<u64>,
+}
+
 impl<P: Location> Planner<'_, P> {
-    /// Checks the conditions of an append of `count` records. `earlier` counts the records of the
-    /// same write for each subject that rejects records at its limit.
+    /// Checks the conditions of an append of `count` records. `earlier` has the effects of the
+    /// earlier appends of the same write.
     pub(super) fn check_rules(
         &self,
         append: &Append,
         count: u32,
-        earlier: &mut HashMap<(LogId, Subject), usize>,
+        earlier: &mut HashMap<(LogId, Subject), SubjectHistory>,
     ) -> Result<Growth, SubmitError> {
         let log = append.log;
         if append.rules.as_ref().is_some_and(|rules| rules.is_closed) {
@@ -42,7 +56,10 @@ impl<P: Location> Planner<'_, P> {
         let Some(rules) = append.rules.as_deref() else { return Ok(Growth::Adds) };
         self.check_expectations(log, rules)?;
         if rules.supersedes == Some(Superseded::All) {
-            return Ok(Growth::Exempt);
+            return Ok(Growth::ReplacesAll);
+        }
+        if !rules.reject_at_subject_limit && !self.can_reject(log) {
+            return Ok(Growth::Adds);
         }
         let Some((limit, _)) = self.subject_limit(log) else { return Ok(Growth::Adds) };
         let subject = match &append.body {
@@ -50,18 +67,23 @@ impl<P: Location> Planner<'_, P> {
             Body::Batch { subject, .. } => subject,
             Body::Records(_) => return Ok(Growth::Adds),
         };
-        let present = self.counted_offsets(log, subject).len();
-        if rules.supersedes.is_some() {
-            return Ok(if present > 0 { Growth::Replaces } else { Growth::Adds });
+        let added = Usage::of_append(append, count);
+        let Some(size) = added.bytes.checked_div(added.records) else { return Ok(Growth::Exempt) };
+        let history = earlier.entry((log, subject.clone())).or_insert_with(|| SubjectHistory {
+            present: self.counted_offsets(log, subject),
+            added: VecDeque::new(),
+        });
+        history.added.extend(std::iter::repeat_n(size, count as usize));
+        let kept = if rules.supersedes.is_some() { count.min(limit) } else { limit };
+        let excess = (history.present.len() + history.added.len()).saturating_sub(kept as usize);
+        if excess > 0 && rules.reject_at_subject_limit && rules.supersedes.is_none() {
+            return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
         }
-        if rules.reject_at_subject_limit {
-            let added = earlier.entry((log, subject.clone())).or_default();
-            *added += count as usize;
-            if present + *added > limit as usize {
-                return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
-            }
-        }
-        Ok(if present >= limit as usize { Growth::Replaces } else { Growth::Adds })
+        let oldest = std::iter::from_fn(|| match history.present.pop_front() {
+            Some(offset) => Some(self.bytes_in(log, offset..offset + 1)),
+            None => history.added.pop_front(),
+        });
+        Ok(Growth::Replaces(Usage { records: excess as u64, bytes: oldest.take(excess).sum() }))
     }
 
     fn check_expectations(&self, log: LogId, rules: &AppendRules) -> Result<(), SubmitError> {

@@ -26,6 +26,7 @@ use super::mutation::{BatchMeta, LogRow};
 use super::offset_set::OffsetSet;
 use super::producers::ProducerState;
 use super::references::{ReferenceCounts, References};
+use super::size_index::{NO_SIZES, SizeIndex};
 use super::subjects::{Column, SubjectTable};
 use super::transactions::Transactions;
 use super::wal_batches::WalBatch;
@@ -211,6 +212,8 @@ pub(super) struct Extra {
     /// The positions of the log's cursors. Maintained only with interest retention.
     pub(super) readers: BTreeSet<Reader>,
     pub(super) transactions: Option<Box<Transactions>>,
+    /// Present only if the log has a byte limit and records.
+    pub(super) sizes: Option<Box<SizeIndex>>,
 }
 
 impl Extra {
@@ -233,6 +236,7 @@ impl Extra {
             dedup,
             readers,
             transactions,
+            sizes,
         } = self;
         refs.is_empty()
             && ref_counts.is_empty()
@@ -244,6 +248,7 @@ impl Extra {
             && dedup.seen.is_empty()
             && readers.is_empty()
             && transactions.is_none()
+            && sizes.is_none()
     }
 }
 
@@ -490,12 +495,19 @@ impl<P: Location> Log<P> {
         flushed + self.index.from(0).map(|batch| batch.location.bytes()).sum::<u64>()
     }
 
-    /// Returns the start of the newest batch, which the byte limit never removes.
-    pub(super) fn newest_base(&self) -> Offset {
-        let newest = self.index.below(Offset::MAX).next_back().map(|batch| batch.base);
-        newest
-            .or_else(|| self.index.last_extent().map(|extent| extent.last))
-            .unwrap_or(self.row.first)
+    pub(super) fn sizes(&self) -> &SizeIndex {
+        self.extra().sizes.as_deref().unwrap_or(&NO_SIZES)
+    }
+
+    /// See [`Bounds::lacks_sizes`].
+    pub(super) fn lacks_sizes(&self) -> bool {
+        self.extra().policy.max_bytes.is_some() && self.sizes().records < self.visible
+    }
+
+    /// Estimates the bytes of the visible records that are not in [`Self::sizes`].
+    pub(super) fn unmeasured_bytes(&self) -> u64 {
+        let is_measured = self.extra().policy.max_bytes.is_some() && !self.lacks_sizes();
+        if is_measured { 0 } else { self.visible_bytes.saturating_sub(self.sizes().bytes) }
     }
 
     /// Returns the newest offsets of a subject that count toward the per-subject limit.
@@ -509,31 +521,6 @@ impl<P: Location> Log<P> {
             Some(newest) => newest.iter().copied().filter(|offset| *offset >= from).collect(),
             None => slot.last.into_iter().filter(|offset| *offset >= from).collect(),
         }
-    }
-
-    /// Returns the first offset that is at least about `excess` bytes after `first`.
-    pub(super) fn skip_bytes(&self, first: Offset, mut excess: u64) -> Offset {
-        for extent in self.index.extents_from(first) {
-            let below = extent.bytes_below(first);
-            let bytes = u64::from(extent.bytes) - below;
-            if bytes > excess {
-                let share = u128::from(excess) * (u128::from(extent.last - extent.base) + 1);
-                let records = share.div_ceil(u128::from(extent.bytes.max(1)));
-                let records = u64::try_from(records).unwrap_or(u64::MAX);
-                return first.max(extent.base).saturating_add(records).min(extent.last + 1);
-            }
-            excess -= bytes;
-        }
-        for batch in self.index.from(first).filter(|batch| !batch.hidden) {
-            if excess == 0 {
-                return batch.base;
-            }
-            excess = excess.saturating_sub(batch.location.bytes());
-            if excess == 0 {
-                return batch.last + 1;
-            }
-        }
-        self.row.next
     }
 
     /// Adds a batch to the index. `known` means that the checkpoint already includes it in the
@@ -829,7 +816,9 @@ impl<P: Location> Log<P> {
             end,
             unstable: next - end,
             records,
-            bytes: self.visible_bytes,
+            bytes: self.sizes().bytes + self.unmeasured_bytes(),
+            lacks_sizes: self.lacks_sizes(),
+            stored_bytes: self.bytes,
             pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
         }
     }

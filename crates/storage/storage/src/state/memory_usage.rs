@@ -32,6 +32,8 @@ pub(super) enum EntryKind {
     Subject,
     Producer,
     DedupId,
+    /// A byte of the index of record sizes.
+    Size,
 }
 
 /// The entries of one tenant, or of all tenants.
@@ -40,16 +42,16 @@ struct EntryCounts {
     /// The estimated memory of the table rows.
     row_bytes: u64,
     /// The number of entries of each [`EntryKind`].
-    entries: [u64; 5],
+    entries: [u64; 6],
 }
 
 impl EntryCounts {
     fn memory(&self) -> IndexMemory {
-        let [cursors, refs, subjects, producers, dedup_ids] = self.entries;
+        let [cursors, refs, subjects, producers, dedup_ids, sizes] = self.entries;
         IndexMemory {
             rows: self.row_bytes + cursors * CURSOR,
             subjects: subjects * SUBJECT,
-            other: refs + producers * PRODUCER + dedup_ids * DEDUP_ID,
+            other: refs + sizes + producers * PRODUCER + dedup_ids * DEDUP_ID,
         }
     }
 }
@@ -157,6 +159,7 @@ impl<P: Location> State<P> {
             usage.adjust(id, EntryKind::Subject, 0, log.subjects.heap_subjects());
             usage.adjust(id, EntryKind::Producer, 0, extra.producers.len());
             usage.adjust(id, EntryKind::DedupId, 0, extra.dedup.seen.len());
+            usage.adjust(id, EntryKind::Size, 0, log.sizes().memory());
         }
         usage
     }

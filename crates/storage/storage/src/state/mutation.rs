@@ -14,6 +14,7 @@ use crate::engine::{
     CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, Subjects, WriteMode,
 };
 use crate::format::batch;
+use crate::sizes::SizeRun;
 
 /// An idempotent change of the engine state.
 #[derive(Clone, Debug)]
@@ -42,6 +43,13 @@ pub enum Mutation {
         log: LogId,
         /// The new policy.
         policy: RetentionPolicy,
+    },
+    /// Gives a size to the records that a log had before its byte limit.
+    SetSizes {
+        /// The log.
+        log: LogId,
+        /// The sizes that were measured.
+        runs: Vec<SizeRun>,
     },
     /// Sets or removes a cursor.
     Cursor {
@@ -133,6 +141,8 @@ pub struct BatchMeta {
     pub producer: Option<Producer>,
     /// The deduplication ids, each with the index of its record.
     pub dedup_ids: Vec<(u32, u128)>,
+    /// The sizes of the records, if the log has a byte limit.
+    pub sizes: Vec<SizeRun>,
 }
 
 impl BatchMeta {

@@ -6,6 +6,7 @@
 //! batch until another operation affects that log, the batch is full, or the group ends.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -13,7 +14,8 @@ use hashbrown::{HashMap, HashSet};
 use model::filter::Filter;
 use model::subject::Subject;
 
-use super::conditions::Growth;
+use super::capacity::Usage;
+use super::conditions::{Growth, SubjectHistory};
 use super::log::MARKED_GAP_MAX;
 use super::mutation::{BatchMeta, BatchRef, LogRow, Mutation, Payload};
 use super::planned_subjects::{PlannedBatch, PlannedSubjects};
@@ -26,6 +28,7 @@ use crate::engine::{
     RefTarget, StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
 };
 use crate::format::batch::{self, BatchHeader};
+use crate::sizes::{self, SizeRun};
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
@@ -87,6 +90,9 @@ pub struct Planner<'a, P> {
     referenced_queues: HashSet<LogId>,
     /// The uncommitted subjects of the logs for which an append of this group has needed them.
     pub(super) planned_subjects: HashMap<LogId, PlannedSubjects>,
+    /// The usage of the logs that discard new records. Appends update an entry, and the other
+    /// changes of a log remove it.
+    pub(super) usage: RefCell<HashMap<LogId, Usage>>,
     plan: Plan,
 }
 
@@ -157,10 +163,10 @@ struct WriteOverlay {
     created: HashMap<LogId, WriteMode>,
     dropped: HashSet<LogId>,
     windows: HashMap<(LogId, i64), ProducerState>,
-    /// The records and bytes added to each log.
-    added: HashMap<LogId, (u64, u64)>,
-    /// The records added to each subject that rejects records at its limit.
-    subjects: HashMap<(LogId, Subject), usize>,
+    /// The usage of each log that discards new records.
+    usage: HashMap<LogId, Usage>,
+    /// The subjects whose history decides if an append is accepted.
+    subjects: HashMap<(LogId, Subject), SubjectHistory>,
 }
 
 impl<'a, P: Location> Planner<'a, P> {
@@ -178,6 +184,7 @@ impl<'a, P: Location> Planner<'a, P> {
             opened: Vec::new(),
             referenced_queues: HashSet::new(),
             planned_subjects: HashMap::new(),
+            usage: RefCell::default(),
             plan: Plan::default(),
         }
     }
@@ -229,6 +236,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 Op::Append(append) => appended.push(self.append_with_rules(append, durable)),
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
+                Op::SetSizes { log, runs } => self.set_sizes(log, runs),
                 Op::DropLog(log) => {
                     self.close_batch(log);
                     self.close_batches_referencing(log);
@@ -335,6 +343,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 | Op::Delete { log, .. }
                 | Op::Unpin { log, .. }
                 | Op::PutEnd { log, .. }
+                | Op::SetSizes { log, .. }
                 | Op::SetRetention { log, .. } => {
                     self.mode_of(*log, &overlay)?;
                 }
@@ -354,8 +363,9 @@ impl<'a, P: Location> Planner<'a, P> {
     }
 
     fn check_append(&self, append: &Append, overlay: &mut WriteOverlay) -> Result<(), SubmitError> {
-        let (count, bytes) = match &append.body {
-            Body::Record(record) => (1, record.tail.len()),
+        let mut is_repeated = false;
+        let count = match &append.body {
+            Body::Record(_) => 1,
             Body::Records(records) => {
                 let has_conditions = append.dedup_id.is_some()
                     || append.rules.as_ref().is_some_and(|rules| !rules.is_unconditional());
@@ -364,8 +374,7 @@ impl<'a, P: Location> Planner<'a, P> {
                         "a list of records must not be empty or have an id or rules",
                     ));
                 }
-                let count = u32::try_from(records.len()).expect("`check_op` bounds the count");
-                (count, records.iter().map(|record| record.tail.len()).sum())
+                u32::try_from(records.len()).expect("`check_op` bounds the count")
             }
             Body::Batch { bytes, producer, .. } => {
                 let header = BatchHeader::decode(bytes)
@@ -383,10 +392,12 @@ impl<'a, P: Location> Planner<'a, P> {
                     Some(marker) if marker.kind.is_marker() && append.targets.is_empty() => {
                         return Ok(());
                     }
-                    Some(producer) => self.check_producer(append.log, producer, overlay)?,
+                    Some(producer) => {
+                        is_repeated = self.check_producer(append.log, producer, overlay)?
+                    }
                     None => {}
                 }
-                (header.count, bytes.len())
+                header.count
             }
         };
         for target in &append.targets {
@@ -396,35 +407,49 @@ impl<'a, P: Location> Planner<'a, P> {
                 ));
             }
         }
-        let growth = self.check_rules(append, count, &mut overlay.subjects)?;
-        if growth == Growth::Exempt || !self.can_reject(append.log) {
+        if is_repeated {
             return Ok(());
         }
-        let count = if growth == Growth::Replaces { 0 } else { count };
-        let added = overlay.added.entry(append.log).or_default();
-        *added = (added.0 + u64::from(count), added.1 + bytes as u64);
-        self.check_capacity(append.log, added.0, added.1)
+        let log = append.log;
+        let growth = self.check_rules(append, count, &mut overlay.subjects)?;
+        if !self.can_reject(log) {
+            return Ok(());
+        }
+        let usage = overlay.usage.entry(log).or_insert_with(|| self.usage(log));
+        let replaced = match growth {
+            Growth::Exempt => return Ok(()),
+            Growth::Adds => Usage::default(),
+            Growth::Replaces(replaced) => replaced,
+            Growth::ReplacesAll => {
+                *usage = Usage::default();
+                Usage::default()
+            }
+        };
+        self.check_capacity(log, usage, Usage::of_append(append, count), replaced)
     }
 
+    /// Checks the sequence of a batch. Returns `true` if the log already has the batch.
     fn check_producer(
         &self,
         log: LogId,
         producer: &Producer,
         overlay: &mut WriteOverlay,
-    ) -> Result<(), SubmitError> {
+    ) -> Result<bool, SubmitError> {
         let key = (log, producer.id);
         let window = overlay.windows.get(&key).or_else(|| self.window(log, producer.id));
         match ProducerState::check_sequence(window, producer) {
             SequenceCheck::Fenced => Err(SubmitError::Fenced),
             SequenceCheck::OutOfOrder => Err(SubmitError::OutOfOrder),
-            SequenceCheck::Duplicate(..) if overlay.windows.contains_key(&key) => Ok(()),
-            SequenceCheck::Duplicate(base, _) => self.check_duplicate(log, producer, base),
+            SequenceCheck::Duplicate(..) if overlay.windows.contains_key(&key) => Ok(true),
+            SequenceCheck::Duplicate(base, _) => {
+                self.check_duplicate(log, producer, base).map(|()| true)
+            }
             SequenceCheck::Append => {
                 self.check_transaction(log, producer.id)?;
                 let mut window = window.cloned().unwrap_or_default();
                 window.push(producer, 0, 0);
                 overlay.windows.insert(key, window);
-                Ok(())
+                Ok(false)
             }
         }
     }
@@ -502,7 +527,7 @@ impl<'a, P: Location> Planner<'a, P> {
         }
     }
 
-    fn delete(&mut self, log: LogId, ranges: Vec<Range<Offset>>) {
+    pub(super) fn delete(&mut self, log: LogId, ranges: Vec<Range<Offset>>) {
         self.close_batch(log);
         self.note_delete(log, &ranges);
         self.push_mutation(Mutation::Delete { log, ranges });
@@ -524,6 +549,7 @@ impl<'a, P: Location> Planner<'a, P> {
         // Retention does not pass the last stable offset.
         let first = first.min(self.stable_limit(log).unwrap_or(row.next));
         if first > row.first {
+            self.usage.get_mut().remove(&log);
             self.change(log, |row| row.first = first);
         }
     }
@@ -559,6 +585,7 @@ impl<'a, P: Location> Planner<'a, P> {
     fn append_with_rules(&mut self, append: Append, durable: bool) -> Appended {
         let Some(rules) = append.rules.as_deref() else { return self.append(append, durable) };
         let (log, supersedes, compress) = (append.log, rules.supersedes, rules.compress);
+        let unwanted = rules.unwanted.clone();
         let subject = match &append.body {
             Body::Record(StoredRecord { subject, .. }) | Body::Batch { subject, .. } => {
                 (supersedes.is_some() || rules.reports_previous).then(|| subject.clone())
@@ -576,6 +603,10 @@ impl<'a, P: Location> Planner<'a, P> {
         let mut appended = Appended { previous, ..self.append(append, durable) };
         if let Some(open_batch) = self.open_batches.get_mut(&log) {
             open_batch.compress |= compress;
+        }
+        if !unwanted.is_empty() && !appended.duplicate {
+            let offsets = unwanted.into_iter().flatten().map(|index| appended.base + index);
+            self.expire_with_group(log, offsets.take_while(|offset| *offset <= appended.last));
         }
         match supersedes.zip(subject).filter(|_| !appended.duplicate) {
             None => {}
@@ -606,7 +637,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 if index == 0 {
                     self.opened.push(log);
                 }
-                self.note_append(log, base, base, bytes as u64, &record.subject);
+                self.note_append(log, SizeRun::record(base, &record.tail), &record.subject);
                 if let Some(id) = dedup {
                     self.note_dedup_id(log, id, base);
                 }
@@ -663,7 +694,7 @@ impl<'a, P: Location> Planner<'a, P> {
         }
         let queue_offsets = self.assign_queue_offsets(&targets, durable);
         let targets = batch_refs(targets.into_iter(), &queue_offsets).collect();
-        self.note_append(log, base, last, bytes.len() as u64, &subject);
+        self.note_append(log, SizeRun::batch(base, header.count, &bytes), &subject);
         let meta = BatchMeta {
             log,
             base,
@@ -674,6 +705,7 @@ impl<'a, P: Location> Planner<'a, P> {
             targets,
             producer,
             dedup_ids: Vec::new(),
+            sizes: self.batch_sizes(log, base..last + 1),
         };
         self.note_batch(&meta);
         let payload = Payload::Client(bytes);
@@ -710,7 +742,7 @@ impl<'a, P: Location> Planner<'a, P> {
         let base = self.assign(log, count, durable);
         let queue_offsets = self.assign_queue_offsets(&targets, durable);
         for (offset, record) in (base..).zip(&records) {
-            self.note_append(log, offset, offset, planned_bytes(record) as u64, &record.subject);
+            self.note_append(log, SizeRun::record(offset, &record.tail), &record.subject);
         }
         let expected = &mut self.expected;
         let new = || OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0);
@@ -782,6 +814,11 @@ impl<'a, P: Location> Planner<'a, P> {
         self.pending_log_mut(meta.log).batches.push(batch);
     }
 
+    /// Returns the sizes of records that this group appends, if the log has a byte limit.
+    fn batch_sizes(&mut self, log: LogId, offsets: Range<Offset>) -> Vec<SizeRun> {
+        sizes::within(&self.pending_log_mut(log).changes.sizes, offsets).collect()
+    }
+
     fn close_all_batches(&mut self) {
         for log in std::mem::take(&mut self.opened) {
             self.close_batch(log);
@@ -812,6 +849,7 @@ impl<'a, P: Location> Planner<'a, P> {
             targets: open_batch.targets,
             producer: None,
             dedup_ids: open_batch.dedup_ids,
+            sizes: self.batch_sizes(log, first.0..last.0 + 1),
         };
         self.note_batch(&meta);
         let mut payload = Payload::Records(open_batch.records);
@@ -866,6 +904,12 @@ fn check_op(op: &Op) -> Result<usize, SubmitError> {
             Ok(128 + bytes + targets)
         }
         Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => Ok(64 + 16 * ranges.len()),
+        Op::SetSizes { runs, .. } => {
+            let is_valid = runs.iter().all(|run| run.count > 0)
+                && runs.is_sorted_by(|run, next| run.end() <= next.base);
+            bound(is_valid, "the runs of record sizes must be ascending and not empty")?;
+            Ok(64 + size_of_val(&runs[..]))
+        }
         Op::UpdateRefs { states, .. } => Ok(64 + 24 * states.len()),
         Op::Settle { queue_offsets, .. } => Ok(64 + 8 * queue_offsets.len()),
         Op::Cursor { name, state, .. } => {

@@ -54,6 +54,7 @@ impl<P: Location> State<P> {
             let deleted = extra.deleted.blocks(Offset::MAX).into_iter();
             dirty.extend(deleted.map(|block| RowKey::Deleted(id, block)));
             dirty.extend(extra.transactions.iter().flat_map(|all| all.row_keys(id)));
+            dirty.extend(log.sizes().keys().map(|key| RowKey::Sizes(id, key)));
             let unpinned = extra.unpinned.blocks(Offset::MAX).into_iter();
             dirty.extend(unpinned.map(|block| RowKey::Unpinned(id, block)));
         }
@@ -97,6 +98,8 @@ impl<P: Location> State<P> {
     /// ordinary logs, and the record and byte counters are recomputed from the index.
     pub fn reconcile(&mut self) {
         for id in self.logs.ids().collect::<Vec<_>>() {
+            // The sizes can include lost records, so the log is measured again.
+            self.trim_sizes(id, Offset::MAX);
             self.free(id, 0, Offset::MAX);
             let Some(log) = self.logs.get_mut(id) else { continue };
             if log.row.status == RowStatus::Partial {

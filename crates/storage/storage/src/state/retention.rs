@@ -16,9 +16,11 @@ use model::subject::Subject;
 use super::log::Reader;
 use super::mutation::{LogRow, Mutation};
 use super::planner::{PendingLog, Planner};
+use super::size_index::SizeIndex;
 use super::{Location, State, discards_new};
-use crate::engine::{CursorState, LogId, Offset, PER_SUBJECT_MAX, RetentionPolicy, SubmitError};
+use crate::engine::{CursorState, LogId, Offset, RetentionPolicy};
 use crate::ranges;
+use crate::sizes::{self, SizeRun};
 
 /// The uncommitted retention state of a log that has a policy.
 #[derive(Debug)]
@@ -28,8 +30,8 @@ pub(super) struct RetentionState {
     counted_from: Offset,
     /// The newest offsets of each subject that this group appends to.
     newest: HashMap<Subject, VecDeque<Offset>>,
-    /// The counted records that rollups of this group replace.
-    superseded: Vec<Offset>,
+    /// The records that the appends of this group replace, and those that are unwanted.
+    expired: Vec<Offset>,
     /// The deduplication ids that this group appends.
     dedup_ids: HashMap<u128, Offset>,
     /// The cursor positions set in this group, for interest retention. Entries are stale if the
@@ -59,7 +61,7 @@ impl RetentionState {
             policy,
             counted_from,
             newest,
-            superseded: Vec::new(),
+            expired: Vec::new(),
             dedup_ids: dedup,
             readers,
             lowest,
@@ -79,20 +81,20 @@ impl RetentionState {
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// The deleted ranges, ascending and not adjacent.
-    deleted: Vec<Range<Offset>>,
-    /// The appended ranges: first offset, last offset and approximate size in bytes.
-    appended: Vec<(Offset, Offset, u64)>,
+    pub(super) deleted: Vec<Range<Offset>>,
+    /// The first and last offset of each appended range.
+    pub(super) appended: Vec<(Offset, Offset)>,
+    /// The sizes of the records that were appended under a byte limit.
+    pub(super) sizes: Vec<SizeRun>,
+    /// The sizes of all committed records, if the group completes them.
+    pub(super) measured: Option<Box<SizeIndex>>,
 }
 
 impl Changes {
-    /// Records an append. It is merged with a contiguous previous range unless `apart` is set.
-    fn note_appended(&mut self, base: Offset, last: Offset, bytes: u64, apart: bool) {
+    fn note_appended(&mut self, base: Offset, last: Offset) {
         match self.appended.last_mut() {
-            Some((_, end, sum)) if *end + 1 == base && !apart => {
-                *end = last;
-                *sum += bytes;
-            }
-            Some(_) | None => self.appended.push((base, last, bytes)),
+            Some((_, end)) if *end + 1 == base => *end = last,
+            Some(_) | None => self.appended.push((base, last)),
         }
     }
 }
@@ -102,11 +104,10 @@ impl<P: Location> Planner<'_, P> {
     pub(super) fn set_policy(&mut self, log: LogId, policy: RetentionPolicy) {
         self.close_batch(log);
         let readers = policy.interest_based.then(|| self.all_readers(log));
-        let pending = self.pending_log_mut(log);
-        let next = pending.row.next;
-        let limits = pending
-            .limits
-            .get_or_insert_with(|| Box::new(RetentionState::new(RetentionPolicy::default(), 0)));
+        self.delete_expired(log);
+        self.usage.get_mut().remove(&log);
+        let next = self.pending_log_mut(log).row.next;
+        let limits = self.limits_mut(log);
         if limits.policy.restarts_counting(&policy) {
             limits.counted_from = next;
             limits.newest.clear();
@@ -182,15 +183,14 @@ impl<P: Location> Planner<'_, P> {
     /// [`State::apply`]. `new` contains the offsets that one cursor has just acknowledged.
     fn expire_acked(&mut self, log: LogId, new: Vec<Range<Offset>>) {
         let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
-        let RetentionPolicy { max_records, max_per_subject, .. } = limits.policy;
-        let counts = max_records.is_some() || max_per_subject.is_some();
+        let RetentionPolicy { max_records, max_bytes, max_per_subject, .. } = limits.policy;
+        let counts = max_records.or(max_bytes).is_some() || max_per_subject.is_some();
         let from = std::mem::take(&mut limits.lowest);
         let mut readers = self.readers(log, &from).peekable();
         let Some((lowest, _)) = readers.peek() else { return };
         let lowest = Reader::clone(lowest);
         let floor = lowest.0;
-        // Records above the floor matter only to count limits, so skip the search if there are
-        // none.
+        // Records above the floor matter only to limits, so skip the search if there are none.
         let new = if counts { ranges::from(&new, floor) } else { Vec::new() };
         let removed = CursorState::acked_by_all(new, readers.map(|(_, state)| state));
         if let Some(limits) = &mut self.pending_log_mut(log).limits {
@@ -202,24 +202,20 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Records an append for the purpose of retention.
-    pub(super) fn note_append(
-        &mut self,
-        log: LogId,
-        base: Offset,
-        last: Offset,
-        bytes: u64,
-        subject: &Subject,
-    ) {
+    pub(super) fn note_append(&mut self, log: LogId, run: SizeRun, subject: &Subject) {
+        if let Some(usage) = self.usage.get_mut().get_mut(&log) {
+            usage.records += run.count;
+            usage.bytes += run.bytes;
+        }
         let (state, earlier) = (self.state, self.before);
         let pending = self.pending_log_mut(log);
-        let first = pending.row.first;
-        let apart = pending.limits.as_ref().is_some_and(|limits| limits.policy.max_bytes.is_some());
-        pending.changes.note_appended(base, last, bytes, apart);
-        let changes = &pending.changes;
+        let (first, changes) = (pending.row.first, &mut pending.changes);
+        changes.note_appended(run.base, run.end() - 1);
         let Some(limits) = &mut pending.limits else { return };
-        if limits.policy.max_per_subject.is_none() {
-            return;
+        if limits.policy.max_bytes.is_some() {
+            sizes::push(&mut changes.sizes, run, 0);
         }
+        let Some(max) = limits.policy.max_per_subject else { return };
         let earlier = earlier.and_then(|earlier| earlier.logs.get(&log));
         let stored = state.existing(log);
         let mut newest = match limits.newest.remove(subject) {
@@ -238,8 +234,9 @@ impl<P: Location> Planner<'_, P> {
             let before = earlier.is_some_and(|e| ranges::contains(&e.changes.deleted, *offset));
             counts && !ranges::contains(&changes.deleted, *offset) && !before
         });
-        newest.extend(base..=last);
-        limits.newest.insert(subject.clone(), newest);
+        newest.extend(run.offsets());
+        self.expire_with_group(log, newest.drain(..newest.len().saturating_sub(max as usize)));
+        self.limits_mut(log).newest.insert(subject.clone(), newest);
     }
 
     /// Returns the limit per subject of a log, and the offset from which records count toward it.
@@ -257,12 +254,8 @@ impl<P: Location> Planner<'_, P> {
         let Some((_, counted_from)) = self.subject_limit(log) else { return VecDeque::new() };
         let stored = self.state.existing(log);
         let planned = self.limits(log).find_map(|limits| limits.newest.get(subject));
-        // The list of this group has no limit yet.
-        let planned = planned.map(|all| all.iter().rev().take(PER_SUBJECT_MAX as usize).copied());
-        let mut offsets: VecDeque<Offset> = planned
-            .map(Iterator::collect)
-            .or_else(|| Some(stored?.newest(subject)))
-            .unwrap_or_default();
+        let mut offsets: VecDeque<Offset> =
+            planned.cloned().or_else(|| Some(stored?.newest(subject))).unwrap_or_default();
         let first = self.offset_bounds(log).0.max(counted_from);
         let hidden = stored.map(|log| log.hidden(false)).unwrap_or_default();
         offsets.retain(|offset| {
@@ -277,18 +270,18 @@ impl<P: Location> Planner<'_, P> {
         let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
         let Some(newest) = limits.newest.get_mut(subject) else { return };
         let older = newest.partition_point(|counted| *counted < offset);
-        limits.superseded.extend(newest.drain(..older));
+        let older: Vec<_> = newest.drain(..older).collect();
+        self.expire_with_group(log, older.into_iter());
     }
 
     /// Returns `true` if an append with this id would be a duplicate.
     pub(super) fn is_duplicate(&self, log: LogId, id: u128) -> bool {
-        let planned = self.limits(log).next().map(|limits| &limits.policy);
-        let policy = planned.or_else(|| Some(&self.state.existing(log)?.extra().policy));
-        policy.is_some_and(|policy| policy.dedup_window_ms > 0)
+        self.policy(log).is_some_and(|policy| policy.dedup_window_ms > 0)
             && self.find_duplicate(log, id).is_some()
     }
 
     pub(super) fn note_delete(&mut self, log: LogId, ranges: &[Range<Offset>]) {
+        self.usage.get_mut().remove(&log);
         let pending = self.pending_log_mut(log);
         let next = pending.row.next;
         for range in ranges {
@@ -324,31 +317,17 @@ impl<P: Location> Planner<'_, P> {
         (*at_ms >= oldest).then_some(*offset)
     }
 
-    /// Returns `true` if the log rejects appends beyond its limits.
-    pub(super) fn can_reject(&self, log: LogId) -> bool {
-        let policy = match self.pending_log(log) {
+    /// Returns the policy of a log after the pending groups.
+    pub(super) fn policy(&self, log: LogId) -> Option<&RetentionPolicy> {
+        match self.pending_log(log) {
             Some(pending) => pending.limits.as_ref().map(|limits| &limits.policy),
             None => self.state.existing(log).map(|log| &log.extra().policy),
-        };
-        policy.is_some_and(discards_new)
+        }
     }
 
-    /// Checks that a log that discards new records has capacity for these records and bytes.
-    pub(super) fn check_capacity(
-        &self,
-        log: LogId,
-        records: u64,
-        bytes: u64,
-    ) -> Result<(), SubmitError> {
-        let policy = self.limits(log).next().map(|limits| &limits.policy);
-        let stored = || self.state.existing(log).map(|log| &log.extra().policy);
-        let Some(policy) = policy.or_else(stored).filter(|policy| discards_new(policy)) else {
-            return Ok(());
-        };
-        let over_budget =
-            records > 0 && policy.max_records.is_some_and(|max| self.records(log) + records > max);
-        let too_large = policy.max_bytes.is_some_and(|max| self.bytes(log) + bytes > max);
-        if over_budget || too_large { Err(SubmitError::Limit(log)) } else { Ok(()) }
+    fn limits_mut(&mut self, log: LogId) -> &mut RetentionState {
+        let none = || Box::new(RetentionState::new(RetentionPolicy::default(), 0));
+        self.pending_log_mut(log).limits.get_or_insert_with(none)
     }
 
     /// Iterates over the retention state of a log in this group and then in the previous one.
@@ -362,20 +341,6 @@ impl<P: Location> Planner<'_, P> {
         both.filter_map(move |pending_state| pending_state.logs.get(&log))
     }
 
-    /// Returns the ranges that both pending groups delete.
-    fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
-        let mut all = Vec::new();
-        let each =
-            self.pending_logs(log).flat_map(|pending| pending.changes.deleted.iter().cloned());
-        each.for_each(|range| ranges::add(&mut all, range));
-        all
-    }
-
-    /// Iterates over the ranges that both pending groups append.
-    fn appended(&self, log: LogId) -> impl Iterator<Item = (Offset, Offset, u64)> {
-        self.pending_logs(log).flat_map(|pending| pending.changes.appended.iter().copied())
-    }
-
     /// Returns the log start offset, the committed end offset and the planned end offset.
     pub(super) fn offset_bounds(&self, log: LogId) -> (Offset, Offset, Offset) {
         let applied = self.state.row(log).unwrap_or(LogRow::none(log));
@@ -384,177 +349,38 @@ impl<P: Location> Planner<'_, P> {
         (row.first.max(applied.first), applied.next, row.next)
     }
 
-    /// Returns the number of visible records after the pending groups.
-    fn records(&self, id: LogId) -> u64 {
-        let (first, applied, next) = self.offset_bounds(id);
-        let stored = self.state.existing(id).map_or(0, |log| {
-            let trimmed = log.row.first..first.min(applied);
-            log.visible - if trimmed.is_empty() { 0 } else { log.live_in(&trimmed) }
-        });
-        let planned = self.planned(id, &(applied.max(first)..next));
-        let deleted = self.deleted(id);
-        let deleted = deleted.iter().map(|range| self.live(id, range.start.max(first)..range.end));
-        let deleted = deleted.sum();
-        (stored + planned).saturating_sub(deleted)
-    }
-
-    /// Counts the committed and planned records in a range, ignoring planned deletes.
-    fn live(&self, id: LogId, range: Range<Offset>) -> u64 {
-        let (_, applied, next) = self.offset_bounds(id);
-        let stored = range.start..range.end.min(applied);
-        let planned = range.start.max(applied)..range.end.min(next);
-        let stored = match self.state.existing(id) {
-            Some(log) if !stored.is_empty() => log.live_in(&stored),
-            Some(_) | None => 0,
-        };
-        stored + self.planned(id, &planned)
-    }
-
-    /// Counts the records in a range that the pending groups append.
-    fn planned(&self, id: LogId, range: &Range<Offset>) -> u64 {
-        let parts = self
-            .appended(id)
-            .map(|(base, last, _)| (last + 1).min(range.end).saturating_sub(base.max(range.start)));
-        parts.sum()
-    }
-
-    /// Returns the approximate visible bytes after the pending groups.
-    fn bytes(&self, id: LogId) -> u64 {
-        let (first, applied, _) = self.offset_bounds(id);
-        let stored = self.state.existing(id).map_or(0, |log| {
-            log.visible_bytes.saturating_sub(log.bytes_between(log.row.first, first))
-        });
-        let planned =
-            self.appended(id).filter(|(base, last, _)| *base >= applied && *last >= first);
-        stored + planned.map(|(.., bytes)| bytes).sum::<u64>()
-    }
-
     /// Plans the expiry of the records that exceed the limits of the logs changed by this group.
     pub(super) fn enforce_limits(&mut self) {
         let limited = self.pending.logs.iter().filter(|(_, pending)| pending.limits.is_some());
         let mut logs: Vec<_> = limited.map(|(log, _)| *log).collect();
         logs.sort_unstable();
         for log in logs {
-            self.enforce_per_subject(log);
-            let (policy, first) = match self.pending.logs.get(&log) {
-                Some(pending) if !pending.row.dropped => match &pending.limits {
-                    Some(limits) => (limits.policy.clone(), pending.row.first),
-                    None => continue,
-                },
-                Some(_) | None => continue,
-            };
-            let mut to = first;
-            if let Some(max) = policy.max_records {
-                let excess = self.records(log).saturating_sub(max);
-                to = to.max(self.skip_records(log, excess));
-            }
-            if let Some(max) = policy.max_bytes {
-                let excess = self.bytes(log).saturating_sub(max);
-                to = to.max(self.skip_bytes(log, excess));
-            }
-            if to > first {
-                self.trim(log, to);
+            self.delete_expired(log);
+            if !self.pending_log_mut(log).row.dropped {
+                self.discard_oldest(log);
             }
         }
     }
 
-    fn enforce_per_subject(&mut self, log: LogId) {
-        let Some(limits) = self.pending.logs.get_mut(&log).and_then(|d| d.limits.as_mut()) else {
-            return;
-        };
-        let max = limits.policy.max_per_subject.unwrap_or(u32::MAX);
-        let mut removed = std::mem::take(&mut limits.superseded);
-        for newest in limits.newest.values_mut() {
-            while newest.len() > max as usize {
-                removed.extend(newest.pop_front());
+    /// Expires visible records without closing the open batch: the group ends with their delete.
+    pub(super) fn expire_with_group(&mut self, log: LogId, offsets: impl Iterator<Item = Offset>) {
+        for offset in offsets {
+            let limits = self.limits_mut(log);
+            limits.expired.push(offset);
+            if discards_new(&limits.policy) {
+                self.release_capacity(log, offset);
             }
-        }
-        removed.sort_unstable();
-        let mut ranges: Vec<Range<Offset>> = Vec::new();
-        for offset in removed {
-            match ranges.last_mut() {
-                Some(range) if range.end == offset => range.end += 1,
-                Some(_) | None => ranges.push(offset..offset + 1),
-            }
-        }
-        if !ranges.is_empty() {
-            self.note_delete(log, &ranges);
-            self.push_mutation(Mutation::Delete { log, ranges });
         }
     }
 
-    /// Returns the offset after the first `excess` visible records.
-    fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
-        let (first, applied, next) = self.offset_bounds(id);
-        if excess == 0 {
-            return first;
+    /// Plans the delete of the records that [`Self::expire_with_group`] has collected.
+    fn delete_expired(&mut self, log: LogId) {
+        let mut expired = std::mem::take(&mut self.limits_mut(log).expired);
+        expired.sort_unstable();
+        expired.dedup();
+        if !expired.is_empty() {
+            self.delete(log, ranges::of(expired));
         }
-        let deleted = self.deleted(id);
-        // Between planned deletes, use the committed state's record counts.
-        let mut from = first;
-        let ends = deleted.iter().cloned().chain(std::iter::once(next..next));
-        for gap in ends {
-            let part = from..gap.start.max(from);
-            let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
-            if live < excess {
-                excess -= live;
-                from = from.max(gap.end);
-                continue;
-            }
-            let stored = part.start..part.end.min(applied);
-            if let Some(log) = self.state.existing(id)
-                && !stored.is_empty()
-            {
-                let here = log.live_in(&stored);
-                if here >= excess {
-                    return log.skip_records(stored.start, excess);
-                }
-                excess -= here;
-            }
-            let rest = part.start.max(applied)..part.end;
-            let mut appended: Vec<_> = self.appended(id).collect();
-            appended.sort_unstable();
-            for (base, last, _) in appended {
-                let (base, end) = (base.max(rest.start), (last + 1).min(rest.end));
-                let here = end.saturating_sub(base);
-                if here >= excess {
-                    return base + excess;
-                }
-                excess -= here;
-            }
-        }
-        next
-    }
-
-    /// Returns the first offset with about `excess` bytes before it, but never beyond the start of
-    /// the newest batch.
-    fn skip_bytes(&self, id: LogId, mut excess: u64) -> Offset {
-        let (first, applied, next) = self.offset_bounds(id);
-        if excess == 0 {
-            return first;
-        }
-        let mut planned: Vec<_> =
-            self.appended(id).filter(|(base, ..)| *base >= applied && *base >= first).collect();
-        planned.sort_unstable();
-        if let Some(log) = self.state.existing(id)
-            && first < applied
-        {
-            let stored = log.visible_bytes.saturating_sub(log.bytes_between(log.row.first, first));
-            if stored > excess || planned.is_empty() {
-                let newest = if planned.is_empty() { log.newest_base() } else { applied };
-                return log.skip_bytes(first, excess).min(newest);
-            }
-            excess -= stored;
-        }
-        let mut to = applied.max(first);
-        for (base, last, bytes) in planned {
-            if excess == 0 || last + 1 >= next {
-                return to.max(base);
-            }
-            excess = excess.saturating_sub(bytes);
-            to = last + 1;
-        }
-        to
     }
 }
 
@@ -582,6 +408,7 @@ mod tests {
             targets: Vec::new(),
             producer: None,
             dedup_ids: Vec::new(),
+            sizes: Vec::new(),
         };
         state.apply_batch(&meta, Bytes::from("a batch"));
         state

@@ -51,7 +51,7 @@ pub(super) fn record(log: LogId, name: &str, value: &str) -> Append {
     Append { log, body: Body::Record(record), targets: Vec::new(), dedup_id: None, rules: None }
 }
 
-fn client(values: &[&[u8]], producer: Option<Producer>) -> Op {
+pub(super) fn client(values: &[&[u8]], producer: Option<Producer>) -> Op {
     let body = Body::Batch { bytes: client_batch(values), subject: subject("k"), producer };
     Op::Append(Append { log: LOG, body, targets: Vec::new(), dedup_id: None, rules: None })
 }

@@ -20,11 +20,11 @@ pub(super) const ALL: &[Case] = &[
     row_records_end_after_uncommitted_appends,
 ];
 
-fn open(engine: &dyn Engine, policy: RetentionPolicy) {
+pub(super) fn open(engine: &dyn Engine, policy: RetentionPolicy) {
     commit_ok(engine, [create(LOG), Op::SetRetention { log: LOG, policy }]);
 }
 
-fn append(name: &str, rules: AppendRules) -> Op {
+pub(super) fn append(name: &str, rules: AppendRules) -> Op {
     Op::Append(Append { rules: Some(Box::new(rules)), ..record(LOG, name, "v") })
 }
 
@@ -33,7 +33,7 @@ fn expecting(name: &str, end: u64) -> Op {
     append(name, AppendRules { expected_subject_end, ..AppendRules::default() })
 }
 
-fn plain(name: &str) -> Op {
+pub(super) fn plain(name: &str) -> Op {
     Op::Append(record(LOG, name, "v"))
 }
 
@@ -42,7 +42,7 @@ fn failed<T>(condition: FailedCondition) -> Result<T, SubmitError> {
 }
 
 /// Submits one write per operation without waiting in between, and returns their offsets.
-fn pipeline(
+pub(super) fn pipeline(
     engine: &dyn Engine,
     ops: impl IntoIterator<Item = Op>,
 ) -> Vec<Result<u64, SubmitError>> {
@@ -56,7 +56,7 @@ fn pipeline(
     results.map(|result| result.map(|committed| committed.appended[0].base)).collect()
 }
 
-fn visible(engine: &dyn Engine) -> Vec<u64> {
+pub(super) fn visible(engine: &dyn Engine) -> Vec<u64> {
     let all = Filter::everything(WildcardScope::All);
     engine.offsets(LOG, &all, 0..u64::MAX, 100).expect("the log exists")
 }

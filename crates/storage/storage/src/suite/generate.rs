@@ -43,6 +43,12 @@ pub(super) fn client_batch(values: &[&[u8]]) -> Bytes {
     batch::build(records.map(|(value, at)| (at, at.cast_signed(), tail(value))), false)
 }
 
+/// Returns `true` if a log has a byte limit. It has one from its creation on, because the estimates
+/// for earlier records depend on the engine.
+fn has_byte_limit(log: LogId) -> bool {
+    log.0.is_multiple_of(3)
+}
+
 impl Generator {
     /// Creates a generator whose output is determined by `seed`.
     pub fn new(seed: u64) -> Self {
@@ -78,7 +84,15 @@ impl Generator {
     /// Generates a write for the current state of `model`.
     pub fn write(&mut self, model: &Model) -> WriteBatch {
         let count = 1 + self.below(4) * self.below(2);
-        let ops = (0..count).map(|_| self.op(model)).collect();
+        let mut ops = Vec::new();
+        for _ in 0..count {
+            ops.push(self.op(model));
+            if let Some(&Op::CreateLog { log, .. }) = ops.last()
+                && has_byte_limit(log)
+            {
+                ops.push(Op::SetRetention { log, policy: self.policy(log) });
+            }
+        }
         let mode = self.pick(&[
             WriteMode::Memory,
             WriteMode::Async,
@@ -136,7 +150,7 @@ impl Generator {
                 };
                 Op::UpdateRefs { queue: log, states: vec![state] }
             }
-            83 => Op::SetRetention { log, policy: self.policy() },
+            83 => Op::SetRetention { log, policy: self.policy(log) },
             84..86 => Op::Unpin { log, ranges: self.ranges(between) },
             86..92 => {
                 let value = self.value();
@@ -156,20 +170,19 @@ impl Generator {
             .collect()
     }
 
-    fn policy(&mut self) -> RetentionPolicy {
+    fn policy(&mut self, log: LogId) -> RetentionPolicy {
         let mut some =
             |percent: u64, upto: u64| (self.below(100) < percent).then(|| 1 + self.below(upto));
         let max_records = some(50, 12);
+        let max_bytes = some(100, 600).filter(|_| has_byte_limit(log));
         let max_per_subject = some(40, 3).and_then(|max| u32::try_from(max).ok());
         let interest_based = some(30, 1).is_some();
         let dedup_window_ms = some(30, 1).map_or(0, |_| u64::MAX >> 2);
-        // A log that discards new records does not count acknowledgements in the same group, so do
-        // not combine the two policies.
-        let reject = !interest_based && some(30, 1).is_some();
+        let reject = some(30, 1).is_some();
         let discard = if reject { DiscardPolicy::New } else { DiscardPolicy::Old };
         RetentionPolicy {
             max_records,
-            max_bytes: None,
+            max_bytes,
             max_per_subject,
             discard,
             interest_based,

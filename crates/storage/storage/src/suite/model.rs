@@ -13,6 +13,7 @@ use crate::engine::{
     Table, WriteBatch, WriteMode,
 };
 use crate::format::batch::{self, BatchHeader};
+use crate::sizes::record_size;
 use crate::state::producers::{ProducerState, SequenceCheck};
 
 /// The state that an engine is expected to have after the applied writes.
@@ -31,6 +32,9 @@ struct Log {
     first: Offset,
     next: Offset,
     records: BTreeMap<Offset, Record>,
+    /// The size of each record that was appended under the current byte limit, and the base offset
+    /// of the records with which the limit removes it.
+    sizes: BTreeMap<Offset, (u64, Offset)>,
     /// The offsets that cursors do not pin.
     unpinned: BTreeSet<Offset>,
     refs: BTreeMap<u64, Reference>,
@@ -39,8 +43,6 @@ struct Log {
     dedup_ids: BTreeMap<u128, Offset>,
     /// The offsets that count toward the per-subject limit, by subject.
     counted: BTreeMap<Bytes, Vec<Offset>>,
-    /// `true` if the current group has appended to the log or changed its policy.
-    touched: bool,
     dropped: bool,
 }
 
@@ -66,15 +68,39 @@ impl Log {
 
     /// Counts new records toward the per-subject limit.
     fn count(&mut self, subject: &Subject, base: Offset, last: Offset) {
-        let limit = self.policy.max_per_subject;
-        if limit.is_none() {
+        let Some(limit) = self.policy.max_per_subject else {
             self.counted.remove(subject.bytes());
             return;
-        }
+        };
         let visible: BTreeSet<_> = self.visible().map(|(at, _)| at).collect();
         let counted = self.counted.entry(subject.bytes().clone()).or_default();
         counted.retain(|at| visible.contains(at));
         counted.extend(base..=last);
+        for oldest in counted.drain(..counted.len().saturating_sub(limit as usize)) {
+            self.records.entry(oldest).and_modify(|record| record.deleted = true);
+        }
+    }
+
+    /// Sums the known sizes of the visible records.
+    fn bytes(&self) -> u64 {
+        self.visible().filter_map(|(at, _)| Some(self.sizes.get(&at)?.0)).sum()
+    }
+
+    /// Returns the visible offset after the oldest record or client batch with a size.
+    fn after_oldest(&self) -> Option<Offset> {
+        let mut sized = self.visible().filter_map(|(at, _)| Some((at, self.sizes.get(&at)?.1)));
+        let (oldest, base) = sized.next()?;
+        let other = sized.zip(oldest + 1..).find(|(found, next)| *found != (*next, base));
+        other.map(|((at, _), _)| at)
+    }
+}
+
+/// Returns the size with which an append counts toward a byte limit.
+fn size_of_body(body: &Body) -> u64 {
+    match body {
+        Body::Record(record) => record_size(&record.tail),
+        Body::Records(records) => records.iter().map(|record| record_size(&record.tail)).sum(),
+        Body::Batch { bytes, .. } => bytes.len() as u64,
     }
 }
 
@@ -103,7 +129,10 @@ impl Model {
         let mut added = BTreeMap::new();
         for op in &write.ops {
             after.op(op, &mut appended)?;
-            if let Op::Append(append) = op {
+            let is_duplicate = appended.last().is_some_and(|last| last.duplicate);
+            if let Op::Append(append) = op
+                && !(is_duplicate && matches!(append.body, Body::Batch { .. }))
+            {
                 self.check_capacity(append, &mut added)?;
             }
             after.release();
@@ -116,7 +145,7 @@ impl Model {
     fn check_capacity(
         &self,
         append: &Append,
-        added: &mut BTreeMap<LogId, u64>,
+        added: &mut BTreeMap<LogId, (u64, u64)>,
     ) -> Result<(), SubmitError> {
         let count = match &append.body {
             Body::Record(_) => 1,
@@ -131,11 +160,12 @@ impl Model {
             return Ok(());
         }
         let added = added.entry(append.log).or_default();
-        *added += count;
+        *added = (added.0 + count, added.1 + size_of_body(&append.body));
         let Some(log) = self.logs.get(&append.log) else { return Ok(()) };
         let max = log.policy.max_records.unwrap_or(u64::MAX);
         let rejects = log.policy.discard == DiscardPolicy::New;
-        if rejects && log.visible().count() as u64 + *added > max {
+        let is_too_large = log.policy.max_bytes.is_some_and(|max| log.bytes() + added.1 > max);
+        if rejects && (is_too_large || log.visible().count() as u64 + added.0 > max) {
             return Err(SubmitError::Limit(append.log));
         }
         Ok(())
@@ -143,19 +173,14 @@ impl Model {
 
     /// Expires the records that exceed the limits at the end of a group.
     fn enforce(&mut self) {
-        for log in self.logs.values_mut().filter(|log| !log.dropped && log.touched) {
-            log.touched = false;
-            if let Some(max) = log.policy.max_per_subject {
-                for counted in log.counted.values_mut() {
-                    while counted.len() > max as usize {
-                        let oldest = counted.remove(0);
-                        if let Some(record) =
-                            log.records.get_mut(&oldest).filter(|_| oldest >= log.first)
-                        {
-                            record.deleted = true;
-                        }
-                    }
-                }
+        for log in self.logs.values_mut().filter(|log| !log.dropped) {
+            if log.policy.discard == DiscardPolicy::New {
+                continue;
+            }
+            while log.policy.max_bytes.is_some_and(|max| log.bytes() > max)
+                && let Some(first) = log.after_oldest()
+            {
+                log.first = first;
             }
             if let Some(max) = log.policy.max_records {
                 let visible: Vec<_> = log.visible().map(|(at, _)| at).collect();
@@ -226,8 +251,10 @@ impl Model {
                 if log.policy.restarts_counting(policy) {
                     log.counted.clear();
                 }
+                if policy.max_bytes.is_none() {
+                    log.sizes.clear();
+                }
                 log.policy = policy.clone();
-                log.touched = true;
                 self.expire_acked(*id, &[]);
             }
             Op::Cursor { name, log, state } => {
@@ -273,6 +300,9 @@ impl Model {
             Op::Remove { table, key } => {
                 self.rows.remove(&(*table, key.clone()));
             }
+            Op::SetSizes { .. } => {
+                return Err(SubmitError::Bound("the model cannot estimate sizes"));
+            }
             Op::UseReserve => {}
         }
         Ok(())
@@ -314,13 +344,13 @@ impl Model {
                     first,
                     next: first,
                     records: BTreeMap::new(),
+                    sizes: BTreeMap::new(),
                     unpinned: BTreeSet::new(),
                     refs: BTreeMap::new(),
                     windows: BTreeMap::new(),
                     policy: RetentionPolicy::default(),
                     dedup_ids: BTreeMap::new(),
                     counted: BTreeMap::new(),
-                    touched: false,
                     dropped: false,
                 };
                 self.logs.insert(id, log);
@@ -410,7 +440,11 @@ impl Model {
         }
         log.windows.extend(window);
         let last = log.next - 1;
-        log.touched = true;
+        if log.policy.max_bytes.is_some() {
+            let (bytes, count) = (size_of_body(&append.body), log.next - base);
+            let share = |index| bytes / count + u64::from(index < bytes % count);
+            log.sizes.extend((0..count).map(|index| (base + index, (share(index), base))));
+        }
         log.count(subject, base, last);
         let queue_offsets = self.add_references(append, base);
         Ok(Appended {
@@ -465,6 +499,7 @@ impl Model {
             | Op::Trim { .. }
             | Op::Delete { .. }
             | Op::Unpin { .. }
+            | Op::SetSizes { .. }
             | Op::SetRetention { .. }
             | Op::UpdateRefs { .. }
             | Op::Cursor { .. }
@@ -588,21 +623,28 @@ impl Model {
     fn log_difference(&self, engine: &dyn Engine, id: LogId, log: &Log) -> Option<String> {
         let first = log.visible().next().map_or(log.next, |(at, _)| at);
         let records = log.visible().count() as u64;
-        // The size of records depends on the engine, but an empty log must report zero bytes.
-        let bytes = |bounds: &Bounds| if log.records.is_empty() { bounds.bytes } else { 0 };
+        // Without a byte limit the size depends on the engine, but an empty log must report zero.
+        let is_exact = log.policy.max_bytes.is_some() || log.records.is_empty();
+        let bytes = |bounds: &Bounds| if is_exact { bounds.bytes } else { 0 };
         let bounds = engine.bounds(id);
         let contiguous_from = bounds.map_or(0, |bounds| bounds.contiguous_from);
         let hidden =
             log.records.range(contiguous_from..).find(|(at, r)| r.deleted || **at < log.first);
-        let bounds =
-            bounds.map(|bounds| Bounds { bytes: bytes(&bounds), pinned_bytes: 0, ..bounds });
+        let bounds = bounds.map(|bounds| Bounds {
+            bytes: bytes(&bounds),
+            stored_bytes: 0,
+            pinned_bytes: 0,
+            ..bounds
+        });
         let expected = Bounds {
             first,
             contiguous_from,
             end: log.next,
             unstable: 0,
             records,
-            bytes: 0,
+            bytes: log.bytes(),
+            lacks_sizes: false,
+            stored_bytes: 0,
             pinned_bytes: 0,
         };
         differ("policy", &engine.retention(id), &Some(log.policy.clone()))

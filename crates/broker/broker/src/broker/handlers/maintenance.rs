@@ -306,6 +306,7 @@ impl BrokerState {
 fn estimated_size(op: &Op) -> usize {
     match op {
         Op::Settle { queue_offsets, .. } => 64 + 8 * queue_offsets.len(),
+        Op::SetSizes { runs, .. } => 64 + size_of_val(&runs[..]),
         Op::Unpin { ranges, .. } => 64 + 16 * ranges.len(),
         Op::UpdateRefs { states, .. } => 64 + 24 * states.len(),
         Op::Cursor { state: Some(state), .. } => {

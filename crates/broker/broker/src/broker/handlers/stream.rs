@@ -649,12 +649,19 @@ impl BrokerState {
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);
             }
         }
+        // The sweep measures streams with several partitions, and those whose reply waits for shards.
+        let is_measured_now = old.retention.max_bytes.is_none()
+            && stream.retention.max_bytes.is_some()
+            && old.logs.len() == 1
+            && !cx.shared.shards.shard_channels.is_cluster();
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(
             StreamOrView::Stream(stream).status(&cx.shared.shards, requested),
         )));
         if ops.is_empty() {
             cx.reply(reply_to, reply);
+        } else if is_measured_now {
+            cx.reply_after_new_byte_limit(ops, LogId(old.logs[0]), reply_to, reply);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }

@@ -28,13 +28,24 @@ pub(crate) struct LogReport {
 
 impl LogReport {
     pub(crate) fn new(bounds: Bounds, consumers: u64) -> Self {
-        let Bounds { first, contiguous_from, end, unstable, records, bytes, pinned_bytes } = bounds;
+        let Bounds { first, contiguous_from, end, unstable, records, bytes, pinned_bytes, .. } =
+            bounds;
         Self { first, contiguous_from, end, unstable, records, bytes, pinned_bytes, consumers }
     }
 
     pub(crate) fn bounds(self) -> Bounds {
         let Self { first, contiguous_from, end, unstable, records, bytes, pinned_bytes, .. } = self;
-        Bounds { first, contiguous_from, end, unstable, records, bytes, pinned_bytes }
+        Bounds {
+            first,
+            contiguous_from,
+            end,
+            unstable,
+            records,
+            bytes,
+            lacks_sizes: false,
+            stored_bytes: bytes + pinned_bytes,
+            pinned_bytes,
+        }
     }
 }
 

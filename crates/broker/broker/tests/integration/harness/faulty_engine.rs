@@ -110,6 +110,7 @@ impl FaultyEngine {
             Op::Trim { .. }
                 | Op::Delete { .. }
                 | Op::Unpin { .. }
+                | Op::SetSizes { .. }
                 | Op::Cursor { .. }
                 | Op::Remove { .. }
                 | Op::Settle { .. }

@@ -5,11 +5,12 @@ use storage::{LogId, Op, WriteMode, ranges};
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
-use crate::context::EventContext;
 use crate::context::metrics::add;
+use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::expiry::{ExpiryPass, PASS_BYTES, wall_ms};
+use crate::streams::measurement::Measurement;
 
 impl BrokerState {
     /// Starts a pass for each log of a stream that has new or due records, and sets the timers of
@@ -53,6 +54,18 @@ impl BrokerState {
 }
 
 impl BrokerHandle {
+    pub(crate) fn continue_measurement(
+        &self,
+        cx: &mut RequestContext<'_>,
+        measurement: Box<Measurement>,
+    ) {
+        let Some(complete) = measurement.resume(cx) else { return };
+        match complete.reply {
+            Some((reply_to, reply)) => cx.reply(reply_to, reply),
+            None => self.broker.lock().retention.on_measured(),
+        }
+    }
+
     /// Publishes the messages of a pass, and then deletes its records. A crash in between leaves no
     /// subject empty without a marker.
     pub(crate) fn on_expiry_selected(

@@ -1,0 +1,269 @@
+//! Applies the record and byte limits of a log while a commit group is planned (ADR 100).
+//!
+//! Both discard policies count the same records: the committed ones, with the appends, deletes and
+//! trims of the pending groups on top.
+
+use std::ops::Range;
+
+use super::mutation::Mutation;
+use super::planner::Planner;
+use super::size_index::{NO_SIZES, SizeIndex, completed_sizes};
+use super::{Location, discards_new};
+use crate::engine::{Append, Body, LogId, Offset, RetentionPolicy, StoredRecord, SubmitError};
+use crate::ranges;
+use crate::sizes::{self, SizeRun, record_size};
+
+/// A number of records and their size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+}
+
+impl Usage {
+    /// Returns the usage of an append of `count` records, without the unwanted ones.
+    pub(super) fn of_append(append: &Append, count: u32) -> Self {
+        let unwanted = append.rules.as_ref().map_or(&[][..], |rules| &rules.unwanted);
+        let add = |sum: Self, (records, bytes): (u64, u64)| Self {
+            records: sum.records + records,
+            bytes: sum.bytes + bytes,
+        };
+        let singles = |records: &[StoredRecord]| {
+            let wanted = (0..).zip(records).filter(|(at, _)| !ranges::contains(unwanted, *at));
+            wanted.map(|(_, record)| (1, record_size(&record.tail))).fold(Self::default(), add)
+        };
+        match &append.body {
+            Body::Record(record) => singles(std::slice::from_ref(record)),
+            Body::Records(records) => singles(records),
+            Body::Batch { bytes, .. } => {
+                let run = SizeRun::batch(0, count, bytes);
+                let wanted = ranges::gaps(&run.offsets(), unwanted);
+                let parts = wanted.iter().filter_map(|range| run.within(range));
+                parts.map(|part| (part.count, part.bytes)).fold(Self::default(), add)
+            }
+        }
+    }
+}
+
+impl<P: Location> Planner<'_, P> {
+    /// Returns `true` if the log rejects appends beyond its limits.
+    pub(super) fn can_reject(&self, log: LogId) -> bool {
+        self.policy(log).is_some_and(discards_new)
+    }
+
+    /// Returns the usage of a log that discards new records, after the pending groups.
+    pub(super) fn usage(&self, log: LogId) -> Usage {
+        *self.usage.borrow_mut().entry(log).or_insert_with(|| {
+            let stored = self.state.existing(log).filter(|_| self.measured(log).is_none());
+            let unmeasured = stored.map_or(0, |log| log.unmeasured_bytes());
+            Usage { records: self.records(log), bytes: self.bytes(log) + unmeasured }
+        })
+    }
+
+    /// Checks that a log with this `usage` has capacity for an append, and updates the usage.
+    pub(super) fn check_capacity(
+        &self,
+        log: LogId,
+        usage: &mut Usage,
+        added: Usage,
+        replaced: Usage,
+    ) -> Result<(), SubmitError> {
+        let Some(policy) = self.policy(log) else { return Ok(()) };
+        let records = (usage.records + added.records).saturating_sub(replaced.records);
+        // As in nats-server, a larger record must fit beside the one that it replaces.
+        let bytes = usage.bytes + added.bytes;
+        if (added.records > replaced.records && policy.max_records.is_some_and(|max| records > max))
+            || (added.bytes > replaced.bytes && policy.max_bytes.is_some_and(|max| bytes > max))
+        {
+            return Err(SubmitError::Limit(log));
+        }
+        *usage = Usage { records, bytes: bytes.saturating_sub(replaced.bytes) };
+        Ok(())
+    }
+
+    /// Stops counting a record that this group will delete, so that later writes can use its space.
+    pub(super) fn release_capacity(&mut self, log: LogId, offset: Offset) {
+        let bytes = self.bytes_in(log, offset..offset + 1);
+        let deleted = &mut self.pending_log_mut(log).changes.deleted;
+        if ranges::contains(deleted, offset) {
+            return;
+        }
+        ranges::add(deleted, offset..offset + 1);
+        if let Some(usage) = self.usage.get_mut().get_mut(&log) {
+            usage.records = usage.records.saturating_sub(1);
+            usage.bytes = usage.bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Trims a log that discards old records to its limits.
+    pub(super) fn discard_oldest(&mut self, log: LogId) {
+        let policy = self.policy(log).filter(|policy| !discards_new(policy));
+        let Some(&RetentionPolicy { max_records, max_bytes, .. }) = policy else { return };
+        let by_records =
+            max_records.map(|max| self.skip_records(log, self.records(log).saturating_sub(max)));
+        let by_bytes =
+            max_bytes.map(|max| self.skip_bytes(log, self.bytes(log).saturating_sub(max)));
+        if let Some(first) = by_records.max(by_bytes) {
+            self.trim(log, first);
+        }
+    }
+
+    /// Plans [`Op::SetSizes`](crate::Op::SetSizes).
+    pub(super) fn set_sizes(&mut self, log: LogId, runs: Vec<SizeRun>) {
+        let Some(stored) = self.state.existing(log).filter(|log| log.lacks_sizes()) else { return };
+        let mut index = Box::<SizeIndex>::default();
+        index.extend(completed_sizes(stored, &runs), 0);
+        self.pending_log_mut(log).changes.measured = Some(index);
+        self.usage.get_mut().remove(&log);
+        self.push_mutation(Mutation::SetSizes { log, runs });
+    }
+
+    /// Returns the sizes of the committed records, if a pending group completes them.
+    fn measured(&self, id: LogId) -> Option<&SizeIndex> {
+        self.state.existing(id).filter(|log| log.lacks_sizes())?;
+        self.pending_logs(id).find_map(|pending| pending.changes.measured.as_deref())
+    }
+
+    fn committed_sizes(&self, id: LogId) -> &SizeIndex {
+        self.measured(id).or_else(|| Some(self.state.existing(id)?.sizes())).unwrap_or(&NO_SIZES)
+    }
+
+    /// Iterates in order over the committed and planned sizes in a range, ignoring planned deletes.
+    fn sizes(&self, id: LogId, range: Range<Offset>) -> impl Iterator<Item = SizeRun> {
+        let (_, applied, _) = self.offset_bounds(id);
+        let groups = [self.before, Some(&self.pending)].into_iter().flatten();
+        let logs = groups.filter_map(move |group| group.logs.get(&id));
+        let planned = range.start.max(applied)..range.end;
+        let planned = logs.flat_map(move |log| sizes::within(&log.changes.sizes, planned.clone()));
+        let has_committed = range.start < range.end.min(applied);
+        let committed = if has_committed { self.committed_sizes(id) } else { &NO_SIZES };
+        committed.within(range).chain(planned)
+    }
+
+    /// Sums [`Self::sizes`].
+    pub(super) fn bytes_in(&self, id: LogId, range: Range<Offset>) -> u64 {
+        self.sizes(id, range).map(|run| run.bytes).sum()
+    }
+
+    /// Sums the known sizes of the visible records after the pending groups.
+    fn bytes(&self, id: LogId) -> u64 {
+        let (first, applied, next) = self.offset_bounds(id);
+        let mut removed = self.deleted(id);
+        ranges::add(&mut removed, 0..first);
+        let removed: u64 = removed.into_iter().map(|range| self.bytes_in(id, range)).sum();
+        (self.committed_sizes(id).bytes + self.bytes_in(id, applied..next)).saturating_sub(removed)
+    }
+
+    /// Returns the offset after the fewest visible records that have `excess` bytes. It is neither
+    /// inside a client's batch nor beyond the newest record.
+    fn skip_bytes(&self, id: LogId, mut excess: u64) -> Offset {
+        let (first, _, next) = self.offset_bounds(id);
+        if excess == 0 {
+            return first;
+        }
+        let visible = ranges::gaps(&(first..next), &self.deleted(id));
+        let mut runs = visible.into_iter().flat_map(|range| self.sizes(id, range)).peekable();
+        while let Some(run) = runs.next() {
+            let end = run.end_of_prefix(excess);
+            if runs.peek().is_none() {
+                return if run.is_batch { run.base } else { end.min(run.end() - 1) };
+            }
+            if run.bytes >= excess {
+                return end;
+            }
+            excess -= run.bytes;
+        }
+        first
+    }
+
+    /// Returns the ranges that both pending groups delete.
+    fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
+        let mut all = Vec::new();
+        let each =
+            self.pending_logs(log).flat_map(|pending| pending.changes.deleted.iter().cloned());
+        each.for_each(|range| ranges::add(&mut all, range));
+        all
+    }
+
+    /// Iterates over the ranges that both pending groups append.
+    fn appended(&self, log: LogId) -> impl Iterator<Item = (Offset, Offset)> {
+        self.pending_logs(log).flat_map(|pending| pending.changes.appended.iter().copied())
+    }
+
+    /// Returns the number of visible records after the pending groups.
+    pub(super) fn records(&self, id: LogId) -> u64 {
+        let (first, applied, next) = self.offset_bounds(id);
+        let stored = self.state.existing(id).map_or(0, |log| {
+            let trimmed = log.row.first..first.min(applied);
+            log.visible - if trimmed.is_empty() { 0 } else { log.live_in(&trimmed) }
+        });
+        let planned = self.planned(id, &(applied.max(first)..next));
+        let deleted = self.deleted(id);
+        let deleted = deleted.iter().map(|range| self.live(id, range.start.max(first)..range.end));
+        let deleted = deleted.sum();
+        (stored + planned).saturating_sub(deleted)
+    }
+
+    /// Counts the committed and planned records in a range, ignoring planned deletes.
+    fn live(&self, id: LogId, range: Range<Offset>) -> u64 {
+        let (_, applied, next) = self.offset_bounds(id);
+        let stored = range.start..range.end.min(applied);
+        let planned = range.start.max(applied)..range.end.min(next);
+        let stored = match self.state.existing(id) {
+            Some(log) if !stored.is_empty() => log.live_in(&stored),
+            Some(_) | None => 0,
+        };
+        stored + self.planned(id, &planned)
+    }
+
+    /// Counts the records in a range that the pending groups append.
+    fn planned(&self, id: LogId, range: &Range<Offset>) -> u64 {
+        let parts = self
+            .appended(id)
+            .map(|(base, last)| (last + 1).min(range.end).saturating_sub(base.max(range.start)));
+        parts.sum()
+    }
+
+    /// Returns the offset after the first `excess` visible records.
+    fn skip_records(&self, id: LogId, mut excess: u64) -> Offset {
+        let (first, applied, next) = self.offset_bounds(id);
+        if excess == 0 {
+            return first;
+        }
+        let deleted = self.deleted(id);
+        // Between planned deletes, use the committed state's record counts.
+        let mut from = first;
+        let ends = deleted.iter().cloned().chain(std::iter::once(next..next));
+        for gap in ends {
+            let part = from..gap.start.max(from);
+            let live = if part.is_empty() { 0 } else { self.live(id, part.clone()) };
+            if live < excess {
+                excess -= live;
+                from = from.max(gap.end);
+                continue;
+            }
+            let stored = part.start..part.end.min(applied);
+            if let Some(log) = self.state.existing(id)
+                && !stored.is_empty()
+            {
+                let here = log.live_in(&stored);
+                if here >= excess {
+                    return log.skip_records(stored.start, excess);
+                }
+                excess -= here;
+            }
+            let rest = part.start.max(applied)..part.end;
+            let mut appended: Vec<_> = self.appended(id).collect();
+            appended.sort_unstable();
+            for (base, last) in appended {
+                let (base, end) = (base.max(rest.start), (last + 1).min(rest.end));
+                let here = end.saturating_sub(base);
+                if here >= excess {
+                    return base + excess;
+                }
+                excess -= here;
+            }
+        }
+        next
+    }
+}

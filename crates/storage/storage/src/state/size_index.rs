@@ -1,0 +1,278 @@
+//! The sizes of the visible records of a log that has a byte limit (ADR 100).
+//!
+//! The index consists of pages of encoded runs, and each page is a checkpoint row. It does not
+//! depend on the files that hold the records, so flushes and merges do not change it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::log::Log;
+use super::memory_usage::EntryKind;
+use super::{Location, RowKey, State};
+use crate::engine::{LogId, Offset};
+use crate::ranges;
+use crate::sizes::{self, SizeRun};
+
+/// Maximum number of runs per page.
+const PAGE_RUNS: usize = 64;
+/// The memory of a page in addition to its runs, and that of an index without pages.
+const PAGE_OVERHEAD: usize = 64;
+const INDEX_OVERHEAD: usize = 768;
+/// The memory of one index from which new records are joined into runs with an average size.
+const MEMORY_MAX: usize = 4 << 20;
+/// The same limit while all indexes together exceed [`TOTAL_MEMORY_MAX`].
+const MEMORY_MAX_OVER_BUDGET: usize = 64 << 10;
+const TOTAL_MEMORY_MAX: u64 = 64 << 20;
+/// The number of joined runs that fill the byte limit of a log.
+const JOINED_RUNS: u64 = 16_384;
+
+/// The sizes of a log's visible records.
+#[derive(Debug, Default)]
+pub(super) struct SizeIndex {
+    /// The key of a page is above all offsets of the previous page, and not above its own.
+    pages: BTreeMap<Offset, Box<[u8]>>,
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+    page_memory: usize,
+    /// The keys of the pages that the current operation has changed.
+    changed: Vec<Offset>,
+}
+
+/// The index of a log without sizes.
+pub(super) static NO_SIZES: SizeIndex =
+    SizeIndex { pages: BTreeMap::new(), records: 0, bytes: 0, page_memory: 0, changed: Vec::new() };
+
+impl SizeIndex {
+    /// Estimates the memory in bytes.
+    pub(super) fn memory(&self) -> usize {
+        if self.pages.is_empty() { 0 } else { INDEX_OVERHEAD + self.page_memory }
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = Offset> {
+        self.pages.keys().copied()
+    }
+
+    /// Returns the encoded runs of a page.
+    pub(super) fn page(&self, key: Offset) -> Option<&[u8]> {
+        self.pages.get(&key).map(|page| &**page)
+    }
+
+    /// Iterates over the pages that can have offsets in `range`.
+    fn pages_in(&self, range: Range<Offset>) -> impl Iterator<Item = (Offset, &[u8])> {
+        let first = self.pages.range(..=range.start).next_back().map_or(0, |(key, _)| *key);
+        self.pages.range(first..range.end.max(first)).map(|(key, page)| (*key, &**page))
+    }
+
+    /// Iterates over the sizes of the records in `range`.
+    pub(super) fn within(&self, range: Range<Offset>) -> impl Iterator<Item = SizeRun> {
+        let runs = self.pages_in(range.clone()).flat_map(|(_, page)| sizes::iter(page));
+        let start = range.start;
+        runs.skip_while(move |run| run.end() <= start).map_while(move |run| run.within(&range))
+    }
+
+    /// Adds the runs that follow the last one. See [`sizes::push`] for `joined_bytes`.
+    pub(super) fn extend(&mut self, new: impl IntoIterator<Item = SizeRun>, joined_bytes: u64) {
+        let key = self.pages.last_key_value().map_or(0, |(key, _)| *key);
+        let mut runs = self.take_page(key);
+        let unknown = runs.last().map_or(0, SizeRun::end)..Offset::MAX;
+        for run in new.into_iter().filter_map(|run| run.within(&unknown)) {
+            sizes::push(&mut runs, run, joined_bytes);
+        }
+        self.put_pages(key, &runs, PAGE_RUNS);
+    }
+
+    /// Removes the records in `range`.
+    fn remove(&mut self, range: &Range<Offset>) {
+        let keys: Vec<_> = self.pages_in(range.clone()).map(|(key, _)| key).collect();
+        let Some(mut first) = keys.first().copied().filter(|_| !range.is_empty()) else { return };
+        let mut kept = Vec::with_capacity(PAGE_RUNS + 1);
+        for key in keys {
+            let runs = self.take_page(key);
+            kept.extend(sizes::within(&runs, 0..range.start));
+            kept.extend(sizes::within(&runs, range.end..Offset::MAX));
+        }
+        // A short page joins the previous one, so that scattered records do not cost a page each.
+        if (1..PAGE_RUNS / 4).contains(&kept.len())
+            && let Some((previous, _)) = self.pages.range(..first).next_back()
+        {
+            first = *previous;
+            kept.splice(..0, self.take_page(first));
+        }
+        if !kept.is_empty() {
+            self.put_pages(first, &kept, kept.len().div_ceil(kept.len().div_ceil(PAGE_RUNS)));
+        }
+    }
+
+    fn take_page(&mut self, key: Offset) -> Vec<SizeRun> {
+        let mut runs = Vec::with_capacity(PAGE_RUNS + 1);
+        let Some(page) = self.pages.remove(&key) else { return runs };
+        for run in sizes::iter(&page) {
+            self.records -= run.count;
+            self.bytes -= run.bytes;
+            runs.push(run);
+        }
+        self.page_memory -= PAGE_OVERHEAD + page.len();
+        self.changed.push(key);
+        runs
+    }
+
+    /// Stores runs in pages of `page_runs` runs, of which the first has the key `first`.
+    fn put_pages(&mut self, first: Offset, runs: &[SizeRun], page_runs: usize) {
+        let mut page = Vec::with_capacity(4 * PAGE_RUNS);
+        for (index, runs) in runs.chunks(page_runs).enumerate() {
+            let key = if index == 0 { first } else { runs[0].base };
+            page.clear();
+            sizes::encode(&mut page, runs);
+            for run in runs {
+                self.records += run.count;
+                self.bytes += run.bytes;
+            }
+            self.page_memory += PAGE_OVERHEAD + page.len();
+            self.pages.insert(key, page[..].into());
+            self.changed.push(key);
+        }
+    }
+}
+
+/// Returns the sizes of all visible records of a log. Those that its index lacks are taken from
+/// `measured`, or else get an equal share of their extent or batch.
+pub(super) fn completed_sizes<P: Location>(log: &Log<P>, measured: &[SizeRun]) -> Vec<SizeRun> {
+    let whole = |base: Offset, last: Offset, bytes: u64| SizeRun {
+        base,
+        count: last + 1 - base,
+        bytes,
+        is_batch: false,
+    };
+    let extents = log.extents().map(|extent| whole(extent.base, extent.last, extent.bytes.into()));
+    let wal = log.index.from(0).map(|batch| whole(batch.base, batch.last, batch.location.bytes()));
+    let estimated: Vec<_> = extents.chain(wal).collect();
+    let known: Vec<_> = log.sizes().within(0..Offset::MAX).collect();
+    let offsets = |runs: &[SizeRun]| runs.iter().map(SizeRun::offsets).collect::<Vec<_>>();
+    let deleted = &log.extra().deleted;
+    let blocks = deleted.blocks(Offset::MAX).into_iter();
+    let deleted: Vec<_> = blocks.flat_map(|block| deleted.block(block)).collect();
+    let mut missing =
+        ranges::subtract(&ranges::from(&offsets(&estimated), log.row.first), &deleted);
+    let mut all = Vec::new();
+    for source in [&known[..], measured, &estimated[..]] {
+        all.extend(missing.iter().flat_map(|range| sizes::within(source, range.clone())));
+        missing = ranges::subtract(&missing, &offsets(source));
+    }
+    all.sort_by_key(|run| run.base);
+    all
+}
+
+impl<P: Location> State<P> {
+    /// Adds the sizes of new records, if the log has a byte limit.
+    pub(super) fn add_sizes(&mut self, id: LogId, runs: &[SizeRun]) {
+        if runs.is_empty() {
+            return;
+        }
+        let Some(log) = self.existing(id) else { return };
+        let Some(max_bytes) = log.extra().policy.max_bytes else { return };
+        let is_over_budget = self.usage.total(EntryKind::Size) >= TOTAL_MEMORY_MAX;
+        let memory_max = if is_over_budget { MEMORY_MAX_OVER_BUDGET } else { MEMORY_MAX };
+        // The limit can be far above the size that the log ever reaches.
+        let joined_bytes = match log.sizes().memory() < memory_max {
+            true => 0,
+            false => max_bytes.min(log.sizes().bytes.saturating_mul(16)) / JOINED_RUNS,
+        };
+        let visible = sizes::within(runs, log.row.first..Offset::MAX);
+        self.change_sizes(id, |index| index.extend(visible, joined_bytes));
+    }
+
+    /// Removes the sizes of expired records.
+    pub(super) fn remove_sizes(&mut self, id: LogId, ranges: &[Range<Offset>]) {
+        if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
+            self.change_sizes(id, |index| ranges.iter().for_each(|range| index.remove(range)));
+        }
+    }
+
+    /// Removes the sizes of the records below `end`.
+    pub(super) fn trim_sizes(&mut self, id: LogId, end: Offset) {
+        self.remove_sizes(id, std::slice::from_ref(&(0..end)));
+    }
+
+    /// Gives a size to each visible record that has none.
+    pub(super) fn complete_sizes(&mut self, id: LogId, measured: &[SizeRun]) {
+        let Some(log) = self.existing(id).filter(|log| log.lacks_sizes()) else { return };
+        let all = completed_sizes(log, measured);
+        self.trim_sizes(id, Offset::MAX);
+        all.chunks(16 * PAGE_RUNS).for_each(|runs| self.add_sizes(id, runs));
+    }
+
+    /// Restores a page from a checkpoint.
+    pub(super) fn load_sizes(&mut self, id: LogId, key: Offset, page: &[u8]) {
+        let runs: Vec<_> = sizes::iter(page).collect();
+        self.change_sizes(id, |index| {
+            index.put_pages(key, &runs, usize::MAX);
+            index.changed.clear();
+        });
+    }
+
+    fn change_sizes(&mut self, id: LogId, change: impl FnOnce(&mut SizeIndex)) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let slot = &mut log.extra_mut().sizes;
+        let index = slot.get_or_insert_default();
+        let before = index.memory();
+        change(index);
+        self.usage.adjust(id, EntryKind::Size, before, index.memory());
+        let changed = std::mem::take(&mut index.changed);
+        self.dirty.extend(changed.into_iter().map(|key| RowKey::Sizes(id, key)));
+        slot.take_if(|index| index.pages.is_empty());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::engine::RetentionPolicy;
+    use crate::state::mutation::{LogRow, Mutation};
+    use crate::suite::Generator;
+
+    fn record(base: Offset, bytes: u64) -> SizeRun {
+        SizeRun { base, count: 1, bytes, is_batch: false }
+    }
+
+    #[test]
+    fn index_and_its_changed_pages_agree_with_a_map() {
+        let (mut index, mut random) = (SizeIndex::default(), Generator::new(1));
+        let (mut expected, mut rows) = (BTreeMap::new(), BTreeMap::new());
+        for end in (20..8_000).step_by(20) {
+            let new: Vec<_> = (end - 20..end).map(|at| record(at, 63 + random.below(3))).collect();
+            expected.extend(new.iter().map(|run| (run.base, run.bytes)));
+            index.extend(new, 0);
+            let mut any_range = || {
+                let start = random.below(end);
+                start..start + random.below(15) * random.below(15)
+            };
+            let (removed, read) = (any_range(), any_range());
+            index.remove(&removed);
+            expected.retain(|offset, _| !removed.contains(offset));
+            let found: u64 = index.within(read.clone()).map(|run| run.bytes).sum();
+            assert_eq!(found, expected.range(read).map(|(_, bytes)| bytes).sum::<u64>());
+            assert_eq!(index.bytes, expected.values().sum::<u64>());
+            for key in std::mem::take(&mut index.changed) {
+                rows.remove(&key);
+                rows.extend(index.pages.get(&key).map(|page| (key, page.clone())));
+            }
+            assert_eq!(rows, index.pages);
+        }
+    }
+
+    #[test]
+    fn large_index_stops_growing_and_keeps_its_total() {
+        let (mut state, log) = (State::<Bytes>::new(), LogId(1));
+        let policy = RetentionPolicy { max_bytes: Some(10 << 30), ..RetentionPolicy::default() };
+        state.apply(&Mutation::Log(LogRow::none(log)));
+        state.apply(&Mutation::SetRetention { log, policy });
+        for base in (0..2_000_000).step_by(1_000) {
+            let runs: Vec<_> = (base..base + 1_000).map(|at| record(at, 99 + at % 2 * 2)).collect();
+            state.add_sizes(log, &runs);
+        }
+        assert_eq!(state.bounds(log).unwrap().bytes, 200_000_000);
+        assert!((4 << 20..(4 << 20) + (32 << 10)).contains(&state.memory_bytes()));
+    }
+}
