@@ -18,7 +18,7 @@ interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(n
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management cross_protocol rocketmq
-SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity scenarios schedules sources) objects \
+SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 
 RUN_ARGS ?= start
@@ -33,7 +33,7 @@ SEEDS ?= 0..1000
 FAULTS ?= 20
 
 TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
-FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release bench-workers natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
+FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster test test-full fmt release-check bench build-notice console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
@@ -99,7 +99,7 @@ unit: toolchain ## the tests of all crates
 	cargo test -q --workspace --locked --no-fail-fast
 
 interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance and not jvm and not differential" $(PYTEST_ARGS)
 
 interop-one-worker: test-build clients ## the main protocol tests on a server with one I/O worker instead of four
 	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(ONE_WORKER_TESTS)) \
@@ -121,6 +121,9 @@ interop-shards: ## the same with three data shards, and more tests of streams
 
 interop-release: build clients ## the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
+
+nats-differential: test-build clients ## compare stream limits with nats-server, for NATS_SEEDS (50) seeds from NATS_FIRST_SEED (0)
+	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m differential $(PYTEST_ARGS)
 
 natsgo: build ## run the test suites of nats.go (PYTEST_ARGS="-k jetstream")
 	@scripts/install-clients.sh natsgo

@@ -31,15 +31,22 @@ class NatsServer:
     def __init__(self, directory, name, leafnodes, more=""):
         self.domain, self.ports = name, {"nats": reserve_port(), "http": reserve_port()}
         self.log_path = directory / "server.log"
-        config = directory / "nats.conf"
-        config.write_text(
+        self.config = directory / "nats.conf"
+        self.config.write_text(
             f"server_name: {name}\nlisten: {HOST}:{self.ports['nats']}\nhttp: {HOST}:{self.ports['http']}\n"
             f'jetstream {{ store_dir: "{directory}/data", domain: {name} }}\nleafnodes {{\n{leafnodes}\n}}\n{more}\n'
         )
-        with self.log_path.open("ab") as log:
-            command = [nats_server_binary(), "-c", config]
+        self.start()
+
+    def start(self):
+        with self.log_path.open("wb") as log:
+            command = [nats_server_binary(), "-c", self.config]
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         wait_until(self._is_ready, "nats-server is ready", 30)
+
+    def stop(self):
+        self.process.terminate()
+        self.process.wait(30)
 
     def _is_ready(self):
         assert self.process.poll() is None, self.log()
