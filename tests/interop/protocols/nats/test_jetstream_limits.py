@@ -74,11 +74,18 @@ def test_consumed_jobs_do_not_count_toward_max_bytes(server, token, initial_limi
     with_nats(server.address("nats"), scenario)
 
 
-@pytest.mark.parametrize("discard", ["old", "new"])
-def test_message_without_interest_takes_no_space(server, token, discard):
+@pytest.mark.parametrize(
+    "limits",
+    [
+        {"max_msgs": 3},
+        {"max_msgs": 3, "discard": "new"},
+        {"max_msgs_per_subject": 3, "discard": "new", "discard_new_per_subject": True},
+    ],
+)
+def test_message_without_interest_takes_no_space(server, token, limits):
     async def scenario(client):
         js, wanted = client.jetstream(), f"{token}.wanted"
-        await js.add_stream(name=token, subjects=[f"{token}.*"], retention="interest", discard=discard, max_msgs=3)
+        await js.add_stream(name=token, subjects=[f"{token}.*"], retention="interest", **limits)
         worker = await js.pull_subscribe(wanted, durable="worker")
         assert await burst(js, [wanted] * 3 + [f"{token}.other"] * 20, 10) == 23
         assert await first_and_count(js, token) == (1, 3)

@@ -190,7 +190,7 @@ class Scenario:
 
     def compare_after_consumption(self):
         """Only an interest stream without limits can keep unneeded messages for a moment."""
-        is_limited = max(self.config["max_msgs"], self.config["max_bytes"]) > 0
+        is_limited = any(self.config[limit] > 0 for limit in ("max_msgs", "max_bytes", "max_msgs_per_subject"))
         self.compare(TIMEOUT if self.config["retention"] == "interest" and not is_limited else 0)
 
     def create(self):

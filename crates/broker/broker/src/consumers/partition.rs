@@ -30,7 +30,7 @@ pub(crate) struct StreamRules {
     pub(crate) consumption: Consumption,
     /// The engine expires the records that all cursors have passed, so consumers need cursors.
     pub(crate) needs_cursors: bool,
-    /// The stream limits its records or bytes.
+    /// The stream limits its records, its bytes or the records per subject.
     pub(crate) is_limited: bool,
     pub(crate) partitions: u32,
 }
@@ -40,7 +40,8 @@ impl StreamRules {
         Self {
             consumption: stream.options.consumption,
             needs_cursors: stream.retention.interest_based,
-            is_limited: stream.retention.max_records.or(stream.retention.max_bytes).is_some(),
+            is_limited: stream.retention.max_records.or(stream.retention.max_bytes).is_some()
+                || stream.retention.max_per_subject.is_some(),
             partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
         }
     }
