@@ -24,7 +24,7 @@ use security::{
     ResourceKind,
 };
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::task::TaskContext;
 
 /// The filter value that matches any resource type, pattern type, operation or permission type.
 const ANY: i8 = 1;
@@ -192,67 +192,51 @@ impl AclFilter<'_> {
     }
 }
 
-pub(crate) fn describe(request: DescribeAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    cx.submit(0, Request::DescribePolicy);
-    HandlerResult::pending(PendingDescribeAcls(request))
-}
-
-#[derive(Debug)]
-struct PendingDescribeAcls(DescribeAclsRequest);
-
-impl PendingRequest for PendingDescribeAcls {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let Reply::Policy(policy) = reply else {
-            let (error_code, error_message) = policy_request_error(reply);
-            return RequestStatus::respond(DescribeAclsResponse {
-                error_code,
-                error_message,
-                ..Default::default()
+pub(crate) async fn describe(
+    request: DescribeAclsRequest,
+    cx: TaskContext,
+) -> DescribeAclsResponse {
+    let reply = cx.call(Request::DescribePolicy).await;
+    let Reply::Policy(policy) = reply else {
+        let (error_code, error_message) = policy_request_error(reply);
+        return DescribeAclsResponse { error_code, error_message, ..Default::default() };
+    };
+    let acl_filter = AclFilter {
+        resource: request.resource_type_filter,
+        name: request.resource_name_filter.as_deref(),
+        pattern_type: request.pattern_type_filter,
+        principal: request.principal_filter.as_deref(),
+        host: request.host_filter.as_deref(),
+        operation: request.operation,
+        effect: request.permission_type,
+    };
+    let mut found: Vec<Acl> =
+        all_acls(&policy).into_iter().filter(|acl| acl_filter.matches(acl)).collect();
+    found.sort_by(|a, b| {
+        (a.resource, &a.name, a.pattern_type).cmp(&(b.resource, &b.name, b.pattern_type))
+    });
+    let same = |a: &Acl, b: &Acl| {
+        (a.resource, &a.name, a.pattern_type) == (b.resource, &b.name, b.pattern_type)
+    };
+    let resources = found
+        .chunk_by(same)
+        .filter_map(|acls| {
+            let first = acls.first()?;
+            let acls = acls.iter().map(|acl| AclDescription {
+                principal: acl.principal(),
+                host: acl.host(),
+                operation: acl.operation,
+                permission_type: acl.effect,
             });
-        };
-        let Self(request) = self;
-        let acl_filter = AclFilter {
-            resource: request.resource_type_filter,
-            name: request.resource_name_filter.as_deref(),
-            pattern_type: request.pattern_type_filter,
-            principal: request.principal_filter.as_deref(),
-            host: request.host_filter.as_deref(),
-            operation: request.operation,
-            effect: request.permission_type,
-        };
-        let mut found: Vec<Acl> =
-            all_acls(&policy).into_iter().filter(|acl| acl_filter.matches(acl)).collect();
-        found.sort_by(|a, b| {
-            (a.resource, &a.name, a.pattern_type).cmp(&(b.resource, &b.name, b.pattern_type))
-        });
-        let same = |a: &Acl, b: &Acl| {
-            (a.resource, &a.name, a.pattern_type) == (b.resource, &b.name, b.pattern_type)
-        };
-        let resources = found
-            .chunk_by(same)
-            .filter_map(|acls| {
-                let first = acls.first()?;
-                let acls = acls.iter().map(|acl| AclDescription {
-                    principal: acl.principal(),
-                    host: acl.host(),
-                    operation: acl.operation,
-                    permission_type: acl.effect,
-                });
-                Some(DescribeAclsResource {
-                    resource_type: first.resource,
-                    resource_name: first.name.as_str().into(),
-                    pattern_type: first.pattern_type,
-                    acls: acls.collect(),
-                })
+            Some(DescribeAclsResource {
+                resource_type: first.resource,
+                resource_name: first.name.as_str().into(),
+                pattern_type: first.pattern_type,
+                acls: acls.collect(),
             })
-            .collect();
-        RequestStatus::respond(DescribeAclsResponse { resources, ..Default::default() })
-    }
+        })
+        .collect();
+    DescribeAclsResponse { resources, ..Default::default() }
 }
 
 /// Converts an ACL to a grant, or returns the reason why the ACL is not supported.
@@ -297,7 +281,7 @@ fn acl_to_grant(acl: &AclCreation) -> Result<(Grantee, Grant), &'static str> {
     Ok((grantee, Grant { effect, actions, kind, pattern, network, tenant: None, unless_key: None }))
 }
 
-pub(crate) fn create(request: &CreateAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> CreateAclsResponse {
     let mut results = Vec::with_capacity(request.creations.len());
     let (mut changes, mut result_indexes) = (Vec::new(), Vec::new());
     for acl in &request.creations {
@@ -314,55 +298,95 @@ pub(crate) fn create(request: &CreateAclsRequest, cx: &mut RequestContext<'_>) -
         }
     }
     if changes.is_empty() {
-        return HandlerResult::respond(CreateAclsResponse { results, ..Default::default() });
+        return CreateAclsResponse { results, ..Default::default() };
     }
-    cx.submit(0, Request::ChangePolicy(changes));
-    HandlerResult::pending(PendingCreateAcls { results, result_indexes })
+    let reply = cx.call(Request::ChangePolicy(changes)).await;
+    let outcomes = change_results(reply, result_indexes.len());
+    for (result_index, (error_code, error_message)) in result_indexes.iter().zip(outcomes) {
+        if let Some(result) = results.get_mut(*result_index) {
+            (result.error_code, result.error_message) = (error_code, error_message);
+        }
+    }
+    CreateAclsResponse { results, ..Default::default() }
 }
 
-#[derive(Debug)]
-struct PendingCreateAcls {
-    results: Vec<AclCreationResult>,
-    /// The index in `results` of each submitted change.
-    result_indexes: Vec<usize>,
-}
-
-impl PendingRequest for PendingCreateAcls {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let outcomes = change_results(reply, self.result_indexes.len());
-        for (result_index, (error_code, error_message)) in self.result_indexes.iter().zip(outcomes)
-        {
-            if let Some(result) = self.results.get_mut(*result_index) {
-                (result.error_code, result.error_message) = (error_code, error_message);
+pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> DeleteAclsResponse {
+    let reply = cx.call(Request::DescribePolicy).await;
+    let Reply::Policy(policy) = reply else {
+        let (error_code, error_message) = policy_request_error(reply);
+        let failed = DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
+        let filter_results = vec![failed; request.filters.len()];
+        return DeleteAclsResponse { filter_results, ..Default::default() };
+    };
+    let (mut filter_results, changes) = plan_deletion(&request.filters, &policy);
+    if !changes.is_empty() {
+        let reply = cx.call(Request::ChangePolicy(changes)).await;
+        let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
+        if let Some(failure) = failure {
+            for result in &mut filter_results {
+                (result.error_code, result.error_message) = failure.clone();
             }
         }
-        let results = std::mem::take(&mut self.results);
-        RequestStatus::respond(CreateAclsResponse { results, ..Default::default() })
     }
+    DeleteAclsResponse { filter_results, ..Default::default() }
 }
 
-pub(crate) fn delete(request: DeleteAclsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    cx.submit(0, Request::DescribePolicy);
-    HandlerResult::pending(PendingDeleteAcls { filters: request.filters, results: Vec::new() })
-}
-
-#[derive(Debug)]
-struct PendingDeleteAcls {
-    filters: Vec<DeleteAclsFilter>,
-    /// The matched ACLs of each filter. Empty until the policy has been read.
-    results: Vec<DeleteAclsFilterResult>,
-}
-
-impl PendingDeleteAcls {
-    fn respond(&mut self) -> RequestStatus {
-        let filter_results = std::mem::take(&mut self.results);
-        RequestStatus::respond(DeleteAclsResponse { filter_results, ..Default::default() })
+/// Returns the ACLs that each filter matches, and the changes that remove them.
+fn plan_deletion(
+    filters: &[DeleteAclsFilter],
+    policy: &AccessPolicy,
+) -> (Vec<DeleteAclsFilterResult>, Vec<Change>) {
+    let mut results = Vec::new();
+    let mut remaining = all_acls(policy);
+    let mut removals: Vec<(Acl, Option<Grant>)> = Vec::new();
+    for filter in filters {
+        let acl_filter = AclFilter {
+            resource: filter.resource_type_filter,
+            name: filter.resource_name_filter.as_deref(),
+            pattern_type: filter.pattern_type_filter,
+            principal: filter.principal_filter.as_deref(),
+            host: filter.host_filter.as_deref(),
+            operation: filter.operation,
+            effect: filter.permission_type,
+        };
+        let found: Vec<Acl> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
+        let matching_acls = found.iter().map(|acl| DeleteAclsMatchingAcl {
+            resource_type: acl.resource,
+            resource_name: acl.name.as_str().into(),
+            pattern_type: acl.pattern_type,
+            principal: acl.principal(),
+            host: acl.host(),
+            operation: acl.operation,
+            permission_type: acl.effect,
+            ..Default::default()
+        });
+        let matching_acls = matching_acls.collect();
+        results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
+        for acl in found {
+            // Several ACLs can be derived from the same grant.
+            let same = |(other, _): &&mut (Acl, Option<Grant>)| {
+                other.grantee == acl.grantee && other.grant == acl.grant
+            };
+            match removals.iter_mut().find(same) {
+                Some((_, rest)) => {
+                    *rest = rest.as_ref().and_then(|g| remove_operation(g, acl.operation))
+                }
+                None => {
+                    let rest = remove_operation(&acl.grant, acl.operation);
+                    removals.push((acl, rest));
+                }
+            }
+        }
     }
+    let changes: Vec<Change> = removals
+        .into_iter()
+        .flat_map(|(acl, rest)| {
+            let rest = rest.map(|grant| Change::Grant(acl.grantee.clone(), grant));
+            [Some(Change::Revoke(acl.grantee, acl.grant)), rest]
+        })
+        .flatten()
+        .collect();
+    (results, changes)
 }
 
 /// Returns `false` for a grant with a condition that an ACL cannot express.
@@ -375,85 +399,6 @@ fn remove_operation(grant: &Grant, operation: i8) -> Option<Grant> {
     let (_, taken) = OPERATIONS.into_iter().find(|(known, _)| *known == operation)?;
     let remaining = grant.actions.without(taken.iter().copied());
     (remaining != Actions::default()).then(|| Grant { actions: remaining, ..grant.clone() })
-}
-
-impl PendingRequest for PendingDeleteAcls {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let Reply::Policy(policy) = reply else {
-            if self.results.is_empty() {
-                let (error_code, error_message) = policy_request_error(reply);
-                let failed =
-                    DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
-                self.results = vec![failed; self.filters.len()];
-            } else if let Some((error_code, error_message)) =
-                change_results(reply, 1).into_iter().find(|(code, _)| *code != 0)
-            {
-                for result in &mut self.results {
-                    (result.error_code, result.error_message) = (error_code, error_message.clone());
-                }
-            }
-            return self.respond();
-        };
-        let mut remaining = all_acls(&policy);
-        let mut removals: Vec<(Acl, Option<Grant>)> = Vec::new();
-        for filter in &self.filters {
-            let acl_filter = AclFilter {
-                resource: filter.resource_type_filter,
-                name: filter.resource_name_filter.as_deref(),
-                pattern_type: filter.pattern_type_filter,
-                principal: filter.principal_filter.as_deref(),
-                host: filter.host_filter.as_deref(),
-                operation: filter.operation,
-                effect: filter.permission_type,
-            };
-            let found: Vec<Acl> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
-            let matching_acls = found.iter().map(|acl| DeleteAclsMatchingAcl {
-                resource_type: acl.resource,
-                resource_name: acl.name.as_str().into(),
-                pattern_type: acl.pattern_type,
-                principal: acl.principal(),
-                host: acl.host(),
-                operation: acl.operation,
-                permission_type: acl.effect,
-                ..Default::default()
-            });
-            let matching_acls = matching_acls.collect();
-            self.results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
-            for acl in found {
-                // Several ACLs can be derived from the same grant.
-                let same = |(other, _): &&mut (Acl, Option<Grant>)| {
-                    other.grantee == acl.grantee && other.grant == acl.grant
-                };
-                match removals.iter_mut().find(same) {
-                    Some((_, rest)) => {
-                        *rest = rest.as_ref().and_then(|g| remove_operation(g, acl.operation))
-                    }
-                    None => {
-                        let rest = remove_operation(&acl.grant, acl.operation);
-                        removals.push((acl, rest));
-                    }
-                }
-            }
-        }
-        let changes: Vec<Change> = removals
-            .into_iter()
-            .flat_map(|(acl, rest)| {
-                let rest = rest.map(|grant| Change::Grant(acl.grantee.clone(), grant));
-                [Some(Change::Revoke(acl.grantee, acl.grant)), rest]
-            })
-            .flatten()
-            .collect();
-        if changes.is_empty() {
-            return self.respond();
-        }
-        cx.submit(1, Request::ChangePolicy(changes));
-        RequestStatus::Pending
-    }
 }
 
 /// Returns the Kafka error code and message of each submitted change.

@@ -18,10 +18,10 @@ use kafka_codec::{ErrorCode, Text};
 
 use crate::describe_configs::found;
 use crate::error;
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::is_topic_name;
 use crate::settings::command::{Command, ConfigError, DELETE, SET, Verb, decode_reply};
 use crate::settings::{BROKER, GROUP, TOPIC};
+use crate::task::TaskContext;
 use crate::topic_config::TopicConfig;
 
 /// A resource to alter, with its changes.
@@ -34,26 +34,7 @@ struct Resource {
     error: Option<ConfigError>,
 }
 
-#[derive(Debug)]
-struct PendingAlterConfigs {
-    resources: Vec<Resource>,
-    /// The index in `resources` of each topic that is looked up.
-    lookup_indexes: Vec<usize>,
-    /// Whether configs that the request omits are reset to their defaults (AlterConfigs).
-    replace_all: bool,
-    dry_run: bool,
-    /// The brokers' defaults have changed, and the topics do not have them yet.
-    has_new_defaults: bool,
-    remaining: usize,
-}
-
-/// The request indexes of the topic lookup, of the listing of the topics that inherit defaults, and
-/// of their changes. Lower indexes identify resources.
-const LOOKUP_INDEX: u32 = (1 << 24) - 1;
-const LISTING_INDEX: u32 = LOOKUP_INDEX - 1;
-const INHERIT_INDEX: u32 = LOOKUP_INDEX - 2;
-
-pub(crate) fn alter(request: AlterConfigsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn alter(request: AlterConfigsRequest, cx: TaskContext) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
         let changes = resource.configs.into_iter().map(|one| AlterableConfig {
             name: one.name,
@@ -62,17 +43,25 @@ pub(crate) fn alter(request: AlterConfigsRequest, cx: &mut RequestContext<'_>) -
         });
         (resource.resource_type, resource.resource_name, changes.collect())
     });
-    begin(resources.collect(), true, request.validate_only, cx)
+    let responses = alter_all(resources.collect(), true, request.validate_only, &cx).await;
+    AlterConfigsResponse { responses, ..Default::default() }
 }
 
-pub(crate) fn alter_incrementally(
+pub(crate) async fn alter_incrementally(
     request: IncrementalAlterConfigsRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> IncrementalAlterConfigsResponse {
     let resources = request.resources.into_iter();
     let resources = resources
         .map(|resource| (resource.resource_type, resource.resource_name, resource.configs));
-    begin(resources.collect(), false, request.validate_only, cx)
+    let results = alter_all(resources.collect(), false, request.validate_only, &cx).await;
+    let responses = results.into_iter().map(|result| Amended {
+        error_code: result.error_code,
+        error_message: result.error_message,
+        resource_type: result.resource_type,
+        resource_name: result.resource_name,
+    });
+    IncrementalAlterConfigsResponse { responses: responses.collect(), ..Default::default() }
 }
 
 /// Checks that a resource can have its configs altered.
@@ -89,15 +78,16 @@ fn check_resource(kind: i8, name: &Text) -> Result<(), ConfigError> {
     }
 }
 
-fn begin(
+/// Alters resources. With `replace_all`, the configs that the request omits get their defaults.
+async fn alter_all(
     named: Vec<(i8, Text, Vec<AlterableConfig>)>,
     replace_all: bool,
     dry_run: bool,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: &TaskContext,
+) -> Vec<AlterConfigsResourceResponse> {
     let (mut resources, mut lookup_indexes, mut streams) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut seen, mut remaining) = (hashbrown::HashSet::new(), 0);
-    for (index, (kind, name, mut changes)) in (0..).zip(named) {
+    let (mut seen, mut pending) = (hashbrown::HashSet::new(), Vec::new());
+    for (kind, name, mut changes) in named {
         let mut error = check_resource(kind, &name).err();
         if !seen.insert((kind, name.clone())) {
             let text = "duplicate resource in the request".to_owned();
@@ -110,75 +100,30 @@ fn begin(
             let verb = if replace_all { Verb::Replace } else { Verb::Alter };
             let changes = std::mem::take(&mut changes);
             let command = Command { verb, kind, name: name.clone(), changes, dry_run };
-            cx.submit(index, command.into_request(Operation::Configure));
-            remaining += 1;
+            pending.push((resources.len(), cx.call(command.into_request(Operation::Configure))));
         }
         resources.push(Resource { kind, name, changes, error });
     }
-    if !streams.is_empty() {
-        cx.submit(LOOKUP_INDEX, Request::DescribeStreams { streams: Some(streams), create: false });
-        remaining += 1;
-    }
-    let mut pending = PendingAlterConfigs {
-        resources,
-        lookup_indexes,
-        replace_all,
-        dry_run,
-        has_new_defaults: false,
-        remaining,
-    };
-    match remaining {
-        0 => HandlerResult::Complete(pending.respond()),
-        _ => HandlerResult::pending(pending),
-    }
-}
-
-impl PendingRequest for PendingAlterConfigs {
-    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        let streams = |reply| if let Reply::Streams(all) = reply { all } else { Vec::new() };
-        match index {
-            LOOKUP_INDEX => self.alter_topics(streams(reply), cx),
-            LISTING_INDEX => {
-                let inherits = |status: &StreamStatus| {
-                    status.retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults)
-                };
-                for status in streams(reply).into_iter().filter(inherits) {
-                    self.submit(INHERIT_INDEX, StreamRef::Id(status.id), status.retention, cx);
-                }
+    let mut streams = cx.streams(Some(streams), false).await.into_iter();
+    for at in lookup_indexes {
+        let resource = &mut resources[at];
+        let changed = found(streams.next()).and_then(|status| {
+            let mut config = TopicConfig::of(&status.retention);
+            if replace_all {
+                config.clear();
             }
-            INHERIT_INDEX => {
-                if let Reply::Error(error) = reply
-                    && error != RequestError::NotFound
-                    && let Some(brokers) = self
-                        .resources
-                        .iter_mut()
-                        .find(|resource| resource.kind == BROKER && resource.name.is_empty())
-                {
-                    let text = format!(
-                        "the defaults were stored, but a topic keeps the earlier ones: {error}"
-                    );
-                    brokers.error = Some((ErrorCode::InvalidConfig, text));
-                }
-            }
-            _ => self.on_altered(index as usize, reply),
+            config.change(&resource.changes).map(|()| config.into_retention())
+        });
+        let stream = StreamRef::Name(resource.name.bytes().clone());
+        match changed {
+            Ok(retention) => pending.push((at, cx.call(alter_request(stream, retention, dry_run)))),
+            Err(error) => resource.error = Some(error),
         }
-        self.remaining -= 1;
-        // The topics of this request come first, because the listing reads their settings.
-        if self.remaining == 0 && std::mem::take(&mut self.has_new_defaults) {
-            cx.submit(LISTING_INDEX, Request::DescribeStreams { streams: None, create: false });
-            self.remaining = 1;
-        }
-        if self.remaining == 0 { self.respond() } else { RequestStatus::Pending }
     }
-}
-
-impl PendingAlterConfigs {
-    fn on_altered(&mut self, at: usize, reply: Reply) {
-        let Some(resource) = self.resources.get_mut(at) else { return };
+    for (at, reply) in pending {
+        let (resource, reply) = (&mut resources[at], reply.await);
         if resource.kind != TOPIC {
             resource.error = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed).err();
-            self.has_new_defaults |=
-                resource.kind == BROKER && resource.error.is_none() && !self.dry_run;
         } else if !matches!(reply, Reply::Declared(_)) {
             let error = error::from_reply(reply);
             let stream = StreamRef::Name(resource.name.bytes().clone());
@@ -186,70 +131,44 @@ impl PendingAlterConfigs {
             resource.error = Some((error::config_code(&error, &stream), text));
         }
     }
+    // The topics of this request come first, because the listing reads their settings.
+    let mut results = Vec::with_capacity(resources.len());
+    for Resource { kind, name, mut error, .. } in resources {
+        if kind == BROKER && error.is_none() && !dry_run {
+            error = apply_defaults(cx).await.err();
+        }
+        let (error_code, error_message) =
+            error.map_or((0, None), |(code, text)| (code.into(), Some(text.into())));
+        results.push(AlterConfigsResourceResponse {
+            error_code,
+            error_message,
+            resource_type: kind,
+            resource_name: name,
+        });
+    }
+    results
+}
 
-    fn alter_topics(&mut self, streams: Vec<StreamStatus>, cx: &mut RequestContext<'_>) {
-        let mut streams = streams.into_iter();
-        for at in std::mem::take(&mut self.lookup_indexes) {
-            let Some(resource) = self.resources.get_mut(at) else { continue };
-            let changed = found(streams.next()).and_then(|status| {
-                let mut config = TopicConfig::of(&status.retention);
-                if self.replace_all {
-                    config.clear();
-                }
-                config.change(&resource.changes).map(|()| config.into_retention())
-            });
-            match changed {
-                Ok(retention) => {
-                    let stream = StreamRef::Name(resource.name.bytes().clone());
-                    self.submit(u32::try_from(at).unwrap_or(u32::MAX), stream, retention, cx);
-                }
-                Err(error) => resource.error = Some(error),
-            }
+fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Request {
+    Request::Alter(Alter { stream, retention, filters: None, options: None, dry_run })
+}
+
+/// Gives the brokers' new defaults to the topics that inherit them.
+async fn apply_defaults(cx: &TaskContext) -> Result<(), ConfigError> {
+    let mut streams = cx.streams(None, false).await;
+    streams.retain(|status| {
+        status.retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults)
+    });
+    let alter =
+        |status: StreamStatus| alter_request(StreamRef::Id(status.id), status.retention, false);
+    for reply in cx.calls.call_all(streams.into_iter().map(alter).collect()).await {
+        if let Reply::Error(error) = reply
+            && error != RequestError::NotFound
+        {
+            let text =
+                format!("the defaults were stored, but a topic keeps the earlier ones: {error}");
+            return Err((ErrorCode::InvalidConfig, text));
         }
     }
-
-    fn submit(
-        &mut self,
-        index: u32,
-        stream: StreamRef,
-        retention: Retention,
-        cx: &mut RequestContext<'_>,
-    ) {
-        let alter =
-            Alter { stream, retention, filters: None, options: None, dry_run: self.dry_run };
-        cx.submit(index, Request::Alter(alter));
-        self.remaining += 1;
-    }
-
-    fn respond(&mut self) -> RequestStatus {
-        let resources = std::mem::take(&mut self.resources);
-        let parts = resources.into_iter().map(|resource| {
-            let (code, text) = match resource.error {
-                Some((code, text)) => (code.into(), Some(Text::from(text))),
-                None => (0, None),
-            };
-            (code, text, resource.kind, resource.name)
-        });
-        if self.replace_all {
-            let responses =
-                parts.map(|(error_code, error_message, resource_type, resource_name)| {
-                    AlterConfigsResourceResponse {
-                        error_code,
-                        error_message,
-                        resource_type,
-                        resource_name,
-                    }
-                });
-            let responses = responses.collect();
-            return RequestStatus::respond(AlterConfigsResponse {
-                responses,
-                ..Default::default()
-            });
-        }
-        let responses = parts.map(|(error_code, error_message, resource_type, resource_name)| {
-            Amended { error_code, error_message, resource_type, resource_name }
-        });
-        let responses = responses.collect();
-        RequestStatus::respond(IncrementalAlterConfigsResponse { responses, ..Default::default() })
-    }
+    Ok(())
 }

@@ -14,11 +14,11 @@ use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_codec::messages::{AlterClientQuotasRequest, AlterClientQuotasResponse};
 use kafka_codec::{ErrorCode, Text};
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::settings::CLIENT;
 use crate::settings::command::{Command, DELETE, PAUSE_MS, SET, Verb, decode_reply};
 use crate::settings::keys::CLIENT_KEYS;
 use crate::settings::usage::RateUsage;
+use crate::task::TaskContext;
 
 /// The entity type of a client id.
 pub(crate) const CLIENT_ID: &str = "client-id";
@@ -71,19 +71,13 @@ pub(crate) fn is_for_client_ids(request: &AlterClientQuotasRequest) -> bool {
         && entities.all(|entity| matches!(entity, [one] if one.entity_type == CLIENT_ID))
 }
 
-#[derive(Debug)]
-struct PendingAlter {
-    entries: Vec<altered::EntryData>,
-    remaining: usize,
-}
-
 /// Handles a request for which [`is_for_client_ids`] is `true`.
-pub(crate) fn alter(
+pub(crate) async fn alter(
     request: AlterClientQuotasRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
-    let mut entries = Vec::with_capacity(request.entries.len());
-    for (index, entry) in (0..).zip(request.entries) {
+    cx: TaskContext,
+) -> AlterClientQuotasResponse {
+    let (mut entries, mut commands) = (Vec::new(), Vec::new());
+    for entry in request.entries {
         let entity_name = entry.entity.into_iter().next().and_then(|one| one.entity_name);
         let changes = entry.ops.into_iter().map(|op| AlterableConfig {
             name: op.key,
@@ -96,27 +90,16 @@ pub(crate) fn alter(
             dry_run: request.validate_only,
             ..Command::new(Verb::Alter, CLIENT, resource_name(entity_name.as_ref()))
         };
-        cx.submit(index, command.into_request(Operation::Configure));
+        commands.push(command.into_request(Operation::Configure));
         let entity = vec![altered::EntityData { entity_type: CLIENT_ID.into(), entity_name }];
         entries.push(altered::EntryData { error_code: 0, error_message: None, entity });
     }
-    HandlerResult::pending(PendingAlter { remaining: entries.len(), entries })
-}
-
-impl PendingRequest for PendingAlter {
-    fn on_reply(&mut self, index: u32, reply: Reply, _: &mut RequestContext<'_>) -> RequestStatus {
-        if let Err((code, text)) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed)
-            && let Some(entry) = self.entries.get_mut(index as usize)
-        {
+    for (reply, entry) in cx.calls.call_all(commands).await.into_iter().zip(&mut entries) {
+        if let Err((code, text)) = decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
             (entry.error_code, entry.error_message) = (code.into(), Some(text.into()));
         }
-        self.remaining -= 1;
-        if self.remaining > 0 {
-            return RequestStatus::Pending;
-        }
-        let entries = std::mem::take(&mut self.entries);
-        RequestStatus::respond(AlterClientQuotasResponse { entries, ..Default::default() })
     }
+    AlterClientQuotasResponse { entries, ..Default::default() }
 }
 
 /// The direction of the bytes that a rate limits, in the order of [`CLIENT_KEYS`].

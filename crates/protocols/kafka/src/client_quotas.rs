@@ -22,8 +22,8 @@ use security::{AccessPolicy, Change, Grantee, Quota};
 
 use crate::acls::{change_error, policy_request_error};
 use crate::client_id_quotas::{self, CLIENT_ID};
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::settings::command::decode_reply;
+use crate::task::TaskContext;
 
 const USER: &str = "user";
 
@@ -39,63 +39,40 @@ const RATES: [Rate; 2] = [
     ("consumer_byte_rate", |quota| &mut quota.bytes_out),
 ];
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     request: DescribeClientQuotasRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> DescribeClientQuotasResponse {
     let names_clients = request.components.iter().any(|one| one.entity_type == CLIENT_ID);
     let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
-    if !names_clients {
-        cx.submit(USERS_INDEX, Request::DescribePolicy);
-    }
-    if wants_clients {
-        cx.submit(CLIENTS_INDEX, client_id_quotas::list_request());
-    }
-    let remaining = usize::from(!names_clients) + usize::from(wants_clients);
-    let response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
-    HandlerResult::pending(PendingDescribeClientQuotas { request, response, remaining })
-}
-
-const USERS_INDEX: u32 = 0;
-const CLIENTS_INDEX: u32 = 1;
-
-#[derive(Debug)]
-struct PendingDescribeClientQuotas {
-    request: DescribeClientQuotasRequest,
-    response: DescribeClientQuotasResponse,
-    remaining: usize,
-}
-
-impl PendingRequest for PendingDescribeClientQuotas {
-    fn on_reply(&mut self, index: u32, reply: Reply, _: &mut RequestContext<'_>) -> RequestStatus {
-        let Self { request, response, remaining } = self;
-        if index == CLIENTS_INDEX {
-            match decode_reply(reply, ErrorCode::ClusterAuthorizationFailed) {
-                Ok(listed) => {
-                    let clients = client_id_quotas::entries(listed, &request.components);
-                    response.entries.get_or_insert_default().extend(clients);
-                }
-                Err((code, text)) => {
-                    (response.error_code, response.error_message) =
-                        (code.into(), Some(text.into()));
-                }
-            }
-        } else if let Reply::Policy(policy) = reply {
-            response.entries.get_or_insert_default().extend(entries(request, &policy));
+    let users = (!names_clients).then(|| cx.call(Request::DescribePolicy));
+    let clients = wants_clients.then(|| cx.call(client_id_quotas::list_request()));
+    let mut response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
+    if let Some(reply) = users {
+        let reply = reply.await;
+        if let Reply::Policy(policy) = reply {
+            response.entries.get_or_insert_default().extend(entries(&request, &policy));
         } else {
             (response.error_code, response.error_message) = policy_request_error(reply);
         }
-        *remaining -= 1;
-        if *remaining > 0 {
-            return RequestStatus::Pending;
-        }
-        // A client that can see only one kind of entity gets that kind.
-        let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
-        if is_denied && response.entries.is_some() {
-            (response.error_code, response.error_message) = (0, None);
-        }
-        RequestStatus::respond(std::mem::take(response))
     }
+    if let Some(reply) = clients {
+        match decode_reply(reply.await, ErrorCode::ClusterAuthorizationFailed) {
+            Ok(listed) => {
+                let clients = client_id_quotas::entries(listed, &request.components);
+                response.entries.get_or_insert_default().extend(clients);
+            }
+            Err((code, text)) => {
+                (response.error_code, response.error_message) = (code.into(), Some(text.into()));
+            }
+        }
+    }
+    // A client that can see only one kind of entity gets that kind.
+    let is_denied = response.error_code == ErrorCode::ClusterAuthorizationFailed.number();
+    if is_denied && response.entries.is_some() {
+        (response.error_code, response.error_message) = (0, None);
+    }
+    response
 }
 
 fn entries(
@@ -141,82 +118,49 @@ fn value(rate: Rate, quota: &mut Quota) -> Option<described::ValueData> {
     Some(described::ValueData { key: key.into(), value: value.into() })
 }
 
-pub(crate) fn alter(
+pub(crate) async fn alter(
     request: AlterClientQuotasRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> AlterClientQuotasResponse {
     if client_id_quotas::is_for_client_ids(&request) {
-        return client_id_quotas::alter(request, cx);
+        return client_id_quotas::alter(request, cx).await;
     }
-    cx.submit(0, Request::DescribePolicy);
-    HandlerResult::pending(PendingAlterClientQuotas {
-        request,
-        outcomes: Vec::new(),
-        submitted: Vec::new(),
-    })
-}
-
-/// The result of one entry of the request.
-type Outcome = Result<(), (ErrorCode, String)>;
-
-#[derive(Debug)]
-struct PendingAlterClientQuotas {
-    request: AlterClientQuotasRequest,
-    outcomes: Vec<Outcome>,
-    /// The index of the request entry for each submitted change.
-    submitted: Vec<usize>,
-}
-
-impl PendingRequest for PendingAlterClientQuotas {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        if let Reply::Policy(mut policy) = reply {
-            let mut changes = Vec::new();
-            for (index, entry) in self.request.entries.iter().enumerate() {
-                let changed = entry_to_change(entry, &policy).and_then(|change| {
-                    // Later entries of the request build on this change.
-                    policy.change(change.clone()).map_err(|error| change_error(&error))?;
-                    changes.push(change);
-                    self.submitted.push(index);
-                    Ok(())
-                });
-                self.outcomes.push(changed);
-            }
-            if changes.is_empty() || self.request.validate_only {
-                return self.respond();
-            }
-            cx.submit(1, Request::ChangePolicy(changes));
-            return RequestStatus::Pending;
-        }
-        if let Reply::PolicyChanged(results) = reply {
-            for (index, result) in self.submitted.iter().zip(results) {
-                self.outcomes[*index] = result.map_err(|error| change_error(&error));
-            }
-            return self.respond();
-        }
+    let failed = |reply| {
         let (error_code, error_message) = policy_request_error(reply);
-        let entries = self.request.entries.iter();
-        build_response(entries.map(|entry| (entry, error_code, error_message.clone())))
+        build_response(
+            request.entries.iter().map(|entry| (entry, error_code, error_message.clone())),
+        )
+    };
+    let reply = cx.call(Request::DescribePolicy).await;
+    let Reply::Policy(mut policy) = reply else { return failed(reply) };
+    let (mut changes, mut submitted, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    for (index, entry) in request.entries.iter().enumerate() {
+        let changed = entry_to_change(entry, &policy).and_then(|change| {
+            // Later entries of the request build on this change.
+            policy.change(change.clone()).map_err(|error| change_error(&error))?;
+            changes.push(change);
+            submitted.push(index);
+            Ok(())
+        });
+        outcomes.push(changed);
     }
-}
-
-impl PendingAlterClientQuotas {
-    fn respond(&self) -> RequestStatus {
-        let entries = self.request.entries.iter().zip(&self.outcomes);
-        build_response(entries.map(|(entry, outcome)| match outcome {
-            Ok(()) => (entry, ErrorCode::None.into(), None),
-            Err((code, reason)) => (entry, (*code).into(), Some(reason.as_str().into())),
-        }))
+    if !changes.is_empty() && !request.validate_only {
+        let reply = cx.call(Request::ChangePolicy(changes)).await;
+        let Reply::PolicyChanged(results) = reply else { return failed(reply) };
+        for (index, result) in submitted.into_iter().zip(results) {
+            outcomes[index] = result.map_err(|error| change_error(&error));
+        }
     }
+    let entries = request.entries.iter().zip(&outcomes);
+    build_response(entries.map(|(entry, outcome)| match outcome {
+        Ok(()) => (entry, ErrorCode::None.into(), None),
+        Err((code, reason)) => (entry, (*code).into(), Some(reason.as_str().into())),
+    }))
 }
 
 fn build_response<'a>(
     entries: impl Iterator<Item = (&'a EntryData, i16, Option<Text>)>,
-) -> RequestStatus {
+) -> AlterClientQuotasResponse {
     let entity = |one: &Altered| altered::EntityData {
         entity_type: one.entity_type.clone(),
         entity_name: one.entity_name.clone(),
@@ -226,10 +170,7 @@ fn build_response<'a>(
         error_message,
         entity: entry.entity.iter().map(entity).collect(),
     });
-    RequestStatus::respond(AlterClientQuotasResponse {
-        entries: entries.collect(),
-        ..Default::default()
-    })
+    AlterClientQuotasResponse { entries: entries.collect(), ..Default::default() }
 }
 
 /// Converts a request entry to a policy change, based on the user's current quota.

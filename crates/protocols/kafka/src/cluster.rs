@@ -39,7 +39,7 @@ pub(crate) fn describe(
         response.error_message = Some(text.into());
         return HandlerResult::respond(response);
     }
-    let placement = Placement::of(cx);
+    let placement = Placement::of(cx.peer);
     response.controller_id = placement.controller();
     let brokers = placement.brokers.into_iter().map(|broker| DescribeClusterBroker {
         broker_id: broker.id,

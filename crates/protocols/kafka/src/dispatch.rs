@@ -5,6 +5,7 @@ use kafka_codec::messages::ListPartitionReassignmentsResponse;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 
 use crate::handler::{HandlerResult, RequestContext};
+use crate::task::spawn;
 use crate::{
     acls, alter_configs, client_quotas, cluster, delete_records, describe_configs, describe_topics,
     fetch_session, find_coordinator, group_requests, init_producer_id, list_offsets, metadata,
@@ -36,64 +37,80 @@ pub(crate) fn begin(
     Ok(match request {
         AnyRequest::Produce(request) => produce::begin(&request, cx),
         AnyRequest::Fetch(request) => fetch_session::begin(request, cx),
-        AnyRequest::ListOffsets(request) => list_offsets::begin(request, cx),
-        AnyRequest::Metadata(request) => metadata::begin(request, cx),
+        AnyRequest::ListOffsets(request) => spawn(list_offsets::handle, request, cx),
+        AnyRequest::Metadata(request) => spawn(metadata::handle, request, cx),
         AnyRequest::FindCoordinator(request) => find_coordinator::find(request, cx),
         AnyRequest::ApiVersions(_) => HandlerResult::respond(versions::response()),
-        AnyRequest::CreateTopics(request) => topics::create(request, cx),
-        AnyRequest::DeleteTopics(request) => topics::delete(request, cx),
-        AnyRequest::InitProducerId(request) => init_producer_id::begin(&request, cx),
-        AnyRequest::DescribeConfigs(request) => describe_configs::describe(request, cx),
-        AnyRequest::AlterConfigs(request) => alter_configs::alter(request, cx),
+        AnyRequest::CreateTopics(request) => spawn(topics::create, request, cx),
+        AnyRequest::DeleteTopics(request) => spawn(topics::delete, request, cx),
+        AnyRequest::InitProducerId(request) => spawn(init_producer_id::handle, request, cx),
+        AnyRequest::DescribeConfigs(request) => spawn(describe_configs::describe, request, cx),
+        AnyRequest::AlterConfigs(request) => spawn(alter_configs::alter, request, cx),
         AnyRequest::IncrementalAlterConfigs(request) => {
-            alter_configs::alter_incrementally(request, cx)
+            spawn(alter_configs::alter_incrementally, request, cx)
         }
-        AnyRequest::DeleteRecords(request) => delete_records::begin(request, cx),
+        AnyRequest::DeleteRecords(request) => spawn(delete_records::handle, request, cx),
         AnyRequest::DescribeCluster(request) => cluster::describe(&request, cx),
-        AnyRequest::DescribeTopicPartitions(request) => describe_topics::begin(request, cx),
+        AnyRequest::DescribeTopicPartitions(request) => spawn(describe_topics::handle, request, cx),
         AnyRequest::SaslHandshake(request) => sasl::handshake(&request, cx),
         AnyRequest::SaslAuthenticate(request) => sasl::authenticate(&request, cx),
-        AnyRequest::DescribeAcls(request) => acls::describe(request, cx),
-        AnyRequest::CreateAcls(request) => acls::create(&request, cx),
-        AnyRequest::DeleteAcls(request) => acls::delete(request, cx),
-        AnyRequest::DescribeUserScramCredentials(request) => scram_users::describe(request, cx),
-        AnyRequest::AlterUserScramCredentials(request) => scram_users::alter(&request, cx),
-        AnyRequest::DescribeClientQuotas(request) => client_quotas::describe(request, cx),
-        AnyRequest::AlterClientQuotas(request) => client_quotas::alter(request, cx),
-        AnyRequest::CreatePartitions(request) => partitions::create(request, cx),
-        AnyRequest::DescribeLogDirs(request) => partitions::describe_log_dirs(request, cx),
-        AnyRequest::OffsetForLeaderEpoch(request) => partitions::find_epoch_ends(request, cx),
+        AnyRequest::DescribeAcls(request) => spawn(acls::describe, request, cx),
+        AnyRequest::CreateAcls(request) => spawn(acls::create, request, cx),
+        AnyRequest::DeleteAcls(request) => spawn(acls::delete, request, cx),
+        AnyRequest::DescribeUserScramCredentials(request) => {
+            spawn(scram_users::describe, request, cx)
+        }
+        AnyRequest::AlterUserScramCredentials(request) => spawn(scram_users::alter, request, cx),
+        AnyRequest::DescribeClientQuotas(request) => spawn(client_quotas::describe, request, cx),
+        AnyRequest::AlterClientQuotas(request) => spawn(client_quotas::alter, request, cx),
+        AnyRequest::CreatePartitions(request) => spawn(partitions::create, request, cx),
+        AnyRequest::DescribeLogDirs(request) => spawn(partitions::describe_log_dirs, request, cx),
+        AnyRequest::OffsetForLeaderEpoch(request) => {
+            spawn(partitions::find_epoch_ends, request, cx)
+        }
         AnyRequest::DescribeQuorum(request) => quorum::describe(&request, cx),
-        AnyRequest::ElectLeaders(request) => quorum::elect(request, cx),
+        AnyRequest::ElectLeaders(request) => spawn(quorum::elect, request, cx),
         // A partition never leaves its shard, so there is never a reassignment.
         AnyRequest::ListPartitionReassignments(_) => {
             HandlerResult::respond(ListPartitionReassignmentsResponse::default())
         }
-        AnyRequest::ListConfigResources(request) => describe_configs::list(&request, cx),
-        AnyRequest::AddPartitionsToTxn(request) => transaction::add_partitions(request, cx),
-        AnyRequest::AddOffsetsToTxn(request) => transaction::add_offsets(&request, cx),
-        AnyRequest::TxnOffsetCommit(request) => transaction::commit_offsets(request, cx),
-        AnyRequest::EndTxn(request) => transaction::end(&request, cx),
-        AnyRequest::WriteTxnMarkers(request) => transaction_admin::write_markers(request, cx),
+        AnyRequest::ListConfigResources(request) => spawn(describe_configs::list, request, cx),
+        AnyRequest::AddPartitionsToTxn(request) => spawn(transaction::add_partitions, request, cx),
+        AnyRequest::AddOffsetsToTxn(request) => spawn(transaction::add_offsets, request, cx),
+        AnyRequest::TxnOffsetCommit(request) => spawn(transaction::commit_offsets, request, cx),
+        AnyRequest::EndTxn(request) => spawn(transaction::end, request, cx),
+        AnyRequest::WriteTxnMarkers(request) => {
+            spawn(transaction_admin::write_markers, request, cx)
+        }
         AnyRequest::DescribeProducers(request) => {
-            transaction_admin::describe_producers(request, cx)
+            spawn(transaction_admin::describe_producers, request, cx)
         }
-        AnyRequest::DescribeTransactions(request) => transaction_admin::describe(request, cx),
-        AnyRequest::ListTransactions(request) => transaction_admin::list(&request, cx),
-        AnyRequest::ConsumerGroupHeartbeat(request) => consumer_heartbeat::consumer(&request, cx),
+        AnyRequest::DescribeTransactions(request) => {
+            spawn(transaction_admin::describe, request, cx)
+        }
+        AnyRequest::ListTransactions(request) => spawn(transaction_admin::list, request, cx),
+        AnyRequest::ConsumerGroupHeartbeat(request) => {
+            spawn(consumer_heartbeat::consumer, request, cx)
+        }
         AnyRequest::ConsumerGroupDescribe(body) => {
-            consumer_heartbeat::describe(body.group_ids, false, cx)
+            spawn(|ids, cx| consumer_heartbeat::describe(ids, false, cx), body.group_ids, cx)
         }
-        AnyRequest::ShareGroupHeartbeat(request) => consumer_heartbeat::share(&request, cx),
+        AnyRequest::ShareGroupHeartbeat(request) => spawn(consumer_heartbeat::share, request, cx),
         AnyRequest::ShareGroupDescribe(body) => {
-            consumer_heartbeat::describe(body.group_ids, true, cx)
+            spawn(|ids, cx| consumer_heartbeat::describe(ids, true, cx), body.group_ids, cx)
         }
-        AnyRequest::ShareFetch(request) => share_fetch::fetch(&request, cx),
-        AnyRequest::ShareAcknowledge(request) => share_fetch::acknowledge(&request, cx),
-        AnyRequest::DescribeShareGroupOffsets(request) => share_admin::describe(request, cx),
-        AnyRequest::AlterShareGroupOffsets(request) => share_admin::alter(request, cx),
-        AnyRequest::DeleteShareGroupOffsets(request) => share_admin::delete(request, cx),
-        AnyRequest::OffsetDelete(request) => offset_delete::begin(request, cx),
+        AnyRequest::ShareFetch(request) => {
+            let shares = cx.shares.get_or_insert_default().clone();
+            spawn(|request, cx| share_fetch::fetch(request, shares, cx), request, cx)
+        }
+        AnyRequest::ShareAcknowledge(request) => {
+            let shares = cx.shares.get_or_insert_default().clone();
+            spawn(|request, cx| share_fetch::acknowledge(request, shares, cx), request, cx)
+        }
+        AnyRequest::DescribeShareGroupOffsets(request) => spawn(share_admin::describe, request, cx),
+        AnyRequest::AlterShareGroupOffsets(request) => spawn(share_admin::alter, request, cx),
+        AnyRequest::DeleteShareGroupOffsets(request) => spawn(share_admin::delete, request, cx),
+        AnyRequest::OffsetDelete(request) => spawn(offset_delete::handle, request, cx),
         group_request @ (AnyRequest::OffsetCommit(_)
         | AnyRequest::OffsetFetch(_)
         | AnyRequest::JoinGroup(_)
@@ -102,7 +119,9 @@ pub(crate) fn begin(
         | AnyRequest::SyncGroup(_)
         | AnyRequest::DescribeGroups(_)
         | AnyRequest::ListGroups(_)
-        | AnyRequest::DeleteGroups(_)) => group_requests::begin(group_request, &body, cx),
+        | AnyRequest::DeleteGroups(_)) => {
+            spawn(|request, cx| group_requests::handle(request, body, cx), group_request, cx)
+        }
     })
 }
 

@@ -3,7 +3,7 @@
 //! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
 //! Stored batches are sent without copying.
 
-use broker_api::{Isolation, Read, ReadItem, ReadOutcome, Reply, Request, StreamRef};
+use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, Reply, Request, StreamRef};
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_codec::messages::{FetchRequest, FetchResponse};
@@ -44,7 +44,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
                 u32::try_from(partition.partition).map_err(|_| error::unknown_topic(&stream));
             let offset =
                 u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange);
-            let epoch = check_epoch(partition.current_leader_epoch, cx);
+            let epoch = check_epoch(partition.current_leader_epoch, cx.node());
             match epoch.and(number).and_then(|number| offset.map(|offset| (number, offset))) {
                 Ok((number, offset)) => {
                     pending.positions.push((pending.topics.len(), results.len()));
@@ -91,8 +91,8 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
 
 /// Rejects a leader epoch that is newer than the server's. An older one is accepted, because every
 /// broker serves every partition.
-pub(crate) fn check_epoch(claimed: i32, cx: &RequestContext<'_>) -> Result<(), ErrorCode> {
-    let is_unknown = claimed > 0 && claimed > leader_epoch(cx.node());
+pub(crate) fn check_epoch(claimed: i32, node: &Node) -> Result<(), ErrorCode> {
+    let is_unknown = claimed > 0 && claimed > leader_epoch(node);
     if is_unknown { Err(ErrorCode::UnknownLeaderEpoch) } else { Ok(()) }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn find(request: FindCoordinatorRequest, cx: &mut RequestContext<'_>)
         GROUP | TRANSACTION => None,
         _ => Some((ErrorCode::InvalidRequest, Text::from_static("unknown coordinator key type"))),
     };
-    let placement = Placement::of(cx);
+    let placement = Placement::of(cx.peer);
     let coordinator = |key: Text| match &error {
         None => {
             let broker = placement.broker_for(key.as_bytes(), 0);

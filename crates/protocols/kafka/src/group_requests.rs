@@ -8,7 +8,7 @@
 //! returns a response body of the same version. A request for several groups becomes one command
 //! per group, so that groups can have different coordinators.
 
-use broker_api::{CoordinatorCommand, Operation, Reply, Request, RequestError};
+use broker_api::{Operation, Reply, ReplyFuture, RequestError};
 use bytes::Bytes;
 use kafka_codec::messages::delete_groups_response::DeletableGroupResult;
 use kafka_codec::messages::describe_groups_response::DescribedGroup;
@@ -19,10 +19,12 @@ use kafka_codec::messages::{
     OffsetFetchRequest, OffsetFetchResponse, SyncGroupResponse,
 };
 use kafka_codec::wire::Writer;
-use kafka_codec::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Limits, Message, Text};
+use kafka_codec::{AnyRequest, AnyResponse, ApiKey, ErrorCode, Limits, Text};
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::{GROUP_MODULE, offset_commit, offset_fetch};
+use crate::handler::RequestStatus;
+use crate::internal::{coordinate, encoded_command};
+use crate::task::TaskContext;
+use crate::{offset_commit, offset_fetch};
 
 /// The error code for a coordinator that does not respond. It makes the client look up the
 /// coordinator again.
@@ -72,14 +74,10 @@ const FIRST_FETCH_OF_GROUPS: i16 = 8;
 const FIRST_BY_ID: i16 = 10;
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "other modules handle the other APIs")]
-pub(crate) fn begin(
-    request: AnyRequest,
-    body: &Bytes,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) -> RequestStatus {
     let error_code = UNAVAILABLE.number();
     let api = request.key();
-    let (group, fallback): (Text, AnyResponse) = match request {
+    let (group, mut fallback): (Text, AnyResponse) = match request {
         AnyRequest::JoinGroup(request) => {
             let member_id = request.member_id;
             let generation_id = -1;
@@ -103,51 +101,47 @@ pub(crate) fn begin(
             let response = ListGroupsResponse { error_code, ..Default::default() };
             (Text::default(), response.into())
         }
-        AnyRequest::OffsetCommit(request) => return offset_commit::begin(request, cx),
+        AnyRequest::OffsetCommit(request) => {
+            return offset_commit::handle(request, &cx).await.into();
+        }
         AnyRequest::OffsetFetch(request) if cx.version() >= FIRST_BY_ID => {
-            return offset_fetch::fetch(request, cx);
+            return offset_fetch::fetch(request, &cx).await.into();
         }
         AnyRequest::OffsetFetch(request) if cx.version() >= FIRST_FETCH_OF_GROUPS => {
-            return fetch_each(request, cx);
+            return fetch_each(request, &cx).await.into();
         }
         AnyRequest::OffsetFetch(request) => {
             let response = OffsetFetchResponse { error_code, ..Default::default() };
             (request.group_id, response.into())
         }
-        AnyRequest::DescribeGroups(request) => return describe_each(request, cx),
-        AnyRequest::DeleteGroups(request) => return delete_each(request, cx),
+        AnyRequest::DescribeGroups(request) => return describe_each(request, &cx).await.into(),
+        AnyRequest::DeleteGroups(request) => return delete_each(request, &cx).await.into(),
         _ => {
             debug_assert!(false, "{api:?} is not a group request");
-            return HandlerResult::Complete(RequestStatus::NoResponse);
+            return RequestStatus::NoResponse;
         }
     };
-    submit_command(0, &group, api, cx.version(), body, cx);
-    HandlerResult::pending(SingleGroupRequest { fallback: Box::new(fallback) })
+    let reply = call_group(&group, api, cx.version(), &body, &cx).await;
+    if let Reply::Coordinator(body) = reply {
+        RequestStatus::EncodedResponse(body)
+    } else {
+        // The Java consumer fails if a membership request gets REQUEST_TIMED_OUT.
+        let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
+        let code = if is_unknown { UNAVAILABLE } else { coordinator_error(&reply) };
+        set_error_code(&mut fallback, code);
+        fallback.into()
+    }
 }
 
 /// Submits an encoded request body to the group coordinator.
-pub(crate) fn submit_command(
-    index: u32,
+pub(crate) fn call_group<'a>(
     group: &Text,
     api: ApiKey,
     version: i16,
-    body: &Bytes,
-    cx: &mut RequestContext<'_>,
-) {
-    let host = Text::from(format!("/{}", cx.peer.remote.ip().to_canonical()));
-    let mut command = Writer::new(version, false);
-    command.put(&api.number());
-    command.put(&version);
-    command.put(&host);
-    command.put_nullable(cx.header.client_id.as_ref());
-    command.put_slice(body);
-    let request = CoordinatorCommand {
-        coordinator: GROUP_MODULE.into(),
-        key: group.bytes().clone(),
-        operation: operation_of(api),
-        command: command.into_bytes(),
-    };
-    cx.submit(index, Request::Coordinator(request));
+    body: &[u8],
+    cx: &'a TaskContext,
+) -> ReplyFuture<'a> {
+    cx.call(coordinate(group, operation_of(api), encoded_command(api, version, body, cx)))
 }
 
 /// Returns the operation to authorize for an API (Kafka's READ, DESCRIBE or DELETE on a group).
@@ -161,64 +155,22 @@ fn operation_of(api: ApiKey) -> Operation {
     }
 }
 
-/// A request for one group. The coordinator's response is sent unchanged.
-#[derive(Debug)]
-struct SingleGroupRequest {
-    fallback: Box<AnyResponse>,
-}
-
-impl PendingRequest for SingleGroupRequest {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        if let Reply::Coordinator(body) = reply {
-            RequestStatus::EncodedResponse(body)
-        } else {
-            // The Java consumer fails if a membership request gets REQUEST_TIMED_OUT.
-            let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
-            let code = if is_unknown { UNAVAILABLE } else { coordinator_error(&reply) };
-            let mut fallback = (*self.fallback).clone();
-            set_error_code(&mut fallback, code);
-            RequestStatus::respond(fallback)
-        }
+/// Sends one command per group, and adds the responses to `merged`. Each group comes with its
+/// request and its response in case of an error.
+async fn call_groups(
+    groups: Vec<(Text, AnyRequest, AnyResponse)>,
+    mut merged: AnyResponse,
+    cx: &TaskContext,
+) -> AnyResponse {
+    let (version, mut pending) = (cx.version(), Vec::with_capacity(groups.len()));
+    for (group, request, fallback) in groups {
+        let mut body = Writer::new(version, request.key().is_flexible(version));
+        request.write(&mut body);
+        pending
+            .push((call_group(&group, request.key(), version, &body.into_bytes(), cx), fallback));
     }
-}
-
-/// A request for several groups. It submits one command per group and merges the responses.
-#[derive(Debug)]
-struct MultiGroupRequest {
-    /// The response of each group, initially an error response.
-    parts: Vec<AnyResponse>,
-    remaining: usize,
-}
-
-impl MultiGroupRequest {
-    fn begin(
-        groups: Vec<(Text, AnyRequest, AnyResponse)>,
-        cx: &mut RequestContext<'_>,
-    ) -> HandlerResult {
-        let version = cx.version();
-        let mut parts = Vec::with_capacity(groups.len());
-        for (at, (group, request, fallback)) in groups.into_iter().enumerate() {
-            let mut body = Writer::new(version, request.key().is_flexible(version));
-            request.write(&mut body);
-            let index = u32::try_from(at).unwrap_or(u32::MAX);
-            submit_command(index, &group, request.key(), version, &body.into_bytes(), cx);
-            parts.push(fallback);
-        }
-        HandlerResult::pending(Self { remaining: parts.len(), parts })
-    }
-}
-
-impl PendingRequest for MultiGroupRequest {
-    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        let Some(part) = self.parts.get_mut(index as usize) else { return RequestStatus::Pending };
-        if !matches!(reply, Reply::Coordinator(_)) {
-            set_error_code(part, coordinator_error(&reply));
-        }
+    for (reply, mut part) in pending {
+        let reply = reply.await;
         if let Reply::Coordinator(body) = reply {
             let decoded =
                 AnyResponse::decode(part.key(), cx.version(), body.clone(), &Limits::default());
@@ -233,20 +185,14 @@ impl PendingRequest for MultiGroupRequest {
                 "the coordinator responds in the version of the command"
             );
             if let Ok(decoded) = decoded {
-                *part = decoded;
+                part = decoded;
             }
+        } else {
+            set_error_code(&mut part, coordinator_error(&reply));
         }
-        self.remaining -= 1;
-        if self.remaining > 0 {
-            return RequestStatus::Pending;
-        }
-        let mut parts = std::mem::take(&mut self.parts).into_iter();
-        let Some(mut merged) = parts.next() else { return RequestStatus::NoResponse };
-        for part in parts {
-            merge_response(&mut merged, part);
-        }
-        RequestStatus::Response(Box::new(merged))
+        merge_response(&mut merged, part);
     }
+    merged
 }
 
 fn merge_response(merged: &mut AnyResponse, part: AnyResponse) {
@@ -265,10 +211,7 @@ fn merge_response(merged: &mut AnyResponse, part: AnyResponse) {
     }
 }
 
-fn describe_each(request: DescribeGroupsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    if request.groups.is_empty() {
-        return HandlerResult::respond(DescribeGroupsResponse::default());
-    }
+async fn describe_each(request: DescribeGroupsRequest, cx: &TaskContext) -> AnyResponse {
     let include_authorized_operations = request.include_authorized_operations;
     let groups = request.groups.into_iter().map(|group_id| {
         let one =
@@ -281,13 +224,10 @@ fn describe_each(request: DescribeGroupsRequest, cx: &mut RequestContext<'_>) ->
         let response = DescribeGroupsResponse { groups: vec![group], ..Default::default() };
         (group_id, one.into(), response.into())
     });
-    MultiGroupRequest::begin(groups.collect(), cx)
+    call_groups(groups.collect(), DescribeGroupsResponse::default().into(), cx).await
 }
 
-fn delete_each(request: DeleteGroupsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    if request.groups_names.is_empty() {
-        return HandlerResult::respond(DeleteGroupsResponse::default());
-    }
+async fn delete_each(request: DeleteGroupsRequest, cx: &TaskContext) -> AnyResponse {
     let groups = request.groups_names.into_iter().map(|group_id| {
         let one = DeleteGroupsRequest { groups_names: vec![group_id.clone()] };
         let result =
@@ -295,13 +235,10 @@ fn delete_each(request: DeleteGroupsRequest, cx: &mut RequestContext<'_>) -> Han
         let response = DeleteGroupsResponse { results: vec![result], ..Default::default() };
         (group_id, one.into(), response.into())
     });
-    MultiGroupRequest::begin(groups.collect(), cx)
+    call_groups(groups.collect(), DeleteGroupsResponse::default().into(), cx).await
 }
 
-fn fetch_each(request: OffsetFetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    if request.groups.is_empty() {
-        return HandlerResult::respond(OffsetFetchResponse::default());
-    }
+async fn fetch_each(request: OffsetFetchRequest, cx: &TaskContext) -> AnyResponse {
     let require_stable = request.require_stable;
     let groups = request.groups.into_iter().map(|group| {
         let group_id = group.group_id.clone();
@@ -312,15 +249,10 @@ fn fetch_each(request: OffsetFetchRequest, cx: &mut RequestContext<'_>) -> Handl
         };
         (group_id, one.into(), response.into())
     });
-    MultiGroupRequest::begin(groups.collect(), cx)
+    call_groups(groups.collect(), OffsetFetchResponse::default().into(), cx).await
 }
 
 /// Returns the OffsetFetch result of a group whose coordinator did not respond.
-pub(crate) fn unavailable_group(group_id: Text) -> OffsetFetchResponseGroup {
+fn unavailable_group(group_id: Text) -> OffsetFetchResponseGroup {
     OffsetFetchResponseGroup { group_id, error_code: UNAVAILABLE.into(), ..Default::default() }
-}
-
-/// Encodes a request body in a version that can differ from the client's.
-pub(crate) fn body_of(request: &impl Message, version: i16) -> Bytes {
-    request.encode(version)
 }

@@ -44,6 +44,12 @@ impl RequestStatus {
     }
 }
 
+impl<R: Into<AnyResponse>> From<R> for RequestStatus {
+    fn from(response: R) -> Self {
+        Self::respond(response)
+    }
+}
+
 /// The result of starting a handler.
 #[derive(Debug)]
 pub(crate) enum HandlerResult {
@@ -78,7 +84,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) sasl: &'a mut SaslState,
     pub(crate) fetch_session: &'a mut FetchSession,
     pub(crate) now: broker_api::Now,
-    pub(crate) shares: &'a mut crate::share_session::ShareSessions,
+    pub(crate) shares: &'a mut Option<crate::share_session::ShareSessionsHandle>,
     /// The sequence number of the Kafka request on its connection.
     pub(crate) sequence: u64,
     pub(crate) out: &'a mut Outbox,
@@ -99,22 +105,6 @@ impl RequestContext<'_> {
     /// Returns the settings of this node.
     pub(crate) fn node(&self) -> &Node {
         &self.peer.node
-    }
-
-    /// Returns the host and port to advertise to this client.
-    pub(crate) fn advertised_address(&self) -> (String, i32) {
-        let node = &self.peer.node;
-        match if self.peer.encrypted {
-            &node.tls_advertised_address
-        } else {
-            &node.advertised_address
-        } {
-            Some((host, port)) => (host.clone(), i32::from(*port)),
-            None => {
-                let local = self.peer.local;
-                (local.ip().to_canonical().to_string(), i32::from(local.port()))
-            }
-        }
     }
 }
 

@@ -4,37 +4,18 @@ use broker_api::{Reply, Request};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::{InitProducerIdRequest, InitProducerIdResponse};
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::handler::RequestStatus;
+use crate::task::TaskContext;
 
-#[derive(Debug)]
-struct PendingInitProducerId;
-
-pub(crate) fn begin(request: &InitProducerIdRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn handle(request: InitProducerIdRequest, cx: TaskContext) -> RequestStatus {
     if let Some(id) = &request.transactional_id {
-        return crate::transaction::init(id, request, cx);
+        return crate::transaction::init(id, &request, &cx).await;
     }
     // A producer that already has an ID gets a new one, because no state depends on the old ID.
-    cx.submit(0, Request::InitProducerId);
-    HandlerResult::pending(PendingInitProducerId)
-}
-
-impl PendingRequest for PendingInitProducerId {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        if let Reply::ProducerId(producer_id) = reply {
-            RequestStatus::respond(InitProducerIdResponse {
-                producer_id,
-                producer_epoch: 0,
-                ..Default::default()
-            })
-        } else {
-            RequestStatus::respond(error_response(ErrorCode::CoordinatorNotAvailable))
-        }
-    }
+    let Reply::ProducerId(producer_id) = cx.call(Request::InitProducerId).await else {
+        return error_response(ErrorCode::CoordinatorNotAvailable).into();
+    };
+    InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }.into()
 }
 
 fn error_response(code: ErrorCode) -> InitProducerIdResponse {

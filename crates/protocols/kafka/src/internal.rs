@@ -10,10 +10,10 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use kafka_codec::messages::DeleteGroupsResponse;
 use kafka_codec::wire::{Field, Reader, Writer};
-use kafka_codec::{ErrorCode, Limits, Message, Text, Uuid};
+use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text, Uuid};
 
 use crate::GROUP_MODULE;
-use crate::handler::RequestContext;
+use crate::task::TaskContext;
 
 /// The key of a [`Resolution`], which is followed by the command of a heartbeat.
 pub(crate) const RESOLVED_HEARTBEAT: i16 = -1;
@@ -159,22 +159,23 @@ pub(crate) fn coordinate(key: &Text, operation: Operation, command: Bytes) -> Re
 }
 
 /// Encodes a Kafka request as a command, in the version of the client's request.
-pub(crate) fn command_of<M: Message>(request: &M, cx: &RequestContext<'_>) -> Bytes {
+pub(crate) fn command_of<M: Message>(request: &M, cx: &TaskContext) -> Bytes {
     versioned_command(request, cx.version(), cx)
 }
 
 /// Encodes a Kafka request as a command.
-pub(crate) fn versioned_command<M: Message>(
-    request: &M,
-    version: i16,
-    cx: &RequestContext<'_>,
-) -> Bytes {
+pub(crate) fn versioned_command<M: Message>(request: &M, version: i16, cx: &TaskContext) -> Bytes {
+    encoded_command(M::KEY, version, &request.encode(version), cx)
+}
+
+/// Encodes the body of a Kafka request as a command.
+pub(crate) fn encoded_command(api: ApiKey, version: i16, body: &[u8], cx: &TaskContext) -> Bytes {
     let mut command = Writer::new(version, false);
-    command.put(&M::KEY.number());
+    command.put(&api.number());
     command.put(&version);
     command.put(&Text::from(format!("/{}", cx.peer.remote.ip().to_canonical())));
     command.put_nullable(cx.header.client_id.as_ref());
-    command.put_slice(&request.encode(version));
+    command.put_slice(body);
     command.into_bytes()
 }
 
@@ -184,17 +185,17 @@ pub(crate) fn share_request(group: &Text, operation: Operation, command: &ShareC
 }
 
 /// Returns the coordinator's reply. `denied` is the code for a missing permission.
-pub(crate) fn body(reply: Option<(usize, Reply)>, denied: ErrorCode) -> Result<Bytes, ErrorCode> {
-    match reply {
-        Some((_, Reply::Coordinator(body))) => Ok(body),
-        Some((_, Reply::Error(RequestError::PermissionDenied))) => Err(denied),
-        Some(_) | None => Err(ErrorCode::CoordinatorNotAvailable),
-    }
+pub(crate) fn body(reply: Reply, denied: ErrorCode) -> Result<Bytes, ErrorCode> {
+    let is_denied = matches!(reply, Reply::Error(RequestError::PermissionDenied));
+    let Reply::Coordinator(body) = reply else {
+        return Err(if is_denied { denied } else { ErrorCode::CoordinatorNotAvailable });
+    };
+    Ok(body)
 }
 
 /// Decodes the coordinator's response to a Kafka request.
 pub(crate) fn response<M: Message>(
-    reply: Option<(usize, Reply)>,
+    reply: Reply,
     version: i16,
     denied: ErrorCode,
 ) -> Result<M, ErrorCode> {
@@ -203,7 +204,7 @@ pub(crate) fn response<M: Message>(
 }
 
 /// Decodes the reply to a [`ShareCommand`]. The error is a Kafka error code.
-pub(crate) fn share_state(reply: Option<(usize, Reply)>) -> Result<ShareState, i16> {
+pub(crate) fn share_state(reply: Reply) -> Result<ShareState, i16> {
     let state = decode::<ShareState>(body(reply, ErrorCode::GroupAuthorizationFailed)?);
     let (state, _) = state.ok_or(ErrorCode::CoordinatorNotAvailable)?;
     if state.error_code == 0 { Ok(state) } else { Err(state.error_code) }
@@ -240,9 +241,9 @@ pub(crate) struct FoundTopics(hashbrown::HashMap<StreamRef, Result<Topic, ErrorC
 
 impl FoundTopics {
     /// Collects the replies to [`look_up`], and ignores all others.
-    pub(crate) fn new(replies: impl IntoIterator<Item = (usize, Reply)>) -> Self {
+    pub(crate) fn new(replies: Vec<Reply>) -> Self {
         let streams =
-            |(_, reply)| if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
+            |reply| if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
         let entry = |stream: StreamStatus| {
             let found = match &stream.error {
                 Some(error) => Err(crate::error::code(error, &stream.requested)),
@@ -261,14 +262,15 @@ impl FoundTopics {
     /// Returns a topic if it has the partition.
     pub(crate) fn partition(&self, topic: &StreamRef, partition: i32) -> Result<&Topic, ErrorCode> {
         let topic = self.get(topic)?;
-        (0..topic.partitions)
-            .contains(&partition)
-            .then_some(topic)
-            .ok_or(ErrorCode::UnknownTopicOrPartition)
+        topic.has_partition(partition).then_some(topic).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 }
 
 impl Topic {
+    pub(crate) fn has_partition(&self, partition: i32) -> bool {
+        (0..self.partitions).contains(&partition)
+    }
+
     pub(crate) fn of(stream: &StreamStatus) -> Self {
         let (name, id) = (crate::metadata::text(&stream.name), Uuid(stream.id));
         Self { name, id, partitions: stream.partitions.cast_signed() }

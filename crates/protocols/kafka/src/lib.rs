@@ -3,6 +3,7 @@
 //! ```text
 //! session           reads frames and sends responses in request order
 //! dispatch, handler selects the handler of a request; the interface of handlers
+//! task              runs the handlers that are written as `async fn`
 //! versions          ApiVersions
 //! metadata, cluster, topics, describe_topics      presents streams as topics
 //! topic_config, describe_configs, alter_configs   presents stream settings as topic configs
@@ -16,7 +17,7 @@
 //! transaction, transaction_admin                  forwards transaction requests to the coordinator
 //! consumer_heartbeat                              heartbeats of consumer and share groups
 //! share_fetch, share_session, share_admin         share groups on the broker's shared consumers
-//! internal, stages  messages between sessions and the coordinator; requests with several steps
+//! internal          messages between sessions and the coordinator
 //! group_admin       group administration for the admin API
 //! sasl              authentication
 //! acls, scram_users, client_quotas                permissions, credentials and quotas
@@ -62,7 +63,7 @@ mod settings;
 mod share_admin;
 mod share_fetch;
 mod share_session;
-mod stages;
+mod task;
 mod topic_config;
 mod topics;
 mod transaction;

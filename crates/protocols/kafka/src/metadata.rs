@@ -1,6 +1,6 @@
 //! Metadata.
 
-use broker_api::{Reply, Request, RequestError, StreamRef, StreamStatus};
+use broker_api::{RequestError, StreamRef, StreamStatus};
 use bytes::Bytes;
 use hashbrown::HashSet;
 use kafka_codec::messages::metadata_request::MetadataRequestTopic;
@@ -10,8 +10,8 @@ use kafka_codec::messages::metadata_response::{
 use kafka_codec::messages::{MetadataRequest, MetadataResponse};
 use kafka_codec::{ErrorCode, Text, Uuid};
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::placement::Placement;
+use crate::task::TaskContext;
 use crate::{cluster, error};
 
 /// The authorized operations reported for a topic, as a bit set by operation code. The value is
@@ -31,20 +31,8 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 /// The maximum length of a topic name.
 const NAME_BYTES_MAX: usize = 249;
 
-#[derive(Debug)]
-struct PendingMetadata {
-    /// The results for requested names that are not valid topic names.
-    invalid: Vec<MetadataResponseTopic>,
-    cluster_operations: bool,
-    topic_operations: bool,
-}
-
-pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    let mut pending = PendingMetadata {
-        invalid: Vec::new(),
-        cluster_operations: request.include_cluster_authorized_operations,
-        topic_operations: request.include_topic_authorized_operations,
-    };
+pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> MetadataResponse {
+    let mut invalid = Vec::new();
     // Versions up to 3 lack this field, so only the node's configuration decides.
     let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
     let create = allowed && cx.node().auto_create_streams;
@@ -52,15 +40,33 @@ pub(crate) fn begin(request: MetadataRequest, cx: &mut RequestContext<'_>) -> Ha
         None => None,
         // Version 0 has no null list. An empty list requests all topics.
         Some(topics) if topics.is_empty() && cx.version() == 0 => None,
-        Some(topics) => Some(requested_streams(topics, &mut pending.invalid)),
+        Some(topics) => Some(requested_streams(topics, &mut invalid)),
     };
-    if requested.as_ref().is_some_and(Vec::is_empty) {
-        return HandlerResult::respond(pending.build_response(Vec::new(), cx));
-    }
     // A list of all topics includes the stored subjects.
     let create = create || requested.is_none();
-    cx.submit(0, Request::DescribeStreams { streams: requested, create });
-    HandlerResult::pending(pending)
+    let streams = cx.streams(requested, create).await;
+    let placement = Placement::of(&cx.peer);
+    let mut topics: Vec<_> = streams
+        .iter()
+        .map(|stream| topic(stream, &placement, request.include_topic_authorized_operations))
+        .collect();
+    topics.append(&mut invalid);
+    let brokers = placement.brokers.iter().map(|broker| MetadataResponseBroker {
+        node_id: broker.id,
+        host: broker.host.as_str().into(),
+        port: broker.port,
+        rack: None,
+    });
+    MetadataResponse {
+        brokers: brokers.collect(),
+        cluster_id: Some(Text::from(cx.node().cluster_id.as_str())),
+        controller_id: placement.controller(),
+        topics,
+        cluster_authorized_operations: cluster::operations(
+            request.include_cluster_authorized_operations,
+        ),
+        ..Default::default()
+    }
 }
 
 /// Returns the streams to look up, without duplicates. Errors for invalid names are added to
@@ -91,45 +97,6 @@ fn requested_streams(
         }
     }
     refs
-}
-
-impl PendingRequest for PendingMetadata {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-        RequestStatus::respond(self.build_response(streams, cx))
-    }
-}
-
-impl PendingMetadata {
-    fn build_response(
-        &mut self,
-        streams: Vec<StreamStatus>,
-        cx: &RequestContext<'_>,
-    ) -> MetadataResponse {
-        let placement = Placement::of(cx);
-        let mut topics: Vec<_> =
-            streams.iter().map(|stream| topic(stream, &placement, self.topic_operations)).collect();
-        topics.append(&mut self.invalid);
-        let brokers = placement.brokers.iter().map(|broker| MetadataResponseBroker {
-            node_id: broker.id,
-            host: broker.host.as_str().into(),
-            port: broker.port,
-            rack: None,
-        });
-        MetadataResponse {
-            brokers: brokers.collect(),
-            cluster_id: Some(Text::from(cx.node().cluster_id.as_str())),
-            controller_id: placement.controller(),
-            topics,
-            cluster_authorized_operations: cluster::operations(self.cluster_operations),
-            ..Default::default()
-        }
-    }
 }
 
 fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> MetadataResponseTopic {

@@ -19,17 +19,12 @@ use kafka_codec::messages::offset_commit_response::{
 use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse};
 use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text};
 
-use crate::error;
 use crate::fetch::stream_of;
-use crate::group_requests::{UNAVAILABLE, body_of, coordinator_error, submit_command};
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::metadata::text;
-use crate::offset_fetch::{LAST_BY_NAME, look_up_topics};
+use crate::group_requests::{UNAVAILABLE, call_group, coordinator_error};
+use crate::internal::{FoundTopics, look_up};
+use crate::offset_fetch::LAST_BY_NAME;
+use crate::task::TaskContext;
 
-/// The request index of the commit itself.
-const COMMIT_INDEX: u32 = 0;
-/// The request index of the first topic lookup.
-const FIRST_LOOKUP_INDEX: u32 = 1;
 /// The maximum size of the rows of one commit, which bounds the work of storing them. Kafka limits
 /// a commit in the same way, to one batch of `__consumer_offsets`.
 const COMMIT_BYTES_MAX: usize = 2 << 20;
@@ -37,82 +32,31 @@ const COMMIT_BYTES_MAX: usize = 2 << 20;
 const ROW_BYTES: usize = 64;
 
 #[derive(Debug)]
-struct PendingOffsetCommit {
+struct OffsetCommit {
     request: OffsetCommitRequest,
     version: i16,
-    /// Each topic, or the error code of its lookup.
-    topics: HashMap<StreamRef, Result<KnownTopic, ErrorCode>>,
-    /// The number of outstanding topic lookups.
-    remaining: usize,
+    topics: FoundTopics,
 }
 
-#[derive(Debug)]
-struct KnownTopic {
-    name: Text,
-    partitions: u32,
-}
-
-impl KnownTopic {
-    fn has_partition(&self, index: i32) -> bool {
-        u32::try_from(index).is_ok_and(|index| index < self.partitions)
-    }
-}
-
-pub(crate) fn begin(request: OffsetCommitRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    let mut commit = PendingOffsetCommit {
-        request,
-        version: cx.version(),
-        topics: HashMap::new(),
-        remaining: 0,
+pub(crate) async fn handle(request: OffsetCommitRequest, cx: &TaskContext) -> OffsetCommitResponse {
+    let mut commit =
+        OffsetCommit { request, version: cx.version(), topics: FoundTopics::default() };
+    let lookups = look_up(commit.request.topics.iter().map(|topic| commit.stream(topic)));
+    commit.topics = FoundTopics::new(cx.calls.call_all(lookups).await);
+    let Some(known) = commit.known_partitions() else {
+        return commit.respond(None, ErrorCode::InvalidCommitOffsetSize);
     };
-    let topics = commit.request.topics.iter().map(|topic| commit.stream(topic));
-    commit.remaining = look_up_topics(FIRST_LOOKUP_INDEX, topics, cx);
-    if commit.remaining == 0 {
-        commit.submit_commit(&commit.request, cx);
+    if known.topics.is_empty() && !commit.request.topics.is_empty() {
+        return commit.respond(None, UNAVAILABLE);
     }
-    HandlerResult::pending(commit)
+    let version = cx.version().min(LAST_BY_NAME);
+    let body = known.encode(version);
+    let reply = call_group(&known.group_id, ApiKey::OffsetCommit, version, &body, cx).await;
+    let fallback = coordinator_error(&reply);
+    commit.respond(if let Reply::Coordinator(body) = reply { Some(body) } else { None }, fallback)
 }
 
-impl PendingRequest for PendingOffsetCommit {
-    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        let fallback = coordinator_error(&reply);
-        if index == COMMIT_INDEX {
-            let body = if let Reply::Coordinator(body) = reply { Some(body) } else { None };
-            return self.respond(body, fallback);
-        }
-        if let Reply::Streams(streams) = reply {
-            let topics = streams.into_iter().map(|stream| {
-                let topic = match &stream.error {
-                    None => {
-                        Ok(KnownTopic { name: text(&stream.name), partitions: stream.partitions })
-                    }
-                    Some(error) => Err(error::code(error, &stream.requested)),
-                };
-                (stream.requested, topic)
-            });
-            self.topics.extend(topics);
-        }
-        self.remaining -= 1;
-        if self.remaining > 0 {
-            return RequestStatus::Pending;
-        }
-        let Some(known) = self.known_partitions() else {
-            return self.respond(None, ErrorCode::InvalidCommitOffsetSize);
-        };
-        if known.topics.is_empty() {
-            return self.respond(None, UNAVAILABLE);
-        }
-        self.submit_commit(&known, cx);
-        RequestStatus::Pending
-    }
-
-    /// Blocks during the lookups, so that a LeaveGroup request cannot overtake the commit.
-    fn blocks_later_requests(&self) -> bool {
-        self.remaining > 0
-    }
-}
-
-impl PendingOffsetCommit {
+impl OffsetCommit {
     fn stream(&self, topic: &OffsetCommitRequestTopic) -> StreamRef {
         stream_of(&topic.name, topic.topic_id, self.version > LAST_BY_NAME)
     }
@@ -127,7 +71,7 @@ impl PendingOffsetCommit {
             BTreeMap::new();
         let mut bytes = 0;
         for topic in &self.request.topics {
-            let Some(Ok(found)) = self.topics.get(&self.stream(topic)) else { continue };
+            let Ok(found) = self.topics.get(&self.stream(topic)) else { continue };
             let row_bytes = |partition: &OffsetCommitRequestPartition| {
                 let metadata = partition.committed_metadata.as_ref().map_or(0, Text::len);
                 ROW_BYTES + known.group_id.len() + found.name.len() + metadata
@@ -153,13 +97,7 @@ impl PendingOffsetCommit {
         Some(known)
     }
 
-    fn submit_commit(&self, request: &OffsetCommitRequest, cx: &mut RequestContext<'_>) {
-        let version = self.version.min(LAST_BY_NAME);
-        let body = body_of(request, version);
-        submit_command(COMMIT_INDEX, &request.group_id, ApiKey::OffsetCommit, version, &body, cx);
-    }
-
-    fn respond(&self, body: Option<Bytes>, fallback: ErrorCode) -> RequestStatus {
+    fn respond(&self, body: Option<Bytes>, fallback: ErrorCode) -> OffsetCommitResponse {
         let version = self.version.min(LAST_BY_NAME);
         let response = body
             .and_then(|body| OffsetCommitResponse::decode(body, version, &Limits::default()).ok());
@@ -170,14 +108,11 @@ impl PendingOffsetCommit {
         }
         let topics = self.request.topics.iter().map(|topic| {
             let found = self.topics.get(&self.stream(topic));
-            let codes = found.and_then(|found| codes.get(&found.as_ref().ok()?.name));
+            let codes = found.ok().and_then(|found| codes.get(&found.name));
             let code = |partition: i32| match found {
-                Some(Ok(found)) if found.has_partition(partition) => {
-                    codes?.get(&partition).copied()
-                }
-                Some(Ok(_)) => Some(ErrorCode::UnknownTopicOrPartition.number()),
-                Some(Err(code)) => Some(code.number()),
-                None => None,
+                Ok(found) if found.has_partition(partition) => codes?.get(&partition).copied(),
+                Ok(_) => Some(ErrorCode::UnknownTopicOrPartition.number()),
+                Err(code) => Some(code.number()),
             };
             let partitions =
                 topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
@@ -190,9 +125,6 @@ impl PendingOffsetCommit {
                 partitions: partitions.collect(),
             }
         });
-        RequestStatus::respond(OffsetCommitResponse {
-            topics: topics.collect(),
-            ..Default::default()
-        })
+        OffsetCommitResponse { topics: topics.collect(), ..Default::default() }
     }
 }

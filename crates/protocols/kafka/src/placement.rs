@@ -5,9 +5,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{Node, ReplicaKind, ShardId, ShardNodes, Topology};
-
-use crate::handler::RequestContext;
+use broker_api::{Node, Peer, ReplicaKind, ShardId, ShardNodes, Topology};
 
 /// A broker and its address for one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,12 +33,24 @@ pub(crate) struct Placement {
     pub(crate) brokers: Vec<Broker>,
 }
 
+/// Returns the host and port to advertise to a client.
+fn advertised_address(peer: &Peer) -> (String, i32) {
+    let node = &peer.node;
+    match if peer.encrypted { &node.tls_advertised_address } else { &node.advertised_address } {
+        Some((host, port)) => (host.clone(), i32::from(*port)),
+        None => {
+            let local = peer.local;
+            (local.ip().to_canonical().to_string(), i32::from(local.port()))
+        }
+    }
+}
+
 impl Placement {
     /// Returns the current placement for the client of a request.
-    pub(crate) fn of(cx: &RequestContext<'_>) -> Self {
-        let (host, port) = cx.advertised_address();
-        let own = Broker { id: cx.node().id, host, port };
-        Self::new(cx.node().topology.get(), own, cx.peer.encrypted)
+    pub(crate) fn of(peer: &Peer) -> Self {
+        let (host, port) = advertised_address(peer);
+        let own = Broker { id: peer.node.id, host, port };
+        Self::new(peer.node.topology.get(), own, peer.encrypted)
     }
 
     fn new(topology: Option<Arc<Topology>>, own: Broker, is_encrypted: bool) -> Self {

@@ -3,21 +3,21 @@
 //! All partitions share one Raft log, which is presented as Kafka's metadata quorum. Its leader
 //! leads every partition, so no election for a single partition is ever needed.
 
-use broker_api::{ClusterNode, ReplicaKind, Reply, Request, StreamRef, Topology};
+use broker_api::{ClusterNode, ReplicaKind, StreamRef, Topology};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::describe_quorum_response::{
     Listener, Node as QuorumNode, PartitionData, ReplicaState, TopicData,
 };
-use kafka_codec::messages::elect_leaders_request::TopicPartitions;
 use kafka_codec::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
 use kafka_codec::messages::{
     DescribeQuorumRequest, DescribeQuorumResponse, ElectLeadersRequest, ElectLeadersResponse,
 };
 
 use crate::describe_configs::found;
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::handler::{HandlerResult, RequestContext};
 use crate::placement::Placement;
 use crate::produce::signed;
+use crate::task::TaskContext;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
@@ -57,7 +57,7 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
         observers: states(ReplicaKind::Learner),
         ..Default::default()
     };
-    let nodes = Placement::of(cx).brokers.into_iter().map(|broker| {
+    let nodes = Placement::of(cx.peer).brokers.into_iter().map(|broker| {
         let (host, port) = (broker.host.into(), u16::try_from(broker.port).unwrap_or_default());
         QuorumNode {
             node_id: broker.id,
@@ -72,41 +72,25 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
     })
 }
 
-#[derive(Debug)]
-struct PendingElectLeaders(Vec<TopicPartitions>);
-
 /// Handles ElectLeaders. Without a list of partitions, Kafka reports only those that it changed.
-pub(crate) fn elect(request: ElectLeadersRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
-    let Some(topics) = request.topic_partitions.filter(|topics| !topics.is_empty()) else {
-        return HandlerResult::respond(ElectLeadersResponse::default());
-    };
+pub(crate) async fn elect(request: ElectLeadersRequest, cx: TaskContext) -> ElectLeadersResponse {
+    let topics = request.topic_partitions.unwrap_or_default();
     let streams = topics.iter().map(|topic| StreamRef::Name(topic.topic.bytes().clone())).collect();
-    cx.submit(0, Request::DescribeStreams { streams: Some(streams), create: false });
-    HandlerResult::pending(PendingElectLeaders(topics))
-}
-
-impl PendingRequest for PendingElectLeaders {
-    fn on_reply(&mut self, _: u32, reply: Reply, _: &mut RequestContext<'_>) -> RequestStatus {
-        let mut streams =
-            if let Reply::Streams(all) = reply { all } else { Vec::new() }.into_iter();
-        let results = self.0.drain(..).map(|asked| {
-            let count = found(streams.next()).map(|status| status.partitions);
-            let results = asked.partitions.iter().map(|&partition_id| {
-                let code = match &count {
-                    Ok(count) if u32::try_from(partition_id).is_ok_and(|at| at < *count) => {
-                        ErrorCode::ElectionNotNeeded
-                    }
-                    Ok(_) => ErrorCode::UnknownTopicOrPartition,
-                    Err((code, _)) => *code,
-                };
-                PartitionResult { partition_id, error_code: code.into(), error_message: None }
-            });
-            ReplicaElectionResult { partition_result: results.collect(), topic: asked.topic }
+    let mut streams = cx.streams(Some(streams), false).await.into_iter();
+    let results = topics.into_iter().map(|asked| {
+        let count = found(streams.next()).map(|status| status.partitions);
+        let results = asked.partitions.iter().map(|&partition_id| {
+            let code = match &count {
+                Ok(count) if u32::try_from(partition_id).is_ok_and(|at| at < *count) => {
+                    ErrorCode::ElectionNotNeeded
+                }
+                Ok(_) => ErrorCode::UnknownTopicOrPartition,
+                Err((code, _)) => *code,
+            };
+            PartitionResult { partition_id, error_code: code.into(), error_message: None }
         });
-        let replica_election_results = results.collect();
-        RequestStatus::respond(ElectLeadersResponse {
-            replica_election_results,
-            ..Default::default()
-        })
-    }
+        ReplicaElectionResult { partition_result: results.collect(), topic: asked.topic }
+    });
+    let replica_election_results = results.collect();
+    ElectLeadersResponse { replica_election_results, ..Default::default() }
 }

@@ -16,7 +16,7 @@ use kafka_codec::{ErrorCode, Text};
 use security::{Change, Credential, Mechanism, User};
 
 use crate::acls::{change_error, policy_request_error};
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::task::TaskContext;
 
 const MECHANISMS: [(i8, Mechanism); 2] = [(1, Mechanism::Sha256), (2, Mechanism::Sha512)];
 
@@ -24,56 +24,42 @@ fn mechanism(number: i8) -> Option<Mechanism> {
     MECHANISMS.into_iter().find(|(known, _)| *known == number).map(|(_, mechanism)| mechanism)
 }
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     request: DescribeUserScramCredentialsRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
-    cx.submit(0, Request::DescribePolicy);
-    let names = request.users.unwrap_or_default().into_iter().map(|user| user.name);
-    HandlerResult::pending(PendingDescribeScramUsers(names.collect()))
-}
-
-/// Holds the requested user names. An empty list requests all users.
-#[derive(Debug)]
-struct PendingDescribeScramUsers(Vec<Text>);
-
-impl PendingRequest for PendingDescribeScramUsers {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let mut response = DescribeUserScramCredentialsResponse::default();
-        let Reply::Policy(policy) = reply else {
-            (response.error_code, response.error_message) = policy_request_error(reply);
-            return RequestStatus::respond(response);
-        };
-        if self.0.is_empty() {
-            let described = policy.users_after("").map(|user| describe_user(user));
-            response.results = described.filter(|user| !user.credential_infos.is_empty()).collect();
-            return RequestStatus::respond(response);
-        }
-        for (index, name) in self.0.iter().enumerate() {
-            let known = policy.user(name).map(|user| describe_user(user));
-            let is_duplicate =
-                self.0.iter().enumerate().any(|(at, other)| at != index && other == name);
-            let fail = |code: ErrorCode, reason: &str| DescribeUserScramCredentialsResult {
-                user: name.clone(),
-                error_code: code.into(),
-                error_message: Some(reason.into()),
-                ..Default::default()
-            };
-            response.results.push(match known.filter(|user| !user.credential_infos.is_empty()) {
-                _ if is_duplicate => {
-                    fail(ErrorCode::DuplicateResource, "duplicate user in the request")
-                }
-                Some(user) => user,
-                None => fail(ErrorCode::ResourceNotFound, "the user has no SCRAM credentials"),
-            });
-        }
-        RequestStatus::respond(response)
+    cx: TaskContext,
+) -> DescribeUserScramCredentialsResponse {
+    // An empty list requests all users.
+    let names: Vec<_> =
+        request.users.unwrap_or_default().into_iter().map(|user| user.name).collect();
+    let reply = cx.call(Request::DescribePolicy).await;
+    let mut response = DescribeUserScramCredentialsResponse::default();
+    let Reply::Policy(policy) = reply else {
+        (response.error_code, response.error_message) = policy_request_error(reply);
+        return response;
+    };
+    if names.is_empty() {
+        let described = policy.users_after("").map(|user| describe_user(user));
+        response.results = described.filter(|user| !user.credential_infos.is_empty()).collect();
+        return response;
     }
+    for (index, name) in names.iter().enumerate() {
+        let known = policy.user(name).map(|user| describe_user(user));
+        let is_duplicate = names.iter().enumerate().any(|(at, other)| at != index && other == name);
+        let fail = |code: ErrorCode, reason: &str| DescribeUserScramCredentialsResult {
+            user: name.clone(),
+            error_code: code.into(),
+            error_message: Some(reason.into()),
+            ..Default::default()
+        };
+        response.results.push(match known.filter(|user| !user.credential_infos.is_empty()) {
+            _ if is_duplicate => {
+                fail(ErrorCode::DuplicateResource, "duplicate user in the request")
+            }
+            Some(user) => user,
+            None => fail(ErrorCode::ResourceNotFound, "the user has no SCRAM credentials"),
+        });
+    }
+    response
 }
 
 fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
@@ -93,10 +79,10 @@ fn describe_user(user: &User) -> DescribeUserScramCredentialsResult {
 /// The first error of each user, or `None` on success.
 type Outcomes = BTreeMap<String, Option<(ErrorCode, String)>>;
 
-pub(crate) fn alter(
-    request: &AlterUserScramCredentialsRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+pub(crate) async fn alter(
+    request: AlterUserScramCredentialsRequest,
+    cx: TaskContext,
+) -> AlterUserScramCredentialsResponse {
     let mut outcomes = Outcomes::new();
     let mut changes = Vec::new();
     let fail = |outcomes: &mut Outcomes, name: &str, code, reason: &str| {
@@ -141,50 +127,29 @@ pub(crate) fn alter(
     // If any change of a user is invalid, none of that user's changes are applied.
     changes.retain(|(name, _)| outcomes.get(name).is_some_and(Option::is_none));
     if changes.is_empty() {
-        return HandlerResult::respond(build_response(outcomes));
+        return build_response(outcomes);
     }
-    let (users, changes) = changes.into_iter().unzip();
-    cx.submit(0, Request::ChangePolicy(changes));
-    HandlerResult::pending(PendingAlterScramUsers { outcomes, users })
-}
-
-#[derive(Debug)]
-struct PendingAlterScramUsers {
-    outcomes: Outcomes,
-    /// The user of each submitted change.
-    users: Vec<String>,
-}
-
-impl PendingRequest for PendingAlterScramUsers {
-    fn on_reply(
-        &mut self,
-        _index: u32,
-        reply: Reply,
-        _cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        let mut outcomes = std::mem::take(&mut self.outcomes);
-        if let Reply::PolicyChanged(results) = reply {
-            for (user, result) in self.users.iter().zip(results) {
-                let Err(error) = result else { continue };
-                let (code, reason) = match change_error(&error) {
-                    (ErrorCode::InvalidRequest, reason) => {
-                        (ErrorCode::UnacceptableCredential, reason)
-                    }
-                    other => other,
-                };
-                outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
-            }
-            return RequestStatus::respond(build_response(outcomes));
+    let (users, changes): (Vec<String>, _) = changes.into_iter().unzip();
+    let reply = cx.call(Request::ChangePolicy(changes)).await;
+    if let Reply::PolicyChanged(results) = reply {
+        for (user, result) in users.iter().zip(results) {
+            let Err(error) = result else { continue };
+            let (code, reason) = match change_error(&error) {
+                (ErrorCode::InvalidRequest, reason) => (ErrorCode::UnacceptableCredential, reason),
+                other => other,
+            };
+            outcomes.entry(user.clone()).or_default().get_or_insert((code, reason));
         }
-        let (error_code, error_message) = policy_request_error(reply);
-        let results = outcomes.into_keys().map(|user| AlterUserScramCredentialsResult {
-            user: user.into(),
-            error_code,
-            error_message: error_message.clone(),
-        });
-        let results = results.collect();
-        RequestStatus::respond(AlterUserScramCredentialsResponse { results, ..Default::default() })
+        return build_response(outcomes);
     }
+    let (error_code, error_message) = policy_request_error(reply);
+    let results = outcomes.into_keys().map(|user| AlterUserScramCredentialsResult {
+        user: user.into(),
+        error_code,
+        error_message: error_message.clone(),
+    });
+    let results = results.collect();
+    AlterUserScramCredentialsResponse { results, ..Default::default() }
 }
 
 fn build_response(outcomes: Outcomes) -> AlterUserScramCredentialsResponse {

@@ -27,7 +27,7 @@ use crate::client_id_quotas::{ClientThrottle, Direction, LOOKUP_ID};
 use crate::fetch_session::FetchSession;
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::sasl::SaslState;
-use crate::share_session::ShareSessions;
+use crate::share_session::ShareSessionsHandle;
 use crate::{dispatch, versions};
 
 /// The maximum number of in-flight requests per connection. Reading pauses at the limit.
@@ -70,7 +70,7 @@ pub struct KafkaSession {
     received_request: bool,
     draining: bool,
     sasl: SaslState,
-    shares: ShareSessions,
+    shares: Option<ShareSessionsHandle>,
     /// The time until which the client is throttled.
     throttled_until: Option<Instant>,
     client_throttle: ClientThrottle,
@@ -116,7 +116,7 @@ impl KafkaSession {
             received_request: false,
             draining: false,
             sasl: SaslState::default(),
-            shares: ShareSessions::default(),
+            shares: None,
             throttled_until: None,
             client_throttle: ClientThrottle::default(),
             fetch_session: FetchSession::default(),
@@ -379,7 +379,7 @@ impl Session for KafkaSession {
             )
             | Input::Opened
             | Input::Deliveries(_) => {}
-            Input::End => self.shares.close_all(out),
+            Input::End => self.shares.iter().for_each(|shares| shares.lock().close_all(out)),
         }
         if self.sasl == SaslState::Failed && self.pending.is_empty() {
             return Err(Close::Rejected("authentication failed".to_owned()));
@@ -404,7 +404,7 @@ impl Session for KafkaSession {
     fn memory(&self) -> usize {
         self.pending_bytes
             + self.fetch_session.memory()
-            + self.shares.memory()
+            + self.shares.as_ref().map_or(0, |shares| shares.lock().memory())
             + self.pending.capacity() * size_of::<InflightRequest>()
     }
 }

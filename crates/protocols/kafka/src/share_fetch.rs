@@ -5,7 +5,7 @@
 //! every request:  settle, and acquire from one partition after another -> if none: wait, acquire
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use broker_api::{
     AckOutcome, Acquire, Acquired, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
@@ -22,15 +22,14 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Records, Text};
 
 use crate::error;
-use crate::handler::{HandlerResult, RequestContext};
 use crate::internal::{self, FoundTopics, ShareCommand, ShareState, look_up};
 use crate::produce::signed;
 use crate::share_session::{
     FINAL_EPOCH, FOREIGN_CODE, FOREIGN_MESSAGE, INITIAL_EPOCH, NAME_BYTES_MAX, PARTITIONS_MAX,
-    PartitionKey, SessionKey, ShareSession, consumer_config, consumer_name, is_foreign, operate,
-    start_of,
+    PartitionKey, SessionKey, ShareSession, ShareSessions, ShareSessionsHandle, consumer_config,
+    consumer_name, is_foreign, operate, start_of,
 };
-use crate::stages::{self, Next, Stages};
+use crate::task::TaskContext;
 
 /// The acquire mode in which the record limit is strict (KIP-1206).
 const RECORD_LIMIT: i8 = 1;
@@ -43,14 +42,9 @@ type AckBatch<'a> = (i64, i64, &'a [i8]);
 #[derive(Debug, Default)]
 struct ShareFetch {
     key: SessionKey,
-    is_fetch: bool,
     is_final: bool,
-    stage: Stage,
-    /// The settlements that are not submitted yet, and the partitions of those in flight.
+    /// The settlements that are not submitted yet.
     settlements: Vec<(PartitionKey, Request)>,
-    settling: Vec<PartitionKey>,
-    /// The partitions that this round of acquisitions has yet to visit.
-    queue: VecDeque<PartitionKey>,
     /// The remaining limits.
     records: u32,
     bytes: usize,
@@ -61,22 +55,52 @@ struct ShareFetch {
     results: BTreeMap<PartitionKey, PartitionData>,
 }
 
-#[derive(Debug, Default)]
-enum Stage {
-    #[default]
-    Starting,
-    LookingUp(Vec<PartitionKey>),
-    ReadingSettings(Vec<(PartitionKey, ConsumerName)>),
-    Describing(Vec<(PartitionKey, ConsumerName)>, Box<ShareState>),
-    Creating(Vec<(PartitionKey, ConsumerName)>),
-    Acquiring(Option<PartitionKey>),
-    Waiting(Vec<PartitionKey>),
+pub(crate) async fn fetch(
+    request: ShareFetchRequest,
+    shares: ShareSessionsHandle,
+    cx: TaskContext,
+) -> ShareFetchResponse {
+    let result = async { begin_fetch(&request, &shares)?.run(&shares, &cx).await };
+    result
+        .await
+        .unwrap_or_else(|error_code| ShareFetchResponse { error_code, ..Default::default() })
 }
 
-pub(crate) fn fetch(request: &ShareFetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn acknowledge(
+    request: ShareAcknowledgeRequest,
+    shares: ShareSessionsHandle,
+    cx: TaskContext,
+) -> ShareAcknowledgeResponse {
+    let result = async { begin_acknowledge(&request, &shares)?.run(&shares, &cx).await };
+    let ShareFetchResponse { acquisition_lock_timeout_ms, responses: topics, .. } = match result
+        .await
+    {
+        Ok(response) => response,
+        Err(error_code) => return ShareAcknowledgeResponse { error_code, ..Default::default() },
+    };
+    let acknowledged = |result: &PartitionData| share_acknowledge_response::PartitionData {
+        partition_index: result.partition_index,
+        error_code: result.acknowledge_error_code,
+        ..Default::default()
+    };
+    let responses = topics.iter().map(|topic| ShareAcknowledgeTopicResponse {
+        topic_id: topic.topic_id,
+        partitions: topic.partitions.iter().map(acknowledged).collect(),
+    });
+    ShareAcknowledgeResponse {
+        acquisition_lock_timeout_ms,
+        responses: responses.collect(),
+        ..Default::default()
+    }
+}
+
+/// Applies a fetch request to its session.
+fn begin_fetch(
+    request: &ShareFetchRequest,
+    shares: &ShareSessionsHandle,
+) -> Result<ShareFetch, ErrorCode> {
     let epoch = request.share_session_epoch;
     let mut fetch = ShareFetch {
-        is_fetch: true,
         records: if request.is_renew_ack { 0 } else { request.max_records.max(0).unsigned_abs() },
         bytes: usize::try_from(request.max_bytes).unwrap_or_default().min(RESPONSE_BYTES_MAX),
         wait_ms: u64::try_from(request.max_wait_ms).unwrap_or_default(),
@@ -92,12 +116,10 @@ pub(crate) fn fetch(request: &ShareFetchRequest, cx: &mut RequestContext<'_>) ->
     if epoch == INITIAL_EPOCH
         && partitions.clone().any(|(_, partition)| !partition.acknowledgement_batches.is_empty())
     {
-        return HandlerResult::respond(fetch.fail(ErrorCode::InvalidRequest.number()));
+        return Err(ErrorCode::InvalidRequest);
     }
-    let session = match fetch.enter(&request.group_id, &request.member_id, epoch, cx) {
-        Ok(session) => session,
-        Err(code) => return HandlerResult::respond(fetch.fail(code.number())),
-    };
+    let sessions = &mut *shares.lock();
+    let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
     for (key, partition) in partitions {
         let batches = partition.acknowledgement_batches.iter();
         fetch.acknowledge(
@@ -121,22 +143,20 @@ pub(crate) fn fetch(request: &ShareFetchRequest, cx: &mut RequestContext<'_>) ->
         }
     }
     session.prune();
-    stages::begin(fetch, Next::All(Vec::new()), cx)
+    Ok(fetch)
 }
 
-pub(crate) fn acknowledge(
+/// Applies an acknowledge request to its session.
+fn begin_acknowledge(
     request: &ShareAcknowledgeRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    shares: &ShareSessionsHandle,
+) -> Result<ShareFetch, ErrorCode> {
     let (mut fetch, epoch) = (ShareFetch::default(), request.share_session_epoch);
-    let session = match epoch {
-        INITIAL_EPOCH => Err(ErrorCode::InvalidShareSessionEpoch),
-        _ => fetch.enter(&request.group_id, &request.member_id, epoch, cx),
-    };
-    let session = match session {
-        Ok(session) => session,
-        Err(code) => return HandlerResult::respond(fetch.fail(code.number())),
-    };
+    if epoch == INITIAL_EPOCH {
+        return Err(ErrorCode::InvalidShareSessionEpoch);
+    }
+    let sessions = &mut *shares.lock();
+    let session = fetch.enter(&request.group_id, &request.member_id, epoch, sessions)?;
     for topic in &request.topics {
         for partition in &topic.partitions {
             let key = (topic.topic_id, partition.partition_index);
@@ -151,7 +171,7 @@ pub(crate) fn acknowledge(
             );
         }
     }
-    stages::begin(fetch, Next::All(Vec::new()), cx)
+    Ok(fetch)
 }
 
 impl ShareFetch {
@@ -160,7 +180,7 @@ impl ShareFetch {
         group: &Option<Text>,
         member: &Option<Text>,
         epoch: i32,
-        cx: &'a mut RequestContext<'_>,
+        sessions: &'a mut ShareSessions,
     ) -> Result<&'a mut ShareSession, ErrorCode> {
         let name = |text: &Option<Text>| {
             text.clone()
@@ -168,7 +188,7 @@ impl ShareFetch {
                 .ok_or(ErrorCode::InvalidRequest)
         };
         (self.key, self.is_final) = ((name(group)?, name(member)?), epoch == FINAL_EPOCH);
-        let session = cx.shares.enter(&self.key, epoch)?;
+        let session = sessions.enter(&self.key, epoch)?;
         self.lock_duration_ms = session.lock_duration_ms;
         Ok(session)
     }
@@ -221,27 +241,59 @@ impl ShareFetch {
         }
     }
 
-    /// Looks up the partitions that have no consumer yet.
-    fn start(&mut self, cx: &mut RequestContext<'_>) -> Next {
-        let session = cx.shares.get_mut(&self.key).filter(|_| self.records > 0 && !self.is_final);
-        let Some(session) = session else { return self.acquire_next(cx) };
-        let fetched = || session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
-        self.queue = fetched().map(|(key, _)| *key).collect();
-        let new: Vec<_> = fetched()
-            .filter(|(_, partition)| partition.consumer.is_none())
-            .map(|(key, _)| *key)
-            .collect();
-        session.fetches = session.fetches.wrapping_add(1);
-        self.queue.rotate_left(session.fetches.checked_rem(self.queue.len()).unwrap_or(0));
-        if new.is_empty() {
-            return self.acquire_next(cx);
+    /// Settles and acquires records. The error is a Kafka error code for the whole request.
+    async fn run(
+        mut self,
+        shares: &ShareSessionsHandle,
+        cx: &TaskContext,
+    ) -> Result<ShareFetchResponse, i16> {
+        let (fetched, new) = self.partitions(shares);
+        self.open_partitions(new, shares, cx).await?;
+        let settlements: Vec<_> =
+            self.settlements.drain(..).map(|(key, request)| (key, cx.call(request))).collect();
+        let (first, others) = fetched.split_at(fetched.len().min(1));
+        self.acquire(first, shares, cx).await;
+        for (key, reply) in settlements {
+            if let Reply::Error(error) = reply.await {
+                self.result(key).acknowledge_error_code = code_of(&error, key).number();
+            }
         }
-        let lookups = look_up(new.iter().map(|(topic, _)| StreamRef::Id(topic.0)));
-        self.stage = Stage::LookingUp(new);
-        Next::All(lookups)
+        self.acquire(others, shares, cx).await;
+        let (mut keys, waits) = self.waits(shares);
+        if let Some(available) = cx.calls.call_any(waits).await {
+            keys.rotate_left(available);
+            self.acquire(&keys, shares, cx).await;
+        }
+        if self.is_final {
+            let releases = shares.lock().close(&self.key);
+            releases.into_iter().for_each(|request| cx.calls.send_oneway(request));
+        }
+        Ok(self.into_response())
     }
 
-    fn read_settings(&mut self, keys: Vec<PartitionKey>, found: &FoundTopics) -> Next {
+    /// Returns the partitions to read in the order of their turns, and those without a consumer.
+    fn partitions(&self, shares: &ShareSessionsHandle) -> (Vec<PartitionKey>, Vec<PartitionKey>) {
+        let mut sessions = shares.lock();
+        let session = sessions.get_mut(&self.key).filter(|_| self.records > 0 && !self.is_final);
+        let Some(session) = session else { return Default::default() };
+        session.fetches = session.fetches.wrapping_add(1);
+        let fetched = session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
+        let mut keys: Vec<_> = fetched.clone().map(|(key, _)| *key).collect();
+        let turn = session.fetches.checked_rem(keys.len()).unwrap_or(0);
+        keys.rotate_left(turn);
+        let new = fetched.filter(|(_, partition)| partition.consumer.is_none());
+        (keys, new.map(|(key, _)| *key).collect())
+    }
+
+    /// Gives partitions their consumers.
+    async fn open_partitions(
+        &mut self,
+        keys: Vec<PartitionKey>,
+        shares: &ShareSessionsHandle,
+        cx: &TaskContext,
+    ) -> Result<(), i16> {
+        let lookups = look_up(keys.iter().map(|(topic, _)| StreamRef::Id(topic.0)));
+        let found = FoundTopics::new(cx.calls.call_all(lookups).await);
         let (mut new, mut command) = (Vec::new(), ShareCommand::default());
         for key in keys {
             match found.partition(&StreamRef::Id(key.0.0), key.1) {
@@ -254,96 +306,88 @@ impl ShareFetch {
         }
         command.added.dedup();
         if new.is_empty() {
-            self.stage = Stage::Creating(new);
-            return Next::All(Vec::new());
+            return Ok(());
         }
-        self.stage = Stage::ReadingSettings(new);
-        Next::All(vec![internal::share_request(&self.key.0, Operation::Use, &command)])
+        let reply = cx.call(internal::share_request(&self.key.0, Operation::Use, &command)).await;
+        let state = internal::share_state(reply)?;
+        self.lock_duration_ms = state.lock_duration_ms;
+        if let Some(session) = shares.lock().get_mut(&self.key) {
+            session.lock_duration_ms = state.lock_duration_ms;
+            session.allows_renewal = state.allows_renewal;
+        }
+        let descriptions = new.iter().map(|(_, name)| operate(name, ConsumerOperation::Describe));
+        let replies = cx.calls.call_all(descriptions.collect()).await;
+        let puts =
+            new.iter().zip(replies).map(|((_, name), reply)| put_consumer(name, &state, reply));
+        let replies = cx.calls.call_all(puts.collect()).await;
+        for ((key, consumer), reply) in new.into_iter().zip(replies) {
+            if is_foreign(&reply) {
+                let result = self.result(key);
+                result.error_code = FOREIGN_CODE.number();
+                result.error_message = Some(Text::from(FOREIGN_MESSAGE));
+            } else if matches!(reply, Reply::Error(RequestError::Exists)) {
+                // Another client has just created it. The next fetch checks its owner.
+                self.wait_ms = 0;
+            } else if let Reply::Error(error) = &reply {
+                self.result(key).error_code = code_of(error, key).number();
+            } else if let Some(session) = shares.lock().get_mut(&self.key) {
+                session
+                    .partitions
+                    .entry(key)
+                    .and_modify(|partition| partition.consumer = Some(consumer));
+            }
+        }
+        Ok(())
     }
 
-    /// Creates the consumers that do not exist, and gives the others the group's current settings.
-    fn put_consumers(
+    /// Acquires records from one partition after another, up to the limits of the request.
+    async fn acquire(
         &mut self,
-        new: Vec<(PartitionKey, ConsumerName)>,
-        state: &ShareState,
-        replies: Vec<(usize, Reply)>,
-    ) -> Next {
-        let requests = new.iter().zip(replies).map(|((_, consumer), (_, reply))| {
-            let wanted = consumer_config(state, start_of(state, consumer));
-            let existing =
-                if let Reply::Consumers(mut page) = reply { page.consumers.pop() } else { None };
-            let operation = match existing.map(|status| status.config) {
-                None => ConsumerOperation::Put(Box::new(wanted), PutMode::Create),
-                // A consumer of another protocol is left alone, and the next stage reports it.
-                Some(old) if !old.metadata.is_empty() => ConsumerOperation::Describe,
-                Some(old) => match (ConsumerConfig { start: old.start, ..wanted }) {
-                    config if config == old => ConsumerOperation::Describe,
-                    config => ConsumerOperation::Put(Box::new(config), PutMode::Update),
-                },
-            };
-            operate(consumer, operation)
-        });
-        let requests = requests.collect();
-        self.stage = Stage::Creating(new);
-        Next::All(requests)
-    }
-
-    /// Submits the remaining settlements and the next acquisition, or waits, or responds.
-    fn acquire_next(&mut self, cx: &mut RequestContext<'_>) -> Next {
-        let mut requests;
-        (self.settling, requests) =
-            std::mem::take(&mut self.settlements).into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
-        let session = cx.shares.get_mut(&self.key).map(|session| &*session);
-        let consumer_of = |key: &PartitionKey| session?.partitions.get(key)?.consumer.as_ref();
-        self.stage = Stage::Acquiring(None);
-        while self.records > 0
-            && let Some(key) = self.queue.pop_front()
-        {
-            let Some(consumer) = consumer_of(&key) else { continue };
+        keys: &[PartitionKey],
+        shares: &ShareSessionsHandle,
+        cx: &TaskContext,
+    ) {
+        for key in keys {
+            if self.records == 0 {
+                return;
+            }
             let acquire = Acquire {
                 records: self.records,
                 completes_batch: self.completes_batch,
                 max_bytes: self.bytes,
                 has_others: self.has_records,
             };
-            requests.push(operate(consumer, ConsumerOperation::Acquire(acquire)));
-            self.stage = Stage::Acquiring(Some(key));
-            break;
-        }
-        if !requests.is_empty() {
-            return Next::All(requests);
-        }
-        let has_result = self
-            .results
-            .values()
-            .any(|result| result.error_code != 0 || !result.acquired_records.is_empty());
-        let wait_ms = std::mem::take(&mut self.wait_ms);
-        if let Some(session) =
-            session.filter(|_| !has_result && wait_ms > 0 && self.records > 0 && !self.is_final)
-        {
-            let fetched = session.partitions.iter().filter(|(_, partition)| partition.is_fetched);
-            let waits = fetched.filter_map(|(key, partition)| {
-                Some((
-                    *key,
-                    operate(
-                        partition.consumer.as_ref()?,
-                        ConsumerOperation::AwaitAvailable(wait_ms),
-                    ),
-                ))
+            let request = shares.lock().get_mut(&self.key).and_then(|session| {
+                let consumer = session.partitions.get(key)?.consumer.as_ref()?;
+                Some(operate(consumer, ConsumerOperation::Acquire(acquire)))
             });
-            let (keys, requests) = waits.unzip();
-            self.stage = Stage::Waiting(keys);
-            return Next::Any(requests);
+            if let Some(request) = request {
+                let reply = cx.call(request).await;
+                self.on_acquired(*key, reply, &mut shares.lock());
+            }
         }
-        if self.is_final {
-            cx.shares.close(&self.key).into_iter().for_each(|request| cx.out.send_oneway(request));
-        }
-        self.respond()
     }
 
-    fn on_acquired(&mut self, key: PartitionKey, reply: Reply, cx: &mut RequestContext<'_>) {
+    /// Returns the partitions in which to wait for records, with their requests. There are none if the
+    /// response is due.
+    fn waits(&self, shares: &ShareSessionsHandle) -> (Vec<PartitionKey>, Vec<Request>) {
+        let has_result =
+            self.has_records || self.results.values().any(|result| result.error_code != 0);
+        let can_wait = !has_result && self.wait_ms > 0 && self.records > 0 && !self.is_final;
+        let mut sessions = shares.lock();
+        let Some(session) = sessions.get_mut(&self.key).filter(|_| can_wait) else {
+            return Default::default();
+        };
+        let waits = session.partitions.iter().filter_map(|(key, partition)| {
+            let consumer = partition.consumer.as_ref().filter(|_| partition.is_fetched)?;
+            Some((*key, operate(consumer, ConsumerOperation::AwaitAvailable(self.wait_ms))))
+        });
+        waits.unzip()
+    }
+
+    fn on_acquired(&mut self, key: PartitionKey, reply: Reply, sessions: &mut ShareSessions) {
         // The records of a session that was closed meanwhile are released by their deadline.
-        let Some(session) = cx.shares.get_mut(&self.key) else { return };
+        let Some(session) = sessions.get_mut(&self.key) else { return };
         let Reply::Acquired(Acquired { batches, ranges, is_alone }) = reply else {
             let error = error::from_reply(reply);
             if matches!(
@@ -379,16 +423,9 @@ impl ShareFetch {
         }
     }
 
-    fn fail(&self, error_code: i16) -> kafka_codec::AnyResponse {
-        match self.is_fetch {
-            true => ShareFetchResponse { error_code, ..Default::default() }.into(),
-            false => ShareAcknowledgeResponse { error_code, ..Default::default() }.into(),
-        }
-    }
-
-    fn respond(&mut self) -> Next {
+    fn into_response(self) -> ShareFetchResponse {
         let mut topics: Vec<ShareFetchableTopicResponse> = Vec::new();
-        for ((topic_id, _), result) in std::mem::take(&mut self.results) {
+        for ((topic_id, _), result) in self.results {
             match topics.last_mut().filter(|topic| topic.topic_id == topic_id) {
                 Some(topic) => topic.partitions.push(result),
                 None => {
@@ -397,91 +434,25 @@ impl ShareFetch {
             }
         }
         let acquisition_lock_timeout_ms = self.lock_duration_ms;
-        if self.is_fetch {
-            return Next::respond(ShareFetchResponse {
-                acquisition_lock_timeout_ms,
-                responses: topics,
-                ..Default::default()
-            });
-        }
-        let acknowledged = |result: &PartitionData| share_acknowledge_response::PartitionData {
-            partition_index: result.partition_index,
-            error_code: result.acknowledge_error_code,
-            ..Default::default()
-        };
-        let responses = topics.iter().map(|topic| ShareAcknowledgeTopicResponse {
-            topic_id: topic.topic_id,
-            partitions: topic.partitions.iter().map(acknowledged).collect(),
-        });
-        Next::respond(ShareAcknowledgeResponse {
-            acquisition_lock_timeout_ms,
-            responses: responses.collect(),
-            ..Default::default()
-        })
+        ShareFetchResponse { acquisition_lock_timeout_ms, responses: topics, ..Default::default() }
     }
 }
 
-impl Stages for ShareFetch {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        match std::mem::take(&mut self.stage) {
-            Stage::Starting => return self.start(cx),
-            Stage::LookingUp(keys) => return self.read_settings(keys, &FoundTopics::new(replies)),
-            Stage::ReadingSettings(new) => {
-                let state = match internal::share_state(replies.pop()) {
-                    Ok(state) => state,
-                    Err(code) => return Next::respond(self.fail(code)),
-                };
-                self.lock_duration_ms = state.lock_duration_ms;
-                if let Some(session) = cx.shares.get_mut(&self.key) {
-                    session.lock_duration_ms = state.lock_duration_ms;
-                    session.allows_renewal = state.allows_renewal;
-                }
-                let requests = new
-                    .iter()
-                    .map(|(_, name)| operate(name, ConsumerOperation::Describe))
-                    .collect();
-                self.stage = Stage::Describing(new, Box::new(state));
-                return Next::All(requests);
-            }
-            Stage::Describing(new, state) => return self.put_consumers(new, &state, replies),
-            Stage::Creating(new) => {
-                for ((key, consumer), (_, reply)) in new.into_iter().zip(replies) {
-                    if is_foreign(&reply) {
-                        let result = self.result(key);
-                        result.error_code = FOREIGN_CODE.number();
-                        result.error_message = Some(Text::from(FOREIGN_MESSAGE));
-                    } else if matches!(reply, Reply::Error(RequestError::Exists)) {
-                        // Another client has just created it. The next fetch checks its owner.
-                        self.wait_ms = 0;
-                    } else if let Reply::Error(error) = &reply {
-                        self.result(key).error_code = code_of(error, key).number();
-                    } else if let Some(session) = cx.shares.get_mut(&self.key) {
-                        session
-                            .partitions
-                            .entry(key)
-                            .and_modify(|partition| partition.consumer = Some(consumer));
-                    }
-                }
-            }
-            Stage::Acquiring(acquiring) => {
-                let mut replies = replies.into_iter().map(|(_, reply)| reply);
-                for (key, reply) in std::mem::take(&mut self.settling).into_iter().zip(&mut replies)
-                {
-                    if let Reply::Error(error) = reply {
-                        self.result(key).acknowledge_error_code = code_of(&error, key).number();
-                    }
-                }
-                if let Some((key, reply)) = acquiring.zip(replies.next()) {
-                    self.on_acquired(key, reply, cx);
-                }
-            }
-            Stage::Waiting(keys) => {
-                self.queue = keys.into();
-                self.queue.rotate_left(replies.pop().map_or(0, |(index, _)| index));
-            }
-        }
-        self.acquire_next(cx)
-    }
+/// Returns the request that creates a consumer, or gives it the group's current settings. `reply`
+/// describes the consumer.
+fn put_consumer(consumer: &ConsumerName, state: &ShareState, reply: Reply) -> Request {
+    let wanted = consumer_config(state, start_of(state, consumer));
+    let existing = if let Reply::Consumers(mut page) = reply { page.consumers.pop() } else { None };
+    let operation = match existing.map(|status| status.config) {
+        None => ConsumerOperation::Put(Box::new(wanted), PutMode::Create),
+        // A consumer of another protocol is left alone, and the caller reports it.
+        Some(old) if !old.metadata.is_empty() => ConsumerOperation::Describe,
+        Some(old) => match (ConsumerConfig { start: old.start, ..wanted }) {
+            config if config == old => ConsumerOperation::Describe,
+            config => ConsumerOperation::Put(Box::new(config), PutMode::Update),
+        },
+    };
+    operate(consumer, operation)
 }
 
 /// Splits acknowledgement batches into ranges with one outcome. Returns `None` if they are invalid.

@@ -5,6 +5,7 @@
 //! it has received, because acknowledgements name offsets alone.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
     AckOutcome, AcquiredRange, ConsumerConfig, ConsumerName, ConsumerOperation, ConsumerRequest,
@@ -33,6 +34,17 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 pub(crate) type PartitionKey = (Uuid, i32);
 /// A group ID and a member ID.
 pub(crate) type SessionKey = (Text, Text);
+
+/// The access of a connection and its requests to its share sessions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ShareSessionsHandle(Arc<Mutex<ShareSessions>>);
+
+impl ShareSessionsHandle {
+    /// Locks the sessions. One thread runs all requests of a connection, so this never waits.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ShareSessions> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The share sessions of one connection.
 #[derive(Debug, Default)]

@@ -19,10 +19,10 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{ErrorCode, Text, Uuid};
 
-use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::metadata::{is_topic_name, text};
 use crate::placement::is_node;
 use crate::settings::command::SET;
+use crate::task::TaskContext;
 use crate::topic_config::TopicConfig;
 use crate::{error, topic_config};
 
@@ -31,52 +31,52 @@ const PARTITIONS_MAX: i32 = 1024;
 
 type TopicError = (ErrorCode, String);
 
-#[derive(Debug)]
-struct PendingCreateTopics {
-    results: Vec<CreatableTopicResult>,
-    /// The index in `results` of each submitted creation.
-    result_indexes: Vec<usize>,
-    remaining: usize,
-}
-
-pub(crate) fn create(request: CreateTopicsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> CreateTopicsResponse {
     let mut named: BTreeMap<Text, u32> = BTreeMap::new();
     for topic in &request.topics {
         *named.entry(topic.name.clone()).or_default() += 1;
     }
-    let mut pending =
-        PendingCreateTopics { results: Vec::new(), result_indexes: Vec::new(), remaining: 0 };
+    let (mut topics, mut pending) = (Vec::new(), Vec::new());
     for topic in request.topics {
         let mut result = CreatableTopicResult { name: topic.name.clone(), ..Default::default() };
         let checked = if named.get(&topic.name).is_some_and(|times| *times > 1) {
             Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned()))
         } else {
-            declaration(&topic, request.validate_only, cx)
+            declaration(&topic, request.validate_only, &cx)
         };
         match checked {
             Ok(declaration) => {
-                let index = u32::try_from(pending.result_indexes.len()).unwrap_or(u32::MAX);
-                pending.result_indexes.push(pending.results.len());
-                cx.submit(index, Request::Declare(Declare::Stream(declaration)));
+                let reply = cx.call(Request::Declare(Declare::Stream(declaration)));
+                pending.push((topics.len(), reply));
             }
             Err((code, text)) => {
                 result.error_code = code.into();
                 result.error_message = Some(text.into());
             }
         }
-        pending.results.push(result);
+        topics.push(result);
     }
-    pending.remaining = pending.result_indexes.len();
-    if pending.remaining == 0 {
-        return HandlerResult::respond(pending.build_response());
+    for (at, reply) in pending {
+        let (result, reply) = (&mut topics[at], reply.await);
+        if let Reply::Declared(Declared::Stream(status)) = reply {
+            result.topic_id = Uuid(status.id);
+            result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
+            result.replication_factor = replication_factor(cx.node());
+            result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
+        } else {
+            let error = error::from_reply(reply);
+            let stream = StreamRef::Name(result.name.bytes().clone());
+            result.error_code = error::declare_code(&error, &stream).into();
+            result.error_message = error::message(&error).map(Text::from);
+        }
     }
-    HandlerResult::pending(pending)
+    CreateTopicsResponse { topics, ..Default::default() }
 }
 
 fn declaration(
     topic: &CreatableTopic,
     dry_run: bool,
-    cx: &RequestContext<'_>,
+    cx: &TaskContext,
 ) -> Result<StreamDeclaration, TopicError> {
     let reject = |code, text: &str| Err((code, text.to_owned()));
     if !is_topic_name(topic.name.as_bytes()) {
@@ -156,126 +156,45 @@ fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
     Ok(u32::try_from(dense).unwrap_or_default())
 }
 
-impl PendingRequest for PendingCreateTopics {
-    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        let result_index = self.result_indexes.get(index as usize).copied();
-        let Some(result) = result_index.and_then(|result_index| self.results.get_mut(result_index))
-        else {
-            return RequestStatus::Pending;
-        };
-        if let Reply::Declared(Declared::Stream(status)) = reply {
-            result.topic_id = Uuid(status.id);
-            result.num_partitions = i32::try_from(status.partitions).unwrap_or(i32::MAX);
-            result.replication_factor = replication_factor(cx.node());
-            result.configs = Some(topic_config::created_topic_configs(&status, cx.node()));
-        } else {
-            let error = error::from_reply(reply);
-            let stream = StreamRef::Name(result.name.bytes().clone());
-            result.error_code = error::declare_code(&error, &stream).into();
-            result.error_message = error::message(&error).map(Text::from);
-        }
-        self.remaining -= 1;
-        if self.remaining == 0 {
-            RequestStatus::respond(self.build_response())
-        } else {
-            RequestStatus::Pending
-        }
-    }
-}
-
-impl PendingCreateTopics {
-    fn build_response(&mut self) -> CreateTopicsResponse {
-        CreateTopicsResponse { topics: std::mem::take(&mut self.results), ..Default::default() }
-    }
-}
-
-/// A DeleteTopics request. The topics are looked up before they are deleted, because the response
-/// contains both their names and their IDs.
-#[derive(Debug)]
-struct PendingDeleteTopics {
-    responses: Vec<DeletableTopicResult>,
-    requested: Vec<StreamRef>,
-    remaining: usize,
-}
-
-/// The request index of the topic lookup. Lower indexes identify topics.
-const LOOKUP_INDEX: u32 = (1 << 24) - 1;
-
-pub(crate) fn delete(request: DeleteTopicsRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> DeleteTopicsResponse {
     let mut requested: Vec<StreamRef> =
         request.topic_names.into_iter().map(|name| StreamRef::Name(name.into_bytes())).collect();
     requested.extend(request.topics.into_iter().map(|topic| match topic.name {
         Some(name) => StreamRef::Name(name.into_bytes()),
         None => StreamRef::Id(topic.topic_id.0),
     }));
-    if requested.is_empty() {
-        return HandlerResult::respond(DeleteTopicsResponse::default());
-    }
-    cx.submit(
-        LOOKUP_INDEX,
-        Request::DescribeStreams { streams: Some(requested.clone()), create: false },
-    );
-    HandlerResult::pending(PendingDeleteTopics { responses: Vec::new(), requested, remaining: 0 })
-}
-
-impl PendingRequest for PendingDeleteTopics {
-    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        if index == LOOKUP_INDEX {
-            let streams = if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-            return self.on_streams_described(&streams, cx);
-        }
-        let requested = self.requested.get(index as usize);
-        let (Some(response), Some(requested)) = (self.responses.get_mut(index as usize), requested)
-        else {
-            return RequestStatus::Pending;
-        };
-        if !matches!(reply, Reply::Deleted(_) | Reply::Done) {
-            response.error_code = error::code(&error::from_reply(reply), requested).into();
-        }
-        self.remaining -= 1;
-        self.status()
-    }
-}
-
-impl PendingDeleteTopics {
-    fn on_streams_described(
-        &mut self,
-        streams: &[StreamStatus],
-        cx: &mut RequestContext<'_>,
-    ) -> RequestStatus {
-        for (at, requested) in self.requested.iter().enumerate() {
-            let mut response = match requested {
-                StreamRef::Name(name) => named(name),
-                StreamRef::Id(id) => {
-                    DeletableTopicResult { name: None, topic_id: Uuid(*id), ..Default::default() }
-                }
-            };
-            match streams.get(at) {
-                None => response.error_code = error::unknown_topic(requested).into(),
-                Some(StreamStatus { error: Some(error), .. }) => {
-                    response.error_code = error::code(error, requested).into();
-                }
-                Some(status) => {
-                    response.name = Some(text(&status.name));
-                    response.topic_id = Uuid(status.id);
-                    let index = u32::try_from(at).unwrap_or(u32::MAX);
-                    let stream = StreamRef::Id(status.id);
-                    cx.submit(index, Request::Delete(Delete::Stream(stream)));
-                    self.remaining += 1;
-                }
+    // The response contains both the names and the IDs of the topics.
+    let streams = cx.streams(Some(requested.clone()), false).await;
+    let (mut responses, mut pending) = (Vec::new(), Vec::new());
+    for (at, requested) in requested.iter().enumerate() {
+        let mut response = match requested {
+            StreamRef::Name(name) => named(name),
+            StreamRef::Id(id) => {
+                DeletableTopicResult { name: None, topic_id: Uuid(*id), ..Default::default() }
             }
-            self.responses.push(response);
+        };
+        match streams.get(at) {
+            None => response.error_code = error::unknown_topic(requested).into(),
+            Some(StreamStatus { error: Some(error), .. }) => {
+                response.error_code = error::code(error, requested).into();
+            }
+            Some(status) => {
+                response.name = Some(text(&status.name));
+                response.topic_id = Uuid(status.id);
+                let stream = StreamRef::Id(status.id);
+                pending.push((at, cx.call(Request::Delete(Delete::Stream(stream)))));
+            }
         }
-        self.status()
+        responses.push(response);
     }
-
-    fn status(&mut self) -> RequestStatus {
-        if self.remaining > 0 {
-            return RequestStatus::Pending;
+    for (at, reply) in pending {
+        let reply = reply.await;
+        if !matches!(reply, Reply::Deleted(_) | Reply::Done) {
+            responses[at].error_code =
+                error::code(&error::from_reply(reply), &requested[at]).into();
         }
-        let responses = std::mem::take(&mut self.responses);
-        RequestStatus::respond(DeleteTopicsResponse { responses, ..Default::default() })
     }
+    DeleteTopicsResponse { responses, ..Default::default() }
 }
 
 fn named(name: &Bytes) -> DeletableTopicResult {

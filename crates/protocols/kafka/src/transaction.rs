@@ -1,7 +1,7 @@
 //! The requests of a transactional producer (KIP-98, KIP-890). The session checks their topics, and
 //! the coordinator executes them.
 
-use broker_api::{Operation, Reply};
+use broker_api::Operation;
 use kafka_codec::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
@@ -15,62 +15,50 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyResponse, ErrorCode, Message, Text};
 
-use crate::handler::{HandlerResult, RequestContext, RequestStatus};
+use crate::handler::RequestStatus;
 use crate::internal::{self, FoundTopics, by_name, command_of, coordinate, look_up};
-use crate::stages::{self, Next, Stages};
+use crate::task::TaskContext;
 
 const DENIED: ErrorCode = ErrorCode::TransactionalIdAuthorizationFailed;
 /// The first AddPartitionsToTxn version that only brokers send.
 const FIRST_BETWEEN_BROKERS: i16 = 4;
 
-/// A request whose response is the coordinator's. The function builds an error response.
-#[derive(Debug)]
-struct Forwarded(fn(i16) -> AnyResponse);
-
-impl Stages for Forwarded {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, _: &mut RequestContext<'_>) -> Next {
-        match internal::body(replies.pop(), DENIED) {
-            Ok(body) => Next::Done(RequestStatus::EncodedResponse(body)),
-            Err(code) => Next::respond(self.0(code.number())),
-        }
-    }
-}
-
-fn forward(
+/// Returns the coordinator's response to a request. `error` builds an error response.
+async fn forward(
     id: &Text,
-    request: &impl Message,
+    request: &(impl Message + Sync),
     error: fn(i16) -> AnyResponse,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: &TaskContext,
+) -> RequestStatus {
     if id.is_empty() {
-        return HandlerResult::respond(error(ErrorCode::InvalidRequest.number()));
+        return error(ErrorCode::InvalidRequest.number()).into();
     }
     let command = coordinate(id, Operation::Transact, command_of(request, cx));
-    stages::begin(Forwarded(error), Next::All(vec![command]), cx)
+    match internal::body(cx.call(command).await, DENIED) {
+        Ok(body) => RequestStatus::EncodedResponse(body),
+        Err(code) => error(code.number()).into(),
+    }
 }
 
-pub(crate) fn init(
+pub(crate) async fn init(
     id: &Text,
     request: &InitProducerIdRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: &TaskContext,
+) -> RequestStatus {
     let error = |error_code| {
         InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() }.into()
     };
-    forward(id, request, error, cx)
+    forward(id, request, error, cx).await
 }
 
-pub(crate) fn add_offsets(
-    request: &AddOffsetsToTxnRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+pub(crate) async fn add_offsets(request: AddOffsetsToTxnRequest, cx: TaskContext) -> RequestStatus {
     let error = |error_code| AddOffsetsToTxnResponse { error_code, ..Default::default() }.into();
-    forward(&request.transactional_id, request, error, cx)
+    forward(&request.transactional_id, &request, error, &cx).await
 }
 
-pub(crate) fn end(request: &EndTxnRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
+pub(crate) async fn end(request: EndTxnRequest, cx: TaskContext) -> RequestStatus {
     let error = |error_code| EndTxnResponse { error_code, ..Default::default() }.into();
-    forward(&request.transactional_id, request, error, cx)
+    forward(&request.transactional_id, &request, error, &cx).await
 }
 
 /// Builds the response to AddPartitionsToTxn, calling `code` for each partition.
@@ -92,46 +80,29 @@ pub(crate) fn add_partitions_response(
     }
 }
 
-#[derive(Debug)]
-struct AddPartitions {
+pub(crate) async fn add_partitions(
     request: AddPartitionsToTxnRequest,
-    is_forwarded: bool,
-}
-
-pub(crate) fn add_partitions(
-    request: AddPartitionsToTxnRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> RequestStatus {
     if cx.version() >= FIRST_BETWEEN_BROKERS {
         let error_code = ErrorCode::ClusterAuthorizationFailed.number();
-        return HandlerResult::respond(AddPartitionsToTxnResponse {
-            error_code,
-            ..Default::default()
-        });
+        return AddPartitionsToTxnResponse { error_code, ..Default::default() }.into();
     }
-    let lookups = look_up(request.v3_and_below_topics.iter().map(|topic| by_name(&topic.name)));
-    stages::begin(AddPartitions { request, is_forwarded: false }, Next::All(lookups), cx)
-}
-
-impl Stages for AddPartitions {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        let request = &self.request;
-        if std::mem::replace(&mut self.is_forwarded, true) {
-            return match internal::body(replies.pop(), DENIED) {
-                Ok(body) => Next::Done(RequestStatus::EncodedResponse(body)),
-                Err(code) => Next::respond(add_partitions_response(request, |_, _| code)),
-            };
-        }
-        let found = FoundTopics::new(replies);
-        let error = |name: &Text, partition| found.partition(&by_name(name), partition).err();
-        let mut topics = request.v3_and_below_topics.iter();
-        if topics.any(|topic| topic.partitions.iter().any(|at| error(&topic.name, *at).is_some())) {
-            let code =
-                |name: &Text, at| error(name, at).unwrap_or(ErrorCode::OperationNotAttempted);
-            return Next::respond(add_partitions_response(request, code));
-        }
-        let id = &request.v3_and_below_transactional_id;
-        Next::All(vec![coordinate(id, Operation::Transact, command_of(request, cx))])
+    let (id, topics) = (&request.v3_and_below_transactional_id, &request.v3_and_below_topics);
+    let lookups = look_up(topics.iter().map(|topic| by_name(&topic.name)));
+    let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+    let error = |name: &Text, partition| found.partition(&by_name(name), partition).err();
+    if topics
+        .iter()
+        .any(|topic| topic.partitions.iter().any(|at| error(&topic.name, *at).is_some()))
+    {
+        let code = |name: &Text, at| error(name, at).unwrap_or(ErrorCode::OperationNotAttempted);
+        return add_partitions_response(&request, code).into();
+    }
+    let reply = cx.call(coordinate(id, Operation::Transact, command_of(&request, &cx))).await;
+    match internal::body(reply, DENIED) {
+        Ok(body) => RequestStatus::EncodedResponse(body),
+        Err(code) => add_partitions_response(&request, |_, _| code).into(),
     }
 }
 
@@ -151,60 +122,34 @@ pub(crate) fn commit_response(
     TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
-#[derive(Debug)]
-struct CommitOffsets {
+pub(crate) async fn commit_offsets(
     request: TxnOffsetCommitRequest,
-    /// The topics, once they and the permission for the transactional id are checked.
-    found: Option<FoundTopics>,
-}
-
-pub(crate) fn commit_offsets(
-    request: TxnOffsetCommitRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
-    let mut checks = look_up(request.topics.iter().map(|topic| by_name(&topic.name)));
+    cx: TaskContext,
+) -> TxnOffsetCommitResponse {
     // A command is authorized for one name. This one checks the transactional id, and brings it
     // back from the archive.
-    let nothing = internal::versioned_command(&DescribeTransactionsRequest::default(), 0, cx);
-    checks.push(coordinate(&request.transactional_id, Operation::Transact, nothing));
-    stages::begin(CommitOffsets { request, found: None }, Next::All(checks), cx)
-}
-
-impl Stages for CommitOffsets {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        let request = &self.request;
-        if let Some(found) = &self.found {
-            let denied = ErrorCode::GroupAuthorizationFailed;
-            // The coordinator accepts all partitions or none.
-            let code = match internal::response::<TxnOffsetCommitResponse>(
-                replies.pop(),
-                cx.version(),
-                denied,
-            ) {
-                Ok(response) => response
-                    .topics
-                    .iter()
-                    .flat_map(|topic| &topic.partitions)
-                    .next()
-                    .map_or(0, |result| result.error_code),
-                Err(code) => code.number(),
-            };
-            let code = |name: &Text, at| {
-                found.partition(&by_name(name), at).map_or_else(i16::from, |_| code)
-            };
-            return Next::respond(commit_response(request, code));
-        }
-        if let Err(code) = internal::body(replies.pop(), DENIED) {
-            return Next::respond(commit_response(request, |_, _| code.number()));
-        }
-        let (found, mut known) = (FoundTopics::new(replies), request.clone());
-        for topic in &mut known.topics {
-            let name = by_name(&topic.name);
-            topic
-                .partitions
-                .retain(|partition| found.partition(&name, partition.partition_index).is_ok());
-        }
-        self.found = Some(found);
-        Next::All(vec![coordinate(&known.group_id, Operation::Use, command_of(&known, cx))])
+    let nothing = internal::versioned_command(&DescribeTransactionsRequest::default(), 0, &cx);
+    let check = cx.call(coordinate(&request.transactional_id, Operation::Transact, nothing));
+    let lookups = look_up(request.topics.iter().map(|topic| by_name(&topic.name)));
+    let found = FoundTopics::new(cx.calls.call_all(lookups).await);
+    if let Err(code) = internal::body(check.await, DENIED) {
+        return commit_response(&request, |_, _| code.number());
     }
+    let mut known = request.clone();
+    for topic in &mut known.topics {
+        let name = by_name(&topic.name);
+        topic
+            .partitions
+            .retain(|partition| found.partition(&name, partition.partition_index).is_ok());
+    }
+    let reply = cx.call(coordinate(&known.group_id, Operation::Use, command_of(&known, &cx))).await;
+    let response = internal::response(reply, cx.version(), ErrorCode::GroupAuthorizationFailed);
+    // The coordinator accepts all partitions or none.
+    let code = response.map_or_else(i16::from, |response: TxnOffsetCommitResponse| {
+        let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+        results.next().map_or(0, |result| result.error_code)
+    });
+    commit_response(&request, |name, at| {
+        found.partition(&by_name(name), at).map_or_else(i16::from, |_| code)
+    })
 }

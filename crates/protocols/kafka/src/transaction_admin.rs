@@ -20,38 +20,30 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 
 use crate::error;
-use crate::handler::{HandlerResult, RequestContext};
 use crate::internal::{self, by_name, command_of, coordinate};
 use crate::name_pattern::NamePattern;
 use crate::produce::signed;
-use crate::stages::{self, Next, Stages};
+use crate::task::TaskContext;
 
 const DENIED: ErrorCode = ErrorCode::TransactionalIdAuthorizationFailed;
 
-#[derive(Debug)]
-struct Describe(Vec<Text>);
-
-pub(crate) fn describe(
+pub(crate) async fn describe(
     request: DescribeTransactionsRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> DescribeTransactionsResponse {
     let mut ids = request.transactional_ids;
     // Duplicates would let a small request produce a very large response.
     ids.sort_unstable();
     ids.dedup();
     let commands = ids.iter().map(|id| {
         let one = DescribeTransactionsRequest { transactional_ids: vec![id.clone()] };
-        coordinate(id, Operation::DescribeTransaction, command_of(&one, cx))
+        coordinate(id, Operation::DescribeTransaction, command_of(&one, &cx))
     });
-    let commands = commands.collect();
-    stages::begin(Describe(ids), Next::All(commands), cx)
-}
-
-impl Stages for Describe {
-    fn advance(&mut self, replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        let states = self.0.drain(..).zip(replies).flat_map(|(transactional_id, reply)| {
-            match internal::response::<DescribeTransactionsResponse>(
-                Some(reply),
+    let replies = cx.calls.call_all(commands.collect()).await;
+    let states =
+        ids.into_iter().zip(replies).flat_map(
+            |(transactional_id, reply)| match internal::response::<DescribeTransactionsResponse>(
+                reply,
                 cx.version(),
                 DENIED,
             ) {
@@ -61,65 +53,42 @@ impl Stages for Describe {
                     transactional_id,
                     ..Default::default()
                 }],
-            }
-        });
-        Next::respond(DescribeTransactionsResponse {
-            transaction_states: states.collect(),
-            ..Default::default()
-        })
-    }
+            },
+        );
+    DescribeTransactionsResponse { transaction_states: states.collect(), ..Default::default() }
 }
 
-#[derive(Debug)]
-struct List(Option<NamePattern>);
-
-pub(crate) fn list(
-    request: &ListTransactionsRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+pub(crate) async fn list(
+    request: ListTransactionsRequest,
+    cx: TaskContext,
+) -> ListTransactionsResponse {
+    let failed = |code: ErrorCode| ListTransactionsResponse {
+        error_code: code.number(),
+        ..Default::default()
+    };
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-    match pattern.map(NamePattern::new).transpose() {
-        Ok(regex) => {
-            let command = coordinate(
-                &Text::default(),
-                Operation::DescribeTransaction,
-                command_of(request, cx),
-            );
-            stages::begin(List(regex), Next::All(vec![command]), cx)
+    let mut pattern = match pattern.map(NamePattern::new).transpose() {
+        Ok(pattern) => pattern,
+        Err(code) => return failed(code),
+    };
+    let command =
+        coordinate(&Text::default(), Operation::DescribeTransaction, command_of(&request, &cx));
+    let mut response =
+        internal::response(cx.call(command).await, cx.version(), DENIED).unwrap_or_else(failed);
+    if let Some(pattern) = &mut pattern {
+        let states = std::mem::take(&mut response.transaction_states);
+        match pattern.select(states, |state| state.transactional_id.as_bytes()) {
+            Ok(selected) => response.transaction_states = selected,
+            Err(code) => response = failed(code),
         }
-        Err(code) => HandlerResult::respond(ListTransactionsResponse {
-            error_code: code.number(),
-            ..Default::default()
-        }),
     }
+    response
 }
 
-impl Stages for List {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        let failed = |code: ErrorCode| ListTransactionsResponse {
-            error_code: code.number(),
-            ..Default::default()
-        };
-        let mut response =
-            internal::response(replies.pop(), cx.version(), DENIED).unwrap_or_else(failed);
-        if let Some(pattern) = &mut self.0 {
-            let states = std::mem::take(&mut response.transaction_states);
-            match pattern.select(states, |state| state.transactional_id.as_bytes()) {
-                Ok(selected) => response.transaction_states = selected,
-                Err(code) => response = failed(code),
-            }
-        }
-        Next::respond(response)
-    }
-}
-
-#[derive(Debug)]
-struct Producers(DescribeProducersRequest);
-
-pub(crate) fn describe_producers(
+pub(crate) async fn describe_producers(
     mut request: DescribeProducersRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
+    cx: TaskContext,
+) -> DescribeProducersResponse {
     let (mut seen, mut requests) = (hashbrown::HashSet::new(), Vec::new());
     for topic in &mut request.topics {
         topic.partition_indexes.retain(|partition| seen.insert((topic.name.clone(), *partition)));
@@ -128,31 +97,23 @@ pub(crate) fn describe_producers(
             Request::InspectStreams(InspectStreams { selector, detail: StreamDetail::Producers })
         }));
     }
-    stages::begin(Producers(request), Next::All(requests), cx)
-}
-
-impl Stages for Producers {
-    fn advance(&mut self, replies: Vec<(usize, Reply)>, _: &mut RequestContext<'_>) -> Next {
-        let (mut replies, mut response) =
-            (replies.into_iter(), DescribeProducersResponse::default());
-        for topic in self.0.topics.drain(..) {
-            let results =
-                topic.partition_indexes.iter().zip(&mut replies).map(|(index, (_, reply))| {
-                    let mut result =
-                        PartitionResponse { partition_index: *index, ..Default::default() };
-                    if let Reply::Producers(producers) = reply {
-                        result.active_producers = producers.iter().map(producer_state).collect();
-                    } else {
-                        result.error_code =
-                            error::code(&error::from_reply(reply), &by_name(&topic.name)).number();
-                    }
-                    result
-                });
-            let partitions = results.collect();
-            response.topics.push(TopicResponse { name: topic.name, partitions });
-        }
-        Next::respond(response)
+    let replies = cx.calls.call_all(requests).await;
+    let (mut replies, mut response) = (replies.into_iter(), DescribeProducersResponse::default());
+    for topic in request.topics {
+        let results = topic.partition_indexes.iter().zip(&mut replies).map(|(index, reply)| {
+            let mut result = PartitionResponse { partition_index: *index, ..Default::default() };
+            if let Reply::Producers(producers) = reply {
+                result.active_producers = producers.iter().map(producer_state).collect();
+            } else {
+                result.error_code =
+                    error::code(&error::from_reply(reply), &by_name(&topic.name)).number();
+            }
+            result
+        });
+        let partitions = results.collect();
+        response.topics.push(TopicResponse { name: topic.name, partitions });
     }
+    response
 }
 
 fn producer_state(producer: &ProducerDetails) -> ProducerState {
@@ -165,23 +126,14 @@ fn producer_state(producer: &ProducerDetails) -> ProducerState {
     }
 }
 
-#[derive(Debug)]
-struct Abort(WriteTxnMarkersRequest);
-
-pub(crate) fn write_markers(
+pub(crate) async fn write_markers(
     request: WriteTxnMarkersRequest,
-    cx: &mut RequestContext<'_>,
-) -> HandlerResult {
-    let command = coordinate(&Text::default(), Operation::Transact, command_of(&request, cx));
-    stages::begin(Abort(request), Next::All(vec![command]), cx)
-}
-
-impl Stages for Abort {
-    fn advance(&mut self, mut replies: Vec<(usize, Reply)>, cx: &mut RequestContext<'_>) -> Next {
-        let response =
-            internal::response(replies.pop(), cx.version(), ErrorCode::ClusterAuthorizationFailed);
-        Next::respond(response.unwrap_or_else(|code| markers_response(&self.0, |_| code)))
-    }
+    cx: TaskContext,
+) -> WriteTxnMarkersResponse {
+    let command = coordinate(&Text::default(), Operation::Transact, command_of(&request, &cx));
+    let reply = cx.call(command).await;
+    let response = internal::response(reply, cx.version(), ErrorCode::ClusterAuthorizationFailed);
+    response.unwrap_or_else(|code| markers_response(&request, |_| code))
 }
 
 /// Builds the response to WriteTxnMarkers, calling `code` for each marker.

@@ -1,0 +1,113 @@
+//! Runs the handler of a request as an `async fn`. Only Produce, Fetch and SASL have hand-written
+//! state machines, because they are on the message path or change the state of the connection.
+
+use std::task::Poll;
+
+use broker_api::{
+    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestId, StreamRef, StreamStatus, Task,
+};
+use kafka_codec::{ApiKey, RequestHeader};
+
+use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+
+/// Gives an `async` handler access to the connection's identity and to the broker.
+#[derive(Debug)]
+pub(crate) struct TaskContext {
+    pub(crate) peer: Peer,
+    pub(crate) header: RequestHeader,
+    pub(crate) calls: Calls,
+}
+
+impl TaskContext {
+    /// Sends a request to the broker at once.
+    pub(crate) fn call(&self, request: Request) -> ReplyFuture<'_> {
+        self.calls.call(request)
+    }
+
+    /// Describes streams, or all with `None`. The result is empty if the request fails as a whole.
+    pub(crate) async fn streams(
+        &self,
+        streams: Option<Vec<StreamRef>>,
+        create: bool,
+    ) -> Vec<StreamStatus> {
+        if streams.as_ref().is_some_and(Vec::is_empty) {
+            return Vec::new();
+        }
+        let reply = self.call(Request::DescribeStreams { streams, create }).await;
+        if let Reply::Streams(streams) = reply { streams } else { Vec::new() }
+    }
+
+    /// Returns the API version of the request.
+    pub(crate) fn version(&self) -> i16 {
+        self.header.version
+    }
+
+    /// Returns the settings of this node.
+    pub(crate) fn node(&self) -> &Node {
+        &self.peer.node
+    }
+}
+
+#[derive(Debug)]
+struct PendingTask {
+    task: Task<RequestStatus>,
+    /// Later requests wait until the task has sent its command to the coordinator.
+    is_blocking: bool,
+}
+
+/// Runs a handler until it waits for the broker.
+pub(crate) fn spawn<R, F>(
+    handler: impl FnOnce(R, TaskContext) -> F,
+    request: R,
+    cx: &mut RequestContext<'_>,
+) -> HandlerResult
+where
+    F: Future<Output: Into<RequestStatus>> + Send + 'static,
+{
+    let task = Task::new(|calls| {
+        let future = handler(
+            request,
+            TaskContext { peer: cx.peer.clone(), header: cx.header.clone(), calls },
+        );
+        async move { future.await.into() }
+    });
+    PendingTask::start(task, cx)
+}
+
+impl PendingTask {
+    fn start(task: Task<RequestStatus>, cx: &mut RequestContext<'_>) -> HandlerResult {
+        // A LeaveGroup request must not overtake a commit that is looking up its topics.
+        let mut pending =
+            Self { task, is_blocking: cx.header.key == ApiKey::OffsetCommit.number() };
+        match pending.poll(cx) {
+            Poll::Ready(status) => HandlerResult::Complete(status),
+            Poll::Pending => HandlerResult::pending(pending),
+        }
+    }
+
+    fn poll(&mut self, cx: &mut RequestContext<'_>) -> Poll<RequestStatus> {
+        let result = self.task.poll();
+        for (id, request) in self.task.calls().take_requests() {
+            self.is_blocking &= !matches!(request, Request::Coordinator(_));
+            match id {
+                Some(id) => cx.submit(u32::try_from(id.0).unwrap_or(u32::MAX), request),
+                None => cx.out.send_oneway(request),
+            }
+        }
+        result
+    }
+}
+
+impl PendingRequest for PendingTask {
+    fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
+        self.task.calls().complete(RequestId(index.into()), reply);
+        match self.poll(cx) {
+            Poll::Ready(status) => status,
+            Poll::Pending => RequestStatus::Pending,
+        }
+    }
+
+    fn blocks_later_requests(&self) -> bool {
+        self.is_blocking
+    }
+}
