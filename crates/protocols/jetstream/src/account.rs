@@ -1,11 +1,11 @@
 //! `$JS.API.INFO`: the usage and limits of the account, which is the tenant of the connection.
 
-use broker_api::{InspectStreams, Reply, Request, StreamDetail, StreamSelector};
+use broker_api::{InspectStreams, Node, Reply, Request, StreamDetail, StreamSelector};
 use serde_json::{Value, json};
 
 use crate::API_LEVEL;
-use crate::call::{Context, Next};
 use crate::error::{ApiError, ErrorCode};
+use crate::task::{ApiResult, TaskContext};
 
 const NO_MEMORY: ErrorCode = ErrorCode::new(500, 10028, "insufficient memory resources available");
 const NO_STORAGE: ErrorCode =
@@ -15,21 +15,16 @@ const MAX_BYTES_REQUIRED: ErrorCode =
 const MAX_BYTES_EXCEEDED: ErrorCode =
     ErrorCode::new(400, 10122, "stream max bytes exceeds account limit max stream bytes");
 
-/// Starts the call.
-pub(crate) fn start() -> Next<()> {
+/// Describes the account.
+pub(crate) async fn info(cx: &mut TaskContext) -> ApiResult {
     let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
     let inspect = InspectStreams { selector, detail: StreamDetail::Usage };
-    Next::Request(Request::InspectStreams(inspect), ())
-}
-
-/// Builds the response.
-pub(crate) fn resume(cx: &Context<'_, '_>, reply: Reply) -> Result<Next<()>, ApiError> {
-    let Reply::StreamDetails(page) = reply else {
+    let Reply::StreamDetails(page) = cx.call(Request::InspectStreams(inspect)).await else {
         return Err(ErrorCode::INSUFFICIENT_RESOURCES.into());
     };
-    let (usage, limits) = (page.usage, &cx.connection.peer.node.stream_limits);
+    let (usage, limits) = (page.usage, &cx.peer.node.stream_limits);
     let limit = |limit: Option<u64>| limit.map_or_else(|| Value::from(-1), Value::from);
-    Ok(Next::Json(json!({
+    Ok(json!({
         "memory": usage.memory_bytes,
         "storage": usage.disk_bytes,
         "reserved_memory": usage.reserved_memory_bytes,
@@ -51,16 +46,16 @@ pub(crate) fn resume(cx: &Context<'_, '_>, reply: Reply) -> Result<Next<()>, Api
             "total": usage.account.calls,
             "errors": usage.account.failed_calls,
         },
-    })))
+    }))
 }
 
 /// Checks the `max_bytes` of a stream against the limits of the account.
 pub(crate) fn check_stream(
-    cx: &Context<'_, '_>,
+    node: &Node,
     max_bytes: Option<u64>,
     is_memory: bool,
 ) -> Result<(), ApiError> {
-    let limits = &cx.connection.peer.node.stream_limits;
+    let limits = &node.stream_limits;
     let (of_stream, of_account, exhausted) = match is_memory {
         true => (limits.memory_stream_bytes, limits.memory_bytes, NO_MEMORY),
         false => (limits.disk_stream_bytes, limits.disk_bytes, NO_STORAGE),

@@ -1,11 +1,10 @@
 //! Advisories: the events that the server publishes below `$JS.EVENT.ADVISORY`.
 
-use broker_api::{Publish, Request};
-use model::record::{Address, Record};
+use broker_api::{Peer, Publish, Request};
+use model::record::{Address, Exchange, Record};
 use model::render;
 use serde_json::json;
 
-use crate::call::Connection;
 use crate::json::Timestamp;
 use crate::name::StreamName;
 
@@ -17,31 +16,32 @@ pub(crate) enum StreamAction {
     Delete,
 }
 
-/// Publishes the advisory for a change that this connection has made to a stream.
+/// Returns the publish of the advisory for a change that a connection has made to a stream.
 pub(crate) fn stream_action(
-    connection: &mut Connection<'_>,
+    peer: &Peer,
+    private: &Exchange,
+    unix_ms: i64,
     name: &StreamName,
     action: StreamAction,
-) {
+) -> Option<Request> {
     let (token, action) = match action {
         StreamAction::Create => ("CREATED", "create"),
         StreamAction::Update => ("UPDATED", "modify"),
         StreamAction::Delete => ("DELETED", "delete"),
     };
     let subject = format!("$JS.EVENT.ADVISORY.STREAM.{token}.{name}");
-    let Ok(subject) = render::nats::parse(subject.as_bytes()) else { return };
-    let unix_ms = connection.now.unix_ms;
+    let subject = render::nats::parse(subject.as_bytes()).ok()?;
     let mut event = json!({
         "type": "io.nats.jetstream.advisory.v1.stream_action",
-        "id": format!("{:x}-{unix_ms:x}-{action}-{name}", connection.peer.seed.short_value(0) >> 11),
+        "id": format!("{:x}-{unix_ms:x}-{action}-{name}", peer.seed.short_value(0) >> 11),
         "timestamp": Timestamp(unix_ms),
         "stream": name.to_string(),
         "action": action,
     });
-    if let Some(domain) = &connection.peer.node.domain {
+    if let Some(domain) = &peer.node.domain {
         event["domain"] = domain[..].into();
     }
     let record = Record { value: Some(event.to_string().into()), ..Record::default() };
-    let to = Address::Subject(connection.private.clone(), subject);
-    connection.out.send_oneway(Request::PublishSystem(Publish::new(to, record)));
+    let to = Address::Subject(private.clone(), subject);
+    Some(Request::PublishSystem(Publish::new(to, record)))
 }

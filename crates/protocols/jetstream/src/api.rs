@@ -11,10 +11,11 @@ use nats_codec::headers::{Headers, no_responders};
 use nats_codec::{Publish, encode};
 use serde_json::{Value, json};
 
-use crate::call::{ApiRequest, Connection, Context, Next};
+use crate::call::{ApiRequest, Connection, Context, Next, unsupported};
 use crate::consumers::{self, Consumers};
 use crate::error::{ApiError, ErrorCode};
 use crate::ingest::{self, IncomingMessage, Ingest};
+use crate::task::{ApiResult, ApiTask, TaskContext};
 use crate::transfers::{self, Transfers};
 use crate::{API_LEVEL, account, domain, messages, streams};
 
@@ -54,8 +55,8 @@ pub struct JetStream {
     stream_calls: usize,
     /// The number of `calls` that are reads.
     reads: usize,
-    /// The total length of the reply subjects in `calls`.
-    reply_bytes: usize,
+    /// The memory of the reply subjects and the tasks in `calls`.
+    call_bytes: usize,
     next_id: u64,
     consumers: Consumers,
     ingest: Ingest,
@@ -91,8 +92,7 @@ impl Call {
 enum Step {
     /// The broker checks that the account has JetStream, and that no deny grant forbids the subject.
     Admission(Box<Publish>, Subject),
-    Account,
-    Stream(streams::Step),
+    Task(ApiTask),
     Message(messages::Step),
     Consumer(consumers::Step),
     Ingest(ingest::Step),
@@ -101,8 +101,11 @@ enum Step {
 
 impl Step {
     fn is_stream_call(&self) -> bool {
-        !matches!(self, Self::Consumer(step) if step.is_flow())
-            && !matches!(self, Self::Ingest(step) if step.is_flow())
+        !matches!(self, Self::Consumer(_)) && !matches!(self, Self::Ingest(step) if step.is_flow())
+    }
+
+    fn memory(&self) -> usize {
+        if let Self::Task(task) = self { task.memory } else { 0 }
     }
 
     fn is_exclusive(&self) -> bool {
@@ -133,7 +136,7 @@ impl JetStream {
     /// Returns the approximate memory of the calls in flight, in bytes.
     pub fn memory(&self) -> usize {
         self.calls.len() * 2 * size_of::<(Call, Step)>()
-            + self.reply_bytes
+            + self.call_bytes
             + self.consumers.memory()
             + self.ingest.memory()
             + self.transfers.memory()
@@ -298,7 +301,7 @@ impl JetStream {
         self.stream_calls -= usize::from(step.is_stream_call());
         self.is_exclusive &= !step.is_exclusive();
         self.reads -= usize::from(call.is_read);
-        self.reply_bytes -= call.memory();
+        self.call_bytes -= call.memory() + step.memory();
         if matches!(reply, Reply::Error(RequestError::UnknownOutcome)) {
             // An error response would claim that the call had no effect.
             return;
@@ -308,20 +311,13 @@ impl JetStream {
             Step::Admission(message, subject) => {
                 return self.on_checked(cx.connection, &message, subject, &reply);
             }
-            Step::Account => account::resume(cx, reply).map(|next| next.map(|()| Step::Account)),
-            Step::Stream(step) => {
-                streams::resume(cx, step, reply).map(|next| next.map(Step::Stream))
-            }
-            Step::Message(step) => {
-                messages::resume(cx, step, reply).map(|next| next.map(Step::Message))
-            }
+            Step::Task(task) => task.resume(cx.connection, reply).map(|next| next.map(Step::Task)),
+            Step::Message(step) => Ok(messages::resume(cx, step, reply).map(Step::Message)),
             Step::Ingest(step) => Ok(self.ingest.resume(cx, step, reply).map(Step::Ingest)),
             Step::Transfer(step) => {
                 self.transfers.resume(cx, step, reply).map(|next| next.map(Step::Transfer))
             }
-            Step::Consumer(step) => {
-                self.consumers.resume(cx, step, reply).map(|next| next.map(Step::Consumer))
-            }
+            Step::Consumer(step) => Ok(self.consumers.resume(cx, step, &reply).map(Step::Consumer)),
         };
         self.advance(connection, call, next);
     }
@@ -336,18 +332,22 @@ impl JetStream {
                 .with("the connection has too many JetStream requests in flight; retry later"));
         }
         match request.tokens {
-            ["API", "INFO"] => Ok(account::start().map(|()| Step::Account)),
-            ["API", "CONSUMER", ..] | ["ACK" | "FC", ..] => {
-                Ok(self.consumers.start(cx, request)?.map(Step::Consumer))
+            ["API", "CONSUMER", "MSG", "NEXT", _, _] | ["ACK" | "FC", ..] => {
+                Ok(self.consumers.start(cx, request).map(Step::Consumer))
             }
-            ["API", "STREAM", "MSG", ..] | ["API", "DIRECT", ..] => {
-                Ok(messages::start(cx, request)?.map(Step::Message))
+            ["API", "DIRECT", "GET", stream, subject @ ..] => {
+                Ok(messages::start(cx, stream, subject, request.payload).map(Step::Message))
             }
             ["API", "STREAM", "SNAPSHOT" | "RESTORE" | "TRANSFER", ..] => {
                 Ok(self.transfers.start(cx, request)?.map(Step::Transfer))
             }
-            ["API", "STREAM", ..] => Ok(streams::start(cx, request)?.map(Step::Stream)),
-            _ => Err(request.unsupported()),
+            tokens => {
+                let (subject, body, number) =
+                    (tokens.join("."), request.payload.to_vec(), self.next_id);
+                let bytes = subject.len() + body.len();
+                let handler = |cx| handle(cx, subject, body, number);
+                Ok(ApiTask::start(cx.connection, bytes, handler)?.map(Step::Task))
+            }
         }
     }
 
@@ -365,7 +365,7 @@ impl JetStream {
                 self.stream_calls += usize::from(step.is_stream_call());
                 self.is_exclusive |= step.is_exclusive();
                 self.reads += usize::from(call.is_read);
-                self.reply_bytes += call.memory();
+                self.call_bytes += call.memory() + step.memory();
                 self.calls.insert(id, (call, step));
                 return connection.out.send_request(id, request);
             }
@@ -387,6 +387,27 @@ impl JetStream {
         }
         let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
         cx.respond(Bytes::new(), body.to_string().into());
+    }
+}
+
+/// Executes a request with a JSON response. `subject` follows `$JS`, and `number` is unique within
+/// the connection.
+async fn handle(mut cx: TaskContext, subject: String, body: Vec<u8>, number: u64) -> ApiResult {
+    let (cx, tokens) = (&mut cx, subject.split('.').collect::<Vec<_>>());
+    match tokens[..] {
+        ["API", "INFO"] => account::info(cx).await,
+        ["API", "STREAM", "CREATE", stream] => streams::create(cx, stream, &body).await,
+        ["API", "STREAM", "UPDATE", stream] => streams::update(cx, stream, &body).await,
+        ["API", "STREAM", "INFO", stream] => streams::info(cx, stream, &body).await,
+        ["API", "STREAM", verb @ ("NAMES" | "LIST")] => {
+            streams::list(cx, verb == "NAMES", &body).await
+        }
+        ["API", "STREAM", "DELETE", stream] => streams::delete(cx, stream).await,
+        ["API", "STREAM", "PURGE", stream] => streams::purge(cx, stream, &body).await,
+        ["API", "STREAM", "MSG", "GET", stream] => messages::get(cx, stream, &body).await,
+        ["API", "STREAM", "MSG", "DELETE", stream] => messages::delete(cx, stream, &body).await,
+        ["API", "CONSUMER", ..] => consumers::handle(cx, &tokens, &body, number).await,
+        _ => Err(unsupported(&tokens)),
     }
 }
 

@@ -1,7 +1,8 @@
 //! The input and output of a handler.
 //!
-//! A handler is a state machine. Its `start` function receives an [`ApiRequest`], and its `resume`
-//! function receives the reply to each broker request that it has asked for with [`Next::Request`].
+//! A request with a JSON response is an `async fn` (see [`crate::task`]). The handlers on the message
+//! path, and transfers, which also wait for their client, are state machines: `start` receives an
+//! [`ApiRequest`], and `resume` the reply to each [`Next::Request`].
 
 use broker_api::{Now, Outbox, Peer, Request};
 use bytes::Bytes;
@@ -68,11 +69,9 @@ pub(crate) struct ApiRequest<'a> {
     pub(crate) message: &'a nats_codec::Publish,
 }
 
-impl ApiRequest<'_> {
-    /// Returns the error for a subject that no handler implements.
-    pub(crate) fn unsupported(&self) -> ApiError {
-        ErrorCode::BAD_REQUEST.unsupported(format_args!("$JS.{}", self.tokens.join(".")))
-    }
+/// Returns the error for a subject that no handler implements.
+pub(crate) fn unsupported(tokens: &[&str]) -> ApiError {
+    ErrorCode::BAD_REQUEST.unsupported(format_args!("$JS.{}", tokens.join(".")))
 }
 
 /// The next action of a handler whose states are `S`.

@@ -24,12 +24,13 @@ use serde_json::{Value, json};
 
 use self::config::Config;
 pub(crate) use self::flow::implied_pull;
-use crate::call::{ApiRequest, Connection, Context, Next};
+use crate::call::{ApiRequest, Connection, Context, Next, unsupported};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse};
 use crate::name::StreamName;
 use crate::streams;
 use crate::streams::config::RetentionPolicy;
+use crate::task::{ApiResult, TaskContext};
 
 /// The page sizes of `NAMES` and `LIST`.
 const NAMES_PAGE: usize = 1_024;
@@ -47,7 +48,7 @@ fn invalid(code: u16, description: impl std::fmt::Display) -> ApiError {
 
 /// The stream and the consumer that a request names.
 #[derive(Debug)]
-pub(crate) struct Target {
+struct Target {
     stream: StreamName,
     name: String,
 }
@@ -59,6 +60,25 @@ impl Target {
 
     fn request(&self, operation: ConsumerOperation) -> Request {
         request(&self.stream, &self.name, operation)
+    }
+
+    /// Executes an operation whose reply is `Done`.
+    async fn execute(
+        &self,
+        cx: &mut TaskContext,
+        operation: ConsumerOperation,
+    ) -> Result<(), ApiError> {
+        let reply = cx.call(self.request(operation)).await;
+        if matches!(reply, Reply::Done) { Ok(()) } else { Err(failure(self, &reply)) }
+    }
+
+    /// Executes an operation whose reply describes the consumer.
+    async fn status(
+        &self,
+        cx: &mut TaskContext,
+        operation: ConsumerOperation,
+    ) -> Result<ConsumerStatus, ApiError> {
+        described(self, cx.call(self.request(operation)).await)
     }
 }
 
@@ -92,41 +112,11 @@ pub(crate) fn create_request(
     Ok(request(stream, &name, ConsumerOperation::Put(config, PutMode::CreateOrUpdate)))
 }
 
-/// A consumer call that waits for the broker.
+/// A pull request or an acknowledgement that waits for the broker.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The stream is being described, because it supplies defaults and limits.
-    BeforePut(Target, Box<CreateRequest>),
-    /// The consumer is being created or updated.
-    Put {
-        target: Target,
-        mode: PutMode,
-        is_filtered: bool,
-        /// An existing consumer must continue at its first unacknowledged message.
-        restarts: bool,
-    },
-    Info(Target),
-    Page {
-        stream: StreamName,
-        offset: usize,
-        names_only: bool,
-    },
-    Delete(Target),
-    /// The consumer is being paused until this time, as the client has written it.
-    Pause(Target, Option<String>),
-    Unpin(Target),
-    Reset(Target),
-    /// The consumer was reset, and is being described for the response.
-    AfterReset(Target),
     Flow(flow::Step),
     Relay(relay::Step),
-}
-
-impl Step {
-    /// Returns `true` for a pull request or an acknowledgement, which can wait for long.
-    pub(crate) fn is_flow(&self) -> bool {
-        matches!(self, Self::Flow(_) | Self::Relay(_))
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -141,7 +131,7 @@ enum Action {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct CreateRequest {
+struct CreateRequest {
     stream_name: String,
     #[serde(deserialize_with = "config::without_nulls")]
     config: Config,
@@ -176,8 +166,6 @@ struct ResetRequest {
 /// The consumer state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Consumers {
-    /// The number of names that were generated.
-    names: u64,
     pulls: flow::WaitingPulls,
     local: relay::LocalConsumers,
 }
@@ -193,192 +181,159 @@ impl Consumers {
         self.pulls.end_all(connection, reason);
     }
 
-    /// Starts a call.
+    /// Starts a pull request, an acknowledgement or a flow control answer.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context<'_, '_>,
         request: &ApiRequest<'_>,
-    ) -> Result<Next<Step>, ApiError> {
-        let tokens = match request.tokens {
+    ) -> Next<Step> {
+        let answer = match request.tokens {
             ["API", "CONSUMER", "MSG", "NEXT", stream, name] => {
-                return Ok(
-                    flow::pull(cx, &mut self.pulls, stream, name, request.payload).map(Step::Flow)
-                );
+                return flow::pull(cx, &mut self.pulls, stream, name, request.payload)
+                    .map(Step::Flow);
             }
-            ["API", "CONSUMER", tokens @ ..] => tokens,
-            ["ACK", tokens @ ..] => {
-                let ack = flow::acknowledge(cx, tokens, request.payload);
-                return Ok(self.local.send(cx, request.message, ack).map(Step::Relay));
-            }
+            ["ACK", tokens @ ..] => flow::acknowledge(cx, tokens, request.payload),
             tokens => {
-                let tokens = tokens.get(1..).unwrap_or_default();
-                let answer = flow::answer_flow_control(cx, tokens, request.message);
-                return Ok(self.local.send(cx, request.message, answer).map(Step::Relay));
+                flow::answer_flow_control(cx, tokens.get(1..).unwrap_or_default(), request.message)
             }
         };
-        let call = |target: Target, operation, step: &dyn Fn(Target) -> Step| {
-            Ok(Next::Request(target.request(operation), step(target)))
-        };
-        match *tokens {
-            ["CREATE", stream, ..] | ["DURABLE", "CREATE", stream, _] => {
-                let body = parse_create(tokens, stream, request.payload)?;
-                let name = body.config.name().map_or_else(|| self.new_name(cx), str::to_owned);
-                let target = Target::new(stream, &name);
-                Ok(Next::Request(streams::describe(&target.stream), Step::BeforePut(target, body)))
-            }
-            ["INFO", stream, name] => {
-                call(Target::new(stream, name), ConsumerOperation::Describe, &Step::Info)
-            }
-            ["DELETE", stream, name] => {
-                call(Target::new(stream, name), ConsumerOperation::Delete, &Step::Delete)
-            }
-            ["PAUSE", stream, name] => {
-                let until = parse::<PauseRequest>(request.payload)?.pause_until;
-                let operation = ConsumerOperation::Pause(config::pause_time(until.as_deref())?);
-                call(Target::new(stream, name), operation, &|consumer| {
-                    Step::Pause(consumer, until.clone())
-                })
-            }
-            ["RESET", stream, name] => {
-                let to = crate::name::offset(parse::<ResetRequest>(request.payload)?.seq);
-                call(Target::new(stream, name), ConsumerOperation::Reset(to), &Step::Reset)
-            }
-            ["UNPIN", stream, name] => {
-                let group = parse::<UnpinRequest>(request.payload)?.group;
-                config::check_group(&group)?;
-                let operation = ConsumerOperation::Unpin { group: group.into() };
-                call(Target::new(stream, name), operation, &Step::Unpin)
-            }
-            [verb @ ("NAMES" | "LIST"), stream] => {
-                let (offset, names_only) =
-                    (parse::<PageRequest>(request.payload)?.offset, verb == "NAMES");
-                let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
-                let list = ConsumerOperation::List { skip: offset, limit, exact: !names_only };
-                call(Target::new(stream, ""), list, &|consumer| Step::Page {
-                    stream: consumer.stream,
-                    offset,
-                    names_only,
-                })
-            }
-            _ => Err(request.unsupported()),
-        }
+        self.local.send(cx, request.message, answer).map(Step::Relay)
     }
 
-    /// Generates the name of an ephemeral consumer.
-    fn new_name(&mut self, cx: &Context<'_, '_>) -> String {
-        self.names += 1;
-        format!("{:016X}", cx.connection.peer.seed.short_value(NAME_SEED_INDEX + self.names))
-    }
-
-    /// Creates or updates a consumer. `reply` describes its stream.
-    fn put(
-        &mut self,
-        cx: &Context<'_, '_>,
-        mut target: Target,
-        CreateRequest { mut config, action, pedantic, .. }: CreateRequest,
-        reply: Reply,
-    ) -> Result<Next<Step>, ApiError> {
-        let (stream, details) = streams::described(&target.stream, reply)?;
-        let is_sourcing = config.is_direct_sourcing();
-        let restarts = is_sourcing && stream.retention != RetentionPolicy::Limits;
-        if restarts {
-            config.make_durable_sourcing(&target.name);
-        } else if is_sourcing {
-            // A mirror or source uses the same name each time, with a later start.
-            target.name = format!("{}-{}", target.name, self.new_name(cx));
-        }
-        let limits = &cx.connection.peer.node.stream_limits;
-        let config = config.normalized(&target.name, &stream, limits, pedantic)?;
-        let config = config.to_broker(&details.declaration, cx.connection.private)?;
-        let mode = match action {
-            Action::CreateOrUpdate => PutMode::CreateOrUpdate,
-            Action::Create => PutMode::Create,
-            Action::Update => PutMode::Update,
-        };
-        let is_filtered = !config.filters.is_empty();
-        let request = target.request(ConsumerOperation::Put(Box::new(config), mode));
-        Ok(Next::Request(request, Step::Put { target, mode, is_filtered, restarts }))
-    }
-
-    /// Continues a call with the broker's reply.
+    /// Continues it with the broker's reply.
     pub(crate) fn resume(
         &mut self,
         cx: &mut Context<'_, '_>,
         step: Step,
-        reply: Reply,
-    ) -> Result<Next<Step>, ApiError> {
-        let now_ms = cx.connection.now.unix_ms;
+        reply: &Reply,
+    ) -> Next<Step> {
         match step {
             Step::Flow(step) => {
-                flow::resume(cx, step, &reply);
-                Ok(Next::Done)
+                flow::resume(cx, step, reply);
+                Next::Done
             }
-            Step::Relay(step) => Ok(self.local.resume(cx, step, &reply).map(Step::Relay)),
-            Step::BeforePut(target, body) => self.put(cx, target, *body, reply),
-            Step::Put { target, mode, is_filtered, restarts } => {
-                if let Reply::Error(error) = &reply {
-                    put_error(error, mode, is_filtered).map_or(Ok(()), Err)?;
-                }
-                let status = described(&target, reply)?;
-                if restarts && status.delivered.sequence > 0 {
-                    let reset = target.request(ConsumerOperation::Reset(None));
-                    return Ok(Next::Request(reset, Step::Reset(target)));
-                }
-                Ok(Next::Json(info(&target.stream, &status, now_ms)))
-            }
-            Step::Info(target) => {
-                Ok(Next::Json(info(&target.stream, &described(&target, reply)?, now_ms)))
-            }
-            Step::Page { stream, offset, names_only } => {
-                let Reply::Consumers(page) = reply else {
-                    return Err(streams::failure(&stream, &reply, GENERAL));
-                };
-                let entry = |status: &ConsumerStatus| match names_only {
-                    true => String::from_utf8_lossy(&status.consumer.name).into(),
-                    false => info(&stream, status, now_ms),
-                };
-                let consumers: Vec<Value> = page.consumers.iter().map(entry).collect();
-                let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
-                let (total, offset) = (page.total, offset.min(page.total));
-                Ok(Next::Json(
-                    json!({ "total": total, "offset": offset, "limit": limit, "consumers": consumers }),
-                ))
-            }
-            Step::Pause(target, until) => {
-                let remaining = pause_remaining(&described(&target, reply)?, now_ms);
-                let until = until.unwrap_or_else(|| Timestamp::ZERO.to_string());
-                let mut response = json!({ "paused": remaining.is_some(), "pause_until": until });
-                remaining.into_iter().for_each(|nanos| response["pause_remaining"] = nanos.into());
-                Ok(Next::Json(response))
-            }
-            Step::Delete(_) if matches!(reply, Reply::Done) => {
-                Ok(Next::Json(json!({ "success": true })))
-            }
-            Step::Unpin(_) if matches!(reply, Reply::Done) => Ok(Next::Json(json!({}))),
-            Step::Reset(target) if matches!(reply, Reply::Done) => Ok(Next::Request(
-                target.request(ConsumerOperation::Describe),
-                Step::AfterReset(target),
-            )),
-            Step::AfterReset(target) => {
-                let status = described(&target, reply)?;
-                let mut response = info(&target.stream, &status, now_ms);
-                response["reset_seq"] = crate::name::sequence(status.ack_floor.offset).into();
-                Ok(Next::Json(response))
-            }
-            Step::Delete(target) | Step::Unpin(target) | Step::Reset(target) => {
-                Err(failure(&target, &reply))
-            }
+            Step::Relay(step) => self.local.resume(cx, step, reply).map(Step::Relay),
         }
     }
 }
 
+/// Executes a request that manages consumers. `number` is unique within the connection.
+pub(crate) async fn handle(
+    cx: &mut TaskContext,
+    subject: &[&str],
+    body: &[u8],
+    number: u64,
+) -> ApiResult {
+    let tokens = subject.get(2..).unwrap_or_default();
+    match *tokens {
+        ["CREATE", stream, ..] | ["DURABLE", "CREATE", stream, _] => {
+            put(cx, parse_create(tokens, stream, body)?, number).await
+        }
+        ["INFO", stream, name] => {
+            let target = Target::new(stream, name);
+            let status = target.status(cx, ConsumerOperation::Describe).await?;
+            Ok(info(&target.stream, &status, cx.unix_ms()))
+        }
+        ["DELETE", stream, name] => {
+            Target::new(stream, name).execute(cx, ConsumerOperation::Delete).await?;
+            Ok(json!({ "success": true }))
+        }
+        ["PAUSE", stream, name] => {
+            let until = parse::<PauseRequest>(body)?.pause_until;
+            let operation = ConsumerOperation::Pause(config::pause_time(until.as_deref())?);
+            let status = Target::new(stream, name).status(cx, operation).await?;
+            let remaining = pause_remaining(&status, cx.unix_ms());
+            let until = until.unwrap_or_else(|| Timestamp::ZERO.to_string());
+            let mut response = json!({ "paused": remaining.is_some(), "pause_until": until });
+            remaining.into_iter().for_each(|nanos| response["pause_remaining"] = nanos.into());
+            Ok(response)
+        }
+        ["RESET", stream, name] => {
+            let to = crate::name::offset(parse::<ResetRequest>(body)?.seq);
+            reset(cx, &Target::new(stream, name), to).await
+        }
+        ["UNPIN", stream, name] => {
+            let group = parse::<UnpinRequest>(body)?.group;
+            config::check_group(&group)?;
+            let operation = ConsumerOperation::Unpin { group: group.into() };
+            Target::new(stream, name).execute(cx, operation).await?;
+            Ok(json!({}))
+        }
+        [verb @ ("NAMES" | "LIST"), stream] => list(cx, stream, verb == "NAMES", body).await,
+        _ => Err(unsupported(subject)),
+    }
+}
+
+/// Generates the name of an ephemeral consumer from a number that is unique within the connection.
+fn new_name(cx: &TaskContext, number: u64) -> String {
+    format!("{:016X}", cx.peer.seed.short_value(NAME_SEED_INDEX + number))
+}
+
+/// Creates or updates a consumer.
+async fn put(cx: &mut TaskContext, request: CreateRequest, number: u64) -> ApiResult {
+    let CreateRequest { stream_name, mut config, action, pedantic } = request;
+    let name = config.name().map_or_else(|| new_name(cx, 2 * number), str::to_owned);
+    let mut target = Target::new(&stream_name, &name);
+    // The stream supplies defaults and limits.
+    let reply = cx.call(streams::describe(&target.stream)).await;
+    let (stream, details) = streams::described(&target.stream, reply)?;
+    let is_sourcing = config.is_direct_sourcing();
+    let restarts = is_sourcing && stream.retention != RetentionPolicy::Limits;
+    if restarts {
+        config.make_durable_sourcing(&target.name);
+    } else if is_sourcing {
+        // A mirror or source uses the same name each time, with a later start.
+        target.name = format!("{}-{}", target.name, new_name(cx, 2 * number + 1));
+    }
+    let limits = &cx.peer.node.stream_limits;
+    let config = config.normalized(&target.name, &stream, limits, pedantic)?;
+    let config = config.to_broker(&details.declaration, &cx.private)?;
+    let mode = match action {
+        Action::CreateOrUpdate => PutMode::CreateOrUpdate,
+        Action::Create => PutMode::Create,
+        Action::Update => PutMode::Update,
+    };
+    let is_filtered = !config.filters.is_empty();
+    let reply = cx.call(target.request(ConsumerOperation::Put(Box::new(config), mode))).await;
+    if let Reply::Error(error) = &reply {
+        put_error(error, mode, is_filtered).map_or(Ok(()), Err)?;
+    }
+    let status = described(&target, reply)?;
+    if restarts && status.delivered.sequence > 0 {
+        // An existing consumer must continue at its first unacknowledged message.
+        return reset(cx, &target, None).await;
+    }
+    Ok(info(&target.stream, &status, cx.unix_ms()))
+}
+
+async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiResult {
+    target.execute(cx, ConsumerOperation::Reset(to)).await?;
+    let status = target.status(cx, ConsumerOperation::Describe).await?;
+    let mut response = info(&target.stream, &status, cx.unix_ms());
+    response["reset_seq"] = crate::name::sequence(status.ack_floor.offset).into();
+    Ok(response)
+}
+
+async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8]) -> ApiResult {
+    let (stream, offset) = (StreamName::parse(stream), parse::<PageRequest>(body)?.offset);
+    let limit = if names_only { NAMES_PAGE } else { LIST_PAGE };
+    let list = ConsumerOperation::List { skip: offset, limit, exact: !names_only };
+    let reply = cx.call(request(&stream, "", list)).await;
+    let Reply::Consumers(page) = reply else {
+        return Err(streams::failure(&stream, &reply, GENERAL));
+    };
+    let entry = |status: &ConsumerStatus| match names_only {
+        true => String::from_utf8_lossy(&status.consumer.name).into(),
+        false => info(&stream, status, cx.unix_ms()),
+    };
+    let consumers: Vec<Value> = page.consumers.iter().map(entry).collect();
+    let (total, offset) = (page.total, offset.min(page.total));
+    Ok(json!({ "total": total, "offset": offset, "limit": limit, "consumers": consumers }))
+}
+
 /// Parses a request to create a consumer, and checks it against the tokens of its subject.
-fn parse_create(
-    tokens: &[&str],
-    stream: &str,
-    payload: &[u8],
-) -> Result<Box<CreateRequest>, ApiError> {
-    let mut body = Box::new(parse::<CreateRequest>(payload)?);
+fn parse_create(tokens: &[&str], stream: &str, payload: &[u8]) -> Result<CreateRequest, ApiError> {
+    let mut body = parse::<CreateRequest>(payload)?;
     if body.stream_name != stream {
         return Err(ErrorCode::STREAM_MISMATCH.into());
     }

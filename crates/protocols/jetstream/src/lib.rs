@@ -20,6 +20,7 @@
 //! objects    the layout of an object store, for the HTTP API
 //! monitoring the descriptions in /jsz
 //! call       the input and output of a handler
+//! task       runs the handlers that are written as `async fn`
 //! name       stream names and sequence numbers
 //! json       request parsing, times and durations
 //! error      nats-server's error codes
@@ -43,6 +44,7 @@ pub mod objects;
 mod publish;
 mod schedule;
 mod streams;
+mod task;
 mod transfers;
 
 pub use api::JetStream;

@@ -14,12 +14,13 @@ use nats_codec::headers::{HeaderBuilder, Headers};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::call::{ApiRequest, Context, Next};
+use crate::call::{Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse, parse_filter};
 use crate::name::{StreamName, offset, sequence};
 use crate::streams::sources::find_mirror;
 use crate::streams::{describe, described, failure, optional_filter};
+use crate::task::{ApiResult, TaskContext};
 
 /// The headers that a direct get adds. They replace a publisher's headers of the same names.
 const SERVER_HEADERS: [&str; 6] = [
@@ -33,19 +34,13 @@ const SERVER_HEADERS: [&str; 6] = [
 /// Maximum number of a publisher's headers that a direct get returns.
 const HEADERS_MAX: usize = 16_384;
 
-/// A message call that waits for the broker.
+/// A direct get that waits for the broker.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// A message is being read for a JSON response.
-    Get { name: StreamName, no_headers: bool },
     /// Messages are being read for a direct get.
     Direct(DirectGet),
     /// The stream of a direct get does not exist, and a mirror of it is being looked up.
     FindMirror(DirectGet),
-    /// The stream is being described, so that the name cannot stand for a view or several partitions.
-    BeforeDelete(StreamName, u64),
-    /// A message is being deleted.
-    Delete(StreamName, u64),
 }
 
 /// The form of the response to a direct get.
@@ -133,40 +128,64 @@ impl GetRequest {
     }
 }
 
-/// Starts a call.
+/// Reads a message for a JSON response.
+pub(crate) async fn get(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
+    let (name, get) = (StreamName::parse(token), parse::<GetRequest>(body)?);
+    if get.is_batch() || get.max_bytes > 0 {
+        return Err(ErrorCode::BAD_REQUEST.into());
+    }
+    let reply = cx.call(get.to_request(&name, false)?).await;
+    let Reply::Records(found) = reply else {
+        return Err(failure(&name, &reply, ErrorCode::STREAM_GENERAL));
+    };
+    let found = found.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
+    let mut message = json!({
+        "subject": String::from_utf8_lossy(&render::nats::to_bytes(&found.subject)),
+        "seq": sequence(found.offset),
+        "time": Timestamp(found.record.timestamp_ms),
+    });
+    let headers =
+        if get.no_hdr { Bytes::new() } else { (cx.header_block)(&found.record, cx.unix_ms()) };
+    for (key, bytes) in [("hdrs", headers), ("data", found.record.payload())] {
+        if !bytes.is_empty() {
+            message[key] = BASE64.encode(bytes).into();
+        }
+    }
+    Ok(json!({ "message": message }))
+}
+
+pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
+    let (name, DeleteRequest { seq, no_erase }) = (StreamName::parse(token), parse(body)?);
+    if !no_erase.unwrap_or(!cx.peer.node.stream_limits.rejects_erase) {
+        return Err(ErrorCode::MESSAGE_DELETE.with(
+            "RobustMQ cannot overwrite a deleted message; set no_erase to delete it anyway",
+        ));
+    }
+    let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
+    // The name must not stand for a view or several partitions.
+    described(&name, cx.call(describe(&name)).await)?;
+    let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
+    let reply = cx.call(Request::PurgeStream(purge)).await;
+    let Reply::StreamPurged(purged) = reply else {
+        return Err(failure(&name, &reply, ErrorCode::MESSAGE_DELETE));
+    };
+    if purged.records == 0 {
+        return Err(ErrorCode::SEQUENCE_NOT_FOUND.with(format_args!("sequence {seq} not found")));
+    }
+    Ok(json!({ "success": true }))
+}
+
+/// Starts a direct get, or responds that it is invalid.
 pub(crate) fn start(
     cx: &mut Context<'_, '_>,
-    request: &ApiRequest<'_>,
-) -> Result<Next<Step>, ApiError> {
-    match request.tokens.get(1..).unwrap_or_default() {
-        ["STREAM", "MSG", "GET", token] => {
-            let (name, get) = (StreamName::parse(token), parse::<GetRequest>(request.payload)?);
-            if get.is_batch() || get.max_bytes > 0 {
-                return Err(ErrorCode::BAD_REQUEST.into());
-            }
-            Ok(Next::Request(
-                get.to_request(&name, false)?,
-                Step::Get { name, no_headers: get.no_hdr },
-            ))
-        }
-        ["STREAM", "MSG", "DELETE", token] => {
-            let (name, DeleteRequest { seq, no_erase }) =
-                (StreamName::parse(token), parse(request.payload)?);
-            if !no_erase.unwrap_or(!cx.connection.peer.node.stream_limits.rejects_erase) {
-                return Err(ErrorCode::MESSAGE_DELETE.with(
-                    "RobustMQ cannot overwrite a deleted message; set no_erase to delete it anyway",
-                ));
-            }
-            offset(seq).ok_or(ErrorCode::BAD_REQUEST)?;
-            Ok(Next::Request(describe(&name), Step::BeforeDelete(name, seq)))
-        }
-        ["DIRECT", "GET", token, subject @ ..] => Ok(start_direct(token, subject, request.payload)
-            .unwrap_or_else(|description| {
-                respond_with_status(cx, 408, description);
-                Next::Done
-            })),
-        _ => Err(request.unsupported()),
-    }
+    token: &str,
+    subject: &[&str],
+    body: &[u8],
+) -> Next<Step> {
+    start_direct(token, subject, body).unwrap_or_else(|description| {
+        respond_with_status(cx, 408, description);
+        Next::Done
+    })
 }
 
 /// Starts a direct get. The error is the description of a 408 status.
@@ -195,55 +214,23 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
     Ok(Next::Request(request, Step::Direct(direct)))
 }
 
-/// Continues a call with the broker's reply.
-pub(crate) fn resume(
-    cx: &mut Context<'_, '_>,
-    step: Step,
-    reply: Reply,
-) -> Result<Next<Step>, ApiError> {
+/// Continues a direct get with the broker's reply.
+pub(crate) fn resume(cx: &mut Context<'_, '_>, step: Step, reply: Reply) -> Next<Step> {
     match (step, reply) {
-        (Step::Get { no_headers, .. }, Reply::Records(found)) => {
-            let found = found.records.first().ok_or(ErrorCode::NO_MESSAGE_FOUND)?;
-            let mut message = json!({
-                "subject": String::from_utf8_lossy(&render::nats::to_bytes(&found.subject)),
-                "seq": sequence(found.offset),
-                "time": Timestamp(found.record.timestamp_ms),
-            });
-            let headers = if no_headers { Bytes::new() } else { header_block(cx, found) };
-            for (key, bytes) in [("hdrs", headers), ("data", found.record.payload())] {
-                if !bytes.is_empty() {
-                    message[key] = BASE64.encode(bytes).into();
-                }
-            }
-            Ok(Next::Json(json!({ "message": message })))
-        }
-        (Step::Get { name, .. }, reply) => Err(failure(&name, &reply, ErrorCode::STREAM_GENERAL)),
         (Step::Direct(direct), Reply::Records(found)) => {
             direct.respond(cx, &found);
-            Ok(Next::Done)
+            Next::Done
         }
         // A deny grant forbids the subject, and the session has told the client.
-        (Step::Direct(_), Reply::Done) => Ok(Next::Done),
+        (Step::Direct(_), Reply::Done) => Next::Done,
         (Step::Direct(direct), Reply::Error(RequestError::NotFound)) if direct.retry.is_some() => {
-            Ok(Next::Request(find_mirror(&direct.name), Step::FindMirror(direct)))
+            Next::Request(find_mirror(&direct.name), Step::FindMirror(direct))
         }
-        (Step::FindMirror(direct), reply) => Ok(direct.retry_on_mirror(cx, &reply)),
+        (Step::FindMirror(direct), reply) => direct.retry_on_mirror(cx, &reply),
         (Step::Direct(direct), reply) => {
             direct.fail(cx, &reply);
-            Ok(Next::Done)
+            Next::Done
         }
-        (Step::BeforeDelete(name, seq), reply) => {
-            described(&name, reply)?;
-            let selector = PurgeSelector::Offsets(offset(seq).into_iter().collect());
-            let purge =
-                PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
-            Ok(Next::Request(Request::PurgeStream(purge), Step::Delete(name, seq)))
-        }
-        (Step::Delete(_, seq), Reply::StreamPurged(purged)) if purged.records == 0 => {
-            Err(ErrorCode::SEQUENCE_NOT_FOUND.with(format_args!("sequence {seq} not found")))
-        }
-        (Step::Delete(..), Reply::StreamPurged(_)) => Ok(Next::Json(json!({ "success": true }))),
-        (Step::Delete(name, _), reply) => Err(failure(&name, &reply, ErrorCode::MESSAGE_DELETE)),
     }
 }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use self::restore::Restore;
 use self::snapshot::Snapshot;
-use crate::call::{ApiRequest, Connection, Context, Next};
+use crate::call::{ApiRequest, Connection, Context, Next, unsupported};
 use crate::error::{ApiError, ErrorCode};
 use crate::name::StreamName;
 
@@ -84,7 +84,7 @@ impl Transfers {
                 return self.on_message(cx, id.parse().unwrap_or(0), request.payload);
             }
             [verb @ ("SNAPSHOT" | "RESTORE"), token] => (verb, token),
-            _ => return Err(request.unsupported()),
+            _ => return Err(unsupported(request.tokens)),
         };
         self.make_room()?;
         self.last_id += 1;

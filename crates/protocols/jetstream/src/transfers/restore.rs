@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::{PAGE_BYTES, PAGE_RECORDS, Progress};
 use crate::advisory::{StreamAction, stream_action};
 use crate::archive::{ArchiveEntry, ArchiveReader};
-use crate::call::{Context, Next};
+use crate::call::{Connection, Context, Next};
 use crate::error::{ApiError, ErrorCode};
 use crate::json::parse;
 use crate::name::StreamName;
@@ -140,10 +140,13 @@ impl Restore {
         subject: String,
     ) -> Result<(Box<Self>, Request), ApiError> {
         let request: RestoreRequest = parse(body)?;
-        let (stream, config) =
-            streams::parse_config(cx, token, request.config.to_string().as_bytes())?;
+        let (stream, config) = streams::parse_config(
+            &cx.connection.peer.node,
+            token,
+            request.config.to_string().as_bytes(),
+        )?;
         let (max_bytes, is_memory) = config.size_limit();
-        account::check_stream(cx, max_bytes, is_memory)?;
+        account::check_stream(&cx.connection.peer.node, max_bytes, is_memory)?;
         let declaration = config.declaration(&stream, cx.connection.private)?;
         let check = StreamDeclaration { dry_run: true, ..declaration.clone() };
         let restore = Self {
@@ -223,7 +226,10 @@ impl Restore {
             }
             (Stage::Activate, Reply::Declared(_)) => {
                 self.id = None;
-                stream_action(cx.connection, &self.stream, StreamAction::Create);
+                let Connection { peer, private, now, out, .. } = &mut *cx.connection;
+                let advisory =
+                    stream_action(peer, private, now.unix_ms, &self.stream, StreamAction::Create);
+                advisory.into_iter().for_each(|request| out.send_oneway(request));
                 if self.declaration.options.sources.is_some() {
                     let start = streams::sources::refresh([&self.stream.stream]);
                     cx.connection.out.send_oneway(start);
