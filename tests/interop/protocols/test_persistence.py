@@ -140,3 +140,13 @@ def test_message_keeps_the_ttl_of_its_arrival_after_a_restart(own_server):
     own_server.start()
     wait_until(lambda: length(own_server, "extended") == 0, "the messages have expired")
     assert (len(drain(own_server, "added")), len(drain(own_server, "shortened"))) == (11, 11)
+
+
+def test_new_limit_in_bytes_counts_the_messages_from_before_a_restart(own_server):
+    add_stream(own_server, "ticks")
+    declare(own_server, "latest", "ticks")
+    produce(own_server, "ticks", [b"first", b"second", b"third"])
+    own_server.kill_and_restart()
+    Management.of(own_server).put("policies", "/", "small", pattern="latest", definition={"max-length-bytes": 11})
+    wait_until(lambda: length(own_server, "latest") == 2, "the oldest message is dropped")
+    assert drain(own_server, "latest") == [b"second", b"third"]

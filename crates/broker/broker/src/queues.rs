@@ -78,6 +78,8 @@ pub(crate) struct Queue {
     transient_bytes: usize,
     /// The queue can contain messages that expire.
     timed: bool,
+    /// The sizes of restored messages were not read, because the queue had no limit in bytes.
+    lacks_sizes: bool,
     past_ttls: TtlHistory,
     /// The engine time at which the queue was created or restored.
     opened_ms: i64,
@@ -113,6 +115,7 @@ impl Queue {
             strategy: if is_shared { config.strategy } else { BalanceStrategy::RoundRobin },
             timed: declaration.options().message_ttl_ms.is_some(),
             past_ttls: TtlHistory::default(),
+            lacks_sizes: false,
             opened_ms: clock_ms,
             declaration,
             declared_options: None,

@@ -205,6 +205,25 @@ impl Backlog {
         removed
     }
 
+    /// Sets the payload size of each message for which the closure has one.
+    pub(super) fn set_sizes(&mut self, size_of: impl Fn(&QueueEntry) -> Option<usize>) {
+        self.bytes = 0;
+        let mut update = |entry: &mut QueueEntry| {
+            if let Some(bytes) = size_of(entry) {
+                entry.set_bytes(bytes);
+            }
+            self.bytes += entry.bytes();
+        };
+        for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
+            level.returned.values_mut().for_each(&mut update);
+            let mut ready = std::mem::take(&mut level.ready);
+            while let Some(mut entry) = ready.pop() {
+                update(&mut entry);
+                level.ready.push(entry);
+            }
+        }
+    }
+
     /// Takes an expired message from the head of a priority level.
     pub(super) fn take_expired(&mut self, clock_ms: i64) -> Option<QueueEntry> {
         let expired = |level: &PriorityLevel| {

@@ -37,7 +37,7 @@ impl PayloadSizes {
         self.log = Some(log);
         self.by_offset.clear();
         let limits = ReadLimits { max_bytes: 1, include_pinned: true };
-        // Recovery runs before the tenant serves clients.
+        // Only recovery and changes of policies read sizes, and neither runs on a worker.
         let Ok(batches) = allow_blocking(|| engine.read(log, offset, limits)) else { return };
         for stored in &batches {
             for record in batch::records(&stored.bytes).unwrap_or_default() {
@@ -48,7 +48,38 @@ impl PayloadSizes {
     }
 }
 
+/// Reads the payload sizes of a queue's stored messages, by ascending queue offset. It blocks.
+pub(crate) fn read_sizes(engine: &dyn Engine, id: QueueId) -> Vec<(u64, usize)> {
+    let (mut payloads, mut sizes) = (PayloadSizes::default(), Vec::new());
+    let end = engine.bounds(id.log()).map_or(0, |bounds| bounds.end);
+    loop {
+        let from = sizes.last().map_or(0, |(last, _)| last + 1);
+        let page = engine.refs(id.log(), from, PAGE);
+        if page.is_empty() || from >= end {
+            return sizes;
+        }
+        sizes.extend(
+            page.iter().map(|at| (at.queue_offset, payloads.of(engine, at.log, at.offset))),
+        );
+    }
+}
+
 impl Queues {
+    /// Returns `true` if a queue was restored without the sizes of its messages.
+    pub(crate) fn lacks_sizes(&self, id: QueueId) -> bool {
+        self.get(id).is_some_and(|queue| queue.lacks_sizes)
+    }
+
+    /// Gives the waiting messages of a queue the sizes from [`read_sizes`].
+    pub(crate) fn set_sizes(&mut self, id: QueueId, sizes: &[(u64, usize)]) {
+        let Some(queue) = self.get_mut(id) else { return };
+        queue.lacks_sizes = false;
+        queue.backlog.set_sizes(|entry| {
+            let at = sizes.binary_search_by_key(&entry.queue_offset()?, |(offset, _)| *offset);
+            Some(sizes[at.ok()?].1)
+        });
+    }
+
     pub(crate) fn redeclare(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
@@ -126,6 +157,7 @@ impl Queues {
                 self.entries += 1;
             }
         }
+        queue.lacks_sizes = sizes.is_none() && !queue.is_empty();
         queue.timed |= !queue.is_empty();
         queue.past_ttls = TtlHistory::read(engine, id);
         let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();

@@ -415,6 +415,8 @@ impl Queues {
                     return None;
                 }
             };
+            // A restored entry may have no size yet, and it can be requeued.
+            entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));
             if !entry.is_expiry_known() {
                 queue.restore_expiry(&mut entry, &message);
             }

@@ -12,6 +12,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
+use crate::queues::declare::read_sizes;
 use crate::request_context::RequestContext;
 use crate::resource_policies::{MATCH_COST_KIB_MAX, POLICIES_MAX, ResourcePolicies};
 
@@ -87,6 +88,12 @@ impl Broker {
             after = last.name.clone();
             let effective = |(id, queue)| (id, policies.queue(&self.shared.protocols.0, &queue));
             let slice: Vec<_> = slice.into_iter().map(effective).collect();
+            for (id, queue) in &slice {
+                if queue.options().max_bytes.is_some() && self.lock().queues.lacks_sizes(*id) {
+                    let sizes = read_sizes(&*self.shared.engine, *id);
+                    self.lock().queues.set_sizes(*id, &sizes);
+                }
+            }
             let mut state = self.lock();
             let changes =
                 slice.iter().flat_map(|(id, queue)| state.set_effective_queue(cx, *id, queue));
