@@ -1,7 +1,7 @@
 """Sends the same random commands to RobustMQ and RabbitMQ, and compares each result and the lengths of all queues.
 
-The sequences avoid the documented differences: while a transaction has messages, no binding changes, and no queue
-rejects publishes.
+The sequences avoid the documented differences: while a transaction has messages, no queue is declared or deleted, and no
+queue rejects publishes. test_limits.py compares limits, TTLs and policies.
 """
 
 import contextlib
@@ -54,6 +54,8 @@ class Broker:
             return "closed", error.reply_code
         except pika.exceptions.UnroutableError:
             return "returned", None
+        except pika.exceptions.NackError:
+            return "rejected", None
         if method == "tx_commit":
             self.connection.process_data_events(0)
             returned, self.returned = self.returned, []
@@ -199,7 +201,8 @@ class Sequence:
         for _ in range(6):
             self.bind()
         traffic = {self.publish: 25, self.get: 25, self.settle: 20, self.end_transaction: 12, self.purge: 1}
-        topology = {self.declare_queue: 6, self.declare_exchange: 6, self.delete: 3, self.bind: 12, self.unbind: 5}
+        traffic |= {self.bind: 8, self.unbind: 4}
+        topology = {self.declare_queue: 6, self.declare_exchange: 6, self.delete: 3}
         for _ in range(STEPS):
             weights = traffic if self.has_uncommitted_messages else traffic | topology
             self.random.choices(list(weights), list(weights.values()))[0]()

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from .server import HOST, reserve_port
 from .waiting import wait_until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 CONDA = Path(os.environ.get("ROBUSTMQ_CACHE") or Path.home() / ".cache/robustmq") / "peers/conda"
 
 
@@ -91,16 +91,26 @@ class RabbitMQ:
             "RABBITMQ_LOG_BASE": str(directory),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "plugins"),
         }
-        self.log = directory / "output.log"
-        with self.log.open("wb") as log:
+        self.log, self.environment = directory / "output.log", environment
+        self._launch()
+
+    def _launch(self):
+        with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [CONDA / "lib/rabbitmq/sbin/rabbitmq-server"],
-                env=environment,
+                env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
+
+    def restart(self):
+        """Stops the node cleanly, and waits until it has started again."""
+        self.process.terminate()
+        self.process.wait(120)
+        self._launch()
+        wait_until(self.is_ready, "RabbitMQ has restarted", 180, 0.5)
 
     def is_ready(self):
         assert self.process.poll() is None, self.log.read_text()
