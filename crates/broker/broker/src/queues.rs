@@ -465,8 +465,8 @@ impl Queues {
         else {
             return;
         };
-        let not_before_ms = entry.expires_ms().unwrap_or(0);
-        let state = RefState { queue_offset, deliveries: entry.deliveries, not_before_ms };
+        let expires_ms = entry.expires_ms().unwrap_or(0);
+        let state = RefState { queue_offset, deliveries: entry.deliveries, expires_ms };
         self.released.entry(queue).or_default().insert(queue_offset, state);
     }
 

@@ -270,8 +270,8 @@ pub struct RefState {
     pub queue_offset: u64,
     /// The number of deliveries so far.
     pub deliveries: u32,
-    /// The earliest time of the next delivery on the engine clock, or 0 for no delay.
-    pub not_before_ms: i64,
+    /// The expiry time on the engine clock, or 0. The engine stores it without interpreting it.
+    pub expires_ms: i64,
 }
 
 /// The records of an append.
@@ -555,8 +555,8 @@ pub struct Reference {
     pub priority: u8,
     /// The number of deliveries so far.
     pub deliveries: u32,
-    /// The earliest time of the next delivery on the engine clock, or 0 for no delay.
-    pub not_before_ms: i64,
+    /// The expiry time on the engine clock, or 0. The engine stores it without interpreting it.
+    pub expires_ms: i64,
 }
 
 /// Called exactly once when a write is committed or rejected, on an engine thread or on the

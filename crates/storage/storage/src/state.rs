@@ -319,7 +319,7 @@ impl<P: Location> State<P> {
         for BatchRef { index, queue_offset, priority, .. } in targets.iter().copied() {
             let (log_id, offset) = (meta.log, meta.base + u64::from(index));
             let reference =
-                StoredRef { log: log_id, offset, priority, deliveries: 0, not_before_ms: 0 };
+                StoredRef { log: log_id, offset, priority, deliveries: 0, expires_ms: 0 };
             if !refs.insert(queue_offset, &reference) {
                 continue;
             }
@@ -600,8 +600,8 @@ impl<P: Location> State<P> {
     }
 
     fn apply_update_refs(&mut self, queue: LogId, states: &[RefState]) {
-        for RefState { queue_offset, deliveries, not_before_ms } in states.iter().copied() {
-            let state = (deliveries, not_before_ms);
+        for RefState { queue_offset, deliveries, expires_ms } in states.iter().copied() {
+            let state = (deliveries, expires_ms);
             let set = |log: &mut Log<P>| log.extra_mut().refs.set_state(queue_offset, state);
             if self.change_refs(queue, set) == Some(true) {
                 self.dirty.add(RowKey::Refs(queue, refs_block(queue_offset)));
@@ -797,7 +797,7 @@ impl<P: Location> State<P> {
             offset: reference.offset,
             priority: reference.priority,
             deliveries: reference.deliveries,
-            not_before_ms: reference.not_before_ms,
+            expires_ms: reference.expires_ms,
         })
         .collect()
     }

@@ -98,11 +98,7 @@ impl QueueEntry {
             queue_offset: reference.queue_offset,
             log: reference.log.0,
             offset: reference.offset,
-            expires_ms: if reference.not_before_ms == 0 {
-                UNKNOWN
-            } else {
-                reference.not_before_ms
-            },
+            expires_ms: if reference.expires_ms == 0 { UNKNOWN } else { reference.expires_ms },
             message: None,
             bytes: 0,
             deliveries: reference.deliveries,

@@ -244,7 +244,7 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             for state in states {
                 out.put_u64_le(state.queue_offset);
                 out.put_u32_le(state.deliveries);
-                out.put_i64_le(state.not_before_ms);
+                out.put_i64_le(state.expires_ms);
             }
         }
         Mutation::Settle { queue, queue_offsets } => {
@@ -431,7 +431,7 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             queue: LogId(fields.u64()?),
             states: fields.list(20, |fields| {
                 let (queue_offset, deliveries) = (fields.u64()?, fields.u32()?);
-                Ok(RefState { queue_offset, deliveries, not_before_ms: fields.i64()? })
+                Ok(RefState { queue_offset, deliveries, expires_ms: fields.i64()? })
             })?,
         },
         tag::CURSOR => {
@@ -547,7 +547,7 @@ mod tests {
             local_max_age_ms: None,
             local_max_bytes: Some(0),
         };
-        let released = RefState { queue_offset: 4, deliveries: 2, not_before_ms: 8 };
+        let released = RefState { queue_offset: 4, deliveries: 2, expires_ms: 8 };
         let written = [
             Mutation::Log(row),
             Mutation::SetSizes { log: LogId(1), runs: runs() },

@@ -11,7 +11,7 @@
 //! 4 [length: u8][table][key]                 the row's value
 //! 5 [log: u64][subject]                      [first: u64][last: u64][n: u32]([newest: u64])*
 //! 6 [queue: u64][block: u64]                 [n: u32]([queue offset: u64][log: u64][offset: u64]
-//!                                            [priority: u8][deliveries: u32][not before: i64])*
+//!                                            [priority: u8][deliveries: u32][expiry: i64])*
 //! 7 [log: u64][block: u64]                   [ffff_ffff][n: u32]([first: u16][last: u16])*
 //!                                            low bits of offsets; legacy: [n: u32]([each: u16])*
 //! 8 [log: u64][id: u128]                     [offset: u64][appended: i64]
@@ -139,7 +139,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
                 out.put_u64_le(reference.offset);
                 out.put_u8(reference.priority);
                 out.put_u32_le(reference.deliveries);
-                out.put_i64_le(reference.not_before_ms);
+                out.put_i64_le(reference.expires_ms);
             }
         }
         RowValue::Records(ranges) => {
@@ -216,8 +216,8 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
                 let place = fields.u64()?;
                 let (log, offset) = (LogId(fields.u64()?), fields.u64()?);
                 let (priority, deliveries) = (fields.u8()?, fields.u32()?);
-                let not_before_ms = fields.i64()?;
-                Ok((place, StoredRef { log, offset, priority, deliveries, not_before_ms }))
+                let expires_ms = fields.i64()?;
+                Ok((place, StoredRef { log, offset, priority, deliveries, expires_ms }))
             })?;
             (RowKey::Refs(log, block), RowValue::Refs(refs.into_iter().collect()))
         }
@@ -318,7 +318,7 @@ mod tests {
         let batch = ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 };
         let window = ProducerState { epoch: 1, batches: [batch].into() };
         let reference =
-            StoredRef { log: LogId(2), offset: 8, priority: 1, deliveries: 3, not_before_ms: -4 };
+            StoredRef { log: LogId(2), offset: 8, priority: 1, deliveries: 3, expires_ms: -4 };
         let subject = Subject::from_canonical(Bytes::from_static(b"a/b")).expect("canonical");
         vec![
             (RowKey::Log(log), RowValue::Log(value)),

@@ -34,8 +34,8 @@ pub struct StoredRef {
     pub priority: u8,
     /// The number of deliveries so far.
     pub deliveries: u32,
-    /// The earliest time of the next delivery on the engine clock.
-    pub not_before_ms: i64,
+    /// The expiry time on the engine clock, or 0.
+    pub expires_ms: i64,
 }
 
 /// The part of a reference that its neighbors usually share.
@@ -70,7 +70,7 @@ impl Block {
         let [source, low, high] = *slot.filter(|slot| **slot != VACANT)?;
         let Source { log, base, priority } = self.sources[usize::from(source)];
         let offset = base + u64::from(u16::from_le_bytes([low, high]));
-        Some(StoredRef { log, offset, priority, deliveries: 0, not_before_ms: 0 })
+        Some(StoredRef { log, offset, priority, deliveries: 0, expires_ms: 0 })
     }
 
     /// Fills a vacant slot.
@@ -110,7 +110,7 @@ impl Block {
 #[derive(Clone, Debug, Default)]
 pub struct References {
     blocks: BTreeMap<u64, Block>,
-    /// The delivery count and the delay of the references that have either.
+    /// The delivery count and the expiry time of the references that have either.
     states: BTreeMap<u64, (u32, i64)>,
     /// The memory of the lists of all blocks in bytes.
     list_bytes: usize,
@@ -136,8 +136,8 @@ impl References {
         self.list_bytes -= block.bytes();
         block.insert(index, reference);
         self.list_bytes += block.bytes();
-        if (reference.deliveries, reference.not_before_ms) != (0, 0) {
-            self.states.insert(queue_offset, (reference.deliveries, reference.not_before_ms));
+        if (reference.deliveries, reference.expires_ms) != (0, 0) {
+            self.states.insert(queue_offset, (reference.deliveries, reference.expires_ms));
         }
         true
     }
@@ -157,7 +157,7 @@ impl References {
         Some((reference.log, reference.offset))
     }
 
-    /// Sets the delivery count and the delay. Returns `false` if the reference does not exist.
+    /// Sets the delivery count and the expiry time. Returns `false` if the reference does not exist.
     pub(super) fn set_state(&mut self, queue_offset: u64, state: (u32, i64)) -> bool {
         let block = self.blocks.get(&refs_block(queue_offset));
         if block.and_then(|block| block.get(index_in_block(queue_offset))).is_none() {
@@ -177,8 +177,8 @@ impl References {
             indexes.filter_map(move |at| Some((number << BLOCK_SHIFT | at as u64, block.get(at)?)))
         });
         all.skip_while(move |(at, _)| *at < from).map(|(at, reference)| {
-            let (deliveries, not_before_ms) = self.states.get(&at).copied().unwrap_or_default();
-            (at, StoredRef { deliveries, not_before_ms, ..reference })
+            let (deliveries, expires_ms) = self.states.get(&at).copied().unwrap_or_default();
+            (at, StoredRef { deliveries, expires_ms, ..reference })
         })
     }
 
@@ -308,7 +308,7 @@ mod tests {
             if random.below(2) == 0 {
                 let (log, offset) = (LogId(random.below(300)), random.below(3) * 65_535);
                 let deliveries = u32::from(random.below(2) == 0);
-                let new = StoredRef { log, offset, priority: 1, deliveries, not_before_ms: 0 };
+                let new = StoredRef { log, offset, priority: 1, deliveries, expires_ms: 0 };
                 assert_eq!(refs.insert(at, &new), !expected.contains_key(&at));
                 expected.entry(at).or_insert(new);
             } else {
@@ -326,10 +326,7 @@ mod tests {
         let (mut refs, mut counts) = (References::default(), ReferenceCounts::default());
         for at in 0..25_600 {
             let (log, offset) = (LogId(1), at);
-            refs.insert(
-                at,
-                &StoredRef { log, offset, priority: 0, deliveries: 0, not_before_ms: 0 },
-            );
+            refs.insert(at, &StoredRef { log, offset, priority: 0, deliveries: 0, expires_ms: 0 });
             counts.add(offset);
         }
         assert!(refs.bytes() + counts.bytes() < 5 * 25_600);

@@ -316,7 +316,7 @@ fn operations_fail_when_log_is_missing(engine: &dyn Engine) {
         Op::Settle { queue: LOG, queue_offsets: vec![1] },
         Op::UpdateRefs {
             queue: LOG,
-            states: vec![RefState { queue_offset: 1, deliveries: 1, not_before_ms: 0 }],
+            states: vec![RefState { queue_offset: 1, deliveries: 1, expires_ms: 0 }],
         },
     ];
     assert!(commit(engine, write(ignored)).is_ok());

@@ -146,7 +146,7 @@ impl Generator {
                 let state = RefState {
                     queue_offset: self.pick(&queue_offsets).unwrap_or(5),
                     deliveries: u32::try_from(self.below(9)).unwrap_or_default(),
-                    not_before_ms: self.below(1_000).cast_signed(),
+                    expires_ms: self.below(1_000).cast_signed(),
                 };
                 Op::UpdateRefs { queue: log, states: vec![state] }
             }

@@ -286,7 +286,7 @@ impl Model {
                 for state in states {
                     if let Some(reference) = queue.refs.get_mut(&state.queue_offset) {
                         reference.deliveries = state.deliveries;
-                        reference.not_before_ms = state.not_before_ms;
+                        reference.expires_ms = state.expires_ms;
                     }
                 }
             }
@@ -474,7 +474,7 @@ impl Model {
                 offset: base + u64::from(target.record),
                 priority: target.priority,
                 deliveries: 0,
-                not_before_ms: 0,
+                expires_ms: 0,
             };
             queue.refs.insert(queue_offset, reference);
             queue_offsets.push(Some(queue_offset));

@@ -30,7 +30,7 @@ const QUEUE: LogId = LogId(20);
 const OTHER: LogId = LogId(21);
 
 fn reference(queue_offset: u64, offset: u64) -> Reference {
-    Reference { queue_offset, log: LOG, offset, priority: 0, deliveries: 0, not_before_ms: 0 }
+    Reference { queue_offset, log: LOG, offset, priority: 0, deliveries: 0, expires_ms: 0 }
 }
 
 fn to(queues: &[LogId], value: &str) -> Op {
