@@ -15,8 +15,10 @@ use storage::{Append, Body, Engine, LogId, Op, ReadError, ReadLimits, StoredReco
 pub(crate) const DELAYED: LogId = LogId((1 << 40) - 1);
 /// The values of the checkpoints that are not kept in memory.
 pub(crate) const CHECKPOINT_VALUES: LogId = LogId((1 << 40) - 2);
+/// The pages of archived transactional ids (ADR 103).
+pub(crate) const ID_PAGES: LogId = LogId((1 << 40) - 3);
 /// The logs of a tenant that belong to no stream or queue.
-pub const RESERVED_LOGS: [LogId; 2] = [DELAYED, CHECKPOINT_VALUES];
+pub const RESERVED_LOGS: [LogId; 3] = [DELAYED, CHECKPOINT_VALUES, ID_PAGES];
 
 /// Returns the operation that creates a log, unless it exists.
 pub(crate) fn create_op(engine: &dyn Engine, log: LogId) -> Option<Op> {

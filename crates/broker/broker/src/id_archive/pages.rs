@@ -5,7 +5,6 @@
 //!
 //! ```text
 //! key               value
-//! [0]               the id of the log
 //! [1][last id]      the offset after a page
 //! [2]               the offset after the last page, which has no upper bound
 //!
@@ -17,17 +16,15 @@ use std::collections::BTreeMap;
 use broker_api::IdleId;
 use bytes::Bytes;
 use catalog::row::{DecodeError, Reader, Writer};
-use model::subject::Subject;
-use storage::{Append, Body, Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch};
+use storage::{Engine, Op, ReadError};
 
+use crate::context::reserved_logs::{self, ID_PAGES};
 use crate::context::tables::table::ID_ARCHIVE;
-use crate::coordinators::key_value_tail;
 
 /// The approximate size above which a page is split.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
 /// Maximum number of pages that one step reads.
 pub(super) const STEP_PAGES: usize = 64;
-const LOG_KEY: &[u8] = &[0];
 const PAGE_PREFIX: &[u8] = &[1];
 const LAST_PAGE_KEY: &[u8] = &[2];
 
@@ -37,20 +34,6 @@ fn key_of(id: &[u8]) -> Bytes {
 
 fn number(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_be_bytes)
-}
-
-/// Returns the log of the pages, if any id has ever been archived.
-pub(crate) fn log(engine: &dyn Engine) -> Option<LogId> {
-    number(&engine.get(ID_ARCHIVE, LOG_KEY)?).map(LogId)
-}
-
-/// Returns the operations that create the log of the pages.
-pub(crate) fn create_log(log: LogId) -> [Op; 2] {
-    let (key, value) = (Bytes::from_static(LOG_KEY), Bytes::copy_from_slice(&log.0.to_be_bytes()));
-    [
-        Op::CreateLog { log, mode: WriteMode::Durable, first: 0 },
-        Op::Put { table: ID_ARCHIVE, key, value },
-    ]
 }
 
 /// An entry of the directory.
@@ -63,7 +46,7 @@ pub(crate) struct Page {
 impl Page {
     /// Returns up to `limit` pages, starting at a key.
     pub(super) fn list(engine: &dyn Engine, from: &[u8], limit: usize) -> Vec<Self> {
-        let rows = engine.scan(ID_ARCHIVE, from.max(PAGE_PREFIX), limit).into_iter();
+        let rows = engine.scan(ID_ARCHIVE, from, limit).into_iter();
         rows.filter_map(|(key, end)| Some(Self { key, offset: number(&end)?.checked_sub(1)? }))
             .collect()
     }
@@ -75,13 +58,9 @@ impl Page {
 
     /// Reads the ids. A page that was replaced, or that the engine has quarantined, has none.
     pub(crate) fn read(&self, engine: &dyn Engine) -> Result<Vec<IdleId>, ReadError> {
-        let limits = ReadLimits { max_bytes: 1, include_pinned: true };
-        let batches = engine.read(log(engine).ok_or(ReadError::NoLog)?, self.offset, limits)?;
-        let Some(stored) = batches.first().filter(|stored| stored.base == self.offset) else {
-            return Ok(Vec::new());
-        };
-        let value = batch::records(&stored.bytes).ok().and_then(|mut records| records.pop()?.value);
-        value.and_then(|value| decode(value).ok()).ok_or_else(|| {
+        let mut records = reserved_logs::read(engine, ID_PAGES, self.offset..self.offset + 1)?;
+        let Some(record) = records.pop() else { return Ok(Vec::new()) };
+        record.value.and_then(|value| decode(value).ok()).ok_or_else(|| {
             ReadError::Unreadable(format!("page {} of the archived ids is malformed", self.offset))
         })
     }
@@ -96,12 +75,11 @@ fn decode(page: Bytes) -> Result<Vec<IdleId>, DecodeError> {
     Ok(ids)
 }
 
-/// Encodes a page as a batch with one record.
 fn encode(ids: &[IdleId]) -> Bytes {
     let page = ids.iter().fold(Writer::default(), |page, idle| {
         page.bytes(&idle.id).bytes(&idle.row).number(idle.updated_ms.cast_unsigned())
     });
-    batch::build([(0, 0, key_value_tail(&(Bytes::new(), Some(page.finish()))))], false)
+    page.finish()
 }
 
 /// The replacement of some pages.
@@ -110,7 +88,7 @@ pub(crate) struct Rewrite {
     /// The ids that it adds.
     pub(crate) added: Vec<IdleId>,
     old: Vec<Page>,
-    /// The key and the batch of each new page.
+    /// The key and the content of each new page.
     new: Vec<(Bytes, Bytes)>,
 }
 
@@ -175,21 +153,15 @@ impl Rewrite {
     }
 
     /// Returns the operations that store the change, which must be one write.
-    pub(crate) fn ops(&self, log: LogId) -> Vec<Op> {
-        let (table, mut ops) = (ID_ARCHIVE, Vec::new());
+    pub(crate) fn ops(&self, engine: &dyn Engine) -> Vec<Op> {
+        let (log, table) = (ID_PAGES, ID_ARCHIVE);
+        let mut ops = Vec::from_iter(reserved_logs::create_op(engine, log));
         for Page { key, offset } in &self.old {
             ops.push(Op::Remove { table, key: key.clone() });
-            ops.push(Op::Delete { log, ranges: std::iter::once(*offset..offset + 1).collect() });
+            ops.push(reserved_logs::delete_op(log, *offset));
         }
         for (key, bytes) in self.new.iter().cloned() {
-            let body = Body::Batch { bytes, subject: Subject::default(), producer: None };
-            ops.push(Op::Append(Append {
-                log,
-                body,
-                targets: Vec::new(),
-                dedup_id: None,
-                rules: None,
-            }));
+            ops.push(reserved_logs::append_batch_op(log, std::iter::once((Bytes::new(), bytes))));
             ops.push(Op::PutEnd { log, table, key });
         }
         ops
@@ -202,12 +174,11 @@ mod tests {
 
     #[test]
     fn pages_hold_the_latest_version_of_each_id_until_it_expires() {
-        let (engine, log) = (&storage::memory::MemoryEngine::new(), LogId(1));
+        let (engine, log) = (&storage::memory::MemoryEngine::new(), ID_PAGES);
         let write = |ops| {
-            let write = storage::WriteBatch { ops, mode: WriteMode::Durable };
+            let write = storage::WriteBatch { ops, mode: storage::WriteMode::Durable };
             engine.submit(write, Box::new(|result| drop(result.unwrap())));
         };
-        write(create_log(log).into());
         let mut expected = BTreeMap::new();
         for round in 1..=5_u8 {
             let idle = |number| IdleId {
@@ -219,14 +190,14 @@ mod tests {
             expected.extend(ids.iter().map(|idle| (idle.id.clone(), idle.clone())));
             while !ids.is_empty() {
                 let rewrite = Rewrite::adding(engine, ids.clone(), 0).unwrap();
-                write(rewrite.ops(log));
+                write(rewrite.ops(engine));
                 ids.drain(..rewrite.added.len());
             }
         }
         let all = || Page::list(engine, b"", 1_000);
         assert!(all().len() > STEP_PAGES);
         for expired_until_ms in [0, 3, 5] {
-            write(Rewrite::expiring(engine, all(), expired_until_ms).unwrap().ops(log));
+            write(Rewrite::expiring(engine, all(), expired_until_ms).unwrap().ops(engine));
             expected.retain(|_, idle| idle.updated_ms > expired_until_ms);
             let stored: Vec<_> = all().iter().flat_map(|page| page.read(engine).unwrap()).collect();
             assert!(stored.iter().eq(expected.values()));

@@ -10,7 +10,7 @@ use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
-use crate::id_archive::pages::{self, PAGE_BYTES, Page, Rewrite};
+use crate::id_archive::pages::{PAGE_BYTES, Page, Rewrite};
 use crate::id_archive::{ArchiveEvent, IdLookup};
 use crate::request_context::RequestContext;
 use crate::streams::source::read_error;
@@ -116,13 +116,7 @@ impl BrokerState {
         let Ok(rewrite) = rewrite.inspect_err(|error| report_failure(unix_ms, error)) else {
             return self.id_archive.end_step(&[]);
         };
-        let mut ops = Vec::new();
-        let log = pages::log(cx.engine()).unwrap_or_else(|| {
-            let log = self.allocate_log(&mut ops);
-            ops.extend(pages::create_log(log));
-            log
-        });
-        ops.extend(rewrite.ops(log));
+        let ops = rewrite.ops(cx.engine());
         if ops.is_empty() {
             return self.evict_ids(cx, &rewrite.added);
         }
