@@ -150,3 +150,17 @@ def test_new_limit_in_bytes_counts_the_messages_from_before_a_restart(own_server
     Management.of(own_server).put("policies", "/", "small", pattern="latest", definition={"max-length-bytes": 11})
     wait_until(lambda: length(own_server, "latest") == 2, "the oldest message is dropped")
     assert drain(own_server, "latest") == [b"second", b"third"]
+
+
+def test_ttl_of_a_delayed_message_starts_when_it_enters_its_queue(own_server):
+    declare(own_server, "reminders")
+    with open_channel(own_server) as channel:
+        channel.exchange_declare("later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"})
+        channel.queue_bind("reminders", "later")
+        channel.confirm_delivery()
+        properties = pika.BasicProperties(delivery_mode=2, expiration="3000", headers={"x-delay": 2000})
+        channel.basic_publish("later", "", b"late", properties)
+    own_server.kill()
+    let_time_pass(5, "the delay and the TTL would both have ended")
+    own_server.start()
+    assert wait_until(lambda: drain(own_server, "reminders"), "the message has arrived") == [b"late"]

@@ -87,6 +87,13 @@ impl BrokerHandle {
         let route = self.route_with(cx, &message.address, &publish.extra_addresses);
         publish.routing_headers = routing_headers_of(cx, &route, &message);
         publish.record = message.record;
+        // The TTL of a message for queues starts when it enters them, even if that is late.
+        if is_for_declared_exchange(&publish.to)
+            && let Some(properties) = &mut publish.record.properties
+            && let Some(expiry) = &mut properties.expires_at_ms
+        {
+            *expiry = expiry.saturating_add(cx.engine().clock_ms().saturating_sub(at_ms));
+        }
         let entry = DueEntry { entry, at_ms, partition: publish.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
@@ -271,7 +278,11 @@ fn can_store(cx: &RequestContext<'_>) -> bool {
 fn reaches_nothing(routed: &RoutedPublish) -> bool {
     let RoutedPublish { message, route, chained_routes, targets, .. } = routed;
     let queues = targets.accepted.len() + targets.dead_lettered.len();
-    matches!(&message.address, Address::Subject(exchange, _) if declared_name(exchange).is_some())
+    is_for_declared_exchange(&message.address)
         && !shared_route(route, chained_routes).shared
         && count_receivers(route, chained_routes, queues) == 0
+}
+
+fn is_for_declared_exchange(to: &Address) -> bool {
+    matches!(to, Address::Subject(exchange, _) if declared_name(exchange).is_some())
 }
