@@ -201,14 +201,9 @@ fn stored_bytes(broker: &TestBroker) -> isize {
     let bytes = bytes.map(|(bytes, batches)| bytes + batches * STORED_BATCH);
     let reserved = broker::RESERVED_LOGS.into_iter().filter_map(|log| {
         let limits = storage::ReadLimits { max_bytes: 1 << 30, include_pinned: false };
-        let bounds = broker.engine.bounds(log)?;
-        let batches = broker.engine.read(log, bounds.first, limits).unwrap();
-        // Each record was a batch of its own before the scheduler sorted it.
-        Some(
-            batches.iter().map(|batch| batch.bytes.len() as u64).sum::<u64>()
-                + bounds.records * STORED_BATCH,
-        )
+        Some(broker.engine.read(log, broker.engine.bounds(log)?.first, limits).unwrap())
     });
+    let reserved = reserved.flatten().map(|batch| batch.bytes.len() as u64 + STORED_BATCH);
     isize::try_from(bytes.chain(reserved).sum::<u64>()).unwrap()
 }
 
