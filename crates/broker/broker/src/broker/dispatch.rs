@@ -8,6 +8,7 @@ use broker_api::{
     RequestId,
 };
 
+use super::Broker;
 use super::handle::BrokerHandle;
 use super::handlers::access::admission::Lifetime;
 use super::handlers::access::authorize::reject_denied;
@@ -75,6 +76,18 @@ impl BrokerHandle {
             };
             request = kept;
         }
+        self.execute(cx, &broker, reply_to, request);
+    }
+
+    /// Executes an authorized request.
+    #[inline]
+    fn execute(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        broker: &Broker,
+        reply_to: ReplyTo,
+        request: Request,
+    ) {
         // A settlement needs no order with the publishes, because it can overtake queued writes.
         if !matches!(request, Request::Publish(_) | Request::Settle(_)) {
             self.submit_batch(cx.sink);
@@ -154,7 +167,7 @@ impl BrokerHandle {
                 state.request(cx, reply_to, other);
                 state.announce_interest(cx);
                 if let Some(before) = before {
-                    state.account_request(cx, conn, before);
+                    state.account_request(cx, reply_to.conn, before);
                 }
             }
         }

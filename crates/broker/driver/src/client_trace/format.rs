@@ -80,15 +80,7 @@ pub(crate) fn request(request: &Request) -> String {
     match request {
         Request::Authenticate(auth) => authenticate(auth),
         Request::SelectTenant(name) => format!("select tenant {}", text(name)),
-        Request::Publish(publish) => {
-            let bytes = publish.record.payload().len();
-            match &publish.to {
-                Address::Subject(exchange, subject) => {
-                    format!("publish {subject}{}, {bytes} bytes", in_exchange(exchange))
-                }
-                Address::Queue(name) => format!("publish to queue {}, {bytes} bytes", text(name)),
-            }
-        }
+        Request::Publish(request) => publish(request),
         Request::PublishSystem(_) => "publish a system event".to_owned(),
         Request::Append(append) => {
             let (to, bytes) = (stream(&append.stream), append.batch.len());
@@ -177,6 +169,16 @@ pub(crate) fn request(request: &Request) -> String {
         Request::InitProducerId => "request a producer id".to_owned(),
         Request::DescribePolicy => "describe users".to_owned(),
         Request::ChangePolicy(_) => "change users".to_owned(),
+    }
+}
+
+fn publish(request: &broker_api::Publish) -> String {
+    let bytes = request.record.payload().len();
+    match &request.to {
+        Address::Subject(exchange, subject) => {
+            format!("publish {subject}{}, {bytes} bytes", in_exchange(exchange))
+        }
+        Address::Queue(name) => format!("publish to queue {}, {bytes} bytes", text(name)),
     }
 }
 
