@@ -92,7 +92,7 @@ class Client:
         headers = "NATS/1.0\r\n{}: {}\r\n\r\n".format(*message.header) if message.header else ""
         length = message.size - len(message.subject)
         if self.server.is_robustmq:
-            length -= 27 + (16 + len(headers) + PARSED_BYTES[message.header[0]] if headers else 0)
+            length -= 12 + (16 + len(headers) + PARSED_BYTES[message.header[0]] if headers else 0)
         else:
             length -= 30 + (4 + len(headers) if headers else 0)
         return message.subject, headers, message.label.ljust(length, ".")
