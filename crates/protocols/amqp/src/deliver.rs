@@ -56,7 +56,7 @@ pub(crate) struct Outgoing<'a> {
 
 impl OpenConnection {
     /// Sends deliveries to this connection's consumers. Deliveries for a cancelled consumer are
-    /// requeued.
+    /// requeued, or count as dropped if they need no acknowledgement.
     pub(crate) fn on_deliveries(&mut self, cx: &mut Context<'_>, deliveries: &[Delivery]) {
         let mut undelivered = Vec::new();
         for delivery in deliveries {
@@ -64,8 +64,10 @@ impl OpenConnection {
             for number in delivery.matched.as_slice() {
                 delivered |= self.deliver(cx, *number, delivery);
             }
-            if !delivered {
-                undelivered.extend(delivery.tag);
+            match delivery.tag {
+                _ if delivered => {}
+                Some(tag) => undelivered.push(tag),
+                None => cx.out.dropped.push(delivery.message.clone()),
             }
         }
         settle(cx, undelivered, Settlement::RequeueUndelivered);

@@ -88,6 +88,8 @@ pub(crate) enum PushResult {
     DeadLettered,
     /// The queue has used up its share of the memory for transient messages.
     NoMemory,
+    /// The queue was deleted after the message was routed.
+    NoQueue,
 }
 
 impl Backlog {
@@ -207,7 +209,7 @@ impl Queues {
         mut entry: QueueEntry,
         client_hash: impl FnOnce(ConnId) -> Option<u64>,
     ) -> PushResult {
-        let Some(queue) = self.map.get(&id) else { return PushResult::Accepted };
+        let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
         let rejected = !entry.is_admitted && queue.would_reject(entry.bytes());
         let dead_letters = rejected && options.overflow == broker_api::Overflow::RejectPublishDlx;
@@ -227,7 +229,7 @@ impl Queues {
             return PushResult::Rejected;
         }
         let random = next_random(&mut self.random);
-        let Some(queue) = self.map.get_mut(&id) else { return PushResult::Accepted };
+        let Some(queue) = self.map.get_mut(&id) else { return PushResult::NoQueue };
         let is_stamped = entry.message().is_some_and(|message| has_queue_ttl(message));
         if let Some(message) = entry.message().cloned() {
             entry.key = queue.strategy.key(random, &message, client_hash);

@@ -194,7 +194,7 @@ impl<R: BrokerApi> Worker<R> {
             self.table.on_dropped(
                 slot,
                 &message,
-                "it exceeds the client's size limit or its queue is full",
+                "it exceeds the client's size limit, its queue is full or its channel has closed",
             );
         }
         if let Some(limit) = out.oversized.take() {

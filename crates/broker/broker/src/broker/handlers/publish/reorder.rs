@@ -70,7 +70,7 @@ impl BrokerState {
         let message = pending.message.clone();
         let record = pending.queued_record();
         let stored = record.map(|(log, appended)| (log, appended.base));
-        let (mut taken, mut rejected, mut full) = (false, false, false);
+        let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
         // A queue counts the messages that it dead-letters.
         let mut is_dropped = pending.rejected && pending.dead_lettered.is_empty();
         let mut note = |pushed| match pushed {
@@ -78,6 +78,7 @@ impl BrokerState {
             PushResult::Rejected => (rejected, is_dropped) = (true, true),
             PushResult::DeadLettered => rejected = true,
             PushResult::NoMemory => full = true,
+            PushResult::NoQueue => deleted = true,
         };
         let is_admitted = pending.dead_letter.as_deref().is_some_and(|dead| dead.is_kept)
             || matches!(pending.atomic, Some(AtomicRole::Member));
@@ -107,6 +108,12 @@ impl BrokerState {
                 *queue,
                 QueueEntry::transient(message.clone(), 0),
             );
+        }
+        if deleted {
+            // The deletion has not seen the message, so its publisher must learn that it is unrouted.
+            for targets in [&mut pending.durable, &mut pending.transient] {
+                targets.retain(|target| self.queues.get(target.queue).is_some());
+            }
         }
         if is_dropped && pending.request_id().is_none() {
             // No publisher learns of the rejection.
