@@ -43,6 +43,9 @@ const OPEN_BATCH_BYTES_MAX: usize = 1 << 20;
 /// An open batch with several subjects is closed at this size in bytes, because a reader of one
 /// subject must load the whole batch.
 const MIXED_BATCH_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of an open batch of a memory log with a byte limit, in bytes. One visible record keeps
+/// its whole batch in memory, and the limit counts only that record.
+const VOLATILE_BATCH_BYTES_MAX: usize = 512;
 /// Maximum number of acknowledged ranges, and of pending records, per cursor.
 const CURSOR_RANGES_MAX: usize = 4096;
 
@@ -660,6 +663,17 @@ impl<'a, P: Location> Planner<'a, P> {
                     .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
                 Appended { base, last: base, queue_offsets, ..Appended::default() }
             }
+            Body::Records(records) if targets.is_empty() && self.has_small_batches(log) => {
+                let (base, count) = (row.next, records.len() as u64);
+                for record in records {
+                    let (body, targets) = (Body::Record(record), Vec::new());
+                    self.append(
+                        Append { log, body, targets, dedup_id: None, rules: None },
+                        durable,
+                    );
+                }
+                Appended { base, last: base + count - 1, ..Appended::default() }
+            }
             Body::Records(records) => self.append_records(log, records, targets, durable, volatile),
             Body::Batch { bytes, subject, producer } => {
                 self.append_batch(log, bytes, subject, producer, targets, durable, volatile)
@@ -780,8 +794,13 @@ impl<'a, P: Location> Planner<'a, P> {
     /// offset. Returns the index of the next record in the open batch.
     fn prepare_open_batch(&mut self, log: LogId, bytes: usize) -> u32 {
         let next = self.pending_log_mut(log).row.next;
+        let is_too_large = |open_batch: &OpenBatch| {
+            open_batch.volatile
+                && open_batch.bytes + bytes > VOLATILE_BATCH_BYTES_MAX
+                && self.has_small_batches(log)
+        };
         match self.open_batches.get(&log) {
-            Some(open_batch) if open_batch.can_append(next, bytes) => {
+            Some(open_batch) if open_batch.can_append(next, bytes) && !is_too_large(open_batch) => {
                 u32::try_from(open_batch.records.len())
                     .expect("the byte limit bounds the record count")
             }
@@ -791,6 +810,12 @@ impl<'a, P: Location> Planner<'a, P> {
             }
             None => 0,
         }
+    }
+
+    /// Returns `true` if [`VOLATILE_BATCH_BYTES_MAX`] applies to a log.
+    fn has_small_batches(&self, log: LogId) -> bool {
+        self.row(log).is_some_and(|row| row.mode == WriteMode::Memory)
+            && self.policy(log).is_some_and(|policy| policy.max_bytes.is_some())
     }
 
     /// Closes the open batch of a log.

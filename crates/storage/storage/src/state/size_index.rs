@@ -22,6 +22,7 @@ const INDEX_OVERHEAD: usize = 768;
 const MEMORY_MAX: usize = 4 << 20;
 /// The same limit while all indexes together exceed [`TOTAL_MEMORY_MAX`].
 const MEMORY_MAX_OVER_BUDGET: usize = 64 << 10;
+/// The memory of all indexes together from which the lower limit per index applies.
 const TOTAL_MEMORY_MAX: u64 = 64 << 20;
 /// The number of joined runs that fill the byte limit of a log.
 const JOINED_RUNS: u64 = 16_384;
