@@ -35,8 +35,7 @@ pub(crate) fn append_op(log: LogId, key: Bytes, value: Bytes) -> Op {
 /// Returns the append of keys and values as a batch of their own.
 pub(crate) fn append_batch_op(log: LogId, records: impl Iterator<Item = (Bytes, Bytes)>) -> Op {
     let records = (0..).zip(records).map(|(offset, (key, value))| (offset, 0, encode(key, value)));
-    // The engine can keep the batch in memory, so it must have no spare capacity.
-    let bytes = Bytes::copy_from_slice(&batch::build(records, true));
+    let bytes = batch::build(records, true);
     append(log, Body::Batch { bytes, subject: Subject::NONE, producer: None })
 }
 

@@ -201,9 +201,11 @@ fn stored_bytes(broker: &TestBroker) -> isize {
     let bytes = bytes.map(|(bytes, batches)| bytes + batches * STORED_BATCH);
     let reserved = broker::RESERVED_LOGS.into_iter().filter_map(|log| {
         let limits = storage::ReadLimits { max_bytes: 1 << 30, include_pinned: false };
-        Some(broker.engine.read(log, broker.engine.bounds(log)?.first, limits).unwrap())
+        let batches = broker.engine.read(log, broker.engine.bounds(log)?.first, limits).unwrap();
+        // The scheduler deletes batches, and the engine's list of them shrinks only at a quarter.
+        let overhead = STORED_BATCH * if log == broker::RESERVED_LOGS[0] { 3 } else { 1 };
+        Some(batches.iter().map(|batch| batch.bytes.len() as u64 + overhead).sum::<u64>())
     });
-    let reserved = reserved.flatten().map(|batch| batch.bytes.len() as u64 + STORED_BATCH);
     isize::try_from(bytes.chain(reserved).sum::<u64>()).unwrap()
 }
 

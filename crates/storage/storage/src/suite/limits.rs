@@ -15,7 +15,6 @@ pub(super) const ALL: &[Case] = &[
     byte_limit_removes_single_records,
     byte_limit_removes_client_batch_whole,
     deleted_records_free_their_bytes,
-    memory_log_frees_the_neighbors_of_a_visible_record,
     full_log_that_discards_new_keeps_its_records,
     full_log_accepts_replacement_that_is_not_larger,
     full_log_acknowledges_repeated_batch,
@@ -63,15 +62,6 @@ fn deleted_records_free_their_bytes(engine: &dyn Engine) {
     }
     commit_ok(engine, [sized("fast", 70)]);
     assert_eq!(visible(engine), (0..=100).step_by(2).collect::<Vec<_>>());
-}
-
-fn memory_log_frees_the_neighbors_of_a_visible_record(engine: &dyn Engine) {
-    let create = Op::CreateLog { log: LOG, mode: crate::WriteMode::Memory, first: 0 };
-    let policy = limit(100_000, DiscardPolicy::Old);
-    commit_ok(engine, [create, Op::SetRetention { log: LOG, policy }]);
-    commit_ok(engine, [70; 200].map(|size| sized("a", size)));
-    commit_ok(engine, [Op::Delete { log: LOG, ranges: ranges::of(1..200) }]);
-    assert!(engine.bounds(LOG).expect("the log exists").stored_bytes < 1_000);
 }
 
 fn full_log_that_discards_new_keeps_its_records(engine: &dyn Engine) {
@@ -130,4 +120,21 @@ pub(super) fn measured_sizes_survive_restarts(reopen: impl Fn() -> Arc<dyn Engin
     commit_ok(engine.as_ref(), [sized("a", 13)]);
     assert_eq!((visible(engine.as_ref()), bytes(engine.as_ref())), (vec![4, 5, 6], 40));
     engine.close();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// This is no conformance case, because a replica stores a memory log like any other.
+    #[test]
+    fn memory_log_frees_the_neighbors_of_a_visible_record() {
+        let engine = &crate::memory::MemoryEngine::new();
+        let create = Op::CreateLog { log: LOG, mode: crate::engine::WriteMode::Memory, first: 0 };
+        let policy = limit(100_000, DiscardPolicy::Old);
+        commit_ok(engine, [create, Op::SetRetention { log: LOG, policy }]);
+        commit_ok(engine, [70; 200].map(|size| sized("a", size)));
+        commit_ok(engine, [Op::Delete { log: LOG, ranges: ranges::of(1..200) }]);
+        assert!(engine.bounds(LOG).expect("the log exists").stored_bytes < 1_000);
+    }
 }
