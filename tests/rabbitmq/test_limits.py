@@ -42,7 +42,8 @@ class QueueSequence:
         self.history.append(f"{method} {summary or arguments}: {theirs[0]}")
         if ours[0] == theirs[0] == "delivered":
             # The headers can differ, because a message can exceed a limit at the moment when it expires.
-            ours, theirs = ((kind, got["body"].strip(), got["message_count"]) for kind, got in (ours, theirs))
+            # After a restart, the count in get-ok can include expired messages that are still being read.
+            ours, theirs = ((kind, got["body"].strip()) for kind, got in (ours, theirs))
         self.compare(ours, theirs)
         return ours[0]
 
