@@ -96,7 +96,10 @@ fn encoding(field: &FieldDescriptor) -> String {
         Kind::Double => "double",
         Kind::Message(message) if message.is_map_entry() => {
             let (key, value) = (message.get_field(1), message.get_field(2));
-            let is_flat = |field: &FieldDescriptor| !field.is_map();
+            // A message that is marked as an entry by hand can have itself as its value.
+            let is_flat = |field: &FieldDescriptor| {
+                !field.kind().as_message().is_some_and(MessageDescriptor::is_map_entry)
+            };
             let parts = key.iter().chain(&value).filter(|field| is_flat(field)).map(encoding);
             return format!("map of {}", parts.collect::<Vec<_>>().join(" to "));
         }
@@ -217,6 +220,13 @@ mod tests {
         );
         assert!(parse("message M { string a = 1; }").unwrap().can_read(&old).is_err());
         assert!(parse("message N { int32 a = 1; }").unwrap().can_read(&old).is_err());
+    }
+
+    #[test]
+    fn protobuf_map_entry_that_contains_itself_is_compared() {
+        let entry = "message E { option map_entry = true; string key = 1; E value = 2; }";
+        let schema = parse(&format!("{entry} message M {{ E e = 1; }}")).unwrap();
+        assert_eq!(schema.can_read(&schema), Ok(()));
     }
 
     #[test]
