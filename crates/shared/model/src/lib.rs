@@ -14,6 +14,7 @@
 //! sharded   hash tables that grow in small steps
 //! packed    an ordered map with little overhead per entry
 //! sorted_set    a set with constant-time snapshots
+//! json_memory   the memory of parsed JSON
 //! log_throttle  a rate limit for log lines
 //! ```
 //!
@@ -27,6 +28,7 @@ pub mod fields;
 pub mod filter;
 pub mod index;
 pub mod intern;
+pub mod json_memory;
 pub mod limits;
 pub mod log_throttle;
 pub mod packed;

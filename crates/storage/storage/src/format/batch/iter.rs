@@ -180,6 +180,10 @@ impl<'a> RawRecord<'a> {
     }
 }
 
+/// Maximum number of headers of a decoded record, each of which grows from 2 bytes to 64. It is the
+/// highest value of `limits.max_headers`, with room for the headers that the server adds.
+const DECODED_HEADERS_MAX: usize = 66_560;
+
 /// The key and value of a record, and its headers before they are parsed.
 pub(super) struct RawTail<'a> {
     pub(super) key: Option<&'a [u8]>,
@@ -220,6 +224,9 @@ impl<'a> RawTail<'a> {
         timestamp_ms: i64,
         block: &Bytes,
     ) -> Result<RecordView, BatchError> {
+        if self.header_count > DECODED_HEADERS_MAX {
+            return Err(BatchError::Record);
+        }
         let slice = |part: &[u8]| block.slice_ref(part);
         let mut headers = Vec::with_capacity(self.header_count);
         self.each_header(|name, value| headers.push((slice(name), value.map(slice))))?;
