@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    Authenticated, ConnId, Input, Now, Outbox, Peer, Protocol, Reply, Request, RequestError, Seed,
+    AccessRequest, Authenticated, ConnId, Input, Now, Outbox, Peer, Protocol, Reply, Request,
+    RequestError, Seed,
 };
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
@@ -34,7 +35,9 @@ fuzz_target!(|data: &[u8]| {
         && let Some((id, request)) = out.requests.pop()
     {
         let reply = match request {
-            Request::Authenticate(_) => Reply::Authenticated(Authenticated::default()),
+            Request::Access(AccessRequest::Authenticate(_)) => {
+                Reply::Authenticated(Authenticated::default())
+            }
             _ => Reply::Error(RequestError::NotFound),
         };
         if let Some(id) = id {

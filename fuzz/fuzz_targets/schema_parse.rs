@@ -8,7 +8,9 @@
 use std::any::Any;
 use std::time::Instant;
 
-use broker_api::{ConnId, Coordinator, Effects, Now, Request, RequestId, Requester};
+use broker_api::{
+    ConnId, Coordinator, Effects, Now, Request, RequestId, Requester, ServiceRequest,
+};
 use libfuzzer_sys::fuzz_target;
 use schema_registry::{ApiRequest, Registry, RegistryCoordinator};
 
@@ -34,7 +36,7 @@ fuzz_target!(|data: &[u8]| {
         let text = String::from_utf8_lossy(text);
         let body = serde_json::json!({ "schemaType": format, "schema": text }).to_string();
         let Ok(outcome) = post("/subjects/s/versions", &body) else { continue };
-        if let Some(Request::Coordinator(write)) = outcome.write {
+        if let Some(Request::Service(ServiceRequest::Coordinator(write))) = outcome.write {
             let now = Now { instant: Instant::now(), unix_ms: 0 };
             let conn = ConnId { worker: 0, slot: 0, generation: 0 };
             let from = Requester { conn, request_id: RequestId(0) };

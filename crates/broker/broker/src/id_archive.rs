@@ -13,7 +13,10 @@ pub(crate) mod pages;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, IdleId, Operation, Request, RequestError, TransactionalIds};
+use broker_api::{
+    ConnId, IdleId, Operation, Request, RequestError, ServiceRequest, TransactionalIds,
+    WriteRequest,
+};
 use bytes::Bytes;
 use storage::ReadError;
 
@@ -69,10 +72,10 @@ pub(crate) enum ArchiveEvent {
 /// Returns the transactional id that must be in memory for a request, if it exists.
 #[inline]
 pub(crate) fn transactional_id(request: &Request) -> Option<&Bytes> {
-    if let Request::Append(append) = request {
+    if let Request::Write(WriteRequest::Append(append)) = request {
         return append.transaction.as_ref().map(|transaction| &transaction.id);
     }
-    let Request::Coordinator(command) = request else { return None };
+    let Request::Service(ServiceRequest::Coordinator(command)) = request else { return None };
     let has_id = matches!(command.operation, Operation::Transact | Operation::DescribeTransaction);
     (has_id && !command.key.is_empty()).then_some(&command.key)
 }

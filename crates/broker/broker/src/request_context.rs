@@ -127,13 +127,16 @@ impl RequestContext<'_> {
     /// Writes `ops` durably and then replies. If the write fails, the resources that it creates are
     /// rolled back.
     pub(crate) fn reply_after(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
-        self.reply_after_write(None, ops, reply_to, reply);
+        self.write_then(None, ops, reply_to, move || EventKind::Reply { reply_to, reply });
     }
 
     /// Like [`Self::reply_after`], for a change of streams or shared consumers, which covers
     /// the catalog and their partitions.
     pub(crate) fn reply_after_catalog_change(&self, ops: Vec<Op>, reply_to: ReplyTo, reply: Reply) {
-        self.reply_after_write(Some(CrossScopeWrite::Catalog), ops, reply_to, reply);
+        self.write_then(Some(CrossScopeWrite::Catalog), ops, reply_to, move || EventKind::Reply {
+            reply_to,
+            reply,
+        });
     }
 
     /// Like [`Self::reply_after_catalog_change`], for a change that gives `log` a byte limit. The
@@ -145,25 +148,17 @@ impl RequestContext<'_> {
         reply_to: ReplyTo,
         reply: Reply,
     ) {
-        let (kind, create) = (Some(CrossScopeWrite::Catalog), PendingCreate::new(reply_to, &ops));
-        self.shared.submit_as(
-            kind,
-            ops,
-            WriteMode::Durable,
-            self.worker,
-            move |result| match result {
-                Ok(_) => Measurement::start(vec![log], Some((reply_to, reply))).into(),
-                Err(error) => EventKind::create_failed(create, &error),
-            },
-        );
+        self.write_then(Some(CrossScopeWrite::Catalog), ops, reply_to, move || {
+            Measurement::start(vec![log], Some((reply_to, reply))).into()
+        });
     }
 
-    fn reply_after_write(
+    fn write_then(
         &self,
         kind: Option<CrossScopeWrite>,
         ops: Vec<Op>,
         reply_to: ReplyTo,
-        reply: Reply,
+        on_stored: impl FnOnce() -> EventKind + Send + 'static,
     ) {
         let create = PendingCreate::new(reply_to, &ops);
         self.shared.submit_as(
@@ -172,7 +167,7 @@ impl RequestContext<'_> {
             WriteMode::Durable,
             self.worker,
             move |result| match result {
-                Ok(_) => EventKind::Reply { reply_to, reply },
+                Ok(_) => on_stored(),
                 Err(error) => EventKind::create_failed(create, &error),
             },
         );

@@ -78,7 +78,7 @@ impl ResourcePolicies {
         let name = match declared {
             Declare::Queue(queue) if !is_shared_queue(&queue.name) => &queue.name,
             Declare::Exchange(exchange) => &exchange.name,
-            Declare::Queue(_) | Declare::Stream(_) | Declare::View(_) | Declare::Partitions(_) => {
+            Declare::Queue(_) => {
                 return None;
             }
         };

@@ -11,7 +11,9 @@ pub(crate) mod format;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use broker_api::{ConnId, Credentials, Request, ShardId, ShardRequest};
+use broker_api::{
+    AccessRequest, ConnId, Credentials, Request, SessionRequest, ShardId, ShardRequest,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
@@ -70,7 +72,7 @@ impl TraceFilter {
     pub(crate) fn identify(&self, conn: ConnId, request: &Request) {
         let Some(client) = &self.client else { return };
         let is = |name: &Bytes| *name == client.name;
-        let is_client = if let Request::Authenticate(auth) = request {
+        let is_client = if let Request::Access(AccessRequest::Authenticate(auth)) = request {
             is(&auth.client)
                 || matches!(&auth.credentials, Credentials::Password { user, .. } if is(user))
         } else if let Request::Shard(request) = request
@@ -79,7 +81,7 @@ impl TraceFilter {
             let user = login.identity.as_ref().map(|identity| identity.user.as_bytes());
             is(&login.client) || user == Some(&client.name[..])
         } else {
-            matches!(request, Request::AttachSession(claim) if is(&claim.name))
+            matches!(request, Request::Session(SessionRequest::Attach(claim)) if is(&claim.name))
         };
         if is_client {
             client.conns().insert(conn);
@@ -124,7 +126,10 @@ mod tests {
         let login = |user: &'static str, client: &'static str| {
             let credentials =
                 Credentials::Password { user: user.into(), password: Secret("x".into()) };
-            Request::Authenticate(Authenticate::new(credentials, client.into()))
+            Request::Access(AccessRequest::Authenticate(Authenticate::new(
+                credentials,
+                client.into(),
+            )))
         };
         trace.add(conn(1));
         trace.identify(conn(2), &login("ada", "x"));

@@ -1,6 +1,6 @@
 //! A router's copy of the placements: the shards of the streams that are not at their tenant's home.
 
-use broker_api::{PlacementChange, ShardId, StreamPlacement, StreamRef};
+use broker_api::{PlacementChange, ShardId, StreamKey, StreamPlacement};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::index::FilterIndex;
@@ -13,22 +13,6 @@ type StreamId = [u8; 16];
 
 /// The approximate memory of a placement in the maps, without its lists.
 const ENTRY_BYTES: usize = 320;
-
-/// A stream or view, by name or by id.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum StreamKey<'a> {
-    Name(&'a [u8]),
-    Id(&'a StreamId),
-}
-
-impl<'a> From<&'a StreamRef> for StreamKey<'a> {
-    fn from(stream: &'a StreamRef) -> Self {
-        match stream {
-            StreamRef::Name(name) => Self::Name(name),
-            StreamRef::Id(id) => Self::Id(id),
-        }
-    }
-}
 
 /// The placement of one stream or view.
 #[derive(Debug)]

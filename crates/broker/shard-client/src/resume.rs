@@ -12,7 +12,9 @@ mod tags;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, Settle, Settlement};
+use broker_api::{
+    ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, SessionRequest, Settle, Settlement,
+};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
@@ -252,7 +254,7 @@ impl Resumption {
     ) -> Option<NumberedRequest> {
         let mut is_dropped = false;
         let sent = self.update(conn, |connection| {
-            if let Request::Settle(settle) = &mut request {
+            if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
                 connection.tags.on_settle(settle);
             }
             if connection.phase == Phase::Active {
@@ -355,7 +357,10 @@ impl Resumption {
         host: &mut dyn Host,
     ) -> Option<(ConnId, ResumeStep)> {
         if let Some((conn, tag)) = self.acknowledgements.pop_front() {
-            let settle = Request::Settle(Settle { tags: vec![tag], outcome: Settlement::Ack });
+            let settle = Request::Session(SessionRequest::Settle(Settle {
+                tags: vec![tag],
+                outcome: Settlement::Ack,
+            }));
             return Some((conn, ResumeStep::Request((None, settle))));
         }
         let Some(&conn) = self.ready.front() else {

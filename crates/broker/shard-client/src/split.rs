@@ -1,8 +1,9 @@
 //! Splits a request over several shards, and merges their replies.
 
 use broker_api::{
-    InspectStreams, PartitionOffset, Read, ReadItem, ReadOutcome, Reply, Request, RequestError,
-    ShardId, StartPosition, StreamDetail, StreamPage, StreamRef, StreamSelector, Tail, TailBatch,
+    InspectStreams, PartitionOffset, Read, ReadItem, ReadOutcome, ReadRequest, Reply, Request,
+    RequestError, ShardId, StartPosition, StreamDetail, StreamPage, StreamRef, StreamSelector,
+    Tail, TailBatch,
 };
 use bytes::Bytes;
 
@@ -49,7 +50,7 @@ pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     let count = groups.len().max(1);
     let part = |(shard, items)| {
         let (min_bytes, max_bytes) = (min_bytes.div_ceil(count), max_bytes.div_ceil(count));
-        (shard, Request::Read(Read { items, min_bytes, max_bytes, wait_ms }))
+        (shard, Request::Read(ReadRequest::Batches(Read { items, min_bytes, max_bytes, wait_ms })))
     };
     (Merge::Read(positions, max_bytes), groups.into_iter().map(part).collect())
 }
@@ -141,7 +142,7 @@ pub(crate) fn split_tail(tail: &Tail, shards: &[ShardId]) -> Result<Parts, Reque
             StartPosition::Offsets(positions)
         };
         let (stream, filter) = (tail.stream.clone(), tail.filter.clone());
-        (shard, Request::Tail(Tail { stream, filter, from, ..*tail }))
+        (shard, Request::Read(ReadRequest::Tail(Tail { stream, filter, from, ..*tail })))
     };
     Ok(groups.into_iter().map(part).collect())
 }
@@ -194,7 +195,7 @@ pub(crate) fn merge_tail(
 /// Asks for the contents of the partitions on a page for which `shard_of` returns another shard.
 pub(crate) fn split_contents(
     page: StreamPage,
-    shard_of: impl Fn(&[u8], u32) -> Option<ShardId>,
+    shard_of: impl Fn(&Bytes, u32) -> Option<ShardId>,
 ) -> (Merge, Parts) {
     let (mut positions, mut parts) = (Vec::new(), Vec::new());
     for (at, details) in page.partitions.iter().enumerate() {
@@ -203,7 +204,10 @@ pub(crate) fn split_contents(
             let selector = StreamSelector::One(StreamRef::Name(name.clone()), details.partition);
             let detail = StreamDetail::Contents { subjects: None, deleted: false };
             positions.push(at);
-            parts.push((shard, Request::InspectStreams(InspectStreams { selector, detail })));
+            parts.push((
+                shard,
+                Request::Read(ReadRequest::Inspect(InspectStreams { selector, detail })),
+            ));
         }
     }
     (Merge::Contents(page, positions), parts)
@@ -229,7 +233,13 @@ pub(crate) fn merge_contents(
 pub(crate) fn split_usage(page: StreamPage, shards: &[ShardId]) -> (Merge, Parts) {
     let part = |shard: &ShardId| {
         let selector = StreamSelector::Page { overlapping: None, skip: 0, limit: 0 };
-        (*shard, Request::InspectStreams(InspectStreams { selector, detail: StreamDetail::Usage }))
+        (
+            *shard,
+            Request::Read(ReadRequest::Inspect(InspectStreams {
+                selector,
+                detail: StreamDetail::Usage,
+            })),
+        )
     };
     (Merge::Usage(page), shards.iter().map(part).collect())
 }

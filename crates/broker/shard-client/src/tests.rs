@@ -11,8 +11,8 @@ use broker::{
     TenantEventSender, TenantId,
 };
 use broker_api::{
-    AttachSession, ConnId, Delivery, Durability, Expiry, Notice, Now, Publish, Reply, Request,
-    RequestId, SendRetained, Subscribe, Will,
+    AttachSession, ConnId, Delivery, Durability, Expiry, Notice, Now, Publish, QueueRequest, Reply,
+    Request, RequestId, SendRetained, SessionRequest, Subscribe, Will,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -265,7 +265,12 @@ impl Cluster {
         let will = Some(Box::new(Will { delay_ms: 0, publish: message("a", 1) }));
         let (name, expiry) = ("client".into(), Expiry::After(0));
         let attach = AttachSession { name, clean: true, expiry, window: 1, will, claim: None };
-        self.broker.request(self.now, conn, Some(1), Request::AttachSession(attach));
+        self.broker.request(
+            self.now,
+            conn,
+            Some(1),
+            Request::Session(SessionRequest::Attach(attach)),
+        );
         self.run();
         assert_eq!(self.broker.worker.take(), ["1"]);
         conn
@@ -283,7 +288,7 @@ fn publish(subject: &'static str, bytes: usize) -> Request {
 }
 
 pub(crate) fn subscribe() -> Request {
-    Request::Subscribe(Subscribe {
+    Request::Session(SessionRequest::Subscribe(Subscribe {
         number: 1,
         exchange: Exchange::SHARED,
         filter: Filter::mqtt(&Bytes::from("a")).unwrap(),
@@ -294,7 +299,7 @@ pub(crate) fn subscribe() -> Request {
         exclusive: false,
         send_retained: SendRetained::Never,
         options_blob: Bytes::new(),
-    })
+    }))
 }
 
 #[test]
@@ -346,7 +351,7 @@ fn answers_wait_for_the_quorum_but_live_publishes_do_not() {
     let now = cluster.now;
     for node in [&mut cluster.leader, &mut cluster.broker] {
         let (reader, publisher) = (node.connect(now, 1), node.connect(now, 1));
-        node.request(now, reader, Some(1), Request::DescribeQueue("q".into()));
+        node.request(now, reader, Some(1), Request::Queue(QueueRequest::Describe("q".into())));
         node.request(now, reader, Some(2), publish("b", 1));
         node.request(now, publisher, Some(3), publish("b", 1));
     }
@@ -362,7 +367,12 @@ fn deposed_leader_closes_its_connections_without_answering() {
     let mut cluster = Cluster::new();
     cluster.has_quorum = false;
     let conn = cluster.leader.connect(cluster.now, 1);
-    cluster.leader.request(cluster.now, conn, Some(1), Request::DescribeQueue("q".into()));
+    cluster.leader.request(
+        cluster.now,
+        conn,
+        Some(1),
+        Request::Queue(QueueRequest::Describe("q".into())),
+    );
     let round = cluster.leader.gateway.take_confirm().unwrap();
     cluster.leader.gateway.on_confirmed(round, false, &mut cluster.leader.worker);
     cluster.run();

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use amqp_codec::{Method, Properties, ShortStr, basic, channel, connection};
 use broker_api::{
-    Binding, Consume, ExchangeDeclaration, Node, QueueDeclaration, Request, RequestId, Settlement,
+    Binding, Consume, ExchangeDeclaration, Node, QueueDeclaration, QueueRequest, Request,
+    RequestId, SessionRequest, Settlement,
 };
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -91,10 +92,10 @@ impl Consumer {
     /// Ends the consumer in the broker, without waiting for the reply.
     pub(crate) fn end(&self, cx: &mut Context<'_>, number: u32) {
         if self.direct_reply_to || self.stream.is_some() {
-            cx.out.send_oneway(Request::Unsubscribe(number));
+            cx.out.send_oneway(SessionRequest::Unsubscribe(number));
         }
         if !self.direct_reply_to {
-            cx.out.send_oneway(Request::Cancel(number));
+            cx.out.send_oneway(QueueRequest::Cancel(number));
         }
     }
 }
@@ -332,10 +333,10 @@ impl OpenConnection {
         channel: u16,
         method: (u16, u16),
         step: Continuation,
-        request: Request,
+        request: impl Into<Request>,
     ) {
         self.pending_method = Some(PendingMethod { channel, method, step });
-        cx.out.send_request(AWAITED, request);
+        cx.out.send_request(AWAITED, request.into());
     }
 
     /// Returns `true` if the request ID belongs to the pending method rather than to a publish.
@@ -364,7 +365,7 @@ impl OpenConnection {
             Some(window) => window,
             None => self.next_number(),
         };
-        cx.out.send_oneway(Request::SetPrefetch { prefetch_id, size });
+        cx.out.send_oneway(QueueRequest::SetPrefetch { prefetch_id, size });
         prefetch_id
     }
 
@@ -455,7 +456,7 @@ impl OpenConnection {
     ) -> Option<Consumer> {
         let consumer = self.consumers.remove(&number)?;
         if consumer.stream.is_some() {
-            cx.out.send_oneway(Request::Unsubscribe(number));
+            cx.out.send_oneway(SessionRequest::Unsubscribe(number));
         }
         if let Some(channel) = self.channel(consumer.channel) {
             channel.consumers.remove(&consumer.tag);

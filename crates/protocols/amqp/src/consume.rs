@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use amqp_codec::{ReplyCode, ShortStr, basic};
 use broker_api::{
-    Consume, Pull, QueueOptions, Reply, Request, RequestError, SendRetained, StartPosition,
-    Subscribe,
+    Consume, Pull, QueueOptions, QueueRequest, Reply, Request, RequestError, SendRetained,
+    SessionRequest, StartPosition, Subscribe,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -52,7 +52,7 @@ impl OpenConnection {
                 channel.prefetch_shared = qos.prefetch_count;
                 if let Some(prefetch_id) = channel.window {
                     let size = channel_window(qos.prefetch_count.into());
-                    cx.out.send_oneway(Request::SetPrefetch { prefetch_id, size });
+                    cx.out.send_oneway(QueueRequest::SetPrefetch { prefetch_id, size });
                 }
             } else {
                 channel.prefetch = qos.prefetch_count;
@@ -89,7 +89,7 @@ impl OpenConnection {
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self.consume_replies(cx, number, consume.no_ack, tag, consume.nowait);
         }
-        let request = Request::DescribeQueue(queue.clone().into_bytes());
+        let request = Request::Queue(QueueRequest::Describe(queue.clone().into_bytes()));
         let step =
             Continuation::ConsumeFrom(basic::Consume { queue, consumer_tag: tag, ..consume });
         self.submit(cx, number, CONSUME, step, request);
@@ -140,7 +140,8 @@ impl OpenConnection {
             priority: arguments.priority,
             prefetch_ids: window.into_iter().collect(),
         };
-        let request = Request::Consume(self.consume_request(cx, channel, request));
+        let request =
+            Request::Queue(QueueRequest::Consume(self.consume_request(cx, channel, request)));
         let step = Continuation::Consume(StartingConsumer { number, consumer, queue, nowait });
         self.submit(cx, channel, CONSUME, step, request);
         Ok(())
@@ -215,7 +216,7 @@ impl OpenConnection {
             stream: None,
         };
         let next = self.next_number();
-        let request = Request::Subscribe(Subscribe {
+        let request = Request::Session(SessionRequest::Subscribe(Subscribe {
             number: next,
             exchange: Exchange::SHARED,
             filter: Filter::literal(&subject),
@@ -226,7 +227,7 @@ impl OpenConnection {
             exclusive: false,
             send_retained: SendRetained::Never,
             options_blob: Bytes::new(),
-        });
+        }));
         let queue = ShortStr::default();
         let step =
             Continuation::Consume(StartingConsumer { number: next, consumer, queue, nowait });
@@ -260,8 +261,11 @@ impl OpenConnection {
         };
         let replies =
             self.consumers.get(&consumer).is_some_and(|consumer| consumer.direct_reply_to);
-        let request =
-            if replies { Request::Unsubscribe(consumer) } else { Request::Cancel(consumer) };
+        let request = if replies {
+            Request::Session(SessionRequest::Unsubscribe(consumer))
+        } else {
+            Request::Queue(QueueRequest::Cancel(consumer))
+        };
         let response =
             (!cancel.nowait).then_some(basic::CancelOk { consumer_tag: cancel.consumer_tag });
         let step = Continuation::Cancel { number: consumer, response };
@@ -276,7 +280,10 @@ impl OpenConnection {
         get: basic::Get,
     ) -> Result<(), AmqpError> {
         let queue = self.queue_name(number, &get.queue)?;
-        let request = Request::Pull(Pull { queue: queue.clone().into_bytes(), no_ack: get.no_ack });
+        let request = Request::Queue(QueueRequest::Pull(Pull {
+            queue: queue.clone().into_bytes(),
+            no_ack: get.no_ack,
+        }));
         let step = Continuation::Get { queue, no_ack: get.no_ack };
         let id = (basic::CLASS_ID, basic::Get::METHOD_ID);
         self.submit(cx, number, id, step, request);

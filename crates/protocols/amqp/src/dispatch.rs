@@ -1,7 +1,7 @@
 //! Dispatches the frames and methods of an open connection to their handlers.
 
 use amqp_codec::{Frame, Method, ReplyCode, access, basic, channel, confirm, connection, queue};
-use broker_api::{Close, Delete, Request};
+use broker_api::{AccessRequest, Close, Delete, QueueRequest, Request};
 
 use crate::channel::{Channel, ChannelSlot, ContentAssembler};
 use crate::connection::{Continuation, OpenConnection, PendingMethod};
@@ -267,7 +267,9 @@ impl OpenConnection {
             return self.close(cx);
         }
         if let Method::Connection(connection::Method::UpdateSecret(update)) = method {
-            let request = Request::Authenticate(self.client.reauthenticate(&update.new_secret));
+            let request = Request::Access(AccessRequest::Authenticate(
+                self.client.reauthenticate(&update.new_secret),
+            ));
             self.submit(cx, 0, method.id(), Continuation::UpdateSecret, request);
             return Ok(());
         }
@@ -284,7 +286,7 @@ impl OpenConnection {
             return Err(Termination::Close(Close::Done));
         }
         let id = (connection::CLASS_ID, connection::Close::METHOD_ID);
-        self.submit(cx, 0, id, Continuation::Close, Request::Delete(Delete::ExclusiveQueues));
+        self.submit(cx, 0, id, Continuation::Close, QueueRequest::Delete(Delete::ExclusiveQueues));
         Ok(())
     }
 }

@@ -130,7 +130,6 @@ pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<
         // The exchange that all protocols share has no options.
         Declare::Exchange(exchange) if exchange.name == "amq.topic" => return None,
         Declare::Exchange(exchange) => &exchange.arguments,
-        Declare::Stream(_) | Declare::View(_) | Declare::Partitions(_) => return None,
     };
     let arguments = Table::checked(arguments.clone()).ok()?;
     let kind = match arguments.view().get("x-queue-type") {

@@ -9,7 +9,7 @@
 //! ```
 
 use amqp_codec::{ContentHeader, Properties, ReplyCode, ShortStr, Value, basic};
-use broker_api::{AckLevel, Publish, Reply, Request, RequestError};
+use broker_api::{AckLevel, Publish, QueueRequest, Reply, Request, RequestError, WriteRequest};
 use bytes::Bytes;
 use model::record::Address;
 
@@ -60,7 +60,7 @@ impl OpenConnection {
             None => {
                 let name = Bytes::copy_from_slice(publish.exchange.as_bytes());
                 let step = Continuation::PublishTo(publish);
-                self.submit(cx, number, PUBLISH, step, Request::DescribeExchange(name));
+                self.submit(cx, number, PUBLISH, step, QueueRequest::DescribeExchange(name));
                 Ok(())
             }
         }
@@ -200,7 +200,7 @@ impl OpenConnection {
             let find = (!method.exchange.is_empty() && publish.delay_ms == 0).then(|| {
                 let mut probe = Box::new(publish.clone());
                 probe.record.value = None;
-                Request::FindQueues(probe)
+                Request::Write(WriteRequest::FindQueues(probe))
             });
             let exchange = detached(&method.exchange);
             let bytes = transaction.add(publish, exchange.clone(), returned, cx.now.unix_ms)?;

@@ -6,8 +6,8 @@
 
 use amqp_codec::{ReplyCode, ShortStr, basic, connection, exchange, queue};
 use broker_api::{
-    Close, Declare, Declared, ExchangeDeclaration, QueueDeclaration, QueueStatus, Reply, Request,
-    RequestError, RequestId,
+    Close, Declare, Declared, ExchangeDeclaration, QueueDeclaration, QueueRequest, QueueStatus,
+    Reply, Request, RequestError, RequestId,
 };
 
 use crate::arguments;
@@ -353,7 +353,7 @@ impl OpenConnection {
                 }
                 // The arguments differ only in their encoding, such as the width of an integer.
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
-                let request = Request::DescribeQueue(name.clone().into_bytes());
+                let request = Request::Queue(QueueRequest::Describe(name.clone().into_bytes()));
                 self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
                 Ok(())
             }
@@ -372,7 +372,8 @@ impl OpenConnection {
         match reply {
             Reply::Queue(_) => {
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
-                let request = Request::Declare(Declare::Queue(declaration.clone()));
+                let request =
+                    Request::Queue(QueueRequest::Declare(Declare::Queue(declaration.clone())));
                 self.submit(
                     cx,
                     number,

@@ -17,7 +17,7 @@ use amqp_codec::{
     decode_protocol_header, protocol_header,
 };
 use broker_api::{
-    Close, Input, Notice, Now, Outbox, Peer, Reply, Request, RequestError, RequestId, Session,
+    AccessRequest, Close, Input, Notice, Now, Outbox, Peer, Reply, RequestError, RequestId, Session,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -205,7 +205,7 @@ impl AmqpSession {
         self.stage = match (stage, method) {
             (Stage::Starting, connection::Method::StartOk(ok)) => {
                 let (client, request) = handshake::start_ok(ok)?;
-                cx.out.send_request(RequestId(0), Request::Authenticate(request));
+                cx.out.send_request(RequestId(0), AccessRequest::Authenticate(request));
                 Stage::Authenticating(Box::new(client))
             }
             (Stage::Tuning(client), connection::Method::TuneOk(ok)) => {
@@ -215,7 +215,10 @@ impl AmqpSession {
                 match handshake::tenant(&open, &client) {
                     None => self.open(cx, *client, params),
                     Some(tenant) => {
-                        cx.out.send_request(RequestId(0), Request::SelectTenant(tenant.clone()));
+                        cx.out.send_request(
+                            RequestId(0),
+                            AccessRequest::SelectTenant(tenant.clone()),
+                        );
                         Stage::SelectingVhost(client, params, tenant)
                     }
                 }

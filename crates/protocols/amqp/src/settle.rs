@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use amqp_codec::{ReplyCode, basic};
-use broker_api::{Delivery, DeliveryTag, Request, Settle, Settlement};
+use broker_api::{Delivery, DeliveryTag, Request, SessionRequest, Settle, Settlement};
 
 use crate::channel::ChannelSlot;
 use crate::connection::OpenConnection;
@@ -30,13 +30,13 @@ pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: 
     if tags.is_empty() {
         return;
     }
-    if let Some((None, Request::Settle(last))) = cx.out.requests.last_mut()
+    if let Some((None, Request::Session(SessionRequest::Settle(last)))) = cx.out.requests.last_mut()
         && last.outcome == outcome
     {
         last.tags.append(&mut tags);
         return;
     }
-    cx.out.send_oneway(Request::Settle(Settle { tags, outcome }));
+    cx.out.send_oneway(SessionRequest::Settle(Settle { tags, outcome }));
 }
 
 /// Requeues deliveries that were never sent to a consumer.

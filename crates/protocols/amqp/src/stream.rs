@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use amqp_codec::{Table, TableRef, Value};
 use broker_api::{
-    DeliveryTag, EXCHANGE_HEADER, Message, PartitionOffset, ROUTING_KEY_HEADER, Reply, Request,
-    RequestId, StartPosition, StreamRef, Tail,
+    DeliveryTag, EXCHANGE_HEADER, Message, PartitionOffset, QueueRequest, ROUTING_KEY_HEADER,
+    ReadRequest, Reply, Request, RequestId, StartPosition, StreamRef, Tail,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -120,13 +120,13 @@ impl StreamReader {
 
     /// Returns the next read, unless one is in flight.
     pub(crate) fn take_read(&mut self, number: u32) -> Option<Request> {
-        Some(Request::Tail(Tail {
+        Some(Request::Read(ReadRequest::Tail(Tail {
             number,
             known_partitions: self.from.as_ref()?.partitions(),
             from: self.from.take()?,
             stream: StreamRef::Name(self.name.clone()),
             filter: Filter::everything(WildcardScope::All),
-        }))
+        })))
     }
 
     fn accepts(&self, record: &Record) -> bool {
@@ -186,7 +186,7 @@ impl OpenConnection {
             reader.push(batch.messages);
             self.continue_stream(cx, number);
         } else if let Reply::Error(_) = reply {
-            cx.out.send_oneway(Request::Cancel(number));
+            cx.out.send_oneway(QueueRequest::Cancel(number));
             self.on_queue_deleted(cx, number);
         }
     }

@@ -2,7 +2,8 @@
 
 use amqp_codec::{ReplyCode, ShortStr, exchange, queue};
 use broker_api::{
-    BindTarget, Binding, Declare, Delete, ExchangeDeclaration, QueueDeclaration, Request,
+    BindTarget, Binding, Declare, Delete, ExchangeDeclaration, QueueDeclaration, QueueRequest,
+    Request,
 };
 use bytes::Bytes;
 
@@ -108,7 +109,7 @@ impl OpenConnection {
             }
             queue::Method::Purge(purge) => {
                 let name = self.queue_name(number, &purge.queue)?;
-                let request = Request::PurgeQueue(name.clone().into_bytes());
+                let request = Request::Queue(QueueRequest::Purge(name.clone().into_bytes()));
                 let step = Continuation::Purge { name, nowait: purge.nowait };
                 let id = id(queue::CLASS_ID, queue::Purge::METHOD_ID);
                 self.submit(cx, number, id, step, request);
@@ -116,11 +117,11 @@ impl OpenConnection {
             }
             queue::Method::Delete(delete) => {
                 let name = self.queue_name(number, &delete.queue)?;
-                let request = Request::Delete(Delete::Queue {
+                let request = Request::Queue(QueueRequest::Delete(Delete::Queue {
                     name: name.clone().into_bytes(),
                     if_unused: delete.if_unused,
                     if_empty: delete.if_empty,
-                });
+                }));
                 let step = Continuation::DeleteQueue { name, nowait: delete.nowait };
                 let id = id(queue::CLASS_ID, queue::Delete::METHOD_ID);
                 self.submit(cx, number, id, step, request);
@@ -164,7 +165,7 @@ impl OpenConnection {
             if predeclared(name.as_bytes()).is_some() {
                 return self.send_exchange_declare_ok(cx, number, nowait);
             }
-            let request = Request::DescribeExchange(name.clone().into_bytes());
+            let request = Request::Queue(QueueRequest::DescribeExchange(name.clone().into_bytes()));
             self.submit(cx, number, id, Continuation::CheckExchange { name, nowait }, request);
             return Ok(());
         }
@@ -197,7 +198,7 @@ impl OpenConnection {
         if std::str::from_utf8(name.as_bytes()).is_err() {
             return Err(invalid_name());
         }
-        let request = Request::Declare(Declare::Exchange(declaration.clone()));
+        let request = Request::Queue(QueueRequest::Declare(Declare::Exchange(declaration.clone())));
         self.submit(cx, number, id, Continuation::DeclareExchange { declaration, nowait }, request);
         Ok(())
     }
@@ -227,10 +228,10 @@ impl OpenConnection {
         if name.as_bytes().starts_with(RESERVED) {
             return Err(Resource::Exchange(name.as_bytes()).undeletable());
         }
-        let request = Request::Delete(Delete::Exchange {
+        let request = Request::Queue(QueueRequest::Delete(Delete::Exchange {
             name: name.clone().into_bytes(),
             if_unused: delete.if_unused,
-        });
+        }));
         let step = Continuation::DeleteExchange { name, nowait: delete.nowait };
         let id = id(exchange::CLASS_ID, exchange::Delete::METHOD_ID);
         self.submit(cx, number, id, step, request);
@@ -252,7 +253,9 @@ impl OpenConnection {
         match predeclared(bind.source.as_bytes()) {
             Some(source) => self.bind_from(cx, number, &source, bind),
             None => {
-                let request = Request::DescribeExchange(bind.source.clone().into_bytes());
+                let request = Request::Queue(QueueRequest::DescribeExchange(
+                    bind.source.clone().into_bytes(),
+                ));
                 let id = bind_id(&bind);
                 self.submit(cx, number, id, Continuation::BindFrom(bind), request);
                 Ok(())
@@ -286,7 +289,11 @@ impl OpenConnection {
         binding: Binding,
     ) {
         let next = private_binding(&binding).map(Box::new);
-        let request = if bind.unbind { Request::Unbind(binding) } else { Request::Bind(binding) };
+        let request = if bind.unbind {
+            Request::Queue(QueueRequest::Unbind(binding))
+        } else {
+            Request::Queue(QueueRequest::Bind(binding))
+        };
         let id = bind_id(&bind);
         self.submit(cx, number, id, Continuation::Bind(bind, next), request);
     }
@@ -320,8 +327,9 @@ impl OpenConnection {
         let inbox = direct_reply_inbox(name.as_bytes());
         if declare.passive || inbox.is_some() {
             let name = self.queue_name(number, &name)?;
-            let request =
-                Request::DescribeQueue(inbox.unwrap_or_else(|| name.clone().into_bytes()));
+            let request = Request::Queue(QueueRequest::Describe(
+                inbox.unwrap_or_else(|| name.clone().into_bytes()),
+            ));
             self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);
             return Ok(());
         }
@@ -350,7 +358,7 @@ impl OpenConnection {
             options: arguments.options,
         };
         if reserved {
-            let request = Request::DescribeQueue(name.into_bytes());
+            let request = Request::Queue(QueueRequest::Describe(name.into_bytes()));
             self.submit(
                 cx,
                 number,
@@ -359,7 +367,8 @@ impl OpenConnection {
                 request,
             );
         } else {
-            let request = Request::Declare(Declare::Queue(declaration.clone()));
+            let request =
+                Request::Queue(QueueRequest::Declare(Declare::Queue(declaration.clone())));
             self.submit(
                 cx,
                 number,

@@ -9,6 +9,7 @@
 use amqp_codec::{ReplyCode, ShortStr, transaction as tx};
 use broker_api::{
     AtomicPublish, Publish, Reply, Request, RequestError, Settle, Settlement, WRITE_RECORDS_MAX,
+    WriteRequest,
 };
 use bytes::Bytes;
 
@@ -145,8 +146,9 @@ impl OpenConnection {
                     cx.send(number, tx::CommitOk {});
                     return Ok(());
                 }
-                let request =
-                    Request::PublishAtomic(Box::new(transaction.take_request(cx.now.unix_ms)));
+                let request = Request::Write(WriteRequest::PublishAtomic(Box::new(
+                    transaction.take_request(cx.now.unix_ms),
+                )));
                 let id = (tx::CLASS_ID, tx::Commit::METHOD_ID);
                 self.submit(cx, number, id, Continuation::Commit(transaction), request);
             }

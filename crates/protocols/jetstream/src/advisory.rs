@@ -1,6 +1,6 @@
 //! Advisories: the events that the server publishes below `$JS.EVENT.ADVISORY`.
 
-use broker_api::{Peer, Publish, Request};
+use broker_api::{Peer, Publish, Request, WriteRequest};
 use model::record::{Address, Exchange, Record};
 use model::render;
 use serde_json::json;
@@ -43,5 +43,5 @@ pub(crate) fn stream_action(
     }
     let record = Record { value: Some(event.to_string().into()), ..Record::default() };
     let to = Address::Subject(private.clone(), subject);
-    Some(Request::PublishSystem(Publish::new(to, record)))
+    Some(Request::Write(WriteRequest::PublishSystem(Publish::new(to, record))))
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use broker_api::{ApiCall, Node, Now, Reply, Request, RequestError, RequestId};
+use broker_api::{
+    ApiCall, Node, Now, ReadRequest, Reply, Request, RequestError, RequestId, WriteRequest,
+};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
@@ -221,15 +223,19 @@ impl JetStream {
         // Starting a direct get has no effect, so one request can both admit and execute it.
         if message.subject.starts_with(DIRECT_GET) {
             match self.prepare(connection, message) {
-                (call, Ok(Next::Request(Request::GetRecords(get), step))) => {
-                    let request = Request::ApiCall(ApiCall::Get(to(subject, connection), get));
+                (call, Ok(Next::Request(Request::Read(ReadRequest::Records(get)), step))) => {
+                    let request = Request::Read(ReadRequest::ApiCall(ApiCall::Get(
+                        to(subject, connection),
+                        get,
+                    )));
                     return self.advance(connection, call, Ok(Next::Request(request, step)));
                 }
                 (_, Ok(Next::Request(..))) => {}
                 (call, next) => return self.advance(connection, call, next),
             }
         }
-        let request = Request::ApiCall(ApiCall::Admit(to(subject.clone(), connection)));
+        let request =
+            Request::Read(ReadRequest::ApiCall(ApiCall::Admit(to(subject.clone(), connection))));
         let step = Step::Admission(Box::new(message.clone()), subject);
         let call = Call { reply_to: None, schema: "", is_read: is_read(&message.subject) };
         self.advance(connection, call, Ok(Next::Request(request, step)));
@@ -268,7 +274,7 @@ impl JetStream {
             let to = Address::Subject(connection.private.clone(), subject);
             connection
                 .out
-                .send_oneway(Request::PublishSystem(broker_api::Publish::new(to, record)));
+                .send_oneway(WriteRequest::PublishSystem(broker_api::Publish::new(to, record)));
         }
         self.dispatch(connection, message);
     }
@@ -374,7 +380,7 @@ impl JetStream {
             Err(error) => json!({ "error": error }),
         };
         let failed = body.get("error").is_some();
-        connection.out.send_oneway(Request::ApiCall(ApiCall::Count { failed }));
+        connection.out.send_oneway(ReadRequest::ApiCall(ApiCall::Count { failed }));
         if let Some(domain) = connection.peer.node.domain.as_deref().filter(|_| !failed) {
             add_domain(call.schema, &mut body, domain);
         }

@@ -17,6 +17,7 @@ use std::time::Instant;
 
 use broker_api::{
     FindPartition, Publish, Reply, Request, RequestError, StreamWrite, TargetPartition,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::record::Address;
@@ -169,7 +170,10 @@ impl Ingest {
         }
         let Publish { to, record, .. } = &message.publish;
         let find = FindPartition { to: to.clone(), key: record.key.clone() };
-        Next::Request(Request::FindPartition(find), Step::Find(Box::new(message)))
+        Next::Request(
+            Request::Write(WriteRequest::FindPartition(find)),
+            Step::Find(Box::new(message)),
+        )
     }
 
     /// Continues with the broker's reply.

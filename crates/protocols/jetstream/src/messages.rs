@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, RecordBound, RecordSelector,
-    Reply, Request, RequestError, StreamViolation,
+    FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, ReadRequest, RecordBound,
+    RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
@@ -117,14 +117,14 @@ impl GetRequest {
     }
 
     fn to_request(&self, name: &StreamName, direct: bool) -> Result<Request, ApiError> {
-        Ok(Request::GetRecords(GetRecords {
+        Ok(Request::Read(ReadRequest::Records(GetRecords {
             stream: name.stream_ref(),
             partition: name.partition(),
             selector: self.selector()?,
             batch: self.is_batch().then_some(if self.batch > 0 { self.batch } else { u32::MAX }),
             max_bytes: if self.max_bytes > 0 { self.max_bytes } else { u64::MAX },
             direct,
-        }))
+        })))
     }
 }
 
@@ -165,7 +165,7 @@ pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     // The name must not stand for a view or several partitions.
     described(&name, cx.call(describe(&name)).await)?;
     let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
-    let reply = cx.call(Request::PurgeStream(purge)).await;
+    let reply = cx.call(WriteRequest::Purge(purge)).await;
     let Reply::StreamPurged(purged) = reply else {
         return Err(failure(&name, &reply, ErrorCode::MESSAGE_DELETE));
     };
@@ -209,7 +209,11 @@ fn start_direct(token: &str, subject: &[&str], body: &[u8]) -> Result<Next<Step>
     let name = StreamName::parse(token);
     let request = get.to_request(&name, true).map_err(|_| "Bad Request")?;
     let (is_batch, is_multi_last) = (get.is_batch(), !get.multi_last.is_empty());
-    let retry = if let Request::GetRecords(read) = &request { Some(read.clone()) } else { None };
+    let retry = if let Request::Read(ReadRequest::Records(read)) = &request {
+        Some(read.clone())
+    } else {
+        None
+    };
     let direct = DirectGet { name, no_headers: get.no_hdr, is_batch, is_multi_last, retry };
     Ok(Next::Request(request, Step::Direct(direct)))
 }
@@ -258,7 +262,7 @@ impl DirectGet {
         self.name = StreamName { stream: mirror, suffix: None };
         let read =
             GetRecords { stream: self.name.stream_ref(), partition: 0, direct: false, ..read };
-        Next::Request(Request::GetRecords(read), Step::Direct(self))
+        Next::Request(Request::Read(ReadRequest::Records(read)), Step::Direct(self))
     }
 
     fn respond(&self, cx: &mut Context<'_, '_>, found: &FoundRecords) {

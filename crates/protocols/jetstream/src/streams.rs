@@ -1,6 +1,6 @@
 //! The stream API: `$JS.API.STREAM`.
 //!
-//! For streams that have or had a mirror or sources, a call ends with a `CallService`. It applies their
+//! For streams that have or had a mirror or sources, a call ends with a service call. It applies their
 //! definitions and reports their progress.
 
 pub(crate) mod config;
@@ -10,8 +10,9 @@ pub(crate) mod mapping;
 pub(crate) mod sources;
 
 use broker_api::{
-    Alter, Declare, Delete, InspectStreams, LISTED_MAX, Node, PurgeSelector, PurgeStream, Reply,
-    Request, RequestError, StreamDetail, StreamDetails, StreamSelector, StreamViolation,
+    Alter, InspectStreams, LISTED_MAX, Node, PurgeSelector, PurgeStream, ReadRequest, Reply,
+    Request, RequestError, StreamDetail, StreamDetails, StreamRequest, StreamSelector,
+    StreamViolation, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::Deserialize;
@@ -110,7 +111,7 @@ pub(crate) fn optional_filter(subject: &str) -> Result<Option<Filter>, ApiError>
 
 pub(crate) fn inspect(name: &StreamName, detail: StreamDetail) -> Request {
     let selector = StreamSelector::One(name.stream_ref(), name.partition());
-    Request::InspectStreams(InspectStreams { selector, detail })
+    Request::Read(ReadRequest::Inspect(InspectStreams { selector, detail }))
 }
 
 pub(crate) const CONTENTS: StreamDetail = StreamDetail::Contents { subjects: None, deleted: false };
@@ -137,7 +138,7 @@ pub(crate) async fn create(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     let (max_bytes, is_memory) = config.size_limit();
     crate::account::check_stream(&cx.peer.node, max_bytes, is_memory)?;
     let declaration = config.declaration(&name, &cx.private)?;
-    let reply = cx.call(Request::Declare(Declare::Stream(declaration))).await;
+    let reply = cx.call(StreamRequest::Declare(declaration)).await;
     if matches!(reply, Reply::Declared(_)) {
         announce(cx, &name, StreamAction::Create);
     } else if matches!(reply, Reply::Error(RequestError::Exists)) {
@@ -171,7 +172,7 @@ pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     if config.consumer_limits != old.consumer_limits {
         check_consumers(cx, &name, config.consumer_limits).await?;
     }
-    let reply = cx.call(Request::Alter(alter)).await;
+    let reply = cx.call(StreamRequest::Alter(alter)).await;
     if !matches!(reply, Reply::Declared(_)) {
         return Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE));
     }
@@ -226,7 +227,7 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
         if names_only { (NAMES_PAGE, StreamDetail::Bounds) } else { (LIST_PAGE, CONTENTS) };
     let overlapping = optional_filter(&subject)?;
     let selector = StreamSelector::Page { overlapping, skip: offset, limit };
-    let reply = cx.call(Request::InspectStreams(InspectStreams { selector, detail })).await;
+    let reply = cx.call(ReadRequest::Inspect(InspectStreams { selector, detail })).await;
     let Reply::StreamDetails(page) = reply else {
         return Err(failure(&StreamName::parse("list"), &reply, ErrorCode::STREAM_GENERAL));
     };
@@ -243,7 +244,7 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
 pub(crate) async fn delete(cx: &mut TaskContext, token: &str) -> ApiResult {
     let name = whole_stream(token)?;
     let (_, details) = described(&name, cx.call(describe(&name)).await)?;
-    let reply = cx.call(Request::Delete(Delete::Stream(name.stream_ref()))).await;
+    let reply = cx.call(StreamRequest::Delete(name.stream_ref())).await;
     if !matches!(reply, Reply::Deleted(_)) {
         return Err(failure(&name, &reply, ErrorCode::STREAM_DELETE));
     }
@@ -284,11 +285,11 @@ fn purge_request(
         Some(filter) => PurgeSelector::Matching { filter, below, keep },
         None => PurgeSelector::Below(below),
     };
-    Request::PurgeStream(PurgeStream {
+    Request::Write(WriteRequest::Purge(PurgeStream {
         stream: name.stream_ref(),
         partition: name.partition(),
         selector,
-    })
+    }))
 }
 
 /// Parses a name for a call that applies to all partitions.

@@ -27,13 +27,13 @@ pub(crate) struct TaskContext {
 
 impl TaskContext {
     /// Executes a broker request. The exclusive borrow allows only one at a time.
-    pub(crate) fn call(&mut self, request: Request) -> impl Future<Output = Reply> {
-        self.calls.call(request)
+    pub(crate) fn call(&mut self, request: impl Into<Request>) -> impl Future<Output = Reply> {
+        self.calls.call(request.into())
     }
 
     /// Sends a request that gets no reply.
-    pub(crate) fn send_oneway(&self, request: Request) {
-        self.calls.send_oneway(request);
+    pub(crate) fn send_oneway(&self, request: impl Into<Request>) {
+        self.calls.send_oneway(request.into());
     }
 
     /// Returns the current Unix time in milliseconds.

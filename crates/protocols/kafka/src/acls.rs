@@ -8,7 +8,7 @@
 //! host        *, an address or a network
 //! ```
 
-use broker_api::{Reply, Request, RequestError};
+use broker_api::{AccessRequest, Reply, RequestError};
 use kafka_codec::messages::create_acls_request::AclCreation;
 use kafka_codec::messages::create_acls_response::AclCreationResult;
 use kafka_codec::messages::delete_acls_request::DeleteAclsFilter;
@@ -196,7 +196,7 @@ pub(crate) async fn describe(
     request: DescribeAclsRequest,
     cx: TaskContext,
 ) -> DescribeAclsResponse {
-    let reply = cx.call(Request::DescribePolicy).await;
+    let reply = cx.call(AccessRequest::DescribePolicy).await;
     let Reply::Policy(policy) = reply else {
         let (error_code, error_message) = policy_request_error(reply);
         return DescribeAclsResponse { error_code, error_message, ..Default::default() };
@@ -300,7 +300,7 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
     if changes.is_empty() {
         return CreateAclsResponse { results, ..Default::default() };
     }
-    let reply = cx.call(Request::ChangePolicy(changes)).await;
+    let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
     let outcomes = change_results(reply, result_indexes.len());
     for (result_index, (error_code, error_message)) in result_indexes.iter().zip(outcomes) {
         if let Some(result) = results.get_mut(*result_index) {
@@ -311,7 +311,7 @@ pub(crate) async fn create(request: CreateAclsRequest, cx: TaskContext) -> Creat
 }
 
 pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> DeleteAclsResponse {
-    let reply = cx.call(Request::DescribePolicy).await;
+    let reply = cx.call(AccessRequest::DescribePolicy).await;
     let Reply::Policy(policy) = reply else {
         let (error_code, error_message) = policy_request_error(reply);
         let failed = DeleteAclsFilterResult { error_code, error_message, ..Default::default() };
@@ -320,7 +320,7 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
     };
     let (mut filter_results, changes) = plan_deletion(&request.filters, &policy);
     if !changes.is_empty() {
-        let reply = cx.call(Request::ChangePolicy(changes)).await;
+        let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
         let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
         if let Some(failure) = failure {
             for result in &mut filter_results {

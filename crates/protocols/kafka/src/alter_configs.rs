@@ -5,7 +5,8 @@
 //! topic that inherits them.
 
 use broker_api::{
-    Alter, Operation, Reply, Request, RequestError, Retention, StreamRef, StreamStatus,
+    Alter, Operation, Reply, Request, RequestError, Retention, StreamRef, StreamRequest,
+    StreamStatus,
 };
 use kafka_codec::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
@@ -150,7 +151,13 @@ async fn alter_all(
 }
 
 fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Request {
-    Request::Alter(Alter { stream, retention, filters: None, options: None, dry_run })
+    Request::Stream(StreamRequest::Alter(Alter {
+        stream,
+        retention,
+        filters: None,
+        options: None,
+        dry_run,
+    }))
 }
 
 /// Gives the brokers' new defaults to the topics that inherit them.

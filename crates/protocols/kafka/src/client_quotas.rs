@@ -6,7 +6,7 @@
 //! DEVIATES: Kafka applies a rate to all connections of a user together; this server applies it to
 //! each connection.
 
-use broker_api::{Reply, Request};
+use broker_api::{AccessRequest, Reply};
 use kafka_codec::messages::alter_client_quotas_request::{
     EntityData as Altered, EntryData, OpData,
 };
@@ -45,7 +45,7 @@ pub(crate) async fn describe(
 ) -> DescribeClientQuotasResponse {
     let names_clients = request.components.iter().any(|one| one.entity_type == CLIENT_ID);
     let wants_clients = names_clients || (request.components.is_empty() && !request.strict);
-    let users = (!names_clients).then(|| cx.call(Request::DescribePolicy));
+    let users = (!names_clients).then(|| cx.call(AccessRequest::DescribePolicy));
     let clients = wants_clients.then(|| cx.call(client_id_quotas::list_request()));
     let mut response = DescribeClientQuotasResponse { entries: None, ..Default::default() };
     if let Some(reply) = users {
@@ -131,7 +131,7 @@ pub(crate) async fn alter(
             request.entries.iter().map(|entry| (entry, error_code, error_message.clone())),
         )
     };
-    let reply = cx.call(Request::DescribePolicy).await;
+    let reply = cx.call(AccessRequest::DescribePolicy).await;
     let Reply::Policy(mut policy) = reply else { return failed(reply) };
     let (mut changes, mut submitted, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
     for (index, entry) in request.entries.iter().enumerate() {
@@ -145,7 +145,7 @@ pub(crate) async fn alter(
         outcomes.push(changed);
     }
     if !changes.is_empty() && !request.validate_only {
-        let reply = cx.call(Request::ChangePolicy(changes)).await;
+        let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
         let Reply::PolicyChanged(results) = reply else { return failed(reply) };
         for (index, result) in submitted.into_iter().zip(results) {
             outcomes[index] = result.map_err(|error| change_error(&error));

@@ -3,7 +3,7 @@
 //! The coordinator does not know the topics. It tells the session what a member subscribes to, and
 //! the session looks that up with the member's permissions and sends the heartbeat again.
 
-use broker_api::{Operation, Reply, Request};
+use broker_api::{Operation, Reply, Request, StreamRequest};
 use bytes::Bytes;
 use kafka_codec::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
@@ -50,7 +50,7 @@ async fn heartbeat(
     let (lookup, _) = lookup.ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let mut requests = look_up(lookup.names.iter().chain(&lookup.others).map(by_name));
     if !lookup.regex.is_empty() {
-        requests.push(Request::DescribeStreams { streams: None, create: false });
+        requests.push(Request::Stream(StreamRequest::Describe { streams: None, create: false }));
     }
     let resolution = internal::encode(&resolve(&lookup, cx.calls.call_all(requests).await)?);
     let command = [internal::encode(&RESOLVED_HEARTBEAT), resolution, command].concat();

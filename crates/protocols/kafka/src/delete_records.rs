@@ -1,6 +1,6 @@
 //! DeleteRecords: advances the log start offset of partitions. The offset -1 deletes all records.
 
-use broker_api::{PurgeSelector, PurgeStream, Reply, Request, StreamRef};
+use broker_api::{PurgeSelector, PurgeStream, Reply, StreamRef, WriteRequest};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
@@ -35,7 +35,7 @@ pub(crate) async fn handle(
                 Ok((number, below)) => {
                     let selector = PurgeSelector::Below(below);
                     let purge = PurgeStream { stream: stream.clone(), partition: number, selector };
-                    let reply = cx.call(Request::PurgeStream(purge));
+                    let reply = cx.call(WriteRequest::Purge(purge));
                     pending.push((topics.len(), results.len(), reply));
                 }
                 Err(code) => result.error_code = code.into(),

@@ -1,6 +1,6 @@
 //! DescribeConfigs and ListConfigResources for topics, groups and the brokers.
 
-use broker_api::{Node, Operation, Reply, Request, StreamRef, StreamStatus};
+use broker_api::{Node, Operation, Reply, Request, StreamRef, StreamRequest, StreamStatus};
 use kafka_codec::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_codec::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
@@ -142,7 +142,7 @@ pub(crate) async fn list(
         }
     }
     if wants(TOPIC) {
-        let list = Request::DescribeStreams { streams: None, create: false };
+        let list = Request::Stream(StreamRequest::Describe { streams: None, create: false });
         let reply = cx.call(list).await;
         if let Reply::Streams(streams) = reply {
             streams.iter().for_each(|stream| add(TOPIC, text(&stream.name)));

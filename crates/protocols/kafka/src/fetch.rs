@@ -3,7 +3,7 @@
 //! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
 //! Stored batches are sent without copying.
 
-use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, Reply, Request, StreamRef};
+use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef};
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_codec::messages::{FetchRequest, FetchResponse};
@@ -85,7 +85,7 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
         max_bytes,
         wait_ms: if rejected { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
     };
-    cx.submit(0, Request::Read(read));
+    cx.submit(0, ReadRequest::Batches(read));
     HandlerResult::pending(pending)
 }
 

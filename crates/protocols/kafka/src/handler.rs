@@ -92,7 +92,8 @@ pub(crate) struct RequestContext<'a> {
 
 impl RequestContext<'_> {
     /// Submits a request to the broker. The reply is passed to the handler with `index`.
-    pub(crate) fn submit(&mut self, index: u32, request: Request) {
+    pub(crate) fn submit(&mut self, index: u32, request: impl Into<Request>) {
+        let request = request.into();
         debug_assert!(index < 1 << INDEX_BITS, "the codec's limits bound the request index");
         self.out.send_request(RequestId(self.sequence << INDEX_BITS | u64::from(index)), request);
     }

@@ -4,7 +4,8 @@
 //! encoding.
 
 use broker_api::{
-    CoordinatorCommand, Operation, Reply, Request, RequestError, StreamRef, StreamStatus,
+    CoordinatorCommand, Operation, Reply, Request, RequestError, ServiceRequest, StreamRef,
+    StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -155,7 +156,12 @@ pub(crate) fn decode<T: Field>(bytes: Bytes) -> Option<(T, Bytes)> {
 /// Builds the request that sends `command` to the coordinator. `key` is authorized for `operation`.
 pub(crate) fn coordinate(key: &Text, operation: Operation, command: Bytes) -> Request {
     let (coordinator, key) = (GROUP_MODULE.into(), key.bytes().clone());
-    Request::Coordinator(CoordinatorCommand { coordinator, key, operation, command })
+    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
+        coordinator,
+        key,
+        operation,
+        command,
+    }))
 }
 
 /// Encodes a Kafka request as a command, in the version of the client's request.
@@ -224,9 +230,8 @@ pub(crate) fn deleted_topics(
 pub(crate) fn look_up(topics: impl Iterator<Item = StreamRef>) -> Vec<Request> {
     let mut seen = HashSet::new();
     let topics: Vec<_> = topics.filter(|topic| seen.insert(topic.clone())).collect();
-    let request = |part: &[StreamRef]| Request::DescribeStreams {
-        streams: Some(part.to_vec()),
-        create: false,
+    let request = |part: &[StreamRef]| {
+        Request::Stream(StreamRequest::Describe { streams: Some(part.to_vec()), create: false })
     };
     topics.chunks(TOPICS_PER_LOOKUP).map(request).collect()
 }

@@ -1,6 +1,6 @@
 //! ListOffsets: finds the earliest offset, the latest offset or the exact record for a timestamp.
 
-use broker_api::{Position, Reply, Request, StreamRef};
+use broker_api::{Position, ReadRequest, Reply, StreamRef};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -64,7 +64,8 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                         } else {
                             position
                         };
-                        let reply = cx.call(Request::ListOffset(stream.clone(), number, position));
+                        let reply =
+                            cx.call(ReadRequest::ListOffset(stream.clone(), number, position));
                         pending.push((topics.len(), results.len(), reply));
                     }
                 },

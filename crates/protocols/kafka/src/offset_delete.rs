@@ -1,7 +1,7 @@
 //! OffsetDelete (KIP-496): checks that the client can read the topics, and forwards the request for
 //! those to the group coordinator.
 
-use broker_api::{Isolation, Read, ReadItem, Reply, Request, RequestError, StreamRef};
+use broker_api::{Isolation, Read, ReadItem, ReadRequest, Reply, RequestError, StreamRef};
 use kafka_codec::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
@@ -26,7 +26,7 @@ pub(crate) async fn handle(
     let read = Read { items: items.collect(), min_bytes: 0, max_bytes: 0, wait_ms: 0 };
     let failed =
         |code: ErrorCode| OffsetDeleteResponse { error_code: code.into(), ..Default::default() };
-    let reply = cx.call(Request::Read(read)).await;
+    let reply = cx.call(ReadRequest::Batches(read)).await;
     let Reply::Read(outcomes) = reply else { return failed(coordinator_error(&reply)) };
     let mut denied = Vec::new();
     for (topic, outcome) in std::mem::take(&mut request.topics).into_iter().zip(outcomes) {

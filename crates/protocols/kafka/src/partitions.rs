@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broker_api::{
-    AddPartitions, Declare, InspectStreams, Node, Position, Reply, Request, RequestError,
-    StreamDetail, StreamRef, StreamSelector,
+    AddPartitions, InspectStreams, Node, Position, ReadRequest, Reply, RequestError, StreamDetail,
+    StreamRef, StreamRequest, StreamSelector,
 };
 use kafka_codec::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_codec::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -46,7 +46,7 @@ pub(crate) async fn create(
             let stream = StreamRef::Name(topic.name.into_bytes());
             let total = u32::try_from(topic.count).unwrap_or_default();
             let add = AddPartitions { stream, total, dry_run: request.validate_only };
-            pending.push((results.len(), cx.call(Request::Declare(Declare::Partitions(add)))));
+            pending.push((results.len(), cx.call(StreamRequest::AddPartitions(add))));
         }
         results.push(result);
     }
@@ -94,7 +94,7 @@ pub(crate) async fn describe_log_dirs(
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip, limit: u32::MAX };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        let reply = cx.call(Request::InspectStreams(inspect)).await;
+        let reply = cx.call(ReadRequest::Inspect(inspect)).await;
         let Reply::StreamDetails(page) = reply else {
             let error_code = ErrorCode::KafkaStorageError.into();
             return DescribeLogDirsResponse { error_code, ..Default::default() };
@@ -143,7 +143,7 @@ pub(crate) async fn find_epoch_ends(
                 Ok(number) => {
                     let stream = StreamRef::Name(topic.topic.bytes().clone());
                     let reply =
-                        cx.call(Request::ListOffset(stream, number, Position::HighWatermark));
+                        cx.call(ReadRequest::ListOffset(stream, number, Position::HighWatermark));
                     pending.push((at, partitions.len(), asked.leader_epoch, reply));
                 }
             }

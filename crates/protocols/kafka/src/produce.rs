@@ -4,7 +4,7 @@
 //! and sequence numbers. `acks` never weakens the stream's durability: both 1 and -1 wait for it.
 //! With `acks=0` there is no response, and an error closes the connection, as in Kafka.
 
-use broker_api::{AckLevel, Append, Close, Publish, Reply, Request, RequestError};
+use broker_api::{AckLevel, Append, Close, Publish, Reply, Request, RequestError, WriteRequest};
 use bytes::Bytes;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_codec::messages::produce_response::{
@@ -69,7 +69,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                             id: id.bytes().clone(),
                             may_join: cx.version() >= FIRST_THAT_JOINS,
                         });
-                    cx.submit(index, Request::Append(Append { transaction, ..append }));
+                    cx.submit(index, WriteRequest::Append(Append { transaction, ..append }));
                 }
                 Err((code, text)) => {
                     rejected = true;

@@ -1,7 +1,7 @@
 //! SASL authentication (KIP-43, KIP-152). SaslHandshake selects a mechanism, and SaslAuthenticate
 //! carries its messages. The broker verifies the credentials.
 
-use broker_api::{Authenticate, Credentials, Reply, Request, RequestError, Secret};
+use broker_api::{AccessRequest, Authenticate, Credentials, Reply, RequestError, Secret};
 use bytes::Bytes;
 use kafka_codec::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
@@ -76,7 +76,7 @@ pub(crate) fn authenticate(
     *cx.sasl = SaslState::Verifying(mechanism);
     let client = cx.header.client_id.as_ref().map(|id| Bytes::copy_from_slice(id.as_bytes()));
     let client = client.unwrap_or_default();
-    cx.submit(0, Request::Authenticate(Authenticate::new(credentials, client)));
+    cx.submit(0, AccessRequest::Authenticate(Authenticate::new(credentials, client)));
     HandlerResult::pending(PendingSaslAuthenticate)
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{Reply, Request};
+use broker_api::{AccessRequest, Reply};
 use kafka_codec::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use kafka_codec::messages::describe_user_scram_credentials_response::{
     CredentialInfo, DescribeUserScramCredentialsResult,
@@ -31,7 +31,7 @@ pub(crate) async fn describe(
     // An empty list requests all users.
     let names: Vec<_> =
         request.users.unwrap_or_default().into_iter().map(|user| user.name).collect();
-    let reply = cx.call(Request::DescribePolicy).await;
+    let reply = cx.call(AccessRequest::DescribePolicy).await;
     let mut response = DescribeUserScramCredentialsResponse::default();
     let Reply::Policy(policy) = reply else {
         (response.error_code, response.error_message) = policy_request_error(reply);
@@ -130,7 +130,7 @@ pub(crate) async fn alter(
         return build_response(outcomes);
     }
     let (users, changes): (Vec<String>, _) = changes.into_iter().unzip();
-    let reply = cx.call(Request::ChangePolicy(changes)).await;
+    let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
     if let Reply::PolicyChanged(results) = reply {
         for (user, result) in users.iter().zip(results) {
             let Err(error) = result else { continue };

@@ -4,7 +4,8 @@
 use std::task::Poll;
 
 use broker_api::{
-    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestId, StreamRef, StreamStatus, Task,
+    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestId, ServiceRequest, StreamRef,
+    StreamRequest, StreamStatus, Task,
 };
 use kafka_codec::{ApiKey, RequestHeader};
 
@@ -20,8 +21,8 @@ pub(crate) struct TaskContext {
 
 impl TaskContext {
     /// Sends a request to the broker at once.
-    pub(crate) fn call(&self, request: Request) -> ReplyFuture<'_> {
-        self.calls.call(request)
+    pub(crate) fn call(&self, request: impl Into<Request>) -> ReplyFuture<'_> {
+        self.calls.call(request.into())
     }
 
     /// Describes streams, or all with `None`. The result is empty if the request fails as a whole.
@@ -33,7 +34,7 @@ impl TaskContext {
         if streams.as_ref().is_some_and(Vec::is_empty) {
             return Vec::new();
         }
-        let reply = self.call(Request::DescribeStreams { streams, create }).await;
+        let reply = self.call(StreamRequest::Describe { streams, create }).await;
         if let Reply::Streams(streams) = reply { streams } else { Vec::new() }
     }
 
@@ -88,7 +89,8 @@ impl PendingTask {
     fn poll(&mut self, cx: &mut RequestContext<'_>) -> Poll<RequestStatus> {
         let result = self.task.poll();
         for (id, request) in self.task.calls().take_requests() {
-            self.is_blocking &= !matches!(request, Request::Coordinator(_));
+            self.is_blocking &=
+                !matches!(request, Request::Service(ServiceRequest::Coordinator(_)));
             match id {
                 Some(id) => cx.submit(u32::try_from(id.0).unwrap_or(u32::MAX), request),
                 None => cx.out.send_oneway(request),

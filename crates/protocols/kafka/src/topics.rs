@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use broker_api::{
-    Declare, Declared, Delete, Durability, Node, Reply, Request, StreamDeclaration, StreamRef,
-    StreamStatus,
+    Declared, Durability, Node, Reply, StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::CreatableTopic;
@@ -46,7 +45,7 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
         };
         match checked {
             Ok(declaration) => {
-                let reply = cx.call(Request::Declare(Declare::Stream(declaration)));
+                let reply = cx.call(StreamRequest::Declare(declaration));
                 pending.push((topics.len(), reply));
             }
             Err((code, text)) => {
@@ -182,7 +181,7 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
                 response.name = Some(text(&status.name));
                 response.topic_id = Uuid(status.id);
                 let stream = StreamRef::Id(status.id);
-                pending.push((at, cx.call(Request::Delete(Delete::Stream(stream)))));
+                pending.push((at, cx.call(StreamRequest::Delete(stream))));
             }
         }
         responses.push(response);

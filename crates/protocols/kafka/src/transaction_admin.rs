@@ -2,7 +2,8 @@
 //! transaction (KIP-664).
 
 use broker_api::{
-    InspectStreams, Operation, ProducerDetails, Reply, Request, StreamDetail, StreamSelector,
+    InspectStreams, Operation, ProducerDetails, ReadRequest, Reply, Request, StreamDetail,
+    StreamSelector,
 };
 use kafka_codec::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -94,7 +95,10 @@ pub(crate) async fn describe_producers(
         topic.partition_indexes.retain(|partition| seen.insert((topic.name.clone(), *partition)));
         requests.extend(topic.partition_indexes.iter().map(|partition| {
             let selector = StreamSelector::One(by_name(&topic.name), partition.cast_unsigned());
-            Request::InspectStreams(InspectStreams { selector, detail: StreamDetail::Producers })
+            Request::Read(ReadRequest::Inspect(InspectStreams {
+                selector,
+                detail: StreamDetail::Producers,
+            }))
         }));
     }
     let replies = cx.calls.call_all(requests).await;

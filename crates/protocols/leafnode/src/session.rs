@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Close, Input, LeafLinkRequest, Notice, Now, Outbox, Peer, Reply, Request, RequestError,
-    RequestId, Session, SessionStats,
+    Close, Input, LeafLinkRequest, Notice, Now, Outbox, Peer, Reply, RequestError, RequestId,
+    Session, SessionRequest, SessionStats,
 };
 use bytes::{Bytes, BytesMut};
 use jetstream::JetStream;
@@ -302,7 +302,7 @@ impl LeafLinkSession {
         link.counters.rtt_micros.store(micros, Ordering::Relaxed);
         // The peer has sent its initial interest before the first PONG.
         if !std::mem::replace(&mut self.has_pong, true) {
-            out.send_request(FLUSH, Request::Link(Box::new(LeafLinkRequest::Flush)));
+            out.send_request(FLUSH, SessionRequest::Link(Box::new(LeafLinkRequest::Flush)));
         }
     }
 

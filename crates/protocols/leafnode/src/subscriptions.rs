@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use broker_api::{LeafLinkSubscribe, Request};
+use broker_api::{LeafLinkSubscribe, Request, SessionRequest};
 use bytes::Bytes;
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, WildcardScope};
@@ -96,7 +96,7 @@ impl Subscriptions {
             self.queues.shrink_to_fit();
         }
         let last = number + u32::from(matches_both_exchanges(&interest.subject));
-        (number..=last).map(Request::Unsubscribe).collect()
+        (number..=last).map(|number| SessionRequest::Unsubscribe(number).into()).collect()
     }
 
     /// Returns the queue group of the subscription with this number.

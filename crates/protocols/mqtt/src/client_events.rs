@@ -8,7 +8,7 @@
 
 use std::net::SocketAddr;
 
-use broker_api::{Close, Peer, Publish, Request};
+use broker_api::{Close, Peer, Publish, WriteRequest};
 use bytes::Bytes;
 use model::record::Record;
 use mqtt_codec::{Connect, MqttString, Packet, Version};
@@ -204,6 +204,6 @@ impl ClientHooks {
         body["protocol"] = "mqtt".into();
         body["ts"] = cx.now.unix_ms.into();
         let record = Record { value: Some(Bytes::from(body.to_string())), ..Record::default() };
-        cx.out.send_oneway(Request::PublishSystem(Publish::new(to, record)));
+        cx.out.send_oneway(WriteRequest::PublishSystem(Publish::new(to, record)));
     }
 }

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use broker_api::{
     Close, Delivery, DetachSession, DurableSubscription, Expiry, Matched, Outbox, PutSessionState,
-    Reply, Request, RequestError, RequestId, SendRetained, SessionAttached, TailBatch,
+    Reply, Request, RequestError, RequestId, SendRetained, SessionAttached, SessionRequest,
+    TailBatch,
 };
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
@@ -145,7 +146,7 @@ impl Connected {
                 .zip(text)
                 .is_some_and(|(granted, text)| self.subscriptions.restore(number, text, granted));
             if !restored {
-                cx.out.send_oneway(Request::Unsubscribe(number));
+                cx.out.send_oneway(SessionRequest::Unsubscribe(number));
             }
         }
         let mut takeover = handover.and_then(TakeoverState::decode).unwrap_or_default();
@@ -402,7 +403,7 @@ impl Connected {
                     // The reply to this write completes the filter's entry in the SUBACK.
                     cx.out.send_request(
                         RequestKind::Item.request_id(item),
-                        Request::PutSessionState(PutSessionState::new(rows)),
+                        SessionRequest::PutState(PutSessionState::new(rows)),
                     );
                     return;
                 }
@@ -477,7 +478,7 @@ impl Connected {
         };
         let rows: Vec<_> = self.streams.as_slice().iter().map(row).collect();
         if !rows.is_empty() {
-            cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
+            cx.out.send_oneway(SessionRequest::PutState(PutSessionState::new(rows)));
         }
     }
 
@@ -605,7 +606,12 @@ impl Connected {
         });
         let handover = handover.and_then(|state| state.encode());
         let (expiry, discard_will) = (Some(self.expiry), self.has_discarded_will());
-        let detach = Request::DetachSession(DetachSession { expiry, discard_will, handover, keep });
+        let detach = Request::Session(SessionRequest::Detach(DetachSession {
+            expiry,
+            discard_will,
+            handover,
+            keep,
+        }));
         if discard_will {
             cx.out.send_request(DETACH_REQUEST, detach);
         } else {

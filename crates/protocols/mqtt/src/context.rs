@@ -1,7 +1,7 @@
 //! The per-input context, the packet writer, request kinds and disconnect causes.
 
 use broker_api::{
-    Close, DeliveryTag, Now, Outbox, PutSessionState, Request, RequestId, Settle, Settlement,
+    Close, DeliveryTag, Now, Outbox, PutSessionState, RequestId, SessionRequest, Settle, Settlement,
 };
 use bytes::Bytes;
 use mqtt_codec::{
@@ -224,16 +224,19 @@ impl<'a> Context<'a> {
         let Self { out, settled, unsubscribed, deleted_rows, .. } = self;
         let settled_with_rows = if deleted_rows.is_empty() { Vec::new() } else { settled.clone() };
         if !settled.is_empty() {
-            out.send_oneway(Request::Settle(Settle { tags: settled, outcome: Settlement::Ack }));
+            out.send_oneway(SessionRequest::Settle(Settle {
+                tags: settled,
+                outcome: Settlement::Ack,
+            }));
         }
         if !unsubscribed.is_empty() {
-            out.send_oneway(Request::Settle(Settle {
+            out.send_oneway(SessionRequest::Settle(Settle {
                 tags: unsubscribed,
                 outcome: Settlement::Unsubscribed,
             }));
         }
         if !deleted_rows.is_empty() {
-            out.send_oneway(Request::PutSessionState(PutSessionState {
+            out.send_oneway(SessionRequest::PutState(PutSessionState {
                 settled: settled_with_rows,
                 ..PutSessionState::new(deleted_rows)
             }));

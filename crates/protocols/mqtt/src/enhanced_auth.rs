@@ -9,7 +9,7 @@
 //!
 //! The broker verifies the credentials.
 
-use broker_api::{Authenticate, Credentials, Reply, Request, Secret};
+use broker_api::{AccessRequest, Authenticate, Credentials, Reply, Secret};
 use bytes::Bytes;
 use mqtt_codec::{Auth, Binary, MqttString, Packet, Properties, ReasonCode};
 
@@ -63,7 +63,7 @@ impl EnhancedAuth {
         let message = Secret(Bytes::copy_from_slice(data.as_bytes()));
         let credentials = Credentials::Sasl { mechanism: self.method.into(), message };
         let request = Authenticate::new(credentials, self.client.clone());
-        cx.out.send_request(RequestKind::Auth.request_id(0), Request::Authenticate(request));
+        cx.out.send_request(RequestKind::Auth.request_id(0), AccessRequest::Authenticate(request));
     }
 
     fn challenge(&mut self, data: Bytes, writer: PacketWriter, cx: &mut Context<'_>) {

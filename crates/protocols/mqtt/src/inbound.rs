@@ -7,7 +7,9 @@
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
 
-use broker_api::{AckLevel, Published, PutSessionState, Reply, Request, RequestError};
+use broker_api::{
+    AckLevel, Published, PutSessionState, Reply, Request, RequestError, SessionRequest,
+};
 use bytes::Bytes;
 use model::limits::Limits;
 use model::record::Address;
@@ -321,7 +323,7 @@ impl Inbound {
         if durable {
             let rows = vec![(resume::inbound_key(id), None)];
             let token = RequestKind::Released.request_id(u64::from(id.get()));
-            cx.out.send_request(token, Request::PutSessionState(PutSessionState::new(rows)));
+            cx.out.send_request(token, SessionRequest::PutState(PutSessionState::new(rows)));
         } else {
             self.released(id, writer, cx);
         }

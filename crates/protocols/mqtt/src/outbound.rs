@@ -24,7 +24,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broker_api::{
-    Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, Request, Scope, detached,
+    Delivery, DeliveryTag, Message, PartitionOffset, PutSessionState, ReadRequest, Scope,
+    SessionRequest, detached,
 };
 use bytes::Bytes;
 use model::fields::SourceProtocol;
@@ -553,7 +554,7 @@ impl Outbound {
             }
         }
         if let Some(reread) = self.pending.next_reread() {
-            cx.out.send_request(RequestKind::Reread.request_id(0), Request::Reread(reread));
+            cx.out.send_request(RequestKind::Reread.request_id(0), ReadRequest::Reread(reread));
         }
     }
 
@@ -598,7 +599,7 @@ impl Outbound {
                 // Delete the row now, because the next message may reuse this identifier and its
                 // key.
                 let rows = vec![(resume::outbound_key(lost.id), None)];
-                cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
+                cx.out.send_oneway(SessionRequest::PutState(PutSessionState::new(rows)));
             }
         }
     }
@@ -827,7 +828,7 @@ impl Outbound {
             .filter(|sent| sent.state == SendState::Storing && sent.tag.is_some());
         let rows: Vec<_> = unsent.map(|sent| (resume::outbound_key(sent.id), None)).collect();
         if !rows.is_empty() {
-            cx.out.send_oneway(Request::PutSessionState(PutSessionState::new(rows)));
+            cx.out.send_oneway(SessionRequest::PutState(PutSessionState::new(rows)));
         }
     }
 
@@ -913,7 +914,7 @@ impl InFlight {
         let kind = if is_received { RequestKind::Received } else { RequestKind::Sending };
         cx.out.send_request(
             kind.request_id(u64::from(self.id.get())),
-            Request::PutSessionState(PutSessionState {
+            SessionRequest::PutState(PutSessionState {
                 uses_reserve,
                 ..PutSessionState::new(rows)
             }),

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker_api::{Close, Input, Now, Outbox, Peer, Request};
+use broker_api::{Close, Input, Now, Outbox, Peer, Request, SessionRequest};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{Limits, Version, decode, decode_connect};
 
@@ -69,7 +69,7 @@ impl DataStreamSession {
     /// output.
     fn join(&mut self, version: Version, out: &mut Outbox) {
         for (_, request) in &mut out.requests {
-            if let Request::AttachSession(claim) = request {
+            if let Request::Session(SessionRequest::Attach(claim)) = request {
                 let name = String::from_utf8_lossy(&claim.name);
                 claim.name = format!("{name}~{:016x}", self.suffix).into();
             }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice, Now, Outbox,
-    Peer, Reply, Request, RequestError, Secret, Seed, Will,
+    AccessRequest, AttachSession, Authenticate, Close, Credentials, Expiry, Input, Node, Notice,
+    Now, Outbox, Peer, Reply, RequestError, Secret, Seed, SessionRequest, Will,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::{SizeLimit, UNAUTHENTICATED_FRAME_BYTES_MAX};
@@ -542,7 +542,10 @@ impl Attaching {
         } else if password || login {
             self.step = HandshakeStep::Login { password };
             let request = Authenticate::new(credentials, self.name.clone());
-            cx.out.send_request(RequestKind::Attach.request_id(0), Request::Authenticate(request));
+            cx.out.send_request(
+                RequestKind::Attach.request_id(0),
+                AccessRequest::Authenticate(request),
+            );
         } else {
             self.attach(cx);
         }
@@ -604,7 +607,7 @@ impl Attaching {
         let (clean, will) = (self.clean, self.will.take());
         let attach =
             AttachSession { name, clean, expiry, window: u32::from(window), will, claim: None };
-        cx.out.send_request(RequestKind::Attach.request_id(0), Request::AttachSession(attach));
+        cx.out.send_request(RequestKind::Attach.request_id(0), SessionRequest::Attach(attach));
     }
 }
 

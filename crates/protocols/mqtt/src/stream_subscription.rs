@@ -12,7 +12,7 @@
 //! The row is written when the subscription starts, periodically, and when the connection ends.
 //! After a crash the client receives the messages since the last write again.
 
-use broker_api::{PartitionOffset, Request, StartPosition, StreamRef, Tail};
+use broker_api::{PartitionOffset, ReadRequest, Request, StartPosition, StreamRef, Tail};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::filter::Filter;
 use mqtt_codec::{MqttString, Properties};
@@ -80,13 +80,13 @@ impl StreamFilter {
     /// Builds the tail request.
     pub(crate) fn request(self, number: u32, known_partitions: Option<u32>) -> Request {
         let Self { stream, filter, from } = self;
-        Request::Tail(Tail {
+        Request::Read(ReadRequest::Tail(Tail {
             number,
             stream: StreamRef::Name(stream),
             filter,
             from,
             known_partitions,
-        })
+        }))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{PutSessionState, Reply, Request, RequestError, SendRetained};
+use broker_api::{PutSessionState, Reply, Request, RequestError, SendRetained, SessionRequest};
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
 use mqtt_codec::{
@@ -198,7 +198,7 @@ impl PendingSubAcks {
                         rows.push((stream_subscription::offsets_key(subscription), None));
                     }
                     let token = RequestKind::Item.request_id(Self::token(number, items.len()));
-                    cx.out.send_request(token, Request::Unsubscribe(subscription));
+                    cx.out.send_request(token, SessionRequest::Unsubscribe(subscription));
                     outstanding += 1;
                     ReasonCode::Success
                 }
@@ -231,7 +231,7 @@ impl PendingSubAcks {
     ) {
         if !rows.is_empty() {
             let token = RequestKind::Rows.request_id(Self::token(suback.number, 0));
-            cx.out.send_request(token, Request::PutSessionState(PutSessionState::new(rows)));
+            cx.out.send_request(token, SessionRequest::PutState(PutSessionState::new(rows)));
             suback.outstanding += 1;
         }
         if suback.outstanding == 0 {
@@ -422,7 +422,7 @@ fn stream_request(
     let stream_filter = StreamFilter::read(text, properties)
         .map_err(|reason| (ReasonCode::TopicFilterInvalid, Some(reason)))?;
     if let Some((old, _)) = table.remove(text) {
-        cx.out.send_oneway(Request::Unsubscribe(old));
+        cx.out.send_oneway(SessionRequest::Unsubscribe(old));
         if scope.durable {
             rows.extend([
                 (resume::subscription_key(old), None),
@@ -460,7 +460,7 @@ pub(crate) fn subscribe(
     if durable {
         grant.write(&mut options_blob);
     }
-    Request::Subscribe(broker_api::Subscribe {
+    Request::Session(SessionRequest::Subscribe(broker_api::Subscribe {
         number,
         exchange: parsed.exchange,
         filter: parsed.filter,
@@ -471,7 +471,7 @@ pub(crate) fn subscribe(
         exclusive: grant.exclusive,
         send_retained,
         options_blob: options_blob.freeze(),
-    })
+    }))
 }
 
 /// Returns the reason string for a rejected filter.

@@ -3,7 +3,7 @@
 //! This is the hot path. The subject, sid and sizes are written directly to the outbox, and the
 //! header block of a message is built once for all its receivers.
 
-use broker_api::{ConsumerOutput, Delivery, Message, Now, Outbox, Request};
+use broker_api::{ConsumerOutput, Delivery, Message, Now, Outbox, SessionRequest};
 use bytes::{BufMut, Bytes, BytesMut};
 use model::record::{Address, Exchange};
 use model::render;
@@ -183,6 +183,6 @@ fn write_subject(message: &Message, out: &mut BytesMut) {
 /// Removes a subscription from the broker.
 pub(crate) fn unsubscribe(ids: SubscriptionIds, out: &mut Outbox) {
     for number in ids.iter() {
-        out.send_oneway(Request::Unsubscribe(number));
+        out.send_oneway(SessionRequest::Unsubscribe(number));
     }
 }

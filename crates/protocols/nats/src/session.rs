@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 #[cfg(feature = "jetstream")]
 use ::jetstream::JetStream;
 use broker_api::{
-    Authenticate, Close, Input, Notice, Now, Outbox, Peer, Publish, Reply, Request, RequestError,
-    RequestId, SendRetained, Session, SessionStats, Subscribe, SubscriptionGroup,
+    AccessRequest, Authenticate, Close, Input, Notice, Now, Outbox, Peer, Publish, Reply, Request,
+    RequestError, RequestId, SendRetained, Session, SessionRequest, SessionStats, Subscribe,
+    SubscriptionGroup,
 };
 use bytes::{Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
@@ -218,7 +219,7 @@ impl NatsSession {
                     self.unsubscribe(ids, out);
                 } else if let Some((ids, remaining)) = self.subscriptions.group_limit(&op.sid) {
                     for number in ids.iter() {
-                        out.send_oneway(Request::LimitSubscription { number, remaining });
+                        out.send_oneway(SessionRequest::LimitSubscription { number, remaining });
                     }
                 }
                 self.ok(out);
@@ -264,7 +265,10 @@ impl NatsSession {
         if !credentials.is_none() || self.peer.auth_required {
             let client = connect.text.name.clone().unwrap_or_default().into();
             self.authenticating = true;
-            let request = Request::Authenticate(Authenticate::new(credentials, client));
+            let request = Request::Access(AccessRequest::Authenticate(Authenticate::new(
+                credentials,
+                client,
+            )));
             self.submit(PendingReply::Authenticate, request, out);
             return Ok(());
         }
@@ -382,7 +386,7 @@ impl NatsSession {
             op.queue.as_ref().map(|name| SubscriptionGroup::Named(Bytes::copy_from_slice(name)));
         let exchange = if is_private { self.private.clone() } else { Exchange::SHARED };
         let make = |number, exchange, filter| {
-            Request::Subscribe(Subscribe {
+            Request::Session(SessionRequest::Subscribe(Subscribe {
                 number,
                 exchange,
                 filter,
@@ -393,7 +397,7 @@ impl NatsSession {
                 exclusive: false,
                 send_retained: SendRetained::Never,
                 options_blob: Bytes::new(),
-            })
+            }))
         };
         let first = make(ids.first(), exchange, filter.clone());
         let second = ids.second().map(|number| {
@@ -416,10 +420,10 @@ impl NatsSession {
     /// are still delivered.
     fn unsubscribe(&mut self, ids: SubscriptionIds, out: &mut Outbox) {
         if let Some(second) = ids.second() {
-            out.send_oneway(Request::Unsubscribe(second));
+            out.send_oneway(SessionRequest::Unsubscribe(second));
         }
         let number = ids.first();
-        self.submit(PendingReply::Unsubscribe { number }, Request::Unsubscribe(number), out);
+        self.submit(PendingReply::Unsubscribe { number }, SessionRequest::Unsubscribe(number), out);
     }
 
     /// Handles PING. The PONG is sent after all earlier requests have completed.
@@ -433,7 +437,7 @@ impl NatsSession {
         {
             // In a cluster, the requests of earlier inputs can still be on their way to the leader.
             // No subscription has this number, so the request only serves as a barrier.
-            out.send_oneway(Request::LimitSubscription { number: u32::MAX, remaining: 0 });
+            out.send_oneway(SessionRequest::LimitSubscription { number: u32::MAX, remaining: 0 });
         }
         let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
         if let Some((token @ None, request)) = last {
@@ -451,7 +455,7 @@ impl NatsSession {
         }
         if has_shards {
             // The earlier requests can be on their way to several shards.
-            self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier.into(), out);
+            self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier, out);
         }
         self.pong_due = true;
         self.send_due_pong(out);
@@ -479,11 +483,11 @@ impl NatsSession {
         }
     }
 
-    fn submit(&mut self, pending: PendingReply, request: Request, out: &mut Outbox) {
+    fn submit(&mut self, pending: PendingReply, request: impl Into<Request>, out: &mut Outbox) {
         let token = RequestId(self.next_token);
         self.next_token += 1;
         self.pending.push_back((token, pending));
-        out.send_request(token, request);
+        out.send_request(token, request.into());
     }
 
     fn reply(
@@ -571,7 +575,7 @@ impl NatsSession {
         out: &mut Outbox,
     ) {
         if let Some(second) = self.subscriptions.remove(number).and_then(SubscriptionIds::second) {
-            out.send_oneway(Request::Unsubscribe(second));
+            out.send_oneway(SessionRequest::Unsubscribe(second));
         }
         if let RequestError::PermissionDenied = error {
             let queue = queue.map_or(String::new(), |queue| {

@@ -8,7 +8,7 @@ use amqp_codec::{
     Frame, Limits, LongStr, Method, Properties, ShortStr, Table, channel, connection, decode,
     protocol_header, send,
 };
-use broker_api::{Authenticated, Input, Outbox, Reply, Request, Session};
+use broker_api::{AccessRequest, Authenticated, Input, Outbox, Reply, Request, Session};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
@@ -97,9 +97,9 @@ impl Channel {
             }
             requests.extend(out.requests.drain(..));
             let Some((id, request)) = requests.pop_front() else { break };
-            let reply = if matches!(request, Request::Authenticate(_)) {
+            let reply = if matches!(request, Request::Access(AccessRequest::Authenticate(_))) {
                 Reply::Authenticated(Authenticated::default())
-            } else if matches!(request, Request::SelectTenant(_)) {
+            } else if matches!(request, Request::Access(AccessRequest::SelectTenant(_))) {
                 Reply::Done
             } else {
                 self.client.request(request).await

@@ -6,7 +6,9 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use broker_api::{Authenticate, Credentials, Now, Peer, Reply, Request, RequestError};
+use broker_api::{
+    AccessRequest, Authenticate, Credentials, Now, Peer, Reply, Request, RequestError,
+};
 use bytes::Bytes;
 
 use crate::connection::{Broker, Charge, Connection, lock};
@@ -182,7 +184,7 @@ impl Client {
                 Credentials::Nkey { key, nonce: content, signature: mac }
             });
         let request = Authenticate::new(credentials, Bytes::copy_from_slice(client_id));
-        let user = match self.call(Request::Authenticate(request)).await {
+        let user = match self.call(Request::Access(AccessRequest::Authenticate(request))).await {
             Ok(Reply::Authenticated(authenticated)) => authenticated.user,
             Ok(_) => return Err(Error::unexpected_reply()),
             Err(RequestError::PermissionDenied) => {

@@ -1,7 +1,7 @@
 //! The commands that sessions send to the coordinator, and its answers. Both are JSON.
 
 use admin_api::RocketMqGroupSpec;
-use broker_api::{CoordinatorCommand, Operation, Reply, Request};
+use broker_api::{CoordinatorCommand, Operation, Reply, Request, ServiceRequest};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -171,12 +171,12 @@ pub(crate) async fn execute<T: DeserializeOwned>(
     operation: Operation,
     command: &Command,
 ) -> Result<T> {
-    let request = Request::Coordinator(CoordinatorCommand {
+    let request = Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
         coordinator: Bytes::from(COORDINATOR),
         key: Bytes::copy_from_slice(group.as_bytes()),
         operation,
         command: json(command),
-    });
+    }));
     let object = || match group {
         "" => "the groups and transactions".to_owned(),
         name => format!("group {name}"),

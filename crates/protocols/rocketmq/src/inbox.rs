@@ -4,7 +4,9 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use broker_api::{AckOutcome, ConsumerOutput, Delivery, Message, Request, SendRetained, Subscribe};
+use broker_api::{
+    AckOutcome, ConsumerOutput, Delivery, Message, Request, SendRetained, SessionRequest, Subscribe,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -92,7 +94,7 @@ async fn subscribe(connection: &Connection) -> Result<String> {
         send_retained: SendRetained::Never,
         options_blob: Bytes::new(),
     };
-    let subscribed = connection.call(Request::Subscribe(subscribe)).await;
+    let subscribed = connection.call(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     subscribed
         .map(|_| name)
         .map_err(|error| Error::rejected(format_args!("subscribe to an inbox"), &error))

@@ -2,7 +2,7 @@
 
 use broker_api::{
     AckLevel, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, Reply, Request,
-    RequestError, StreamViolation, WriteRecords, WriteTarget,
+    RequestError, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use model::limits::SizeLimit;
@@ -86,7 +86,7 @@ pub(crate) fn delay_ms(client: &Client, message: &Message) -> u64 {
 /// the client cannot send to it.
 pub(crate) async fn find_queue(client: &Client, topic: &Topic, message: &Message) -> Result<u32> {
     let find = FindPartition { to: address(topic)?, key: message.group.clone().map(Bytes::from) };
-    match client.call(Request::FindPartition(find)).await {
+    match client.call(Request::Write(WriteRequest::FindPartition(find))).await {
         Ok(Reply::Partition(found)) if found.name == topic.stream => Ok(found.partition),
         Ok(_) => Err(failed(client, topic, &RequestError::NotFound)),
         Err(error) => Err(failed(client, topic, &error)),
@@ -149,11 +149,11 @@ pub(crate) fn write_request(
     let records =
         messages.into_iter().map(|message| NewRecord::new(to.clone(), message.into_record()));
     let target = WriteTarget::Publish(Some(partition));
-    Ok(Request::WriteRecords(Box::new(WriteRecords {
+    Ok(Request::Write(WriteRequest::Records(Box::new(WriteRecords {
         target,
         records: records.collect(),
         checkpoint,
-    })))
+    }))))
 }
 
 /// Stores messages in one queue, atomically. Returns their offsets.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    GetRecords, PartitionOffset, RecordSelector, Reply, Request, RequestError, StartPosition, Tail,
-    TailBatch,
+    GetRecords, PartitionOffset, ReadRequest, RecordSelector, Reply, Request, RequestError,
+    SessionRequest, StartPosition, Tail, TailBatch,
 };
 use model::filter::{Filter, WildcardScope};
 
@@ -70,19 +70,21 @@ pub(crate) async fn tail(
     struct Reader<'a>(&'a Connection, Option<u32>);
     impl Drop for Reader<'_> {
         fn drop(&mut self) {
-            self.1.into_iter().for_each(|number| self.0.send_oneway(Request::Unsubscribe(number)));
+            self.1.into_iter().for_each(|number| {
+                self.0.send_oneway(Request::Session(SessionRequest::Unsubscribe(number)))
+            });
         }
     }
     let (number, filter) = (connection.next_subscription(), Filter::everything(WildcardScope::All));
     let mut reader = Reader(connection, Some(number));
     let reply = connection
-        .call(Request::Tail(Tail {
+        .call(Request::Read(ReadRequest::Tail(Tail {
             number,
             stream: topic.stream_ref(),
             filter,
             from,
             known_partitions: None,
-        }))
+        })))
         .await;
     reader.1.take();
     let Reply::TailBatch(batch) = reply.map_err(|error| failed(topic, &error))? else {
@@ -143,7 +145,7 @@ pub(crate) async fn get(
     let (stream, selector) = (topic.stream_ref(), RecordSelector::Offset(offset));
     let get =
         GetRecords { stream, partition: queue, selector, batch: None, max_bytes: 1, direct: false };
-    let found = match client.call(Request::GetRecords(get)).await {
+    let found = match client.call(Request::Read(ReadRequest::Records(get))).await {
         Ok(Reply::Records(found)) => found.records.into_iter().next(),
         Ok(_) | Err(RequestError::NotFound | RequestError::OutOfRange) => None,
         Err(error) => return Err(failed(topic, &error)),

@@ -15,9 +15,9 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use broker_api::{
-    AddPartitions, Declare, Delete, Durability, InspectStreams, Position, RecordRules, Reply,
-    Request, RequestError, Retention, StreamDeclaration, StreamDetail, StreamOptions, StreamRef,
-    StreamSelector,
+    AddPartitions, Durability, InspectStreams, Position, ReadRequest, RecordRules, Reply, Request,
+    RequestError, Retention, StreamDeclaration, StreamDetail, StreamOptions, StreamRef,
+    StreamRequest, StreamSelector,
 };
 use bytes::Bytes;
 use model::render::stream_name;
@@ -187,8 +187,10 @@ pub(crate) fn forget(client: &Client, name: &str) {
 async fn inspect(client: &Client, name: &str) -> Result<Topic> {
     let (stream, subject) = stream_of(name)?;
     let selector = StreamSelector::One(StreamRef::Name(stream.clone()), 0);
-    let request =
-        Request::InspectStreams(InspectStreams { selector, detail: StreamDetail::Bounds });
+    let request = Request::Read(ReadRequest::Inspect(InspectStreams {
+        selector,
+        detail: StreamDetail::Bounds,
+    }));
     let failed = |error| Error::rejected(format_args!("find topic {name}"), &error);
     let Reply::StreamDetails(page) = client.call(request).await.map_err(failed)? else {
         return Err(Error::unexpected_reply());
@@ -223,7 +225,7 @@ async fn declare(client: &Client, name: &str, queues: u32) -> Result<bool> {
         options: StreamOptions::default(),
         dry_run: false,
     };
-    match client.call(Request::Declare(Declare::Stream(declaration))).await {
+    match client.call(Request::Stream(StreamRequest::Declare(declaration))).await {
         Ok(_) => Ok(true),
         Err(RequestError::Exists) => Ok(false),
         Err(RequestError::Overlap(other)) => {
@@ -249,7 +251,7 @@ pub(crate) async fn put(client: &Client, name: &str, queues: u32) -> Result<()> 
         return Err(Error::new(ErrorKind::Conflict, message));
     } else if queues > topic.queues {
         let add = AddPartitions { stream: topic.stream_ref(), total: queues, dry_run: false };
-        let added = client.call(Request::Declare(Declare::Partitions(add))).await;
+        let added = client.call(Request::Stream(StreamRequest::AddPartitions(add))).await;
         added
             .map_err(|error| Error::rejected(format_args!("add queues to topic {name}"), &error))?;
     }
@@ -265,13 +267,15 @@ pub(crate) async fn delete(client: &Client, name: &str) -> Result<()> {
         Err(error) if error.kind == ErrorKind::TopicNotFound => return Ok(()),
         found => found?.stream_ref(),
     };
-    let deleted = client.call(Request::Delete(Delete::Stream(stream))).await;
+    let deleted = client.call(Request::Stream(StreamRequest::Delete(stream))).await;
     deleted.map(drop).map_err(|error| Error::rejected(format_args!("delete topic {name}"), &error))
 }
 
 /// Returns the topics that the client can describe.
 pub(crate) async fn list(client: &Client) -> Result<Vec<String>> {
-    let reply = client.call(Request::DescribeStreams { streams: None, create: false }).await;
+    let reply = client
+        .call(Request::Stream(StreamRequest::Describe { streams: None, create: false }))
+        .await;
     let Reply::Streams(streams) =
         reply.map_err(|error| Error::rejected(format_args!("list topics"), &error))?
     else {
@@ -290,7 +294,11 @@ pub(crate) async fn locate(
 ) -> Result<u64> {
     for position in [position, Position::Latest] {
         match broker
-            .call(Request::ListOffset(StreamRef::Name(stream.clone()), queue, position))
+            .call(Request::Read(ReadRequest::ListOffset(
+                StreamRef::Name(stream.clone()),
+                queue,
+                position,
+            )))
             .await
         {
             Ok(Reply::Located(Some(located))) => return Ok(located.offset),

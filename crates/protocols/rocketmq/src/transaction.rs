@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use broker_api::{
     Checkpoint, PartitionRef, ReadCheckpoint, Reply, Request, RequestError, StreamViolation,
+    WriteRequest,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -103,7 +104,10 @@ async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<Hal
     let (topic, queue) = (topic::open(client, &open.topic, None).await?, open.queue.queue);
     let partition = PartitionRef { stream: topic.stream_ref(), partition: queue };
     let reply = client
-        .call(Request::ReadCheckpoint(ReadCheckpoint { partition, key: checkpoint_key(id) }))
+        .call(Request::Write(WriteRequest::ReadCheckpoint(ReadCheckpoint {
+            partition,
+            key: checkpoint_key(id),
+        })))
         .await;
     let Reply::Checkpoint(found) =
         reply.map_err(|error| produce::failed(client, &topic, &error))?

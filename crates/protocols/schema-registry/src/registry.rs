@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use broker_api::{
     ConnId, Coordinator, CoordinatorCommand, Effects, Now, Operation, Reply, Request, Requester,
-    SchemaRegistry,
+    SchemaRegistry, ServiceRequest,
 };
 use bytes::Bytes;
 
@@ -129,7 +129,12 @@ pub(crate) fn write_request(
 ) -> Request {
     let command = serde_json::to_vec(&(state.revision, rows)).unwrap_or_default().into();
     let (coordinator, key) = (MODULE.into(), Bytes::copy_from_slice(subject.as_bytes()));
-    Request::Coordinator(CoordinatorCommand { coordinator, key, operation, command })
+    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
+        coordinator,
+        key,
+        operation,
+        command,
+    }))
 }
 
 /// The result of storing a change.

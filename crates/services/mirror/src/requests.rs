@@ -3,9 +3,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
-    Checkpoint, InspectStreams, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request,
-    RequestError, SendRetained, StreamDetail, StreamDetails, StreamPage, StreamRef, StreamSelector,
-    Subscribe, WriteRecords, WriteTarget,
+    Checkpoint, InspectStreams, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest, Reply,
+    Request, RequestError, SendRetained, SessionRequest, StreamDetail, StreamDetails, StreamPage,
+    StreamRef, StreamRequest, StreamSelector, Subscribe, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -31,8 +31,10 @@ pub(crate) async fn inspect(
     client: &LocalClient,
     selector: StreamSelector,
 ) -> Result<StreamPage, CopyError> {
-    let request =
-        Request::InspectStreams(InspectStreams { selector, detail: StreamDetail::Bounds });
+    let request = Request::Read(ReadRequest::Inspect(InspectStreams {
+        selector,
+        detail: StreamDetail::Bounds,
+    }));
     let reply = client.send(request).await.map_err(CopyError::of("describe the stream"))?;
     let Reply::StreamDetails(page) = reply else { return Err(CopyError::unexpected_reply()) };
     Ok(page)
@@ -54,7 +56,8 @@ pub(crate) async fn find_partition(
 pub(crate) async fn stream_id(client: &LocalClient, name: &Bytes) -> Result<[u8; 16], CopyError> {
     let failed = CopyError::of("describe the stream");
     let streams = Some(vec![StreamRef::Name(name.clone())]);
-    let reply = client.send(Request::DescribeStreams { streams, create: false }).await;
+    let reply =
+        client.send(Request::Stream(StreamRequest::Describe { streams, create: false })).await;
     let Reply::Streams(mut streams) = reply.map_err(&failed)? else {
         return Err(CopyError::unexpected_reply());
     };
@@ -122,7 +125,7 @@ pub(crate) async fn subscribe(
         send_retained: SendRetained::Never,
         options_blob: Bytes::new(),
     };
-    let reply = client.send(Request::Subscribe(subscribe)).await;
+    let reply = client.send(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     reply.map(drop).map_err(CopyError::of("subscribe to the deliveries"))
 }
 
@@ -146,7 +149,7 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         key: Bytes,
     ) -> Result<Self, CopyError> {
         let read = ReadCheckpoint { partition: partition.clone(), key: key.clone() };
-        let found = match client.send(Request::ReadCheckpoint(read)).await {
+        let found = match client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await {
             Ok(Reply::Checkpoint(found)) => found,
             Ok(_) => return Err(CopyError::unexpected_reply()),
             Err(RequestError::NotFound) => return Err(CopyError::TargetDeleted),
@@ -208,7 +211,11 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
             expected_version: Some(self.version),
             is_on_disk: false,
         });
-        let request = Request::WriteRecords(Box::new(WriteRecords { target, records, checkpoint }));
+        let request = Request::Write(WriteRequest::Records(Box::new(WriteRecords {
+            target,
+            records,
+            checkpoint,
+        })));
         let reply = client.send(request).await.map_err(CopyError::of("store the records"))?;
         let Reply::Written(written) = reply else { return Err(CopyError::unexpected_reply()) };
         (self.version, self.value) = (written.checkpoint_version, value.unwrap_or_default());

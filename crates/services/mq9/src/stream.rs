@@ -4,10 +4,10 @@
 //! publishes or subscribes to. Clients therefore reach its records only by the stream's name.
 
 use broker_api::{
-    AckLevel, Declare, Delete, Durability, FoundRecord, GetRecords, InspectStreams, OFFSETS_MAX,
-    Publish, PurgeSelector, PurgeStream, RecordBound, RecordSelector, Reply, Request, RequestError,
-    Retention, StreamDeclaration, StreamDetail, StreamDetails, StreamOptions, StreamRef,
-    StreamSelector,
+    AckLevel, Durability, FoundRecord, GetRecords, InspectStreams, OFFSETS_MAX, Publish,
+    PurgeSelector, PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request,
+    RequestError, Retention, StreamDeclaration, StreamDetail, StreamDetails, StreamOptions,
+    StreamRef, StreamRequest, StreamSelector, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -58,7 +58,7 @@ impl InternalStream {
     async fn inspect(&self, client: &LocalClient) -> Result<Option<StreamDetails>> {
         let selector = StreamSelector::One(self.reference(), 0);
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        match client.send(Request::InspectStreams(inspect)).await {
+        match client.send(Request::Read(ReadRequest::Inspect(inspect))).await {
             Ok(Reply::StreamDetails(page)) => Ok(page.partitions.into_iter().next()),
             Ok(_) => Err(Error::unexpected_reply()),
             Err(RequestError::NotFound) => Ok(None),
@@ -90,7 +90,7 @@ impl InternalStream {
                 return Err(failed(&"a client has written to a stream with that name; delete it"));
             }
             Some(_) => {
-                let delete = Request::Delete(Delete::Stream(self.reference()));
+                let delete = Request::Stream(StreamRequest::Delete(self.reference()));
                 client.send(delete).await.map_err(|error| failed(&error))?;
             }
             None => {}
@@ -106,7 +106,7 @@ impl InternalStream {
             options: StreamOptions { private_exchange, ..StreamOptions::default() },
             dry_run: false,
         };
-        let declared = client.send(Request::Declare(Declare::Stream(declaration))).await;
+        let declared = client.send(Request::Stream(StreamRequest::Declare(declaration))).await;
         declared.map(drop).map_err(|error| failed(&error))
     }
 
@@ -140,7 +140,8 @@ impl InternalStream {
     ) -> Result<Vec<FoundRecord>> {
         let (stream, max_bytes) = (self.reference(), PAGE_BYTES);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        let Reply::Records(found) = client.send(Request::GetRecords(get)).await? else {
+        let Reply::Records(found) = client.send(Request::Read(ReadRequest::Records(get))).await?
+        else {
             return Err(Error::unexpected_reply());
         };
         Ok(found.records)
@@ -180,7 +181,7 @@ impl InternalStream {
         for offsets in offsets.chunks(OFFSETS_MAX) {
             let selector = PurgeSelector::Offsets(offsets.to_vec());
             let purge = PurgeStream { stream: self.reference(), partition: 0, selector };
-            client.send(Request::PurgeStream(purge)).await?;
+            client.send(Request::Write(WriteRequest::Purge(purge))).await?;
         }
         Ok(())
     }

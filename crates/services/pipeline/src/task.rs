@@ -9,6 +9,7 @@ use std::time::Duration;
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use broker_api::{
     FindPartition, NewRecord, Reply, Request, RequestError, StreamViolation, TargetPartition,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::record::{Address, Record};
@@ -308,7 +309,7 @@ impl Attempt {
 
 async fn find_partition(client: &LocalClient, to: &Subject) -> Result<TargetPartition, TaskError> {
     let find = FindPartition { to: Address::shared(to.clone()), key: None };
-    let reply = client.send(Request::FindPartition(find)).await;
+    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await;
     let reply = reply.map_err(|error| TaskError::failed("find the output stream", error))?;
     let Reply::Partition(partition) = reply else { return Err(TaskError::unexpected_reply()) };
     Ok(partition)

@@ -3,7 +3,7 @@
 //!
 //! A service is a set of async tasks. It reaches the broker only through in-process clients, so the
 //! broker's permissions, limits and durability apply to it. Protocol sessions reach a [`Service`]
-//! with [`broker_api::Request::CallService`].
+//! with [`broker_api::ServiceRequest::Call`].
 
 mod backoff;
 mod caller;

@@ -12,7 +12,7 @@ pub struct AtomicPublish {
     /// [`crate::WRITE_BYTES_MAX`] bytes unless there is only one. They cannot be retained, and their
     /// `session_state`, `stream_write`, `mandatory` and `block_when_full` must be unset.
     pub publishes: Vec<Publish>,
-    /// For each message, the result of an earlier [`crate::Request::FindQueues`], which replaces the
+    /// For each message, the result of an earlier [`crate::WriteRequest::FindQueues`], which replaces the
     /// present bindings. A message without an entry is routed now.
     pub queues: Vec<Option<Vec<bytes::Bytes>>>,
     /// The settlements. Acknowledgements are part of the write, and the other outcomes follow it.

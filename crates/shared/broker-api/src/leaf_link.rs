@@ -14,7 +14,7 @@ pub enum LeafLinkRequest {
     /// `Error`.
     Open(OpenLeafLink),
     /// Adds or replaces a subscription of the other server. It needs no grant, because each message
-    /// is authorized. [`crate::Request::Unsubscribe`] ends it. Reply: `Subscribed` or `Error`.
+    /// is authorized. [`crate::SessionRequest::Unsubscribe`] ends it. Reply: `Subscribed` or `Error`.
     Subscribe(LeafLinkSubscribe),
     /// Does nothing. The reply `Done` shows that the earlier subscriptions are in effect.
     Flush,

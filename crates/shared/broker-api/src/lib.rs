@@ -21,6 +21,7 @@ mod channel_stats;
 mod consumer;
 mod coordinator;
 mod delivery;
+mod destination;
 mod detach;
 mod direct;
 mod exchange;
@@ -31,6 +32,7 @@ mod outbox;
 mod random;
 mod reply;
 mod request;
+mod request_group;
 mod resource_policy;
 mod retention;
 #[cfg(feature = "wire")]
@@ -67,6 +69,7 @@ pub use consumer::{
 };
 pub use coordinator::{Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
+pub use destination::{Destination, Spread, StreamKey};
 pub use detach::{detach, detach_record, detached, detached_address};
 pub use direct::{
     DIRECT_SUBJECTS_MAX, DirectGrant, DirectInvitation, DirectNotice, DirectRequest, DirectRouteId,
@@ -91,8 +94,12 @@ pub use request::{
     CoordinatorCommand, DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration, Expiry,
     HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish, Pull,
     PurgeSelector, PurgeStream, PutSessionState, QueueDeclaration, QueueOptions, Read, ReadItem,
-    Request, SendRetained, SessionClaim, Settle, Settlement, StreamDeclaration, StreamRef,
-    Subscribe, SubscriptionGroup, ViewDeclaration, Will,
+    SendRetained, SessionClaim, Settle, Settlement, StreamDeclaration, StreamRef, Subscribe,
+    SubscriptionGroup, ViewDeclaration, Will,
+};
+pub use request_group::{
+    AccessRequest, QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest,
+    StreamRequest, WriteRequest,
 };
 pub use resource_policy::{AppliedPolicies, PolicyDefinition, PolicyValue, ResourcePolicy};
 pub use retention::{

@@ -53,13 +53,13 @@ impl Outbox {
     }
 
     /// Queues a request whose reply arrives as [`crate::Input::Reply`] with the same id.
-    pub fn send_request(&mut self, id: RequestId, request: Request) {
-        self.requests.push((Some(id), request));
+    pub fn send_request(&mut self, id: RequestId, request: impl Into<Request>) {
+        self.requests.push((Some(id), request.into()));
     }
 
     /// Queues a request that receives no reply.
-    pub fn send_oneway(&mut self, request: Request) {
-        self.requests.push((None, request));
+    pub fn send_oneway(&mut self, request: impl Into<Request>) {
+        self.requests.push((None, request.into()));
     }
 
     /// Suspends [`crate::Input::Bytes`] until the session handles another input without pausing

@@ -53,17 +53,17 @@ pub enum Reply {
     Declared(Declared),
     /// Reply to `Delete`: the number of messages deleted with a queue.
     Deleted(u64),
-    /// Reply to `DescribeStreams`, in request order.
+    /// Reply to `StreamRequest::Describe`, in request order.
     Streams(Vec<StreamStatus>),
     /// Reply to `InspectStreams`.
     StreamDetails(StreamPage),
     /// Reply to `GetRecords`.
     Records(FoundRecords),
-    /// Reply to `DescribeQueue`.
+    /// Reply to `QueueRequest::Describe`.
     Queue(QueueStatus),
     /// Reply to `DescribeExchange`.
     Exchange(ExchangeStatus),
-    /// Reply to `PurgeQueue`: the number of messages removed.
+    /// Reply to `QueueRequest::Purge`: the number of messages removed.
     Purged(u64),
     /// Reply to `PurgeStream`.
     StreamPurged(StreamPurged),
@@ -75,7 +75,7 @@ pub enum Reply {
     ConsumerState(Box<crate::ConsumerState>),
     /// Reply to `Coordinator`: the coordinator's opaque response.
     Coordinator(Bytes),
-    /// Reply to `CallService`: the service's response.
+    /// Reply to `ServiceRequest::Call`: the service's response.
     Service(model::record::Record),
     /// Reply to `InitProducerId`.
     ProducerId(i64),

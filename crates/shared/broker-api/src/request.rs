@@ -1,145 +1,11 @@
-//! The requests of the broker API. They are the same for all protocols.
+//! The arguments of the requests of the broker API. They are the same for all protocols.
 
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, Exchange, Record};
 
-use security::Change;
-
-use crate::{Authenticate, DeliveryTag, Durability, Handover, Reread, Retention, Tail};
-use crate::{GetRecords, InspectStreams, StreamOptions, StreamWrite};
-
-/// A request from a session to the broker. If it has a request id, it receives exactly one
-/// [`crate::Reply`].
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
-pub enum Request {
-    /// Authenticates the connection. Reply: `Authenticated`, `Challenge` (another step follows) or
-    /// `Error`.
-    Authenticate(Authenticate),
-    /// Selects the tenant with this name, before any other request. Reply: `Done` or `Error`.
-    SelectTenant(Bytes),
-    /// Publishes one message. Reply: `Published` or `Error`.
-    Publish(Publish),
-    /// Publishes a server-generated event about the connection. The client needs no permission for
-    /// it.
-    PublishSystem(Publish),
-    /// Checks that no deny grant forbids publishing to an address. A session asks this before it
-    /// serves a message itself. Reply: `Done` or `Error`.
-    CheckPublishDenies(Address),
-    /// A step of a call to a stream API. [`crate::ApiCall`] lists the replies.
-    ApiCall(crate::ApiCall),
-    /// Appends a record batch to one partition. Reply: `Appended` or `Error`. For a filter view it
-    /// is `Records`: nothing was stored, and the session must publish them to their subjects.
-    Append(Append),
-    /// Stores several records and a checkpoint atomically. Reply: `Written` or `Error`.
-    WriteRecords(Box<crate::WriteRecords>),
-    /// Reads a checkpoint of a partition. Reply: `Checkpoint` or `Error`.
-    ReadCheckpoint(crate::ReadCheckpoint),
-    /// Finds the partition that stores a subject. Reply: `Partition`, or `Error(NotFound)` if the
-    /// subject is never stored.
-    FindPartition(crate::FindPartition),
-    /// Reads batches from partitions, with optional long polling. Reply: `Read`.
-    Read(Read),
-    /// Looks up an offset in a partition by position or time. Reply: `Located` or `Error`.
-    ListOffset(StreamRef, u32, Position),
-    /// Subscribes to new messages and, for an attached durable session, to stored ones. Reply:
-    /// `Subscribed` or `Error`. Retained messages follow the reply as deliveries.
-    Subscribe(Subscribe),
-    /// Ends the subscription with this number. Reply: `Done` or `Error(NotFound)`.
-    Unsubscribe(u32),
-    /// Limits the number of further messages for a non-durable member of a group, so that the other
-    /// members get the rest. It has no effect on other subscriptions. Reply: `Done`.
-    LimitSubscription {
-        /// The subscription number.
-        number: u32,
-        /// The number of messages that the member can still get.
-        remaining: u64,
-    },
-    /// Reads a stream continuously from a position. Reply: `TailBatch`, `Error`, or `Done` if the
-    /// request is cancelled.
-    Tail(Tail),
-    /// Reads messages again that the session could not buffer. Reply: `Reread`, or
-    /// `Error(NotFound)` if the first one is no longer stored.
-    Reread(Reread),
-    /// Attaches the connection to a named session. Reply: `SessionAttached`, after the previous
-    /// connection has detached.
-    AttachSession(AttachSession),
-    /// Detaches the connection from its session. Reply: `Done`.
-    DetachSession(DetachSession),
-    /// Updates the key-value state of the attached session. Reply: `Done`, once the update is
-    /// durable.
-    PutSessionState(PutSessionState),
-    /// Settles deliveries. Reply: `Done`, or `Error(NotFound)` if a tag is not outstanding.
-    Settle(Settle),
-    /// Creates a stream, exchange or queue. Reply: `Declared` or `Error`.
-    Declare(Declare),
-    /// Changes the settings of a stream. Reply: `Declared` or `Error`.
-    Alter(Alter),
-    /// Deletes a stream, exchange or queue. Reply: `Deleted` or `Error`.
-    Delete(Delete),
-    /// Binds a queue or an exchange to an exchange. Reply: `Done`, also if the binding exists, or
-    /// `Error`.
-    Bind(Binding),
-    /// Removes a binding. Reply: `Done`, also if the binding does not exist.
-    Unbind(Binding),
-    /// Describes streams by name or id. Reply: `Streams`.
-    DescribeStreams {
-        /// The streams to describe, or `None` for all streams and named views.
-        streams: Option<Vec<StreamRef>>,
-        /// `true` to create streams for unknown names or, with `None`, to list stored subjects too.
-        create: bool,
-    },
-    /// Describes the settings and contents of partitions. Reply: `StreamDetails` or `Error`.
-    InspectStreams(InspectStreams),
-    /// Reads individual records. Reply: `Records` or `Error`.
-    GetRecords(GetRecords),
-    /// Describes a queue. Reply: `Queue` or `Error`.
-    DescribeQueue(Bytes),
-    /// Describes an exchange. Reply: `Exchange` or `Error`.
-    DescribeExchange(Bytes),
-    /// Removes the ready messages of a queue. Reply: `Purged` or `Error`.
-    PurgeQueue(Bytes),
-    /// Permanently removes records from a partition. Reply: `StreamPurged` or `Error`.
-    PurgeStream(PurgeStream),
-    /// Starts a queue consumer. Reply: `Subscribed` or `Error`, followed by deliveries.
-    Consume(Consume),
-    /// Cancels a consumer. Its unsettled deliveries remain with the connection. Reply: `Done`,
-    /// after the messages that were already assigned to the consumer. If the request is one-way,
-    /// those messages return to the queue instead.
-    Cancel(u32),
-    /// Sets a prefetch limit, creating it if the id is new.
-    SetPrefetch {
-        /// The id that [`Consume::prefetch_ids`] refers to.
-        prefetch_id: u32,
-        /// Maximum number of unsettled deliveries, or 0 for no limit.
-        size: u32,
-    },
-    /// Takes one message from a queue without waiting. Reply: `Pulled` or `Error`.
-    Pull(Pull),
-    /// Operates on a shared consumer. [`crate::ConsumerOperation`] lists the replies.
-    Consumer(Box<crate::ConsumerRequest>),
-    /// Sends a command to a [`crate::Coordinator`]. Reply: `Coordinator`.
-    Coordinator(CoordinatorCommand),
-    /// Calls a service. Reply: `Service`, or `Error` with `NotFound` if the server has no such service,
-    /// `Limit` if the connection has too many calls in flight, or `ResourceExhausted`.
-    CallService(Box<crate::ServiceCall>),
-    /// Allocates a producer id. Reply: `ProducerId`.
-    InitProducerId,
-    /// Returns the current users and roles. Reply: `Policy` or `Error`.
-    DescribePolicy,
-    /// Applies changes to users and roles in order. Reply: `PolicyChanged` or `Error`.
-    ChangePolicy(Vec<Change>),
-    /// Operates on a link to another server. [`crate::LeafLinkRequest`] lists the replies.
-    Link(Box<crate::LeafLinkRequest>),
-    /// Publishes messages and settles deliveries atomically. Reply: `AtomicPublished` or `Error`.
-    PublishAtomic(Box<crate::AtomicPublish>),
-    /// Finds the queues that a publish would reach now, without those of shared subscriptions. It
-    /// needs the permissions of that publish. Reply: `QueueNames` or `Error`.
-    FindQueues(Box<Publish>),
-    /// A request of a router. [`crate::ShardRequest`] lists the replies.
-    Shard(Box<crate::ShardRequest>),
-}
+use crate::{DeliveryTag, Durability, Handover, Retention};
+use crate::{StreamOptions, StreamWrite};
 
 /// The point at which a publish is acknowledged. It never lowers the durability of the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -470,16 +336,10 @@ pub struct Settle {
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Declare {
-    /// A stream.
-    Stream(StreamDeclaration),
     /// An exchange.
     Exchange(ExchangeDeclaration),
     /// A queue.
     Queue(QueueDeclaration),
-    /// A view over a filter.
-    View(ViewDeclaration),
-    /// More partitions of a stream.
-    Partitions(AddPartitions),
 }
 
 /// The declaration of a filter view, which presents the stored records of the matching subjects as a
@@ -641,7 +501,7 @@ pub struct QueueOptions {
     pub max_priority: Option<u8>,
     /// `true` if only one consumer is active at a time while the others stand by.
     pub single_active: bool,
-    /// `true` if [`Request::Pull`] is not allowed.
+    /// `true` if [`crate::QueueRequest::Pull`] is not allowed.
     pub no_pull: bool,
     /// A message that is requeued after more than this many deliveries is dead-lettered.
     pub delivery_limit: Option<u32>,
@@ -729,12 +589,10 @@ pub enum PurgeSelector {
 /// Maximum number of individual offsets in one purge.
 pub const OFFSETS_MAX: usize = 10_000;
 
-/// A resource to delete.
+/// An exchange or queues to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Delete {
-    /// A stream and its records.
-    Stream(StreamRef),
     /// An exchange and its bindings.
     Exchange {
         /// The name.

@@ -12,7 +12,7 @@ pub enum ApiCall {
     /// or `Error(Reserved)` if the tenant is one of [`StreamLimits::disabled_tenants`].
     Admit(Address),
     /// Admits a call and reads records, which saves a request. Reply: as for
-    /// [`crate::Request::GetRecords`], or `Error(Reserved)`. If a deny grant forbids the address,
+    /// [`crate::ReadRequest::Records`], or `Error(Reserved)`. If a deny grant forbids the address,
     /// the reply is `Done` and follows a [`crate::Notice::PublishDenied`].
     Get(Address, GetRecords),
     /// Counts a completed call. Reply: `Done`.

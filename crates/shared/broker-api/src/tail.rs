@@ -19,7 +19,7 @@ use crate::{Message, StreamRef};
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Tail {
     /// The subscription number, chosen by the session. It replaces any subscription with the same
-    /// number. [`crate::Request::Unsubscribe`] cancels a pending request, which then receives
+    /// number. [`crate::SessionRequest::Unsubscribe`] cancels a pending request, which then receives
     /// `Done`.
     pub number: u32,
     /// The stream or view.

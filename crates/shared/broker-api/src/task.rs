@@ -41,11 +41,11 @@ impl Calls {
     }
 
     /// Sends a request at once, so requests keep the order of the calls. Their ids count up from 0.
-    pub fn call(&self, request: Request) -> ReplyFuture<'_> {
+    pub fn call(&self, request: impl Into<Request>) -> ReplyFuture<'_> {
         let mut table = self.table();
         let id = RequestId(table.next_id);
         table.next_id += 1;
-        table.requests.push((Some(id), request));
+        table.requests.push((Some(id), request.into()));
         table.awaited.insert(id, AwaitedReply::default());
         ReplyFuture { calls: self, id }
     }
@@ -73,8 +73,8 @@ impl Calls {
     }
 
     /// Sends a request that gets no reply.
-    pub fn send_oneway(&self, request: Request) {
-        self.table().requests.push((None, request));
+    pub fn send_oneway(&self, request: impl Into<Request>) {
+        self.table().requests.push((None, request.into()));
     }
 
     /// Removes the requests that the session must pass to the broker.
@@ -157,11 +157,18 @@ impl<T> fmt::Debug for Task<T> {
 
 #[cfg(test)]
 mod tests {
+    use crate::ServiceRequest;
+
     use super::*;
 
     #[test]
     fn late_replies_are_discarded_and_the_others_keep_the_order_of_their_requests() {
-        let two = || vec![Request::InitProducerId, Request::InitProducerId];
+        let two = || {
+            vec![
+                Request::Service(ServiceRequest::InitProducerId),
+                Request::Service(ServiceRequest::InitProducerId),
+            ]
+        };
         let mut task =
             Task::new(
                 |calls| async move { (calls.call_any(two()).await, calls.call_all(two()).await) },

@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use broker_api::{
-    ConnId, DetachSession, ExchangeStatus, Notice, Now, Published, Reply, Request, RequestError,
-    RequestId,
+    AccessRequest, ConnId, DetachSession, ExchangeStatus, Notice, Now, Published, QueueRequest,
+    ReadRequest, Reply, Request, RequestError, RequestId, ServiceRequest, SessionRequest,
+    StreamRequest, WriteRequest,
 };
 
-use super::Broker;
 use super::handle::BrokerHandle;
 use super::handlers::access::admission::Lifetime;
 use super::handlers::access::authorize::reject_denied;
@@ -76,102 +76,183 @@ impl BrokerHandle {
             };
             request = kept;
         }
-        self.execute(cx, &broker, reply_to, request);
+        self.execute(cx, reply_to, request);
     }
 
     /// Executes an authorized request.
     #[inline]
-    fn execute(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        broker: &Broker,
-        reply_to: ReplyTo,
-        request: Request,
-    ) {
+    fn execute(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, request: Request) {
         // A settlement needs no order with the publishes, because it can overtake queued writes.
-        if !matches!(request, Request::Publish(_) | Request::Settle(_)) {
+        if !matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_))) {
             self.submit_batch(cx.sink);
         }
         match request {
             Request::Publish(publish) => {
                 self.publish(cx, Some(reply_to), publish);
-                return self.publish_dead_letters(cx);
+                self.publish_dead_letters(cx);
             }
-            Request::PublishSystem(publish) => {
+            Request::Write(request) => self.write_request(cx, reply_to, request),
+            Request::Read(request) => self.read_request(cx, reply_to, request),
+            Request::Stream(request) => {
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.stream_request(cx, reply_to, request)
+                });
+            }
+            Request::Queue(request) => {
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.queue_request(cx, reply_to, request)
+                });
+            }
+            Request::Session(request) => self.session_request(cx, reply_to, request),
+            Request::Consumer(request) => self.consumer_request(cx, reply_to, *request),
+            Request::Access(request) => self.access_request(cx, reply_to, request),
+            Request::Service(request) => self.service_request(cx, reply_to, request),
+            // The tenant dispatcher handles these.
+            Request::Shard(_) => cx.reject(reply_to, RequestError::NotFound),
+        }
+    }
+
+    /// Executes a request under the state lock, and attributes the state that it adds to its
+    /// connection.
+    fn with_state<'a>(
+        &mut self,
+        cx: &mut RequestContext<'a>,
+        reply_to: ReplyTo,
+        execute: impl FnOnce(&mut BrokerState, &mut RequestContext<'a>),
+    ) {
+        let mut state = self.broker.lock();
+        let before = state.state_memory(cx);
+        execute(&mut state, cx);
+        state.announce_interest(cx);
+        state.account_request(cx, reply_to.conn, before);
+        drop(state);
+        self.run_deferred(cx);
+    }
+
+    fn write_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: WriteRequest,
+    ) {
+        match request {
+            WriteRequest::PublishSystem(publish) => {
                 self.publish(cx, None, publish);
-                return self.publish_dead_letters(cx);
+                self.publish_dead_letters(cx);
             }
-            Request::Unsubscribe(number)
+            WriteRequest::PublishAtomic(atomic) => self.publish_atomic(cx, reply_to, *atomic),
+            WriteRequest::Append(append) => self.append(cx, reply_to, append),
+            WriteRequest::Records(write) => self.write_records(cx, reply_to, *write, 0),
+            WriteRequest::Purge(purge) => self.purge_stream(cx, reply_to, purge),
+            WriteRequest::FindPartition(find) => self.find_partition(cx, reply_to, find),
+            WriteRequest::FindQueues(publish) => self.find_queues(cx, reply_to, *publish),
+            WriteRequest::ReadCheckpoint(read) => self.read_checkpoint(cx, reply_to, &read),
+        }
+    }
+
+    fn read_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: ReadRequest,
+    ) {
+        match request {
+            ReadRequest::Batches(read) => self.read(cx, reply_to, read),
+            ReadRequest::Tail(tail) => self.tail(cx, reply_to, tail),
+            ReadRequest::Records(get) => self.get_records(cx, reply_to, get),
+            ReadRequest::ListOffset(stream, partition, position) => {
+                self.list_offset(cx, reply_to, &stream, partition, position);
+            }
+            ReadRequest::Reread(reread) => self.reread(cx, reply_to, reread),
+            ReadRequest::Inspect(inspect) => self.inspect_streams(cx, reply_to, inspect),
+            ReadRequest::ApiCall(call) => self.api_call(cx, reply_to, call),
+        }
+    }
+
+    fn session_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: SessionRequest,
+    ) {
+        match request {
+            // Acknowledgements are on the message path and add no state.
+            SessionRequest::Settle(settle) => {
+                self.broker.lock().settle(cx, reply_to, settle);
+                self.run_deferred(cx);
+            }
+            SessionRequest::Attach(attach) => {
+                self.attach_in_order(cx, reply_to, attach);
+                self.run_deferred(cx);
+            }
+            SessionRequest::Detach(detach) => {
+                self.detach_in_order(cx, reply_to, detach);
+                self.run_deferred(cx);
+            }
+            SessionRequest::PutState(put) => {
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.put_session_state(cx, reply_to, &put)
+                });
+            }
+            SessionRequest::Subscribe(subscribe) => {
+                self.with_state(cx, reply_to, |state, cx| state.subscribe(cx, reply_to, subscribe));
+            }
+            SessionRequest::Unsubscribe(number)
                 if cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0 =>
             {
-                return self.delay_unsubscribe(cx, reply_to, number);
+                self.delay_unsubscribe(cx, reply_to, number);
             }
-            Request::Authenticate(request) => return self.authenticate(cx, reply_to, request),
-            Request::DescribePolicy => {
-                let policy = cx.shared.authorizer.policy();
-                return cx.reply(reply_to, Reply::Policy(policy));
+            SessionRequest::Unsubscribe(number) => {
+                self.with_state(cx, reply_to, |state, cx| state.unsubscribe(cx, reply_to, number));
             }
-            Request::ChangePolicy(changes) => {
-                return self.change_policy(cx, reply_to, changes);
+            SessionRequest::LimitSubscription { number, remaining } => {
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.limit_subscription(cx, reply_to, number, remaining)
+                });
             }
-            // The tenant dispatcher handles these.
-            Request::SelectTenant(_) | Request::Shard(_) => {
-                return cx.reject(reply_to, RequestError::NotFound);
-            }
-            Request::Append(append) => return self.append(cx, reply_to, append),
-            Request::WriteRecords(write) => return self.write_records(cx, reply_to, *write, 0),
-            Request::PublishAtomic(atomic) => return self.publish_atomic(cx, reply_to, *atomic),
-            Request::FindQueues(publish) => return self.find_queues(cx, reply_to, *publish),
-            Request::ReadCheckpoint(read) => return self.read_checkpoint(cx, reply_to, &read),
-            Request::FindPartition(find) => return self.find_partition(cx, reply_to, find),
-            Request::Read(read) => return self.read(cx, reply_to, read),
-            Request::Consumer(request) => return self.consumer_request(cx, reply_to, *request),
-            Request::CallService(call) => return self.call_service(cx, reply_to, *call),
-            Request::Tail(tail) => return self.tail(cx, reply_to, tail),
-            Request::PurgeStream(purge) => return self.purge_stream(cx, reply_to, purge),
-            Request::CheckPublishDenies(_) => return cx.reply(reply_to, Reply::Done),
-            Request::ApiCall(call) => return self.api_call(cx, reply_to, call),
-            Request::InspectStreams(inspect) => return self.inspect_streams(cx, reply_to, inspect),
-            Request::GetRecords(get) => return self.get_records(cx, reply_to, get),
-            Request::ListOffset(stream, partition, position) => {
-                return self.list_offset(cx, reply_to, &stream, partition, position);
-            }
-            Request::Reread(reread) => return self.reread(cx, reply_to, reread),
-            request @ (Request::AttachSession(_) | Request::DetachSession(_)) => {
-                self.attach_or_detach(cx, reply_to, request);
-            }
-            other @ (Request::Subscribe(_)
-            | Request::Unsubscribe(_)
-            | Request::LimitSubscription { .. }
-            | Request::Link(_)
-            | Request::PutSessionState(_)
-            | Request::Settle(_)
-            | Request::Declare(_)
-            | Request::Alter(_)
-            | Request::Delete(_)
-            | Request::Bind(_)
-            | Request::Unbind(_)
-            | Request::DescribeStreams { .. }
-            | Request::DescribeQueue(_)
-            | Request::DescribeExchange(_)
-            | Request::PurgeQueue(_)
-            | Request::Consume(_)
-            | Request::Cancel(_)
-            | Request::SetPrefetch { .. }
-            | Request::Pull(_)
-            | Request::Coordinator(_)
-            | Request::InitProducerId) => {
-                let mut state = broker.lock();
-                // Acknowledgements are on the message path and add no state.
-                let before = (!matches!(other, Request::Settle(_))).then(|| state.state_memory(cx));
-                state.request(cx, reply_to, other);
-                state.announce_interest(cx);
-                if let Some(before) = before {
-                    state.account_request(cx, reply_to.conn, before);
-                }
+            SessionRequest::Link(request) => {
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.leaf_link_request(cx, reply_to, *request)
+                });
             }
         }
-        self.run_deferred(cx);
+    }
+
+    fn access_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: AccessRequest,
+    ) {
+        match request {
+            AccessRequest::Authenticate(request) => self.authenticate(cx, reply_to, request),
+            // The tenant dispatcher handles this.
+            AccessRequest::SelectTenant(_) => cx.reject(reply_to, RequestError::NotFound),
+            AccessRequest::CheckPublishDenies(_) => cx.reply(reply_to, Reply::Done),
+            AccessRequest::DescribePolicy => {
+                cx.reply(reply_to, Reply::Policy(cx.shared.authorizer.policy()))
+            }
+            AccessRequest::ChangePolicy(changes) => self.change_policy(cx, reply_to, changes),
+        }
+    }
+
+    fn service_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: ServiceRequest,
+    ) {
+        match request {
+            ServiceRequest::Coordinator(command) => self.with_state(cx, reply_to, |state, cx| {
+                let available = state.available_memory(cx, reply_to.conn);
+                state.coordinators.set_available_memory(available);
+                state.coordinators.on_command(cx, &mut state.timers, reply_to, command);
+            }),
+            ServiceRequest::Call(call) => self.call_service(cx, reply_to, *call),
+            ServiceRequest::InitProducerId => {
+                self.with_state(cx, reply_to, |state, cx| state.producers.allocate(cx, reply_to));
+            }
+        }
     }
 
     /// Handles an event from the storage engine or from another worker.
@@ -280,8 +361,7 @@ impl BrokerHandle {
         if state.has_will(conn) {
             // The will keeps its place among the client's messages, as after a detach request.
             drop(state);
-            let detach = Request::DetachSession(DetachSession::default());
-            self.attach_or_detach(&mut cx, ReplyTo::silent(conn), detach);
+            self.detach_in_order(&mut cx, ReplyTo::silent(conn), DetachSession::default());
             state = broker.lock();
         }
         state.on_disconnect(&mut cx, conn);
@@ -462,38 +542,41 @@ impl BrokerHandle {
 }
 
 impl BrokerState {
-    /// Executes a request that needs the broker lock.
-    pub(crate) fn request(
+    fn stream_request(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        request: Request,
+        request: StreamRequest,
+    ) {
+        match request {
+            StreamRequest::Declare(stream) => self.declare_stream(cx, reply_to, &stream),
+            StreamRequest::DeclareView(view) => self.declare_view(cx, reply_to, &view),
+            StreamRequest::AddPartitions(add) => self.add_partitions(cx, reply_to, &add),
+            StreamRequest::Delete(stream) => self.delete_stream(cx, reply_to, &stream),
+            StreamRequest::Alter(alter) => self.alter_stream(cx, reply_to, alter),
+            StreamRequest::Describe { streams, create } => {
+                self.describe_streams(cx, reply_to, streams, create);
+            }
+        }
+    }
+
+    fn queue_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: QueueRequest,
     ) {
         let conn = reply_to.conn;
         match request {
-            Request::Subscribe(subscribe) => self.subscribe(cx, reply_to, subscribe),
-            Request::Unsubscribe(number) => self.unsubscribe(cx, reply_to, number),
-            Request::LimitSubscription { number, remaining } => {
-                self.limit_subscription(cx, reply_to, number, remaining)
-            }
-            Request::Link(request) => self.leaf_link_request(cx, reply_to, *request),
-            Request::AttachSession(attach) => self.attach_session(cx, reply_to, attach),
-            Request::DetachSession(detach) => self.detach_session(cx, reply_to, detach),
-            Request::PutSessionState(put) => self.put_session_state(cx, reply_to, &put),
-            Request::Settle(settle) => self.settle(cx, reply_to, settle),
-            Request::Declare(declare) => self.declare(cx, reply_to, declare),
-            Request::Alter(alter) => self.alter_stream(cx, reply_to, alter),
-            Request::Delete(delete) => self.delete(cx, reply_to, delete),
-            Request::Bind(binding) => self.bind(cx, reply_to, binding),
-            Request::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
-            Request::DescribeStreams { streams, create } => {
-                self.describe_streams(cx, reply_to, streams, create);
-            }
-            Request::DescribeQueue(name) => {
+            QueueRequest::Declare(declare) => self.declare(cx, reply_to, declare),
+            QueueRequest::Delete(delete) => self.delete(cx, reply_to, delete),
+            QueueRequest::Bind(binding) => self.bind(cx, reply_to, binding),
+            QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
+            QueueRequest::Describe(name) => {
                 let reply = self.describe_queue(cx, conn, &name);
                 cx.reply(reply_to, reply);
             }
-            Request::DescribeExchange(name) => {
+            QueueRequest::DescribeExchange(name) => {
                 let reply = match self.catalog.exchange(&name) {
                     Some(exchange) => {
                         Reply::Exchange(ExchangeStatus { declaration: exchange.clone() })
@@ -502,7 +585,7 @@ impl BrokerState {
                 };
                 cx.reply(reply_to, reply);
             }
-            Request::PurgeQueue(name) => {
+            QueueRequest::Purge(name) => {
                 let reply = match self.queues.usable(conn, &name) {
                     Ok(_) if self.is_stream_queue(&name) => Reply::Error(RequestError::Reserved),
                     Ok(id) => Reply::Purged(self.queues.purge(cx, &mut self.timers, id)),
@@ -510,48 +593,17 @@ impl BrokerState {
                 };
                 cx.reply(reply_to, reply);
             }
-            Request::Consume(consume) => match self.admit(cx, Lifetime::Connection, CONSUMER_BYTES)
-            {
-                Ok(()) => self.consume(cx, reply_to, consume),
-                Err(error) => cx.reject(reply_to, error),
-            },
-            Request::Cancel(number) => self.cancel_request(cx, reply_to, number),
-            Request::SetPrefetch { prefetch_id, size } => {
+            QueueRequest::Consume(consume) => {
+                match self.admit(cx, Lifetime::Connection, CONSUMER_BYTES) {
+                    Ok(()) => self.consume(cx, reply_to, consume),
+                    Err(error) => cx.reject(reply_to, error),
+                }
+            }
+            QueueRequest::Cancel(number) => self.cancel_request(cx, reply_to, number),
+            QueueRequest::SetPrefetch { prefetch_id, size } => {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
-            Request::Pull(pull) => self.pull(cx, reply_to, &pull),
-            Request::Coordinator(command) => {
-                let available = self.available_memory(cx, conn);
-                self.coordinators.set_available_memory(available);
-                self.coordinators.on_command(cx, &mut self.timers, reply_to, command)
-            }
-            Request::InitProducerId => self.producers.allocate(cx, reply_to),
-            Request::Authenticate(_)
-            | Request::SelectTenant(_)
-            | Request::Shard(_)
-            | Request::Publish(_)
-            | Request::PublishSystem(_)
-            | Request::PublishAtomic(_)
-            | Request::Append(_)
-            | Request::WriteRecords(_)
-            | Request::ReadCheckpoint(_)
-            | Request::FindPartition(_)
-            | Request::FindQueues(_)
-            | Request::Read(_)
-            | Request::Tail(_)
-            | Request::Consumer(_)
-            | Request::CallService(_)
-            | Request::Reread(_)
-            | Request::ListOffset(..)
-            | Request::PurgeStream(_)
-            | Request::CheckPublishDenies(_)
-            | Request::ApiCall(_)
-            | Request::InspectStreams(_)
-            | Request::GetRecords(_)
-            | Request::DescribePolicy
-            | Request::ChangePolicy(_) => {
-                unreachable!("these requests are handled without the broker lock")
-            }
+            QueueRequest::Pull(pull) => self.pull(cx, reply_to, &pull),
         }
     }
 

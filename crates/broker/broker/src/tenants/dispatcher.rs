@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker_api::{ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef};
+use broker_api::{
+    AccessRequest, ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef,
+};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::MemoryAccount;
@@ -145,7 +147,7 @@ impl TenantDispatcher {
                 return;
             }
         }
-        if let Request::SelectTenant(name) = &request
+        if let Request::Access(AccessRequest::SelectTenant(name)) = &request
             && !self.handle(conn).is_closed()
         {
             let reply = match self.select_tenant(now, conn, name, sink) {
@@ -163,7 +165,10 @@ impl TenantDispatcher {
         if self.tenant_by_conn.is_empty() {
             return self.first.request(now, conn, request_id, request, sink);
         }
-        let administers = matches!(request, Request::DescribePolicy | Request::ChangePolicy(_));
+        let administers = matches!(
+            request,
+            Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
+        );
         if administers && self.tenant_by_conn.contains_key(&conn) {
             if let Some(request_id) = request_id {
                 sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));

@@ -20,7 +20,10 @@ mod requests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{AttachSession, ConnId, Expiry, Reply, Request};
+use broker_api::{
+    AccessRequest, AttachSession, ConnId, Expiry, QueueRequest, ReadRequest, Reply, Request,
+    ServiceRequest, SessionRequest, StreamRequest, WriteRequest,
+};
 use harness::{TestBroker, TestConfig, conn};
 use kafka::group::GroupCoordinator;
 use model::budget::MemoryBudget;
@@ -56,65 +59,79 @@ macro_rules! cases {
 }
 
 cases! {
-    Request::Authenticate(_) => authenticate_is_accounted: [client_ids];
-    Request::SelectTenant(_) => select_tenant_is_accounted: [select_tenant];
+    Request::Access(AccessRequest::Authenticate(_)) => authenticate_is_accounted: [client_ids];
+    Request::Access(AccessRequest::SelectTenant(_)) => select_tenant_is_accounted: [select_tenant];
     Request::Shard(_) => shard_is_accounted: [watch_placement];
     Request::Publish(_) => publish_is_accounted: [
         cached_routes, wide_routes, reply_aliases, stored_subjects, retained, retained_properties,
         retained_tombstones, delayed, transient_queue, durable_queue, receipts
     ];
-    Request::PublishAtomic(_) => publish_atomic_is_accounted: [atomic_publishes];
-    Request::PublishSystem(_) => publish_system_is_accounted: [system_events];
-    Request::Append(_) => append_is_accounted: [producers];
-    Request::WriteRecords(_) => write_records_is_accounted: [checkpoints];
-    Request::ReadCheckpoint(_) => read_checkpoint_is_accounted: [read_checkpoint];
-    Request::FindQueues(_) => find_queues_is_accounted: [find_queues];
-    Request::FindPartition(_) => find_partition_is_accounted: [find_partition];
-    Request::Read(_) => read_is_accounted: [delayed_fetches];
-    Request::ListOffset(..) => list_offset_is_accounted: [list_offset];
-    Request::Subscribe(_) => subscribe_is_accounted: [
+    Request::Write(WriteRequest::PublishAtomic(_))
+        => publish_atomic_is_accounted: [atomic_publishes];
+    Request::Write(WriteRequest::PublishSystem(_)) => publish_system_is_accounted: [system_events];
+    Request::Write(WriteRequest::Append(_)) => append_is_accounted: [producers];
+    Request::Write(WriteRequest::Records(_)) => write_records_is_accounted: [checkpoints];
+    Request::Write(WriteRequest::ReadCheckpoint(_))
+        => read_checkpoint_is_accounted: [read_checkpoint];
+    Request::Write(WriteRequest::FindQueues(_)) => find_queues_is_accounted: [find_queues];
+    Request::Write(WriteRequest::FindPartition(_)) => find_partition_is_accounted: [find_partition];
+    Request::Read(ReadRequest::Batches(_)) => read_is_accounted: [delayed_fetches];
+    Request::Read(ReadRequest::ListOffset(..)) => list_offset_is_accounted: [list_offset];
+    Request::Session(SessionRequest::Subscribe(_)) => subscribe_is_accounted: [
         literal_filters, deep_filters, wildcard_shapes, durable_filters, durable_catch_all,
         exclusive_filters, inboxes, queue_groups, shared_subscriptions
     ];
-    Request::Unsubscribe(_) => unsubscribe_is_accounted: [unsubscribe];
-    Request::LimitSubscription { .. } => limit_subscription_is_accounted: [limit_subscription];
-    Request::Tail(_) => tail_is_accounted: [tail_readers];
-    Request::Reread(_) => reread_is_accounted: [reread];
-    Request::AttachSession(_) => attach_session_is_accounted: [offline_sessions, connected_wills];
-    Request::DetachSession(_) => detach_session_is_accounted: [wills, handovers];
-    Request::PutSessionState(_) => put_session_state_is_accounted: [session_rows];
-    Request::Settle(_) => settle_is_accounted: [requeues];
-    Request::Declare(_) => declare_is_accounted: [
+    Request::Session(SessionRequest::Unsubscribe(_)) => unsubscribe_is_accounted: [unsubscribe];
+    Request::Session(SessionRequest::LimitSubscription { .. })
+        => limit_subscription_is_accounted: [limit_subscription];
+    Request::Read(ReadRequest::Tail(_)) => tail_is_accounted: [tail_readers];
+    Request::Read(ReadRequest::Reread(_)) => reread_is_accounted: [reread];
+    Request::Session(SessionRequest::Attach(_))
+        => attach_session_is_accounted: [offline_sessions, connected_wills];
+    Request::Session(SessionRequest::Detach(_)) => detach_session_is_accounted: [wills, handovers];
+    Request::Session(SessionRequest::PutState(_)) => put_session_state_is_accounted: [session_rows];
+    Request::Session(SessionRequest::Settle(_)) => settle_is_accounted: [requeues];
+    Request::Stream(
+        StreamRequest::Declare(_) | StreamRequest::DeclareView(_) | StreamRequest::AddPartitions(_)
+    ) | Request::Queue(QueueRequest::Declare(_)) => declare_is_accounted: [
         streams, stream_metadata, exchanges, durable_queues, exclusive_queues
     ];
-    Request::Alter(_) => alter_is_accounted: [alter];
-    Request::Delete(_) => delete_is_accounted: [delete];
-    Request::Bind(_) => bind_is_accounted: [bindings, pattern_bindings, header_bindings];
-    Request::Unbind(_) => unbind_is_accounted: [unbind];
-    Request::DescribeStreams { .. } => describe_streams_is_accounted: [
+    Request::Stream(StreamRequest::Alter(_)) => alter_is_accounted: [alter];
+    Request::Stream(StreamRequest::Delete(_))
+    | Request::Queue(QueueRequest::Delete(_)) => delete_is_accounted: [delete];
+    Request::Queue(QueueRequest::Bind(_))
+        => bind_is_accounted: [bindings, pattern_bindings, header_bindings];
+    Request::Queue(QueueRequest::Unbind(_)) => unbind_is_accounted: [unbind];
+    Request::Stream(StreamRequest::Describe { .. }) => describe_streams_is_accounted: [
         created_streams, capture_leases, views
     ];
-    Request::CheckPublishDenies(_) => check_publish_denies_is_accounted: [check_publish_denies];
-    Request::ApiCall(_) => api_call_is_accounted: [api_call];
-    Request::InspectStreams(_) => inspect_streams_is_accounted: [inspect_streams];
-    Request::GetRecords(_) => get_records_is_accounted: [get_records];
-    Request::Link(_) => link_is_accounted: [link_subscriptions];
-    Request::CallService(_) => call_service_is_accounted: [call_service];
-    Request::DescribeQueue(_) => describe_queue_is_accounted: [describe_queue];
-    Request::DescribeExchange(_) => describe_exchange_is_accounted: [describe_exchange];
-    Request::PurgeQueue(_) => purge_queue_is_accounted: [purge_queue];
-    Request::PurgeStream(_) => purge_stream_is_accounted: [purge_stream];
-    Request::Consume(_) => consume_is_accounted: [consumers];
-    Request::Cancel(_) => cancel_is_accounted: [cancel];
-    Request::SetPrefetch { .. } => set_prefetch_is_accounted: [prefetch_windows];
-    Request::Pull(_) => pull_is_accounted: [unacknowledged];
+    Request::Access(AccessRequest::CheckPublishDenies(_))
+        => check_publish_denies_is_accounted: [check_publish_denies];
+    Request::Read(ReadRequest::ApiCall(_)) => api_call_is_accounted: [api_call];
+    Request::Read(ReadRequest::Inspect(_)) => inspect_streams_is_accounted: [inspect_streams];
+    Request::Read(ReadRequest::Records(_)) => get_records_is_accounted: [get_records];
+    Request::Session(SessionRequest::Link(_)) => link_is_accounted: [link_subscriptions];
+    Request::Service(ServiceRequest::Call(_)) => call_service_is_accounted: [call_service];
+    Request::Queue(QueueRequest::Describe(_)) => describe_queue_is_accounted: [describe_queue];
+    Request::Queue(QueueRequest::DescribeExchange(_))
+        => describe_exchange_is_accounted: [describe_exchange];
+    Request::Queue(QueueRequest::Purge(_)) => purge_queue_is_accounted: [purge_queue];
+    Request::Write(WriteRequest::Purge(_)) => purge_stream_is_accounted: [purge_stream];
+    Request::Queue(QueueRequest::Consume(_)) => consume_is_accounted: [consumers];
+    Request::Queue(QueueRequest::Cancel(_)) => cancel_is_accounted: [cancel];
+    Request::Queue(QueueRequest::SetPrefetch { .. })
+        => set_prefetch_is_accounted: [prefetch_windows];
+    Request::Queue(QueueRequest::Pull(_)) => pull_is_accounted: [unacknowledged];
     Request::Consumer(_) => consumer_is_accounted: [
         stored_consumers, push_consumers, waiting_pulls, pending_records
     ];
-    Request::Coordinator(_) => coordinator_is_accounted: [committed_offsets, group_members];
-    Request::InitProducerId => init_producer_id_is_accounted: [producer_ids];
-    Request::DescribePolicy => describe_policy_is_accounted: [describe_policy];
-    Request::ChangePolicy(_) => change_policy_is_accounted: [change_policy];
+    Request::Service(ServiceRequest::Coordinator(_))
+        => coordinator_is_accounted: [committed_offsets, group_members];
+    Request::Service(ServiceRequest::InitProducerId)
+        => init_producer_id_is_accounted: [producer_ids];
+    Request::Access(AccessRequest::DescribePolicy)
+        => describe_policy_is_accounted: [describe_policy];
+    Request::Access(AccessRequest::ChangePolicy(_)) => change_policy_is_accounted: [change_policy];
 }
 
 /// Runs the cases of one test at both sizes, and reports all that fail.
@@ -222,8 +239,8 @@ fn serves_others(broker: &mut TestBroker) -> bool {
     };
     let publish = harness::message(requests::STREAM, "x", DeliveryGuarantee::AtLeastOnce);
     let requests = [
-        Request::AttachSession(attach),
-        Request::Subscribe(harness::subscription(1, "other/+", false)),
+        Request::Session(SessionRequest::Attach(attach)),
+        Request::Session(SessionRequest::Subscribe(harness::subscription(1, "other/+", false))),
         Request::Publish(publish),
     ];
     let is_served = |request| !matches!(broker.request(client, request), Some(Reply::Error(_)));

@@ -1,12 +1,13 @@
 //! The requests of each case.
 
 use broker_api::{
-    AckLevel, Alter, Append, AttachSession, Authenticate, Binding, ConnId, Consume,
+    AccessRequest, AckLevel, Alter, Append, AttachSession, Authenticate, Binding, ConnId, Consume,
     CoordinatorCommand, Credentials, Declare, Delete, DetachSession, Durability,
     ExchangeDeclaration, Expiry, Handover, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation,
     PartitionOffset, Position, Publish, Pull, PurgeSelector, PurgeStream, PutSessionState,
-    QueueDeclaration, Read, ReadItem, Reply, Request, Reread, Retention, Settle, Settlement,
-    StartPosition, StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Tail, Will,
+    QueueDeclaration, QueueRequest, Read, ReadItem, ReadRequest, Reply, Request, Reread, Retention,
+    ServiceRequest, SessionRequest, Settle, Settlement, StartPosition, StreamDeclaration,
+    StreamRef, StreamRequest, Subscribe, SubscriptionGroup, Tail, Will, WriteRequest,
 };
 use broker_api::{
     ConsumerConfig, ConsumerName, ConsumerOperation, ConsumerRequest, DeliveryMode, Inbox,
@@ -83,11 +84,11 @@ fn stream_declaration(name: Bytes, partitions: u32) -> StreamDeclaration {
 
 pub fn declare_resources(broker: &mut TestBroker) {
     for declare in [
-        Declare::Stream(stream_declaration(wire(STREAM), 1)),
-        Declare::Queue(queues::queue(DURABLE, true)),
-        Declare::Queue(queues::queue(TRANSIENT, false)),
+        Request::Stream(StreamRequest::Declare(stream_declaration(wire(STREAM), 1))),
+        Request::Queue(QueueRequest::Declare(Declare::Queue(queues::queue(DURABLE, true)))),
+        Request::Queue(QueueRequest::Declare(Declare::Queue(queues::queue(TRANSIENT, false)))),
     ] {
-        let reply = broker.request(conn(0), Request::Declare(declare));
+        let reply = broker.request(conn(0), declare);
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     }
 }
@@ -167,7 +168,7 @@ impl Step<'_> {
             put_string(&mut command, text);
         }
         command.extend(body);
-        send(Request::Coordinator(CoordinatorCommand {
+        send(ServiceRequest::Coordinator(CoordinatorCommand {
             coordinator: kafka::GROUP_MODULE.into(),
             key: self.name(1024),
             operation: Operation::Use,
@@ -181,23 +182,23 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-fn send(request: Request) -> Sent {
-    (conn(0), request)
+fn send(request: impl Into<Request>) -> Sent {
+    (conn(0), request.into())
 }
 
 pub fn client_ids(step: &mut Step<'_>) -> Sent {
     // The driver limits the number of connections.
     step.limit = step.pick(2_000, 20);
     let request = Authenticate::new(Credentials::None, step.name(STRING));
-    (conn(step.number), Request::Authenticate(request))
+    (conn(step.number), Request::Access(AccessRequest::Authenticate(request)))
 }
 
 pub fn select_tenant(step: &mut Step<'_>) -> Sent {
-    send(Request::SelectTenant(step.name(SHORT_STRING)))
+    send(AccessRequest::SelectTenant(step.name(SHORT_STRING)))
 }
 
 pub fn watch_placement(_: &mut Step<'_>) -> Sent {
-    send(broker_api::ShardRequest::WatchPlacement.into())
+    send(broker_api::ShardRequest::WatchPlacement)
 }
 
 pub fn cached_routes(step: &mut Step<'_>) -> Sent {
@@ -250,7 +251,7 @@ pub fn delayed(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn find_queues(step: &mut Step<'_>) -> Sent {
-    send(Request::FindQueues(Box::new(step.message(&step.text(STRING), AtLeastOnce))))
+    send(WriteRequest::FindQueues(Box::new(step.message(&step.text(STRING), AtLeastOnce))))
 }
 
 pub fn atomic_publishes(step: &mut Step<'_>) -> Sent {
@@ -260,7 +261,7 @@ pub fn atomic_publishes(step: &mut Step<'_>) -> Sent {
     let delayed = Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) };
     let publishes = vec![step.message(&step.text(STRING), AtLeastOnce), delayed];
     let atomic = broker_api::AtomicPublish { publishes, ..Default::default() };
-    send(Request::PublishAtomic(Box::new(atomic)))
+    send(WriteRequest::PublishAtomic(Box::new(atomic)))
 }
 
 pub fn transient_queue(step: &mut Step<'_>) -> Sent {
@@ -280,7 +281,7 @@ pub fn receipts(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn system_events(step: &mut Step<'_>) -> Sent {
-    send(Request::PublishSystem(step.message(&step.text(STRING), AtMostOnce)))
+    send(WriteRequest::PublishSystem(step.message(&step.text(STRING), AtMostOnce)))
 }
 
 pub fn producers(step: &mut Step<'_>) -> Sent {
@@ -296,7 +297,7 @@ pub fn producers(step: &mut Step<'_>) -> Sent {
     batch[51..57].fill(0);
     storage::batch::reseal(&mut batch);
     let (batch, ack_level) = (wire(batch), AckLevel::Stored);
-    send(Request::Append(Append {
+    send(WriteRequest::Append(Append {
         transaction: None,
         stream: stream(),
         partition: 0,
@@ -316,79 +317,90 @@ pub fn delayed_fetches(step: &mut Step<'_>) -> Sent {
         max_bytes: 1,
     };
     let items = vec![item; step.pick(1, 1_000)];
-    send(Request::Read(Read { items, min_bytes: 1 << 20, max_bytes: 1, wait_ms: 1 << 20 }))
+    send(ReadRequest::Batches(Read { items, min_bytes: 1 << 20, max_bytes: 1, wait_ms: 1 << 20 }))
 }
 
 pub fn list_offset(step: &mut Step<'_>) -> Sent {
-    send(Request::ListOffset(stream(), 0, Position::Time(step.number.into())))
+    send(ReadRequest::ListOffset(stream(), 0, Position::Time(step.number.into())))
 }
 
 pub fn literal_filters(step: &mut Step<'_>) -> Sent {
-    send(Request::Subscribe(step.subscription(&step.text(STRING))))
+    send(SessionRequest::Subscribe(step.subscription(&step.text(STRING))))
 }
 
 pub fn deep_filters(step: &mut Step<'_>) -> Sent {
     let levels = format!("/{}", "a".repeat(step.pick(1, 500))).repeat(SUBJECT_LEVELS_MAX - 2);
-    send(Request::Subscribe(step.subscription(&format!("{}{levels}/+", step.number))))
+    send(SessionRequest::Subscribe(step.subscription(&format!("{}{levels}/+", step.number))))
 }
 
 pub fn wildcard_shapes(step: &mut Step<'_>) -> Sent {
     let level = |bit: u32| if step.number >> (bit % 16) & 1 == 0 { "a/" } else { "+/" };
     let levels: String = (0..step.pick(16, 127)).map(level).collect();
-    send(Request::Subscribe(step.subscription(&(levels + "+"))))
+    send(SessionRequest::Subscribe(step.subscription(&(levels + "+"))))
 }
 
 pub fn durable_filters(step: &mut Step<'_>) -> Sent {
     let subscribe = Subscribe { durable: true, ..step.subscription(&step.text(STRING)) };
-    (step.with_session(), Request::Subscribe(subscribe))
+    (step.with_session(), Request::Session(SessionRequest::Subscribe(subscribe)))
 }
 
 pub fn durable_catch_all(step: &mut Step<'_>) -> Sent {
     if step.number == 0 {
         let wide = stream_declaration(wire("wide"), step.pick(1, 256));
-        step.prepare(send(Request::Declare(Declare::Stream(wide))));
+        step.prepare(send(StreamRequest::Declare(wide)));
     }
     let attach = offline_sessions(step);
     let client = attach.0;
     step.prepare(attach);
-    (client, Request::Subscribe(Subscribe { durable: true, ..step.subscription("#") }))
+    (
+        client,
+        Request::Session(SessionRequest::Subscribe(Subscribe {
+            durable: true,
+            ..step.subscription("#")
+        })),
+    )
 }
 
 pub fn exclusive_filters(step: &mut Step<'_>) -> Sent {
-    send(Request::Subscribe(Subscribe { exclusive: true, ..step.subscription(&step.text(STRING)) }))
+    send(SessionRequest::Subscribe(Subscribe {
+        exclusive: true,
+        ..step.subscription(&step.text(STRING))
+    }))
 }
 
 pub fn inboxes(step: &mut Step<'_>) -> Sent {
-    send(Request::Subscribe(step.subscription(&format!("_INBOX/{:x>22}/+", step.text(STRING)))))
+    send(SessionRequest::Subscribe(
+        step.subscription(&format!("_INBOX/{:x>22}/+", step.text(STRING))),
+    ))
 }
 
 pub fn queue_groups(step: &mut Step<'_>) -> Sent {
     let group = Some(SubscriptionGroup::Named(step.name(STRING)));
-    send(Request::Subscribe(Subscribe { group, ..step.subscription("a") }))
+    send(SessionRequest::Subscribe(Subscribe { group, ..step.subscription("a") }))
 }
 
 pub fn shared_subscriptions(step: &mut Step<'_>) -> Sent {
     let group = Some(SubscriptionGroup::Share(step.name(1024)));
     let subscribe = Subscribe { group, durable: true, ..step.subscription(&step.text(1024)) };
-    (step.with_session(), Request::Subscribe(subscribe))
+    (step.with_session(), Request::Session(SessionRequest::Subscribe(subscribe)))
 }
 
 pub fn unsubscribe(step: &mut Step<'_>) -> Sent {
     let subscribe = exclusive_filters(step);
     step.prepare(subscribe);
-    send(Request::Unsubscribe(step.number))
+    send(SessionRequest::Unsubscribe(step.number))
 }
 
 pub fn limit_subscription(step: &mut Step<'_>) -> Sent {
     let subscribe = queue_groups(step);
     step.prepare(subscribe);
-    send(Request::LimitSubscription { number: step.number, remaining: 1 })
+    send(SessionRequest::LimitSubscription { number: step.number, remaining: 1 })
 }
 
 pub fn tail_readers(step: &mut Step<'_>) -> Sent {
     let positions = vec![PartitionOffset { partition: 0, offset: 0 }; step.pick(1, 1_024)];
     let (filter, from) = (filter(step.text(STRING)), StartPosition::Offsets(positions));
-    send(Request::Tail(Tail {
+    send(ReadRequest::Tail(Tail {
         number: step.number,
         stream: stream(),
         filter,
@@ -399,7 +411,7 @@ pub fn tail_readers(step: &mut Step<'_>) -> Sent {
 
 pub fn reread(step: &mut Step<'_>) -> Sent {
     let offsets = (0..step.pick(1, 1_000)).collect();
-    send(Request::Reread(Reread { source: 1, offsets }))
+    send(ReadRequest::Reread(Reread { source: 1, offsets }))
 }
 
 pub fn offline_sessions(step: &mut Step<'_>) -> Sent {
@@ -412,7 +424,7 @@ pub fn offline_sessions(step: &mut Step<'_>) -> Sent {
         will: None,
         claim: None,
     };
-    (step.next_client(), Request::AttachSession(attach))
+    (step.next_client(), Request::Session(SessionRequest::Attach(attach)))
 }
 
 /// Attaches a new client to a session with a short name, and detaches it.
@@ -421,8 +433,8 @@ fn detach(step: &mut Step<'_>, will: Option<Box<Will>>, detach: DetachSession) -
     let attach =
         AttachSession { name, clean: false, expiry: Expiry::Never, window: 1, will, claim: None };
     step.limit = step.pick(u32::MAX, 200);
-    step.prepare((client, Request::AttachSession(attach)));
-    (client, Request::DetachSession(detach))
+    step.prepare((client, Request::Session(SessionRequest::Attach(attach))));
+    (client, Request::Session(SessionRequest::Detach(detach)))
 }
 
 pub fn wills(step: &mut Step<'_>) -> Sent {
@@ -443,7 +455,7 @@ pub fn connected_wills(step: &mut Step<'_>) -> Sent {
     };
     // Each connection has a guaranteed amount of memory, so the number of connections is limited.
     step.limit = 2_000;
-    (step.next_client(), Request::AttachSession(attach))
+    (step.next_client(), Request::Session(SessionRequest::Attach(attach)))
 }
 
 pub fn handovers(step: &mut Step<'_>) -> Sent {
@@ -454,7 +466,7 @@ pub fn handovers(step: &mut Step<'_>) -> Sent {
 
 pub fn session_rows(step: &mut Step<'_>) -> Sent {
     let rows = vec![(wire(step.number.to_be_bytes()), Some(step.name(STRING)))];
-    (step.with_session(), Request::PutSessionState(PutSessionState::new(rows)))
+    (step.with_session(), Request::Session(SessionRequest::PutState(PutSessionState::new(rows))))
 }
 
 pub fn requeues(step: &mut Step<'_>) -> Sent {
@@ -464,24 +476,24 @@ pub fn requeues(step: &mut Step<'_>) -> Sent {
         other => panic!("{other:?}"),
     };
     let outcome = Settlement::Requeue;
-    send(Request::Settle(Settle { tags: tag.into_iter().collect(), outcome }))
+    send(SessionRequest::Settle(Settle { tags: tag.into_iter().collect(), outcome }))
 }
 
 pub fn streams(step: &mut Step<'_>) -> Sent {
     let declaration = stream_declaration(step.name(TOPIC), step.pick(1, broker::PARTITIONS_MAX));
-    send(Request::Declare(Declare::Stream(declaration)))
+    send(StreamRequest::Declare(declaration))
 }
 
 pub fn exchanges(step: &mut Step<'_>) -> Sent {
     let (name, arguments) = (step.name(SHORT_STRING), step.name(TABLE));
     let exchange = ExchangeDeclaration { name, arguments, ..queues::exchange("") };
-    send(Request::Declare(Declare::Exchange(exchange)))
+    send(QueueRequest::Declare(Declare::Exchange(exchange)))
 }
 
 fn declare_queue(step: &Step<'_>, exclusive: bool) -> Sent {
     let (name, arguments) = (step.name(SHORT_STRING), step.name(TABLE));
     let queue = QueueDeclaration { name, arguments, exclusive, ..queues::queue("", !exclusive) };
-    send(Request::Declare(Declare::Queue(queue)))
+    send(QueueRequest::Declare(Declare::Queue(queue)))
 }
 
 pub fn durable_queues(step: &mut Step<'_>) -> Sent {
@@ -495,7 +507,7 @@ pub fn exclusive_queues(step: &mut Step<'_>) -> Sent {
 pub fn alter(step: &mut Step<'_>) -> Sent {
     let retention =
         Retention { max_age_ms: Some(u64::from(step.number) + 1), ..Retention::default() };
-    send(Request::Alter(Alter {
+    send(StreamRequest::Alter(Alter {
         stream: stream(),
         retention,
         filters: None,
@@ -507,36 +519,36 @@ pub fn alter(step: &mut Step<'_>) -> Sent {
 pub fn delete(step: &mut Step<'_>) -> Sent {
     step.prepare(declare_queue(step, false));
     let name = step.name(SHORT_STRING);
-    send(Request::Delete(Delete::Queue { name, if_unused: false, if_empty: false }))
+    send(QueueRequest::Delete(Delete::Queue { name, if_unused: false, if_empty: false }))
 }
 
 pub fn bindings(step: &mut Step<'_>) -> Sent {
-    send(Request::Bind(step.binding(filter(step.text(SHORT_STRING)))))
+    send(QueueRequest::Bind(step.binding(filter(step.text(SHORT_STRING)))))
 }
 
 pub fn pattern_bindings(step: &mut Step<'_>) -> Sent {
     let key = format!("{}{}", step.number, ".#.a".repeat(step.pick(1, 60)));
     let binding = step.binding(Filter::amqp(key.as_bytes()).unwrap());
-    send(Request::Bind(Binding { identity: wire(key), ..binding }))
+    send(QueueRequest::Bind(Binding { identity: wire(key), ..binding }))
 }
 
 pub fn header_bindings(step: &mut Step<'_>) -> Sent {
     let headers = vec![(wire("h"), Some(wire("v"))); step.pick(1, 1_024)];
     let headers = Some(HeaderMatch { mode: HeaderMatchMode::All, headers });
     let identity = wire(step.number.to_string());
-    send(Request::Bind(Binding { headers, identity, ..step.binding(filter("headers")) }))
+    send(QueueRequest::Bind(Binding { headers, identity, ..step.binding(filter("headers")) }))
 }
 
 pub fn unbind(step: &mut Step<'_>) -> Sent {
     let binding = step.binding(filter(step.text(SHORT_STRING) + "/+"));
-    step.prepare(send(Request::Bind(binding.clone())));
-    send(Request::Unbind(binding))
+    step.prepare(send(QueueRequest::Bind(binding.clone())));
+    send(QueueRequest::Unbind(binding))
 }
 
 fn describe(step: &Step<'_>, create: bool) -> Sent {
     let name = |n| StreamRef::Name(wire(format!("{}-{n}", step.text(TOPIC - 8))));
     let streams = Some((0..step.pick(1, 20)).map(name).collect());
-    send(Request::DescribeStreams { streams, create })
+    send(StreamRequest::Describe { streams, create })
 }
 
 pub fn created_streams(step: &mut Step<'_>) -> Sent {
@@ -551,34 +563,34 @@ pub fn views(step: &mut Step<'_>) -> Sent {
     if step.number == 0 {
         let filters = vec![filter("viewed/#")];
         let viewed = StreamDeclaration { filters, ..stream_declaration(wire("viewed"), 1) };
-        step.prepare(send(Request::Declare(Declare::Stream(viewed))));
+        step.prepare(send(StreamRequest::Declare(viewed)));
     }
     let name = StreamRef::Name(wire(format!("viewed.{}", step.text(TOPIC - 8))));
-    send(Request::DescribeStreams { streams: Some(vec![name]), create: true })
+    send(StreamRequest::Describe { streams: Some(vec![name]), create: true })
 }
 
 pub fn describe_queue(step: &mut Step<'_>) -> Sent {
-    send(Request::DescribeQueue(step.name(SHORT_STRING)))
+    send(QueueRequest::Describe(step.name(SHORT_STRING)))
 }
 
 pub fn describe_exchange(step: &mut Step<'_>) -> Sent {
-    send(Request::DescribeExchange(step.name(SHORT_STRING)))
+    send(QueueRequest::DescribeExchange(step.name(SHORT_STRING)))
 }
 
 pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
     let mut declaration = stream_declaration(step.name(20), 1);
     declaration.options.metadata = wire(step.text(broker_api::STREAM_METADATA_BYTES_MAX));
-    send(Request::Declare(Declare::Stream(declaration)))
+    send(StreamRequest::Declare(declaration))
 }
 
 pub fn call_service(step: &mut Step<'_>) -> Sent {
     let (service, operation) = (step.name(20), step.name(SHORT_STRING));
     let call = broker_api::ServiceCall { service, operation, record: Default::default() };
-    send(Request::CallService(Box::new(call)))
+    send(ServiceRequest::Call(Box::new(call)))
 }
 
 pub fn api_call(step: &mut Step<'_>) -> Sent {
-    send(Request::ApiCall(broker_api::ApiCall::Admit(Address::Queue(step.name(SHORT_STRING)))))
+    send(ReadRequest::ApiCall(broker_api::ApiCall::Admit(Address::Queue(step.name(SHORT_STRING)))))
 }
 
 pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
@@ -596,22 +608,22 @@ pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
             weight: 2,
         })
     };
-    send(Request::Link(Box::new(request)))
+    send(SessionRequest::Link(Box::new(request)))
 }
 
 pub fn check_publish_denies(step: &mut Step<'_>) -> Sent {
-    send(Request::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
+    send(AccessRequest::CheckPublishDenies(Address::Queue(step.name(SHORT_STRING))))
 }
 
 pub fn inspect_streams(step: &mut Step<'_>) -> Sent {
     let subjects = Some((filter(step.text(SHORT_STRING)), 0));
     let detail = broker_api::StreamDetail::Contents { subjects, deleted: true };
     let selector = broker_api::StreamSelector::One(stream(), 0);
-    send(Request::InspectStreams(broker_api::InspectStreams { selector, detail }))
+    send(ReadRequest::Inspect(broker_api::InspectStreams { selector, detail }))
 }
 
 pub fn get_records(step: &mut Step<'_>) -> Sent {
-    send(Request::GetRecords(broker_api::GetRecords {
+    send(ReadRequest::Records(broker_api::GetRecords {
         stream: stream(),
         partition: 0,
         selector: broker_api::RecordSelector::Last(filter(step.text(SHORT_STRING))),
@@ -624,7 +636,7 @@ pub fn get_records(step: &mut Step<'_>) -> Sent {
 pub fn checkpoints(step: &mut Step<'_>) -> Sent {
     let (key, value) = (step.name(SHORT_STRING), Some(step.name(STRING)));
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
-    send(Request::WriteRecords(Box::new(broker_api::WriteRecords {
+    send(WriteRequest::Records(Box::new(broker_api::WriteRecords {
         target: broker_api::WriteTarget::Copy { partition, end: None },
         records: Vec::new(),
         checkpoint: Some(broker_api::Checkpoint {
@@ -639,23 +651,23 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
 pub fn read_checkpoint(step: &mut Step<'_>) -> Sent {
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
     let key = step.name(SHORT_STRING);
-    send(Request::ReadCheckpoint(broker_api::ReadCheckpoint { partition, key }))
+    send(WriteRequest::ReadCheckpoint(broker_api::ReadCheckpoint { partition, key }))
 }
 
 pub fn find_partition(step: &mut Step<'_>) -> Sent {
     let to = step.message(&step.text(STRING), AtMostOnce).to;
-    send(Request::FindPartition(broker_api::FindPartition { to, key: None }))
+    send(WriteRequest::FindPartition(broker_api::FindPartition { to, key: None }))
 }
 
 pub fn purge_queue(step: &mut Step<'_>) -> Sent {
     step.prepare(step.enqueue(TRANSIENT, AtMostOnce));
-    send(Request::PurgeQueue(wire(TRANSIENT)))
+    send(QueueRequest::Purge(wire(TRANSIENT)))
 }
 
 pub fn purge_stream(step: &mut Step<'_>) -> Sent {
     step.limit = step.pick(u32::MAX, 10);
     let selector = PurgeSelector::Offsets((0..step.pick(1, OFFSETS_MAX as u64)).collect());
-    send(Request::PurgeStream(PurgeStream { stream: stream(), partition: 0, selector }))
+    send(WriteRequest::Purge(PurgeStream { stream: stream(), partition: 0, selector }))
 }
 
 pub fn consumers(step: &mut Step<'_>) -> Sent {
@@ -663,23 +675,23 @@ pub fn consumers(step: &mut Step<'_>) -> Sent {
     let consume =
         Consume { number, queue, no_ack: false, exclusive: false, priority: 0, prefetch_ids };
     // The largest case spreads the consumers over connections, which have a limit per queue.
-    (conn(step.pick(0, number / 1_000)), Request::Consume(consume))
+    (conn(step.pick(0, number / 1_000)), Request::Queue(QueueRequest::Consume(consume)))
 }
 
 pub fn cancel(step: &mut Step<'_>) -> Sent {
     let consume = consumers(step);
     step.prepare(consume);
-    send(Request::Cancel(step.number))
+    send(QueueRequest::Cancel(step.number))
 }
 
 pub fn prefetch_windows(step: &mut Step<'_>) -> Sent {
     step.limit = 10_000;
-    send(Request::SetPrefetch { prefetch_id: step.number, size: 1 })
+    send(QueueRequest::SetPrefetch { prefetch_id: step.number, size: 1 })
 }
 
 pub fn unacknowledged(step: &mut Step<'_>) -> Sent {
     step.prepare(step.enqueue(TRANSIENT, AtMostOnce));
-    send(Request::Pull(Pull { queue: wire(TRANSIENT), no_ack: false }))
+    send(QueueRequest::Pull(Pull { queue: wire(TRANSIENT), no_ack: false }))
 }
 
 fn to_consumer(name: Bytes, operation: ConsumerOperation) -> Sent {
@@ -765,14 +777,14 @@ pub fn group_members(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn producer_ids(_: &mut Step<'_>) -> Sent {
-    send(Request::InitProducerId)
+    send(ServiceRequest::InitProducerId)
 }
 
 pub fn describe_policy(_: &mut Step<'_>) -> Sent {
-    send(Request::DescribePolicy)
+    send(AccessRequest::DescribePolicy)
 }
 
 /// Only administrators can change the policy, so a client leaves nothing but audit events.
 pub fn change_policy(step: &mut Step<'_>) -> Sent {
-    send(Request::ChangePolicy(vec![Change::PutUser(User::new(&step.text(SHORT_STRING)))]))
+    send(AccessRequest::ChangePolicy(vec![Change::PutUser(User::new(&step.text(SHORT_STRING)))]))
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{AuditEvent, AuditRetention};
-use broker_api::Request;
+use broker_api::{ReadRequest, Request, StreamRequest};
 use model::record::DeliveryGuarantee;
 
 use crate::authorization::{
@@ -128,9 +128,9 @@ fn audit_log_records_denied_fetch_and_describe() {
         max_bytes: 10,
     };
     let read = broker_api::Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 };
-    broker.request(ada, Request::Read(read));
+    broker.request(ada, ReadRequest::Batches(read));
     let streams = Some(vec![name("st.a")]);
-    broker.request(ada, Request::DescribeStreams { streams, create: false });
+    broker.request(ada, StreamRequest::Describe { streams, create: false });
     let what: Vec<_> = denied(&broker).into_iter().map(|event| event.action).collect();
     assert_eq!(what, ["consume stream st.a", "describe stream st.a"]);
 }

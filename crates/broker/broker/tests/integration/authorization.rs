@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use broker::{AuthRequest, AuthResult, Authenticator, Change, ChangeError};
 use broker_api::{
-    AckLevel, Alter, Append, AttachSession, Authenticate, BindTarget, Binding, ConnId, Consume,
-    Credentials, Declare, Delete, Durability, ExchangeDeclaration, Expiry, Notice, Position,
-    Publish, Pull, PurgeSelector, PurgeStream, QueueDeclaration, Read, ReadItem, Reply, Request,
-    RequestError, Retention, Secret, StreamDeclaration, StreamRef,
+    AccessRequest, AckLevel, Alter, Append, AttachSession, Authenticate, BindTarget, Binding,
+    ConnId, Consume, Credentials, Declare, Delete, Durability, ExchangeDeclaration, Expiry, Notice,
+    Position, Publish, Pull, PurgeSelector, PurgeStream, QueueDeclaration, QueueRequest, Read,
+    ReadItem, ReadRequest, Reply, Request, RequestError, Retention, Secret, SessionRequest,
+    StreamDeclaration, StreamRef, StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -87,7 +88,9 @@ pub fn log_in(
         password: Secret(Bytes::from_static(password.as_bytes())),
     };
     let client = Bytes::from_static(b"pump-7");
-    broker.request(conn, Request::Authenticate(Authenticate::new(credentials, client))).unwrap()
+    broker
+        .request(conn, AccessRequest::Authenticate(Authenticate::new(credentials, client)))
+        .unwrap()
 }
 
 /// Returns a broker with the standard resources, and a connection of ada with these grants.
@@ -150,13 +153,13 @@ fn binding(source: Exchange, to: BindTarget) -> Binding {
 pub fn prepare(broker: &mut TestBroker) {
     let root = conn(8);
     let declarations = [
-        Declare::Stream(stream("st.a")),
-        Declare::Exchange(exchange_declaration("sp.a")),
-        Declare::Exchange(exchange_declaration("sp.b")),
-        Declare::Queue(queue("qu.a", false)),
+        Request::Stream(StreamRequest::Declare(stream("st.a"))),
+        Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.a")))),
+        Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.b")))),
+        Request::Queue(QueueRequest::Declare(Declare::Queue(queue("qu.a", false)))),
     ];
     for declare in declarations {
-        let reply = broker.request(root, Request::Declare(declare));
+        let reply = broker.request(root, declare);
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     }
 }
@@ -186,17 +189,23 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
         (&["publish queue qu.a"], || to(Address::Queue(bytes("qu.a")))),
         (&["publish space sp.a"], || to(Address::Subject(exchange("sp.a"), subject("s/x")))),
         (&["publish space sp.a"], || to(Address::Subject(exchange("sp.a"), subject("_INBOX/x")))),
-        (&["consume subject s/x"], || Request::Subscribe(subscription(1, "s/x", false))),
-        (&["consume subject s/**"], || Request::Subscribe(subscription(1, "s/#", false))),
-        (&["consume subject s/*"], || Request::Subscribe(subscription(1, "s/+", false))),
+        (&["consume subject s/x"], || {
+            Request::Session(SessionRequest::Subscribe(subscription(1, "s/x", false)))
+        }),
+        (&["consume subject s/**"], || {
+            Request::Session(SessionRequest::Subscribe(subscription(1, "s/#", false)))
+        }),
+        (&["consume subject s/*"], || {
+            Request::Session(SessionRequest::Subscribe(subscription(1, "s/+", false)))
+        }),
         (&["publish stream st.a"], || {
-            Request::Append(Append {
+            Request::Write(WriteRequest::Append(Append {
                 transaction: None,
                 stream: name("st.a"),
                 partition: 0,
                 batch: Bytes::new(),
                 ack_level: AckLevel::Stored,
-            })
+            }))
         }),
         (&["consume stream st.a"], || {
             let item = ReadItem {
@@ -206,69 +215,103 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 offset: 0,
                 max_bytes: 10,
             };
-            Request::Read(Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 })
+            Request::Read(ReadRequest::Batches(Read {
+                items: vec![item],
+                min_bytes: 0,
+                max_bytes: 10,
+                wait_ms: 0,
+            }))
         }),
-        (&["describe stream st.a"], || Request::ListOffset(name("st.a"), 0, Position::Latest)),
-        (&["describe stream st.a"], || Request::DescribeStreams {
-            streams: Some(vec![name("st.a")]),
-            create: false,
+        (&["describe stream st.a"], || {
+            Request::Read(ReadRequest::ListOffset(name("st.a"), 0, Position::Latest))
         }),
-        (&["create stream st.b"], || Request::Declare(Declare::Stream(stream("st.b")))),
+        (&["describe stream st.a"], || {
+            Request::Stream(StreamRequest::Describe {
+                streams: Some(vec![name("st.a")]),
+                create: false,
+            })
+        }),
+        (&["create stream st.b"], || Request::Stream(StreamRequest::Declare(stream("st.b")))),
         (&["create stream st.b", "consume subject s/x"], || {
             let filters = vec![Filter::mqtt(&bytes("s/x")).unwrap()];
-            Request::Declare(Declare::Stream(StreamDeclaration { filters, ..stream("st.b") }))
+            Request::Stream(StreamRequest::Declare(StreamDeclaration { filters, ..stream("st.b") }))
         }),
         (&["alter stream st.a"], || {
             let retention = Retention::default();
-            Request::Alter(Alter {
+            Request::Stream(StreamRequest::Alter(Alter {
                 stream: name("st.a"),
                 retention,
                 filters: None,
                 options: None,
                 dry_run: false,
-            })
+            }))
         }),
-        (&["delete stream st.a"], || Request::Delete(Delete::Stream(name("st.a")))),
+        (&["delete stream st.a"], || Request::Stream(StreamRequest::Delete(name("st.a")))),
         (&["purge stream st.a"], || {
             let (stream, selector) = (name("st.a"), PurgeSelector::Below(None));
-            Request::PurgeStream(PurgeStream { stream, partition: 0, selector })
+            Request::Write(WriteRequest::Purge(PurgeStream { stream, partition: 0, selector }))
         }),
-        (&["create queue qu.b"], || Request::Declare(Declare::Queue(queue("qu.b", false)))),
-        (&["describe queue qu.a"], || Request::DescribeQueue(bytes("qu.a"))),
+        (&["create queue qu.b"], || {
+            Request::Queue(QueueRequest::Declare(Declare::Queue(queue("qu.b", false))))
+        }),
+        (&["describe queue qu.a"], || Request::Queue(QueueRequest::Describe(bytes("qu.a")))),
         (&["consume queue qu.a"], || {
-            Request::Consume(Consume {
+            Request::Queue(QueueRequest::Consume(Consume {
                 number: 1,
                 queue: bytes("qu.a"),
                 no_ack: true,
                 exclusive: false,
                 priority: 0,
                 prefetch_ids: Vec::new(),
-            })
+            }))
         }),
-        (&["consume queue qu.a"], || Request::Pull(Pull { queue: bytes("qu.a"), no_ack: true })),
-        (&["purge queue qu.a"], || Request::PurgeQueue(bytes("qu.a"))),
+        (&["consume queue qu.a"], || {
+            Request::Queue(QueueRequest::Pull(Pull { queue: bytes("qu.a"), no_ack: true }))
+        }),
+        (&["purge queue qu.a"], || Request::Queue(QueueRequest::Purge(bytes("qu.a")))),
         (&["delete queue qu.a"], || {
             let (if_unused, if_empty) = (false, false);
-            Request::Delete(Delete::Queue { name: bytes("qu.a"), if_unused, if_empty })
+            Request::Queue(QueueRequest::Delete(Delete::Queue {
+                name: bytes("qu.a"),
+                if_unused,
+                if_empty,
+            }))
         }),
         (&["create space sp.c"], || {
-            Request::Declare(Declare::Exchange(exchange_declaration("sp.c")))
+            Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.c"))))
         }),
-        (&["describe space sp.a"], || Request::DescribeExchange(bytes("sp.a"))),
+        (&["describe space sp.a"], || {
+            Request::Queue(QueueRequest::DescribeExchange(bytes("sp.a")))
+        }),
         (&["delete space sp.a"], || {
-            Request::Delete(Delete::Exchange { name: bytes("sp.a"), if_unused: false })
+            Request::Queue(QueueRequest::Delete(Delete::Exchange {
+                name: bytes("sp.a"),
+                if_unused: false,
+            }))
         }),
         (&["publish queue qu.a", "consume space sp.a"], || {
-            Request::Bind(binding(exchange("sp.a"), BindTarget::Queue(bytes("qu.a"))))
+            Request::Queue(QueueRequest::Bind(binding(
+                exchange("sp.a"),
+                BindTarget::Queue(bytes("qu.a")),
+            )))
         }),
         (&["publish queue qu.a", "consume subject s/x"], || {
-            Request::Bind(binding(Exchange::SHARED, BindTarget::Queue(bytes("qu.a"))))
+            Request::Queue(QueueRequest::Bind(binding(
+                Exchange::SHARED,
+                BindTarget::Queue(bytes("qu.a")),
+            )))
         }),
         (&["publish space sp.b", "consume space sp.a"], || {
-            Request::Bind(binding(exchange("sp.a"), BindTarget::Exchange(bytes("sp.b"))))
+            Request::Queue(QueueRequest::Bind(binding(
+                exchange("sp.a"),
+                BindTarget::Exchange(bytes("sp.b")),
+            )))
         }),
         (&["publish queue qu.a", "consume space sp.a"], || {
-            Request::Unbind(binding(exchange("sp.a"), BindTarget::Queue(bytes("qu.a"))))
+            Request::Queue(QueueRequest::Unbind(binding(
+                exchange("sp.a"),
+                BindTarget::Queue(bytes("qu.a")),
+            )))
         }),
         (&["consume stream st.a", "consume group gr.a"], || {
             let config =
@@ -436,7 +479,7 @@ fn revocation_cancels_queue_consumer() {
         priority: 0,
         prefetch_ids: Vec::new(),
     };
-    assert!(matches!(broker.request(ada, Request::Consume(consume)), Some(Reply::Subscribed)));
+    assert!(matches!(broker.request(ada, QueueRequest::Consume(consume)), Some(Reply::Subscribed)));
     put_user(&broker, "ada", &[]);
     broker.run_until_idle();
     assert!(broker.sink.notices.contains(&(ada, Notice::ConsumerCancelled(7))));
@@ -467,7 +510,7 @@ fn user_cannot_revoke_own_permission_to_change_users() {
     let rest = Change::Grant(grantee(), "allow alter admin **".parse().unwrap());
     let lost = Err(ChangeError::Policy(AccessPolicyError::SelfLockout));
     for (changes, expected) in [(vec![take()], vec![lost]), (vec![take(), rest], vec![Ok(()); 2])] {
-        let reply = broker.request(ada, Request::ChangePolicy(changes));
+        let reply = broker.request(ada, AccessRequest::ChangePolicy(changes));
         let Some(Reply::PolicyChanged(results)) = reply else { panic!("expected a policy reply") };
         assert_eq!(results, expected);
     }
@@ -500,8 +543,8 @@ fn users_and_roles_survive_restart() {
 #[test]
 fn stream_listing_shows_only_permitted_streams() {
     let (mut broker, ada) = setup_as_ada(&["allow describe stream st.**"]);
-    broker.request(conn(8), Request::Declare(Declare::Stream(stream("other"))));
-    let all = Request::DescribeStreams { streams: None, create: false };
+    broker.request(conn(8), StreamRequest::Declare(stream("other")));
+    let all = Request::Stream(StreamRequest::Describe { streams: None, create: false });
     let Some(Reply::Streams(streams)) = broker.request(ada, all) else {
         panic!("expected a stream list")
     };
@@ -518,14 +561,14 @@ fn unauthenticated_connection_is_denied_when_login_is_required() {
     let publish = || Request::Publish(message("s/x", "1", DeliveryGuarantee::AtMostOnce));
     let attach = || {
         let (name, expiry) = (bytes("c"), Expiry::After(0));
-        Request::AttachSession(AttachSession {
+        Request::Session(SessionRequest::Attach(AttachSession {
             name,
             clean: true,
             expiry,
             window: 1,
             will: None,
             claim: None,
-        })
+        }))
     };
     assert!(is_permission_denied(broker.request(conn, publish()).as_ref()));
     assert!(
@@ -545,11 +588,11 @@ fn authentication_result_is_dropped_after_disconnect() {
     let credentials =
         Credentials::Password { user: bytes("ada"), password: Secret(bytes("secret")) };
     let asked = Authenticate::new(credentials, Bytes::new());
-    let request_id = broker.start(conn, Request::Authenticate(asked));
+    let request_id = broker.start(conn, AccessRequest::Authenticate(asked));
     broker.disconnect(conn);
     assert!(!broker.sink.replies.contains_key(&request_id));
     // The next connection with this id is anonymous.
-    let subscribe = Request::Subscribe(subscription(1, "secret", false));
+    let subscribe = Request::Session(SessionRequest::Subscribe(subscription(1, "secret", false)));
     assert!(matches!(broker.request(conn, subscribe), Some(Reply::Subscribed)));
 }
 
@@ -571,14 +614,14 @@ fn queue_declaration_needs_permission_for_dead_letter_destination() {
         ..broker_api::QueueOptions::default()
     };
     let declaration = QueueDeclaration { options: Some(Box::new(options)), ..queue("qu.b", false) };
-    let reply = broker.request(ada, Request::Declare(Declare::Queue(declaration)));
+    let reply = broker.request(ada, QueueRequest::Declare(Declare::Queue(declaration)));
     assert!(is_permission_denied(reply.as_ref()), "ada cannot publish to the destination");
 }
 
 #[test]
 fn explicit_describe_deny_overrides_implied_permission() {
     let (mut broker, ada) = setup_as_ada(&["allow all queue **", "deny describe queue qu.a"]);
-    let describe = Request::DescribeQueue(bytes("qu.a"));
+    let describe = Request::Queue(QueueRequest::Describe(bytes("qu.a")));
     assert!(is_permission_denied(broker.request(ada, describe).as_ref()));
 }
 
@@ -591,6 +634,6 @@ fn system_publish_bypasses_client_permissions() {
         broker.request(ada, Request::Publish(publish())),
         Some(Reply::Error(RequestError::PermissionDenied))
     ));
-    broker.send_oneway(ada, Request::PublishSystem(publish()));
+    broker.send_oneway(ada, WriteRequest::PublishSystem(publish()));
     assert_eq!(broker.take(conn(2)), ["ada is here"]);
 }

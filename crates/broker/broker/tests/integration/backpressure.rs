@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use broker_api::{
     AckLevel, Append, AttachSession, Declare, Expiry, Notice, Position, Publish, Published,
-    PutSessionState, Reply, Request, RequestError, Retention, Settle, Settlement, StreamRef,
-    Subscribe, SubscriptionGroup,
+    PutSessionState, QueueRequest, ReadRequest, Reply, Request, RequestError, Retention,
+    SessionRequest, Settle, Settlement, StreamRef, StreamRequest, Subscribe, SubscriptionGroup,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::budget::{MemoryBudget, MemoryClass};
@@ -56,14 +57,14 @@ fn full_disk_rejects_only_stored_publishes_and_recovers() {
     assert_eq!(broker.take(conn(2)), ["live"], "non-persistent messages are still delivered");
     let tags = waiting.iter().filter_map(|d| d.tag).collect();
     let settled =
-        broker.request(conn(1), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+        broker.request(conn(1), SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
     assert!(matches!(settled, Some(Reply::Done)), "{settled:?}");
     let stream = StreamRef::Name(Bytes::from_static(b"a.x"));
     broker.request(
         conn(4),
-        Request::DescribeStreams { streams: Some(vec![stream.clone()]), create: false },
+        StreamRequest::Describe { streams: Some(vec![stream.clone()]), create: false },
     );
-    let located = broker.request(conn(4), Request::ListOffset(stream, 0, Position::Latest));
+    let located = broker.request(conn(4), ReadRequest::ListOffset(stream, 0, Position::Latest));
     assert!(located.is_some(), "reads still work");
     broker.advance(TICK);
     assert!(broker.is_publishing_blocked(0), "the disk is still full");
@@ -98,9 +99,9 @@ fn full_disk_rolls_back_failed_creates() {
     };
     let stream = StreamRef::Name(Bytes::from_static(b"b"));
     let creates = [
-        Request::Declare(Declare::Queue(queue("q", true))),
-        Request::Declare(Declare::Stream(declaration("t", "a/#", Retention::default()))),
-        Request::Subscribe(share),
+        Request::Queue(QueueRequest::Declare(Declare::Queue(queue("q", true)))),
+        Request::Stream(StreamRequest::Declare(declaration("t", "a/#", Retention::default()))),
+        Request::Session(SessionRequest::Subscribe(share)),
     ];
     broker.attach(conn(1), "s", false, 10);
     engine.set_full(true);
@@ -108,7 +109,7 @@ fn full_disk_rolls_back_failed_creates() {
         let reply = broker.request(conn(1), request).unwrap();
         assert!(is_resource_exhausted(&reply), "{reply:?}");
     }
-    broker.request(conn(1), Request::DescribeStreams { streams: Some(vec![stream]), create: true });
+    broker.request(conn(1), StreamRequest::Describe { streams: Some(vec![stream]), create: true });
     engine.set_full(false);
     broker.advance(TICK);
     for subject in ["a/x", "b"] {
@@ -116,7 +117,7 @@ fn full_disk_rolls_back_failed_creates() {
         assert!(matches!(reply, Reply::Published(_)), "{subject}: {reply:?}");
     }
     assert_eq!(broker.take(conn(1)), [""; 0], "the subscription was rolled back");
-    let queue = broker.request(conn(1), Request::DescribeQueue(Bytes::from_static(b"q")));
+    let queue = broker.request(conn(1), QueueRequest::Describe(Bytes::from_static(b"q")));
     assert!(matches!(queue, Some(Reply::Error(RequestError::NotFound))), "{queue:?}");
 }
 
@@ -149,7 +150,7 @@ fn full_disk_rejects_new_session_until_space_is_free() {
     };
     for number in 1..4 {
         let reply =
-            broker.request(conn(number), Request::AttachSession(attach(Expiry::Never))).unwrap();
+            broker.request(conn(number), SessionRequest::Attach(attach(Expiry::Never))).unwrap();
         assert!(is_resource_exhausted(&reply), "{number}: {reply:?}");
         broker.disconnect(conn(number));
     }
@@ -169,7 +170,7 @@ fn full_disk_rejects_batches_with_retriable_error() {
     let name = StreamRef::Name(Bytes::from_static(b"t"));
     broker.request(
         conn(1),
-        Request::DescribeStreams { streams: Some(vec![name.clone()]), create: true },
+        StreamRequest::Describe { streams: Some(vec![name.clone()]), create: true },
     );
     engine.set_full(true);
     broker.advance(TICK);
@@ -182,7 +183,7 @@ fn full_disk_rejects_batches_with_retriable_error() {
         batch,
         ack_level: AckLevel::Stored,
     };
-    let reply = broker.request(conn(1), Request::Append(append)).unwrap();
+    let reply = broker.request(conn(1), WriteRequest::Append(append)).unwrap();
     assert!(is_resource_exhausted(&reply), "{reply:?}");
 }
 
@@ -276,8 +277,8 @@ fn full_disk_lets_consumer_with_blocked_publish_drain_its_backlog() {
         assert!(!deliveries.is_empty(), "no deliveries after {got:?}");
         got.extend(deliveries.iter().map(payload));
         let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-        let settled =
-            broker.request(conn(1), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+        let settled = broker
+            .request(conn(1), SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
         assert!(matches!(settled, Some(Reply::Done)), "{settled:?}");
     }
     assert_eq!(got, sent);
@@ -294,7 +295,7 @@ fn session_state_write_is_acknowledged_when_durable() {
     broker.attach(conn(1), "s", false, 4);
     engine.hold_writes(true);
     let rows = vec![(Bytes::from_static(b"o\0\x01"), Some(Bytes::from_static(b"row")))];
-    let request_id = broker.start(conn(1), Request::PutSessionState(PutSessionState::new(rows)));
+    let request_id = broker.start(conn(1), SessionRequest::PutState(PutSessionState::new(rows)));
     broker.run_until_idle();
     assert!(!broker.sink.replies.contains_key(&request_id), "the write is still in flight");
     engine.hold_writes(false);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{Ban, ChangeError};
-use broker_api::{AttachSession, ConnId, Expiry, Notice, Reply, Request, RequestError};
+use broker_api::{AttachSession, ConnId, Expiry, Notice, Reply, RequestError, SessionRequest};
 
 use crate::authorization::{bytes, log_in, put_user, setup, setup_on};
 use crate::harness::{TestBroker, conn, memory};
@@ -42,7 +42,7 @@ fn client_ban_rejects_sessions_and_logins_of_any_user() {
         let (name, expiry) = (bytes("pump-7"), Expiry::Never);
         broker.request(
             conn,
-            Request::AttachSession(AttachSession {
+            SessionRequest::Attach(AttachSession {
                 name,
                 clean: true,
                 expiry,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use broker_api::{
     AttachSession, Binding, Declare, Delete, ExchangeDeclaration, Expiry, Publish, Pull,
-    QueueDeclaration, QueueOptions, Reply, Request, RequestError, StreamDeclaration,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, SessionRequest,
+    StreamDeclaration, StreamRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
@@ -81,7 +82,7 @@ fn with_expired_messages_at_head() -> (TestBroker, u64) {
         broker.request(conn(0), Request::Publish(publish));
     }
     broker.advance(TTL);
-    let pull = || Request::Pull(Pull { queue: "q".into(), no_ack: true });
+    let pull = || Request::Queue(QueueRequest::Pull(Pull { queue: "q".into(), no_ack: true }));
     broker.request(conn(1), pull());
     let waiting = broker.start(conn(1), pull());
     assert_eq!(broker.stats().queue_expired, 512, "each request takes one step");
@@ -100,7 +101,7 @@ fn pull_waits_for_the_expiry_of_many_messages() {
 fn pull_that_waits_for_expiry_fails_when_queue_is_deleted() {
     let (mut broker, waiting) = with_expired_messages_at_head();
     let delete = Delete::Queue { name: "q".into(), if_unused: false, if_empty: false };
-    broker.request(conn(0), Request::Delete(delete));
+    broker.request(conn(0), QueueRequest::Delete(delete));
     assert!(matches!(broker.sink.replies[&waiting], Reply::Error(RequestError::NotFound)));
 }
 
@@ -112,14 +113,14 @@ fn upstream_check_counts_exchanges_and_is_limited() {
     log_in(&mut broker, conn(3), "ada", "secret");
     let bind = |broker: &mut TestBroker, name: &str, key: usize| {
         let declaration = ExchangeDeclaration { name: name.to_owned().into(), ..exchange("") };
-        broker.request(conn(8), Request::Declare(Declare::Exchange(declaration)));
+        broker.request(conn(8), QueueRequest::Declare(Declare::Exchange(declaration)));
         let source = Exchange::named(&format!("exchange/{name}"));
         let filter = subscription(1, &key.to_string(), false).filter;
         let binding = Binding { durable: false, ..binding(source, "q", filter) };
-        assert!(matches!(broker.request(conn(8), Request::Bind(binding)), Some(Reply::Done)));
+        assert!(matches!(broker.request(conn(8), QueueRequest::Bind(binding)), Some(Reply::Done)));
     };
     let is_denied = |broker: &mut TestBroker| {
-        let pull = Request::Pull(Pull { queue: "q".into(), no_ack: true });
+        let pull = Request::Queue(QueueRequest::Pull(Pull { queue: "q".into(), no_ack: true }));
         is_permission_denied(broker.request(conn(3), pull).as_ref())
     };
     (0..3_000).for_each(|key| bind(&mut broker, "x", key));
@@ -134,7 +135,7 @@ fn declare_streams(broker: &mut TestBroker, count: usize) {
     for number in 0..count {
         let name = format!("s{number}").into();
         let declaration = StreamDeclaration { name, partitions: 1_000, ..stream("") };
-        let reply = broker.request(conn(0), Request::Declare(Declare::Stream(declaration)));
+        let reply = broker.request(conn(0), StreamRequest::Declare(declaration));
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     }
 }
@@ -144,7 +145,7 @@ fn durable_subscription_is_rejected_when_it_reaches_too_many_partitions() {
     let mut broker = TestBroker::new();
     declare_streams(&mut broker, 20);
     broker.attach(conn(1), "c", true, 10);
-    let reply = broker.request(conn(1), Request::Subscribe(subscription(1, "#", true)));
+    let reply = broker.request(conn(1), SessionRequest::Subscribe(subscription(1, "#", true)));
     assert!(matches!(reply, Some(Reply::Error(RequestError::Limit(_)))), "{reply:?}");
     broker.subscribe(conn(1), 2, "s0", true);
     broker.subscribe(conn(2), 1, "#", false);
@@ -160,7 +161,7 @@ fn resumed_session_reads_its_partitions_in_steps() {
     broker.publish(conn(2), "s2", "last", AtLeastOnce);
     let (name, expiry) = ("c".into(), Expiry::Never);
     let attach = AttachSession { name, clean: false, expiry, window: 10, will: None, claim: None };
-    broker.start(conn(1), Request::AttachSession(attach));
+    broker.start(conn(1), SessionRequest::Attach(attach));
     let mut steps = 0;
     while broker.sink.deliveries.is_empty() {
         assert!(broker.run_one_event(), "the message is delivered");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broker_api::{ConnId, Request, SubscriptionGroup};
+use broker_api::{ConnId, Request, SessionRequest, SubscriptionGroup};
 use model::record::DeliveryGuarantee::{self, AtLeastOnce, AtMostOnce};
 
 use crate::harness::{TestBroker, TestConfig, conn, memory, message, payload, subscription};
@@ -130,7 +130,7 @@ fn later_messages_do_not_overtake_a_broadcast() {
         let group = Some(SubscriptionGroup::Named("g".into()));
         let member =
             broker_api::Subscribe { group, manual_ack: false, ..subscription(3, "g", false) };
-        broker.request(conn(LAST), Request::Subscribe(member));
+        broker.request(conn(LAST), SessionRequest::Subscribe(member));
         begin_broadcast(&mut broker, first);
         start(&mut broker, 2, "one/a", AtMostOnce);
         start(&mut broker, 2, "g", AtLeastOnce);
@@ -180,7 +180,7 @@ fn unsubscribe_waits_for_the_broadcasts_that_were_published_before_it() {
             while broker.sink.deliveries.is_empty() {
                 assert!(broker.run_one_event());
             }
-            let request = broker.start(conn(number), Request::Unsubscribe(1));
+            let request = broker.start(conn(number), SessionRequest::Unsubscribe(1));
             assert_eq!(broker.sink.suspended, [conn(number)]);
             while !broker.sink.replies.contains_key(&request) {
                 assert!(broker.run_one_event());
@@ -197,7 +197,7 @@ fn unsubscribe_waits_for_the_broadcasts_that_were_published_before_it() {
 fn delayed_unsubscribe_takes_effect_when_the_connection_closes() {
     let mut broker = with_devices(true);
     begin_broadcast(&mut broker, AtLeastOnce);
-    broker.start(conn(LAST), Request::Unsubscribe(1));
+    broker.start(conn(LAST), SessionRequest::Unsubscribe(1));
     broker.disconnect(conn(LAST));
     broker.attach(conn(3), &LAST.to_string(), false, 100);
     broker.take(conn(3));
@@ -213,14 +213,14 @@ fn group_gets_a_broadcast_when_a_member_leaves_before_its_slice() {
             let group = Some(SubscriptionGroup::Named("g".into()));
             let member =
                 broker_api::Subscribe { group, manual_ack: false, ..subscription(1, "all", false) };
-            broker.request(conn(number), Request::Subscribe(member));
+            broker.request(conn(number), SessionRequest::Subscribe(member));
         }
         begin_broadcast(&mut broker, AtMostOnce);
         if disconnects {
             broker.disconnect(conn(leaving));
             assert!(!has_received(&broker, conn(leaving)));
         } else {
-            broker.request(conn(leaving), Request::Unsubscribe(1));
+            broker.request(conn(leaving), SessionRequest::Unsubscribe(1));
         }
         assert_eq!([broker.take(conn(4)), broker.take(conn(5))].concat(), ["all"]);
     }

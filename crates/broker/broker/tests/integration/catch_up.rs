@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use broker_api::{
-    AttachSession, DetachSession, Durability, Expiry, Notice, Reply, Request, Retention, Settle,
-    Settlement, StreamDeclaration,
+    AttachSession, DetachSession, Durability, Expiry, Notice, Reply, Request, Retention,
+    SessionRequest, Settle, Settlement, StreamDeclaration,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -91,7 +91,7 @@ fn join_worker(done: &mpsc::Receiver<Option<DetachedWorker>>) -> DetachedWorker 
 fn ack_all(broker: &mut TestBroker, number: u32) -> Vec<String> {
     let deliveries = broker.take_deliveries(conn(number));
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-    broker.request(conn(number), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+    broker.request(conn(number), SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
     deliveries.iter().map(payload).collect()
 }
 
@@ -150,7 +150,7 @@ fn catch_up_loses_nothing_when_session_is_taken_over() {
             will: None,
             claim: None,
         };
-        worker.start(conn(4), 1000, Request::AttachSession(attach));
+        worker.start(conn(4), 1000, SessionRequest::Attach(attach));
     });
     broker.attach(conn(3), "s", false, 100);
     let worker = join_worker(&done);
@@ -158,7 +158,7 @@ fn catch_up_loses_nothing_when_session_is_taken_over() {
     assert_eq!(worker.sink.notices, [(conn(3), Notice::SessionTakenOver)]);
     let first = broker.take(conn(3));
     let release = DetachSession::default();
-    broker.request(conn(3), Request::DetachSession(release));
+    broker.request(conn(3), SessionRequest::Detach(release));
     let again = broker.take_deliveries(conn(4));
     assert_eq!(again.iter().map(payload).collect::<Vec<_>>(), ["0", "1", "2"]);
     assert!(again.iter().all(|delivery| delivery.redelivered != first.is_empty()));

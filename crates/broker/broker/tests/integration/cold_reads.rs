@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    PartitionOffset, Position, Pull, QueueOptions, Read, ReadItem, Reply, Request, Retention,
-    Settlement, StartPosition, Tail,
+    PartitionOffset, Position, Pull, QueueOptions, QueueRequest, Read, ReadItem, ReadRequest,
+    Reply, Request, Retention, Settlement, StartPosition, Tail,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -51,11 +51,16 @@ fn fetch(min_bytes: usize) -> Request {
         offset: 0,
         max_bytes: 1 << 20,
     };
-    Request::Read(Read { items: vec![item], min_bytes, max_bytes: 1 << 20, wait_ms: 100 })
+    Request::Read(ReadRequest::Batches(Read {
+        items: vec![item],
+        min_bytes,
+        max_bytes: 1 << 20,
+        wait_ms: 100,
+    }))
 }
 
 fn pull(no_ack: bool) -> Request {
-    Request::Pull(Pull { queue: Bytes::from_static(b"p"), no_ack })
+    Request::Queue(QueueRequest::Pull(Pull { queue: Bytes::from_static(b"p"), no_ack }))
 }
 
 #[test]
@@ -75,8 +80,14 @@ fn stalled_disk_delays_only_the_readers_of_backlogs() {
     let filter = Filter::everything(WildcardScope::All);
     let requests = [
         fetch(1),
-        Request::Tail(Tail { number: 1, stream: name("t"), filter, from, known_partitions: None }),
-        Request::ListOffset(name("t"), 0, Position::Time(0)),
+        Request::Read(ReadRequest::Tail(Tail {
+            number: 1,
+            stream: name("t"),
+            filter,
+            from,
+            known_partitions: None,
+        })),
+        Request::Read(ReadRequest::ListOffset(name("t"), 0, Position::Time(0))),
         pull(true),
     ];
     let ids = requests.map(|request| broker.start(conn(3), request));
@@ -161,7 +172,7 @@ fn age_limit_applies_in_the_sweep_after_its_lookup() {
     let retention = Retention { max_age_ms: Some(61_000), ..Retention::default() };
     let (engine, mut broker) = with_stalled_disk(retention);
     let earliest = |broker: &mut TestBroker| match broker
-        .request(conn(3), Request::ListOffset(name("t"), 0, Position::Earliest))
+        .request(conn(3), ReadRequest::ListOffset(name("t"), 0, Position::Earliest))
     {
         Some(Reply::Located(Some(found))) => found.offset,
         other => panic!("{other:?}"),

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broker_api::{AckLevel, Append, Cleanup, Compaction, Reply, Request, RequestError, Retention};
+use broker_api::{
+    AckLevel, Append, Cleanup, Compaction, Reply, Request, RequestError, Retention, WriteRequest,
+};
 use bytes::{Bytes, BytesMut};
 use model::record::DeliveryGuarantee;
 use proptest::prelude::*;
@@ -48,7 +50,7 @@ fn append(
         batch: client_batch(records),
         ack_level: AckLevel::Stored,
     };
-    broker.request(conn(1), Request::Append(append)).unwrap()
+    broker.request(conn(1), WriteRequest::Append(append)).unwrap()
 }
 
 /// Returns the offset, key and value of every visible record.

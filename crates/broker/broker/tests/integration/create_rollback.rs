@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     AckLevel, Append, AttachSession, ConnId, Coordinator, CoordinatorCommand, Declare, Delete,
-    Effects, Expiry, GroupOffset, Now, Operation, Reply, Request, RequestError, Requester,
-    Retention, StreamRef, StreamStatus, Subscribe, SubscriptionGroup,
+    Effects, Expiry, GroupOffset, Now, Operation, QueueRequest, Reply, Request, RequestError,
+    Requester, Retention, ServiceRequest, SessionRequest, StreamRef, StreamRequest, StreamStatus,
+    Subscribe, SubscriptionGroup, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -80,7 +81,7 @@ fn named(name: &'static str) -> StreamRef {
 
 fn describe(broker: &mut TestBroker, name: &'static str, create: bool) -> StreamStatus {
     let streams = Some(vec![named(name)]);
-    match broker.request(conn(9), Request::DescribeStreams { streams, create }) {
+    match broker.request(conn(9), StreamRequest::Describe { streams, create }) {
         Some(Reply::Streams(mut statuses)) => statuses.remove(0),
         other => panic!("{other:?}"),
     }
@@ -95,7 +96,7 @@ fn append(broker: &mut TestBroker, partition: u32) -> Reply {
         batch,
         ack_level: AckLevel::Stored,
     };
-    broker.request(conn(9), Request::Append(append)).unwrap()
+    broker.request(conn(9), WriteRequest::Append(append)).unwrap()
 }
 
 fn commit_offset(broker: &mut TestBroker, position: u8) {
@@ -107,7 +108,7 @@ fn commit_offset(broker: &mut TestBroker, position: u8) {
         command,
     };
     assert!(matches!(
-        broker.request(conn(9), Request::Coordinator(request)),
+        broker.request(conn(9), ServiceRequest::Coordinator(request)),
         Some(Reply::Coordinator(_))
     ));
 }
@@ -143,7 +144,7 @@ fn new_stream_keeps_messages_of_others_when_create_request_fails() {
     broker.disconnect(conn(1));
     engine.hold_writes(true);
     let stream = declaration("t", "t", Retention::default());
-    let request_id = broker.start(conn(2), Request::Declare(Declare::Stream(stream)));
+    let request_id = broker.start(conn(2), StreamRequest::Declare(stream));
     engine.release_one();
     engine.hold_writes(false);
     let reply = broker.publish(conn(3), "t", "stored", AtLeastOnce);
@@ -171,7 +172,7 @@ fn failed_promotion_restores_view_with_its_id_and_offsets() {
     commit_offset(&mut broker, 1);
     engine.set_full(true);
     let stream = declaration("t", "t", Retention::default());
-    let reply = broker.request(conn(1), Request::Declare(Declare::Stream(stream)));
+    let reply = broker.request(conn(1), StreamRequest::Declare(stream));
     assert!(matches!(reply, Some(Reply::Error(RequestError::ResourceExhausted))), "{reply:?}");
     assert_eq!(broker.inner.consumer_lags(1).records, 2);
     assert_eq!(describe(&mut broker, "t", false).id, before.id);
@@ -195,17 +196,20 @@ fn failed_shared_queue_create_keeps_live_members() {
     let group = || Some(SubscriptionGroup::Share(Bytes::from_static(b"g")));
     let live = Subscribe { group: group(), manual_ack: false, ..subscription(1, "a/#", false) };
     let durable = || Subscribe { group: group(), ..subscription(1, "a/#", true) };
-    assert!(matches!(broker.request(conn(1), Request::Subscribe(live)), Some(Reply::Subscribed)));
+    assert!(matches!(
+        broker.request(conn(1), SessionRequest::Subscribe(live)),
+        Some(Reply::Subscribed)
+    ));
     broker.attach(conn(2), "s", false, 10);
     engine.set_full(true);
-    let reply = broker.request(conn(2), Request::Subscribe(durable()));
+    let reply = broker.request(conn(2), SessionRequest::Subscribe(durable()));
     assert!(matches!(reply, Some(Reply::Error(RequestError::ResourceExhausted))), "{reply:?}");
     broker.publish(conn(3), "a/x", "live", AtMostOnce);
     assert_eq!(broker.take(conn(1)), ["live"]);
     engine.set_full(false);
     broker.advance(TICK * 2);
     assert!(matches!(
-        broker.request(conn(2), Request::Subscribe(durable())),
+        broker.request(conn(2), SessionRequest::Subscribe(durable())),
         Some(Reply::Subscribed)
     ));
     for body in ["1", "2"] {
@@ -222,12 +226,12 @@ fn failed_subscription_update_is_stored_on_retry() {
     let changed =
         || Subscribe { options_blob: Bytes::from_static(b"new"), ..subscription(1, "a", true) };
     engine.set_full(true);
-    let reply = broker.request(conn(1), Request::Subscribe(changed()));
+    let reply = broker.request(conn(1), SessionRequest::Subscribe(changed()));
     assert!(matches!(reply, Some(Reply::Error(RequestError::ResourceExhausted))), "{reply:?}");
     engine.set_full(false);
     broker.advance(TICK * 2);
     assert!(matches!(
-        broker.request(conn(1), Request::Subscribe(changed())),
+        broker.request(conn(1), SessionRequest::Subscribe(changed())),
         Some(Reply::Subscribed)
     ));
     let mut broker = broker.restarted();
@@ -241,8 +245,8 @@ fn failed_exchange_and_binding_are_stored_on_retry() {
     let source = || Exchange::named("exchange/x");
     let all = || Filter::everything(WildcardScope::All);
     let requests: [&dyn Fn() -> Request; 2] =
-        [&|| Request::Declare(Declare::Exchange(exchange("x"))), &|| {
-            Request::Bind(binding(source(), "q", all()))
+        [&|| Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange("x")))), &|| {
+            Request::Queue(QueueRequest::Bind(binding(source(), "q", all())))
         }];
     for request in requests {
         engine.set_full(true);
@@ -266,9 +270,9 @@ fn large_queue_is_deleted_in_several_writes() {
     let (engine, mut broker) = setup();
     declare(&mut broker, 1, queue("q", true));
     let all = Filter::everything(WildcardScope::All);
-    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "q", all)));
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "q", all)));
     let stream = declaration("t", "t", Retention::default());
-    broker.request(conn(1), Request::Declare(Declare::Stream(stream)));
+    broker.request(conn(1), StreamRequest::Declare(stream));
     let tail = Bytes::from_static(&[1, 2, b'x', 0]);
     let batch = storage::batch::build((0..100_000).map(|offset| (offset, 0, &tail)), false);
     let append = Append {
@@ -278,11 +282,11 @@ fn large_queue_is_deleted_in_several_writes() {
         batch,
         ack_level: AckLevel::Stored,
     };
-    let reply = broker.request(conn(9), Request::Append(append));
+    let reply = broker.request(conn(9), WriteRequest::Append(append));
     assert!(matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
     engine.hold_writes(true);
     let destroy = Delete::Queue { name: "q".into(), if_unused: false, if_empty: false };
-    let request_id = broker.start(conn(1), Request::Delete(destroy));
+    let request_id = broker.start(conn(1), QueueRequest::Delete(destroy));
     assert!(engine.pending_writes() > 1);
     engine.hold_writes(false);
     engine.release_all();
@@ -298,8 +302,8 @@ fn subscription_stores_last_of_two_concurrent_updates() {
     let changed =
         Subscribe { options_blob: Bytes::from_static(b"new"), ..subscription(1, "a", true) };
     engine.hold_writes(true);
-    broker.start(conn(1), Request::Subscribe(changed));
-    broker.start(conn(1), Request::Subscribe(subscription(1, "a", true)));
+    broker.start(conn(1), SessionRequest::Subscribe(changed));
+    broker.start(conn(1), SessionRequest::Subscribe(subscription(1, "a", true)));
     engine.hold_writes(false);
     engine.release_all();
     broker.run_until_idle();
@@ -315,7 +319,7 @@ fn many_streams_are_created_at_once_with_many_sessions() {
         broker.subscribe(conn(n), 1, "#", true);
     }
     let names = (0..600).map(|n| StreamRef::Name(format!("t{n}").into())).collect();
-    let request = Request::DescribeStreams { streams: Some(names), create: true };
+    let request = Request::Stream(StreamRequest::Describe { streams: Some(names), create: true });
     let reply = broker.request(conn(1), request);
     assert!(matches!(reply, Some(Reply::Streams(_))), "{reply:?}");
 }
@@ -342,12 +346,12 @@ fn session_attached_on_full_disk_expires_after_crash() {
         will: None,
         claim: None,
     };
-    broker.request(conn(1), Request::AttachSession(attach()));
+    broker.request(conn(1), SessionRequest::Attach(attach()));
     broker.disconnect(conn(1));
     engine.set_full(true);
     broker.publish(conn(2), "a", "no room", AtLeastOnce);
     assert!(matches!(
-        broker.request(conn(3), Request::AttachSession(attach())),
+        broker.request(conn(3), SessionRequest::Attach(attach())),
         Some(Reply::SessionAttached(_))
     ));
     engine.set_full(false);
@@ -361,12 +365,12 @@ fn session_attached_on_full_disk_expires_after_crash() {
 
 fn coordinate(command: &'static [u8]) -> Request {
     let (coordinator, key, command) = ("readers".into(), "t".into(), command.into());
-    Request::Coordinator(CoordinatorCommand {
+    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
         coordinator,
         key,
         operation: Operation::Use,
         command,
-    })
+    }))
 }
 
 #[test]

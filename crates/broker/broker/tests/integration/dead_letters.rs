@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use broker_api::{
     Binding, DeadLetter, Declare, Delivery, HeaderMatch, HeaderMatchMode, Overflow,
-    QueueDeclaration, QueueOptions, Request, Settle, Settlement,
+    QueueDeclaration, QueueOptions, QueueRequest, Request, SessionRequest, Settle, Settlement,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -105,12 +105,12 @@ fn dead_letter_is_in_exactly_one_queue_after_crash() {
 #[test]
 fn dead_letter_keeps_its_subject_unless_one_is_configured() {
     let mut broker = TestBroker::new();
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("dlx"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("dlx"))));
     for (name, key) in [("own", "own.key"), ("given", "given.key")] {
         declare(&mut broker, 1, queue(name, true));
         let source = Exchange::named("exchange/dlx");
         let filter = Filter::amqp(key.as_bytes()).unwrap();
-        broker.request(conn(1), Request::Bind(binding(source, name, filter)));
+        broker.request(conn(1), QueueRequest::Bind(binding(source, name, filter)));
     }
     let keeps = QueueOptions { dead_letter: Some(within("dlx")), ..QueueOptions::default() };
     let subject = render::queue_name::parse(b"given.key").unwrap();
@@ -245,7 +245,7 @@ fn dead_letters_obey_limits_of_destination_queue() {
 #[test]
 fn dead_letters_match_header_bindings() {
     let mut broker = TestBroker::new();
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("dlx"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("dlx"))));
     declare(&mut broker, 1, queue("dead", true));
     let all = Filter::everything(WildcardScope::All);
     let conditional = Binding {
@@ -255,7 +255,7 @@ fn dead_letters_match_header_bindings() {
         }),
         ..binding(Exchange::named("exchange/dlx"), "dead", all)
     };
-    broker.request(conn(1), Request::Bind(conditional));
+    broker.request(conn(1), QueueRequest::Bind(conditional));
     create_queue(
         &mut broker,
         "q",
@@ -302,7 +302,7 @@ fn dead_letter_is_published_when_auto_delete_queue_is_deleted_first() {
         let tags = broker.take_deliveries(conn(number)).iter().filter_map(|d| d.tag).collect();
         let reject = Settle { tags, outcome: Settlement::Reject };
         // The worker that publishes the dead letter runs only after the connection has closed.
-        broker.start(conn(number), Request::Settle(reject));
+        broker.start(conn(number), SessionRequest::Settle(reject));
         broker.disconnect(conn(number));
         broker.advance(ms(100));
         assert_eq!(ready(&mut broker, "own"), None);

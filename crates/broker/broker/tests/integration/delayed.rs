@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use broker::Quota;
 use broker_api::{
-    Declare, Expiry, Overflow, Publish, PurgeSelector, PurgeStream, QueueOptions, Reply, Request,
-    RequestError, Retention,
+    Declare, Expiry, Overflow, Publish, PurgeSelector, PurgeStream, QueueOptions, QueueRequest,
+    Reply, Request, RequestError, Retention, WriteRequest,
 };
 use model::budget::MemoryBudget;
 use model::record::{Address, DeliveryGuarantee, Exchange};
@@ -167,7 +167,7 @@ fn message_and_will_wait_for_full_stream_without_blocking_others() {
             partition: 0,
             selector: PurgeSelector::Below(None),
         };
-        broker.request(conn(1), Request::PurgeStream(purge));
+        broker.request(conn(1), WriteRequest::Purge(purge));
         broker.advance(2 * SECOND);
         assert_eq!(visible(&mut broker, "jobs"), [expected]);
     }
@@ -176,7 +176,7 @@ fn message_and_will_wait_for_full_stream_without_blocking_others() {
 #[test]
 fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
     let (mut broker, source) = (TestBroker::new(), Exchange::named("exchange/later"));
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("later"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("later"))));
     let options = QueueOptions {
         max_messages: Some(2),
         overflow: Overflow::RejectPublish,
@@ -184,7 +184,7 @@ fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
     };
     create_queue(&mut broker, "q", options);
     let bound = || binding(source.clone(), "q", subscription(1, "a", false).filter);
-    broker.request(conn(1), Request::Bind(bound()));
+    broker.request(conn(1), QueueRequest::Bind(bound()));
     for body in ["1", "2", "3", "4", "5"] {
         let to = Address::Subject(source.clone(), Subject::from_canonical("a".into()).unwrap());
         let publish = message("a", body, DeliveryGuarantee::AtLeastOnce);
@@ -194,7 +194,7 @@ fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
         (0..2).for_each(|_| broker.advance(2 * SECOND));
         assert_eq!(drain(&mut broker, "q"), expected);
     }
-    broker.request(conn(1), Request::Unbind(bound()));
+    broker.request(conn(1), QueueRequest::Unbind(bound()));
     broker.advance(2 * SECOND);
     assert_eq!((broker.stats().delayed_messages, broker.stats().delayed_messages_dropped), (0, 1));
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use broker::Change;
 use broker_api::{
     BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Notice, Publish, PurgeSelector,
-    PurgeStream, QueueOptions, Reply, Request, Retention,
+    PurgeStream, QueueOptions, QueueRequest, Reply, Request, Retention, StreamRequest,
+    WriteRequest,
 };
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use security::{Action, Decision, Identity, ResourceKind};
@@ -39,13 +40,13 @@ fn setup() -> (TestBroker, ConnId) {
 
 fn bind(broker: &mut TestBroker, from: ConnId, filter: &str) {
     let binding = binding(Exchange::SHARED, "q", subscription(1, filter, false).filter);
-    assert!(matches!(broker.request(from, Request::Bind(binding)), Some(Reply::Done)));
+    assert!(matches!(broker.request(from, QueueRequest::Bind(binding)), Some(Reply::Done)));
 }
 
 fn create_view(broker: &mut TestBroker, subject: &str, view: &'static str) {
     broker.publish(conn(8), subject, "1", STORED);
     let streams = Some(vec![name(view)]);
-    broker.request(conn(8), Request::DescribeStreams { streams, create: false });
+    broker.request(conn(8), StreamRequest::Describe { streams, create: false });
 }
 
 #[test]
@@ -96,7 +97,11 @@ fn delayed_publish_outlives_its_user_and_its_allow_but_not_a_deny_for_everyone()
 fn view_is_denied_with_the_stream_that_stores_it() {
     let purge = |view| {
         let selector = PurgeSelector::Below(None);
-        Request::PurgeStream(PurgeStream { stream: name(view), partition: 0, selector })
+        Request::Write(WriteRequest::Purge(PurgeStream {
+            stream: name(view),
+            partition: 0,
+            selector,
+        }))
     };
     for (grant, denied_view) in [
         ("deny all stream payroll", "pay.x"),
@@ -119,7 +124,7 @@ fn view_is_denied_with_the_stream_that_stores_it() {
                 view == denied_view,
                 "{explained:?}"
             );
-            let delete = Request::Delete(Delete::Stream(name(view)));
+            let delete = Request::Stream(StreamRequest::Delete(name(view)));
             for request in [read_from(name(view), 0, 0), purge(view), delete] {
                 let denied = is_permission_denied(broker.request(ada, request).as_ref());
                 assert_eq!(denied, view == denied_view, "{view} with {grant}");
@@ -146,7 +151,7 @@ fn stream_deny_follows_creation_restart_and_deletion_of_the_stream() {
     let mut broker = broker.restarted();
     assert!(broker.set_authenticated(ada, Identity::builtin("ada")));
     assert!(is_permission_denied(Some(&broker.publish(ada, "soon/x", "1", STORED))));
-    broker.request(conn(8), Request::Delete(Delete::Stream(name("later"))));
+    broker.request(conn(8), StreamRequest::Delete(name("later")));
     assert!(!is_permission_denied(Some(&broker.publish(ada, "soon/x", "1", STORED))));
 }
 
@@ -191,7 +196,7 @@ fn deny_deletes_only_the_bindings_of_its_user_also_after_a_restart() {
     assert_eq!(drain(&mut broker, "q"), ["t/own", "s/other"]);
     broker.request(
         conn(8),
-        Request::Delete(Delete::Queue { name: bytes("q"), if_unused: false, if_empty: false }),
+        QueueRequest::Delete(Delete::Queue { name: bytes("q"), if_unused: false, if_empty: false }),
     );
     assert!(
         broker.engine.scan("creators", &[], 9).is_empty(),
@@ -210,7 +215,7 @@ fn dead_letter_route_is_authorized_for_its_creator_after_a_restart() {
         let dead_letter = Some(DeadLetter::To(Address::Queue(bytes("q"))));
         let options =
             QueueOptions { dead_letter, max_messages: Some(0), ..QueueOptions::default() };
-        broker.request(ada, Request::Declare(Declare::Queue(with("own", options))));
+        broker.request(ada, QueueRequest::Declare(Declare::Queue(with("own", options))));
         let mut broker = broker.restarted();
         deny(&mut broker, &[grant]);
         send(&mut broker, "own", "1", STORED);
@@ -223,11 +228,11 @@ fn dead_letter_route_is_authorized_for_its_creator_after_a_restart() {
 fn denied_message_cancels_the_consumer_and_stays_in_the_queue() {
     let (mut broker, ada) = setup();
     let binding = binding(Exchange::SHARED, "q", subscription(1, "s/+", false).filter);
-    broker.request(conn(8), Request::Bind(binding.clone()));
+    broker.request(conn(8), QueueRequest::Bind(binding.clone()));
     for subject in ["s/allowed", "s/denied"] {
         broker.publish(conn(8), subject, subject, STORED);
     }
-    broker.request(conn(8), Request::Unbind(binding));
+    broker.request(conn(8), QueueRequest::Unbind(binding));
     deny(&mut broker, &["deny consume subject s/denied"]);
     assert!(matches!(consume(&mut broker, ada.slot, "q", 10), Reply::Subscribed));
     assert_eq!(broker.take(ada), ["s/allowed"]);
@@ -257,14 +262,21 @@ fn route_from_a_denied_exchange_cannot_be_removed() {
         ..binding(Exchange::named("exchange/orders"), "q", all())
     };
     for name in ["orders", "middle", "other"] {
-        broker.request(conn(8), Request::Declare(Declare::Exchange(exchange(name))));
+        broker.request(conn(8), QueueRequest::Declare(Declare::Exchange(exchange(name))));
     }
     for binding in [to_queue.clone(), to_middle] {
-        assert!(matches!(broker.request(conn(8), Request::Bind(binding)), Some(Reply::Done)));
+        assert!(matches!(broker.request(conn(8), QueueRequest::Bind(binding)), Some(Reply::Done)));
     }
     deny(&mut broker, &["allow all exchange **", "deny consume exchange orders"]);
-    let delete = |name| Request::Delete(Delete::Exchange { name: bytes(name), if_unused: false });
-    for request in [Request::Unbind(to_queue), delete("middle"), delete("orders")] {
+    let delete = |name| {
+        Request::Queue(QueueRequest::Delete(Delete::Exchange {
+            name: bytes(name),
+            if_unused: false,
+        }))
+    };
+    for request in
+        [Request::Queue(QueueRequest::Unbind(to_queue)), delete("middle"), delete("orders")]
+    {
         assert!(is_permission_denied(broker.request(ada, request).as_ref()));
     }
     assert!(!is_permission_denied(broker.request(ada, delete("other")).as_ref()));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, conn, message};
-use broker_api::{AttachSession, Expiry, Reply, Request, Will};
+use broker_api::{AttachSession, Expiry, Reply, SessionRequest, Will};
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
 use storage::{Op, WriteBatch, WriteMode};
@@ -29,7 +29,7 @@ fn attach(
         will: will_ms.map(|delay_ms| Box::new(Will { delay_ms, publish })),
         claim: None,
     };
-    match broker.request(conn(number), Request::AttachSession(attach)) {
+    match broker.request(conn(number), SessionRequest::Attach(attach)) {
         Some(Reply::SessionAttached(attached)) => attached.present,
         other => panic!("{other:?}"),
     }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{Notice, Reply, Request, RoundTrips};
+use broker_api::{Notice, Reply, Request, RoundTrips, SessionRequest};
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use wire::{DecodeError, Wire};
@@ -45,7 +45,7 @@ fn values_round_trip_and_damage_causes_no_panic() {
     publish.record.properties_mut().reply_to =
         Some(Address::Subject(Exchange::named(""), Default::default()));
     check(&Request::Publish(publish));
-    check(&Request::Subscribe(subscription(1, "+/#", true)));
+    check(&Request::Session(SessionRequest::Subscribe(subscription(1, "+/#", true))));
     let mut broker = TestBroker::new();
     broker.subscribe(conn(1), 1, "a/#", false);
     broker.publish(conn(2), "a/b", "x", DeliveryGuarantee::AtLeastOnce);
@@ -65,7 +65,7 @@ fn policy_and_scope_round_trip() {
 #[test]
 fn invalid_subject_and_filter_are_rejected() {
     let publish = Request::Publish(message("a/b", "", DeliveryGuarantee::AtMostOnce));
-    let subscribe = Request::Subscribe(subscription(1, "a/b", false));
+    let subscribe = Request::Session(SessionRequest::Subscribe(subscription(1, "a/b", false)));
     assert!(decode_with(&publish, b"a/c").is_ok() && decode_with(&subscribe, b"a/+").is_ok());
     assert!(matches!(decode_with(&publish, b"a/+"), Err(DecodeError::Invalid("subject", _))));
     assert!(matches!(decode_with(&subscribe, b"a+b"), Err(DecodeError::Invalid("filter", _))));

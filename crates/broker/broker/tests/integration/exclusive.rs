@@ -1,12 +1,12 @@
 //! Exclusive subscriptions.
 
-use broker_api::{ConnId, Reply, Request, RequestError, Subscribe};
+use broker_api::{ConnId, Reply, RequestError, SessionRequest, Subscribe};
 
 use crate::harness::{TestBroker, conn, subscription};
 
 fn subscribe_exclusive(broker: &mut TestBroker, conn: ConnId, filter: &str, durable: bool) -> bool {
     let subscribe = Subscribe { exclusive: true, ..subscription(1, filter, durable) };
-    match broker.request(conn, Request::Subscribe(subscribe)) {
+    match broker.request(conn, SessionRequest::Subscribe(subscribe)) {
         Some(Reply::Subscribed) => true,
         Some(Reply::Error(RequestError::InUse)) => false,
         other => panic!("{other:?}"),
@@ -29,7 +29,7 @@ fn exclusive_filter_is_reserved_until_its_subscription_ends() {
     broker.subscribe(conn(3), 1, "a/+", false);
     broker.disconnect(conn(1));
     assert!(subscribe_exclusive(&mut broker, conn(4), "a/+", false));
-    broker.request(conn(4), Request::Unsubscribe(1));
+    broker.request(conn(4), SessionRequest::Unsubscribe(1));
     assert!(subscribe_exclusive(&mut broker, conn(5), "a/+", false));
 }
 

@@ -1,6 +1,8 @@
 //! One user cannot take the place of another: inboxes, reply aliases and client ids (ADR 38).
 
-use broker_api::{AttachSession, ConnId, Expiry, Notice, Reply, Request, Subscribe};
+use broker_api::{
+    AttachSession, ConnId, Expiry, Notice, QueueRequest, Reply, Request, SessionRequest, Subscribe,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{DeliveryGuarantee, Exchange};
@@ -23,7 +25,7 @@ fn connect(broker: &mut TestBroker, number: u32, user: &'static str, grants: &[&
 fn listen(broker: &mut TestBroker, conn: ConnId, number: u32, subject: &str) -> bool {
     let filter = Filter::nats(subject.as_bytes()).unwrap();
     let subscribe = Subscribe { filter, ..subscription(number, "unused", false) };
-    !is_permission_denied(broker.request(conn, Request::Subscribe(subscribe)).as_ref())
+    !is_permission_denied(broker.request(conn, SessionRequest::Subscribe(subscribe)).as_ref())
 }
 
 #[test]
@@ -34,7 +36,7 @@ fn inbox_is_delivered_only_to_its_owner() {
         create_queue(&mut broker, "q", broker_api::QueueOptions::default());
         let bind = || {
             let filter = subscription(1, "_INBOX/#", false).filter;
-            Request::Bind(binding(Exchange::SHARED, "q", filter))
+            Request::Queue(QueueRequest::Bind(binding(Exchange::SHARED, "q", filter)))
         };
         assert!(matches!(broker.request(conn(8), bind()), Some(Reply::Done)), "no user exists yet");
         let (ada, ada_too) =
@@ -74,7 +76,7 @@ fn inbox_without_owner_is_not_delivered_to_wildcards() {
     let inbox = format!("_INBOX.{UNIQUE}");
     assert!(listen(&mut broker, eve, 1, ">") && listen(&mut broker, eve, 2, "_INBOX.reply.>"));
     assert!(listen(&mut broker, ada, 1, &inbox));
-    broker.request(ada, Request::Unsubscribe(1));
+    broker.request(ada, SessionRequest::Unsubscribe(1));
     for subject in [format!("_INBOX/{UNIQUE}"), format!("_INBOX/reply/{UNIQUE}")] {
         broker.publish(conn(8), &subject, "late", LIVE);
     }
@@ -124,7 +126,7 @@ fn attach(broker: &mut TestBroker, conn: ConnId, name: Bytes) -> Option<bool> {
         will: None,
         claim: None,
     };
-    let request_id = broker.start(conn, Request::AttachSession(attach));
+    let request_id = broker.start(conn, SessionRequest::Attach(attach));
     broker.run_until_idle();
     for (owner, notice) in std::mem::take(&mut broker.sink.notices) {
         if notice == Notice::SessionTakenOver {

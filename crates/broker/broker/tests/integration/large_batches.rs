@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{AttachSession, Expiry, Request};
+use broker_api::{AttachSession, Expiry, SessionRequest};
 use bytes::Bytes;
 use model::budget::MemoryClass;
 use model::record::DeliveryGuarantee::AtLeastOnce;
@@ -79,7 +79,7 @@ fn session_reads_large_batch_in_bounded_steps() {
         will: None,
         claim: None,
     };
-    broker.start(conn(3), Request::AttachSession(attach));
+    broker.start(conn(3), SessionRequest::Attach(attach));
     let mut received = Vec::new();
     loop {
         let is_busy = broker.run_one_event();

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker::{BrokerHost, HostedDispatcher, OpenError, Tenants};
-use broker_api::{AttachSession, ConnId, Expiry, Notice, Now, Reply, Request, RequestId};
+use broker_api::{
+    AttachSession, ConnId, Expiry, Notice, Now, Reply, Request, RequestId, SessionRequest,
+};
 use model::budget::MemoryBudget;
 use model::record::DeliveryGuarantee::AtLeastOnce;
 
@@ -67,11 +69,11 @@ impl Workers {
     }
 
     /// Sends a request, runs until idle and returns the reply if one has arrived.
-    fn request(&mut self, conn: ConnId, request: Request) -> Option<Reply> {
+    fn request(&mut self, conn: ConnId, request: impl Into<Request>) -> Option<Reply> {
         self.last_request_id += 1;
         let id = RequestId(self.last_request_id);
         let dispatcher = self.dispatchers[usize::from(conn.worker)].get_mut().unwrap();
-        dispatcher.request(self.now, conn, Some(id), request, &mut self.sink);
+        dispatcher.request(self.now, conn, Some(id), request.into(), &mut self.sink);
         self.run_until_idle();
         self.sink.replies.remove(&id.0)
     }
@@ -85,10 +87,10 @@ impl Workers {
         let (name, expiry) = ("s".into(), Expiry::Never);
         let attach =
             AttachSession { name, clean: false, expiry, window: 100, will: None, claim: None };
-        let reply = self.request(conn, Request::AttachSession(attach));
+        let reply = self.request(conn, SessionRequest::Attach(attach));
         let Some(Reply::SessionAttached(attached)) = reply else { panic!("{reply:?}") };
         if !attached.present {
-            self.request(conn, Request::Subscribe(subscription(1, "a", true))).unwrap();
+            self.request(conn, SessionRequest::Subscribe(subscription(1, "a", true))).unwrap();
         }
         self.sink.deliveries.drain(..).map(|(_, delivery)| payload(&delivery)).collect()
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use broker::DefaultStream;
 use broker_api::{
-    BindTarget, Binding, Declare, Pull, QueueDeclaration, QueueOptions, Reply, Request,
-    RequestError, Retention, Settle, Settlement, Subscribe,
+    BindTarget, Binding, Declare, Pull, QueueDeclaration, QueueOptions, QueueRequest, Reply,
+    Request, RequestError, Retention, SessionRequest, Settle, Settlement, Subscribe,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -66,7 +66,7 @@ fn backlogs_are_kept_and_reported_without_configured_pin_limit() {
     offline_session(&mut broker, 3, "t/other");
     create_queue(&mut broker, "q", QueueOptions::default());
     let filter = Filter::mqtt(&Bytes::from_static(b"t/#")).unwrap();
-    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "q", filter)));
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "q", filter)));
     publish(&mut broker, 0, 200);
     for _ in 0..40 {
         advance_secs(&mut broker, 86_400);
@@ -159,7 +159,7 @@ fn private_subject_is_pinned_for_sessions_and_has_no_view() {
     );
     broker.attach(conn(3), "s3", false, 10);
     let own = Subscribe { exchange: Exchange::named("one"), ..subscription(1, "$a/#", true) };
-    broker.request(conn(3), Request::Subscribe(own));
+    broker.request(conn(3), SessionRequest::Subscribe(own));
     broker.disconnect(conn(3));
     for space in ["other", "one"] {
         let mut publish = message("$a/b", space, DeliveryGuarantee::AtLeastOnce);
@@ -203,7 +203,7 @@ fn unacked_delivery_stays_pinned_after_unsubscribe() {
     broker.subscribe(conn(3), 1, "t/3", true);
     broker.publish(conn(1), "t/3", "begun", DeliveryGuarantee::AtLeastOnce);
     assert_eq!(broker.take(conn(3)), ["begun"]);
-    broker.request(conn(3), Request::Unsubscribe(1));
+    broker.request(conn(3), SessionRequest::Unsubscribe(1));
     publish(&mut broker, 0, 100);
     for _ in 0..22 {
         advance_secs(&mut broker, 1);
@@ -227,7 +227,7 @@ fn pin_limit_applies_to_connected_session_that_never_acks() {
     assert_eq!(pinned_bytes(&broker), 0);
     assert!(broker.inner.stats().pinned_records_dropped > 80);
     let tags = got.iter().filter_map(|delivery| delivery.tag).collect();
-    broker.request(conn(2), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+    broker.request(conn(2), SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
     publish(&mut broker, 100, 1);
     let next = broker.take(conn(2));
     assert_eq!(next.last().map(String::as_str), Some("m100"), "{next:?}: delivery continues");
@@ -278,7 +278,7 @@ fn pin_byte_limit_drops_queue_references() {
         arguments: Bytes::new(),
         options: None,
     };
-    broker.request(conn(2), Request::Declare(Declare::Queue(declaration)));
+    broker.request(conn(2), QueueRequest::Declare(Declare::Queue(declaration)));
     let binding = Binding {
         source: Exchange::SHARED,
         target: BindTarget::Queue(queue.clone()),
@@ -288,7 +288,7 @@ fn pin_byte_limit_drops_queue_references() {
         durable: true,
         weight: 1,
     };
-    broker.request(conn(2), Request::Bind(binding));
+    broker.request(conn(2), QueueRequest::Bind(binding));
     publish(&mut broker, 0, 100);
     assert!(pinned_bytes(&broker) > 1_000);
     for _ in 0..11 {
@@ -298,7 +298,7 @@ fn pin_byte_limit_drops_queue_references() {
     assert_eq!(broker.inner.dropped_records(10)[0].consumer, "queue q");
     let mut got = Vec::new();
     while let Some(Reply::Pulled(Some(pulled))) =
-        broker.request(conn(2), Request::Pull(Pull { queue: queue.clone(), no_ack: true }))
+        broker.request(conn(2), QueueRequest::Pull(Pull { queue: queue.clone(), no_ack: true }))
     {
         got.push(String::from_utf8(pulled.delivery.message.record.payload().to_vec()).unwrap());
     }

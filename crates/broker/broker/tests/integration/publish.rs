@@ -5,8 +5,9 @@ use std::sync::Arc;
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, conn, message, payload, subscription};
 use broker_api::{
-    AckLevel, Append, Delete, Position, Published, Read, ReadItem, Reply, Request, RequestError,
-    Retention, StreamRef, StreamStatus, SubscriptionGroup,
+    AckLevel, Append, Position, Published, Read, ReadItem, ReadRequest, Reply, Request,
+    RequestError, Retention, SessionRequest, StreamRef, StreamRequest, StreamStatus,
+    SubscriptionGroup, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
@@ -27,7 +28,7 @@ pub(crate) fn name(name: &str) -> StreamRef {
 }
 
 pub(crate) fn describe(broker: &mut TestBroker, stream: StreamRef, create: bool) -> StreamStatus {
-    let request = Request::DescribeStreams { streams: Some(vec![stream]), create };
+    let request = Request::Stream(StreamRequest::Describe { streams: Some(vec![stream]), create });
     match broker.request(conn(9), request) {
         Some(Reply::Streams(mut statuses)) => statuses.remove(0),
         other => panic!("{other:?}"),
@@ -42,7 +43,12 @@ pub(crate) fn read_from(stream: StreamRef, offset: u64, wait_ms: u64) -> Request
         offset,
         max_bytes: 1 << 20,
     };
-    Request::Read(Read { items: vec![item], min_bytes: 1, max_bytes: 1 << 20, wait_ms })
+    Request::Read(ReadRequest::Batches(Read {
+        items: vec![item],
+        min_bytes: 1,
+        max_bytes: 1 << 20,
+        wait_ms,
+    }))
 }
 
 /// Returns the offset and value of each record in a fetch reply.
@@ -79,11 +85,11 @@ fn group_delivers_to_one_member_and_no_local_skips_own_messages() {
     for n in 1..=2 {
         let mut subscribe = subscription(1, "jobs", false);
         subscribe.group = Some(SubscriptionGroup::Named(Bytes::from_static(b"g")));
-        broker.request(conn(n), Request::Subscribe(subscribe));
+        broker.request(conn(n), SessionRequest::Subscribe(subscribe));
     }
     let mut own = subscription(1, "jobs", false);
     own.no_local = true;
-    broker.request(conn(3), Request::Subscribe(own));
+    broker.request(conn(3), SessionRequest::Subscribe(own));
     for _ in 0..4 {
         assert_eq!(matched(&broker.publish(conn(3), "jobs", "j", AtMostOnce)), 1, "one member");
     }
@@ -96,8 +102,8 @@ fn group_unsubscribe_reply_waits_for_all_workers() {
     let mut broker = TestBroker::new();
     let mut subscribe = subscription(1, "jobs", false);
     subscribe.group = Some(SubscriptionGroup::Named(Bytes::from_static(b"g")));
-    broker.request(conn(1), Request::Subscribe(subscribe));
-    let request_id = broker.start(conn(1), Request::Unsubscribe(1));
+    broker.request(conn(1), SessionRequest::Subscribe(subscribe));
+    let request_id = broker.start(conn(1), SessionRequest::Unsubscribe(1));
     assert!(!broker.sink.replies.contains_key(&request_id), "the other worker has not run yet");
     broker.run_until_idle();
     assert!(matches!(broker.sink.replies.remove(&request_id), Some(Reply::Done)));
@@ -187,13 +193,13 @@ pub(crate) fn producer_batch(values: &[&str]) -> Bytes {
 
 pub(crate) fn append(stream: StreamRef, values: &[&str]) -> Request {
     let batch = producer_batch(values);
-    Request::Append(Append {
+    Request::Write(WriteRequest::Append(Append {
         transaction: None,
         stream,
         partition: 0,
         batch,
         ack_level: AckLevel::Stored,
-    })
+    }))
 }
 
 #[test]
@@ -204,13 +210,13 @@ fn produced_batch_is_delivered_to_live_subscribers_per_record() {
     let reply = broker.request(conn(2), append(name("k.b"), &["1", "2"]));
     assert!(matches!(reply, Some(Reply::Appended(a)) if a.base_offset == 0), "{reply:?}");
     assert_eq!(broker.take(conn(1)), ["1", "2"]);
-    let damaged = Request::Append(Append {
+    let damaged = Request::Write(WriteRequest::Append(Append {
         transaction: None,
         stream: name("k.b"),
         partition: 0,
         batch: Bytes::from_static(&[0; 70]),
         ack_level: AckLevel::Stored,
-    });
+    }));
     assert!(matches!(broker.request(conn(2), damaged), Some(Reply::Error(_))));
 }
 
@@ -223,7 +229,7 @@ fn stored_batch_has_the_highest_timestamp_in_its_header() {
     batch::reseal(&mut unset);
     let (stream, ack_level) = (name("k.b"), AckLevel::Stored);
     let append = Append { transaction: None, stream, partition: 0, batch: unset.into(), ack_level };
-    broker.request(conn(2), Request::Append(append));
+    broker.request(conn(2), WriteRequest::Append(append));
     let reply = broker.request(conn(9), read_from(name("k.b"), 0, 0));
     let Some(Reply::Read(outcomes)) = reply else { panic!("{reply:?}") };
     assert_eq!(batch::BatchHeader::decode(&outcomes[0].batches[0]).unwrap().max_timestamp_ms, 5);
@@ -258,7 +264,7 @@ fn batch_for_an_unknown_stream_id_is_not_decoded() {
     let (stream, batch) = (StreamRef::Id([7; 16]), Bytes::from_static(&[0; 70]));
     let invalid =
         Append { transaction: None, stream, partition: 0, batch, ack_level: AckLevel::Stored };
-    let reply = broker.request(conn(2), Request::Append(invalid));
+    let reply = broker.request(conn(2), WriteRequest::Append(invalid));
     assert!(matches!(reply, Some(Reply::Error(RequestError::NotFound))), "{reply:?}");
 }
 
@@ -325,7 +331,12 @@ fn delayed_fetch_completes_on_data_in_any_partition_or_on_timeout() {
         max_bytes: 1000,
     });
     let read = || {
-        Request::Read(Read { items: items.to_vec(), min_bytes: 1, max_bytes: 1000, wait_ms: 500 })
+        Request::Read(ReadRequest::Batches(Read {
+            items: items.to_vec(),
+            min_bytes: 1,
+            max_bytes: 1000,
+            wait_ms: 500,
+        }))
     };
     let request_id = broker.start(conn(9), read());
     broker.run_until_idle();
@@ -335,7 +346,7 @@ fn delayed_fetch_completes_on_data_in_any_partition_or_on_timeout() {
     assert_eq!((outcomes[0].batches.len(), outcomes[1].batches.len()), (0, 1));
     let items = vec![ReadItem { offset: 1, ..items[1].clone() }];
     let read = Read { items, min_bytes: 1, max_bytes: 1000, wait_ms: 500 };
-    let request_id = broker.start(conn(9), Request::Read(read));
+    let request_id = broker.start(conn(9), ReadRequest::Batches(read));
     broker.advance(std::time::Duration::from_millis(501));
     assert!(broker.sink.replies.contains_key(&request_id), "the fetch timed out");
 }
@@ -353,7 +364,7 @@ fn offset_lookup_finds_positions_and_times_in_streams_and_views() {
     describe(&mut broker, name("l.v"), false);
     for stream in ["l.s", "l.v"] {
         let mut locate = |position| match broker
-            .request(conn(9), Request::ListOffset(name(stream), 0, position))
+            .request(conn(9), ReadRequest::ListOffset(name(stream), 0, position))
         {
             Some(Reply::Located(located)) => located,
             other => panic!("{other:?}"),
@@ -472,7 +483,7 @@ fn publish_over_size_limit_is_rejected() {
 }
 
 pub(crate) fn destroy(broker: &mut TestBroker, stream: &str) {
-    let reply = broker.request(conn(9), Request::Delete(Delete::Stream(name(stream))));
+    let reply = broker.request(conn(9), StreamRequest::Delete(name(stream)));
     assert!(matches!(reply, Some(Reply::Deleted(_))), "{reply:?}");
 }
 
@@ -514,7 +525,7 @@ fn offset_lookup_spans_promotion_and_yields_between_pages() {
         }
         broker.advance(std::time::Duration::from_millis(100));
     }
-    let find = |position| Request::ListOffset(name("p.s"), 0, position);
+    let find = |position| Request::Read(ReadRequest::ListOffset(name("p.s"), 0, position));
     for (position, timestamp_ms) in [
         (Position::Time(1_001_950), 1_002_000),
         (Position::Time(1_003_450), 1_003_500),

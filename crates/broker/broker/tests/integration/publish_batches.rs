@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{Alter, ConnId, Publish, Reply, Request, Retention, StreamRef};
+use broker_api::{Alter, ConnId, Publish, Reply, Request, Retention, StreamRef, StreamRequest};
 use bytes::Bytes;
 use model::record::Address;
 use model::record::DeliveryGuarantee::{self, AtLeastOnce, AtMostOnce};
@@ -90,7 +90,7 @@ fn full_stream_rejects_only_the_publishes_that_do_not_fit() {
     declare(&mut broker, "t", "t", retention.clone());
     let stream = StreamRef::Name(Bytes::from_static(b"_default"));
     let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
-    broker.request(conn(1), Request::Alter(alter));
+    broker.request(conn(1), StreamRequest::Alter(alter));
     for subject in ["t", "other"] {
         let ids = broker.start_batch([publish(2, subject, "1"), publish(4, subject, "2")]);
         assert_eq!(outcomes(&mut broker, &ids), [Some(true), Some(false)], "{subject}");

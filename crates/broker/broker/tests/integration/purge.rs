@@ -2,6 +2,7 @@
 
 use broker_api::{
     PurgeSelector, PurgeStream, Reply, Request, RequestError, Retention, StreamPurged,
+    StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -19,7 +20,7 @@ fn purge(
     selector: PurgeSelector,
 ) -> Result<StreamPurged, RequestError> {
     let purge = PurgeStream { stream: name(stream), partition: 0, selector };
-    match broker.request(conn(9), Request::PurgeStream(purge)) {
+    match broker.request(conn(9), WriteRequest::Purge(purge)) {
         Some(Reply::StreamPurged(purged)) => Ok(purged),
         Some(Reply::Error(error)) => Err(error),
         other => panic!("{other:?}"),
@@ -108,8 +109,10 @@ fn purge_affects_only_the_view() {
     let mut broker = setup();
     for subject in ["x", "y"] {
         broker.publish(conn(1), subject, subject, DeliveryGuarantee::AtLeastOnce);
-        let describe =
-            Request::DescribeStreams { streams: Some(vec![name(subject)]), create: false };
+        let describe = Request::Stream(StreamRequest::Describe {
+            streams: Some(vec![name(subject)]),
+            create: false,
+        });
         broker.request(conn(1), describe);
     }
     assert_eq!(purge(&mut broker, "x", PurgeSelector::Below(None)).unwrap().records, 1);
@@ -126,7 +129,7 @@ fn purge_empties_the_default_stream() {
     for partition in 0.. {
         let selector = PurgeSelector::Below(None);
         let purge = PurgeStream { stream: name("_default"), partition, selector };
-        match broker.request(conn(9), Request::PurgeStream(purge)) {
+        match broker.request(conn(9), WriteRequest::Purge(purge)) {
             Some(Reply::StreamPurged(purged)) => removed += purged.records,
             Some(Reply::Error(RequestError::NotFound)) => break,
             other => panic!("{other:?}"),

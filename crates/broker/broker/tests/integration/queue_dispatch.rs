@@ -1,7 +1,9 @@
 //! Dispatch to consumers on other workers (ADR 96). Odd connections, among them the publisher, are
 //! on one worker, and even connections on the other.
 
-use broker_api::{Consume, Delete, Notice, Overflow, QueueOptions, Reply, Request, RequestError};
+use broker_api::{
+    Consume, Delete, Notice, Overflow, QueueOptions, QueueRequest, Reply, Request, RequestError,
+};
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
 
@@ -35,7 +37,7 @@ fn count_events(broker: &mut TestBroker) -> usize {
 }
 
 fn delete(if_empty: bool) -> Request {
-    Request::Delete(Delete::Queue { name: QUEUE, if_unused: false, if_empty })
+    Request::Queue(QueueRequest::Delete(Delete::Queue { name: QUEUE, if_unused: false, if_empty }))
 }
 
 #[test]
@@ -85,7 +87,7 @@ fn messages_assigned_to_a_closed_connection_return_as_undelivered() {
         priority: 0,
         prefetch_ids: Vec::new(),
     };
-    broker.request(conn(2), Request::Consume(consume));
+    broker.request(conn(2), QueueRequest::Consume(consume));
     start_burst(&mut broker, &numbers(0..3));
     broker.disconnect(conn(2));
     assert_eq!(broker.take(conn(2)), [""; 0]);
@@ -98,7 +100,7 @@ fn purge_removes_assigned_messages_and_frees_their_window() {
     let mut broker = broker_with(QueueOptions::default());
     consume(&mut broker, 2, "q", 3);
     start_burst(&mut broker, &numbers(0..5));
-    let reply = broker.request(conn(1), Request::PurgeQueue(QUEUE));
+    let reply = broker.request(conn(1), QueueRequest::Purge(QUEUE));
     assert!(matches!(reply, Some(Reply::Purged(5))), "{reply:?}");
     start_burst(&mut broker, &numbers(5..8));
     broker.run_until_idle();
@@ -112,7 +114,7 @@ fn cancel_delivers_assigned_messages_and_keeps_the_queue_within_its_limit() {
             broker_with(QueueOptions { max_messages: Some(5), overflow, ..Default::default() });
         consume(&mut broker, 2, "q", 35);
         start_burst(&mut broker, &numbers(0..40));
-        broker.request(conn(2), Request::Cancel(1));
+        broker.request(conn(2), QueueRequest::Cancel(1));
         assert_eq!(broker.take(conn(2)), numbers(0..35));
         assert_eq!(drain(&mut broker, "q"), numbers(35..40));
     }
@@ -131,13 +133,13 @@ fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
         priority: 0,
         prefetch_ids: vec![1],
     };
-    broker.request(conn(2), Request::Consume(other));
+    broker.request(conn(2), QueueRequest::Consume(other));
     broker.start_batch(["q", "other"].into_iter().map(|queue| {
         let mut publish = message("unused", queue, DeliveryGuarantee::AtMostOnce);
         publish.to = Address::Queue(Bytes::from(queue));
         (conn(9), Request::Publish(publish))
     }));
-    broker.send_oneway(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), QueueRequest::Cancel(1));
     assert_eq!(broker.take(conn(2)), ["other"]);
 }
 
@@ -147,7 +149,7 @@ fn messages_assigned_to_a_cancelled_consumer_go_to_the_next_one_in_order() {
     consume(&mut broker, 2, "q", 3);
     consume(&mut broker, 1, "q", 0);
     start_burst(&mut broker, &numbers(0..5));
-    broker.send_oneway(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), QueueRequest::Cancel(1));
     assert_eq!(broker.take(conn(2)), [""; 0]);
     assert_eq!(broker.take(conn(1)), numbers(0..5));
 }
@@ -157,7 +159,7 @@ fn cancellation_frees_the_prefetch_window_of_assigned_messages() {
     let mut broker = broker_with(QueueOptions::default());
     consume(&mut broker, 2, "q", 3);
     start_burst(&mut broker, &numbers(0..3));
-    broker.send_oneway(conn(2), Request::Cancel(1));
+    broker.send_oneway(conn(2), QueueRequest::Cancel(1));
     consume(&mut broker, 2, "q", 3);
     assert_eq!(broker.take(conn(2)), numbers(0..3));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker_api::{
     AckLevel, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow, Publish,
-    QueueDeclaration, QueueOptions, Reply, Request, RequestError, Settlement,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -31,7 +31,7 @@ fn with_storing_queue(engine: &Arc<FaultyEngine>) -> TestBroker {
     create_queue(&mut broker, "all", QueueOptions { store_all: true, ..QueueOptions::default() });
     declare(&mut broker, 1, queue("plain", true));
     for name in ["all", "plain"] {
-        broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, name, everything())));
+        broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, name, everything())));
     }
     broker
 }
@@ -79,13 +79,13 @@ fn publish_fails_after_exchange_is_deleted_or_becomes_internal() {
         let publish = Publish { to, ..message("a", "1", AtLeastOnce) };
         broker.request(conn(2), Request::Publish(publish)).expect("answered")
     };
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("x"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("x"))));
     assert!(matches!(publish(&mut broker), Reply::Published(_)));
     let delete = Delete::Exchange { name: Bytes::from("x"), if_unused: false };
-    broker.request(conn(1), Request::Delete(delete));
+    broker.request(conn(1), QueueRequest::Delete(delete));
     assert!(matches!(publish(&mut broker), Reply::Error(RequestError::NotFound)));
     let internal = ExchangeDeclaration { internal: true, ..exchange("x") };
-    broker.request(conn(1), Request::Declare(Declare::Exchange(internal)));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(internal)));
     assert!(matches!(publish(&mut broker), Reply::Error(RequestError::Reserved)));
 }
 
@@ -124,11 +124,11 @@ fn unbind_fails_when_queue_is_exclusive_to_another_connection() {
     let mut broker = TestBroker::new();
     declare(&mut broker, 1, QueueDeclaration { exclusive: true, ..queue("q", false) });
     let bound = || binding(Exchange::SHARED, "q", everything());
-    broker.request(conn(1), Request::Bind(bound()));
-    let reply = broker.request(conn(2), Request::Unbind(bound()));
+    broker.request(conn(1), QueueRequest::Bind(bound()));
+    let reply = broker.request(conn(2), QueueRequest::Unbind(bound()));
     assert!(matches!(reply, Some(Reply::Error(RequestError::Locked))), "{reply:?}");
     broker.publish(conn(2), "a", "1", AtMostOnce);
-    assert!(matches!(broker.request(conn(1), Request::Unbind(bound())), Some(Reply::Done)));
+    assert!(matches!(broker.request(conn(1), QueueRequest::Unbind(bound())), Some(Reply::Done)));
     broker.publish(conn(2), "a", "2", AtMostOnce);
     assert_eq!(drain(&mut broker, "q"), ["1"]);
 }
@@ -221,7 +221,7 @@ fn kept_dead_letters_return_to_their_queue_after_restart() {
 #[test]
 fn purge_removes_kept_dead_letters() {
     let mut broker = with_kept_dead_letters();
-    broker.request(conn(1), Request::PurgeQueue(Bytes::from("q")));
+    broker.request(conn(1), QueueRequest::Purge(Bytes::from("q")));
     declare(&mut broker, 1, queue("dead", true));
     broker.advance(Duration::from_secs(1));
     assert_eq!(ready(&mut broker, "dead"), Some(0));

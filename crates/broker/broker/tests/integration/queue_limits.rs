@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Consume, Overflow, Publish, QueueDeclaration, QueueOptions, Reply, Request, RequestError,
-    Settlement,
+    Consume, Overflow, Publish, QueueDeclaration, QueueOptions, QueueRequest, Reply, Request,
+    RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -229,7 +229,7 @@ fn single_active_consumer_fails_over_in_order() {
         "the standby gets nothing even if the active one is full"
     );
     // Messages that the active consumer requeues as it cancels come before undelivered ones.
-    broker.start(conn(2), Request::Cancel(1));
+    broker.start(conn(2), QueueRequest::Cancel(1));
     settle(&mut broker, 2, &got, Settlement::Requeue);
     assert_eq!(broker.take(conn(3)), ["1", "2", "3"]);
     broker.disconnect(conn(3));
@@ -253,10 +253,10 @@ fn single_active_queue_rejects_exclusive_consumer_and_pull() {
         priority: 0,
         prefetch_ids: Vec::new(),
     };
-    let reply = broker.request(conn(2), Request::Consume(exclusive));
+    let reply = broker.request(conn(2), QueueRequest::Consume(exclusive));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InUse))), "{reply:?}");
     let pull = broker_api::Pull { queue: Bytes::from_static(b"q"), no_ack: true };
-    let reply = broker.request(conn(2), Request::Pull(pull));
+    let reply = broker.request(conn(2), QueueRequest::Pull(pull));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InUse))), "{reply:?}");
 }
 
@@ -287,7 +287,7 @@ fn ack_for_deleted_queue_does_not_fail_acks_of_other_queues() {
         if_unused: false,
         if_empty: false,
     };
-    broker.request(conn(1), Request::Delete(destroy));
+    broker.request(conn(1), QueueRequest::Delete(destroy));
     settle(&mut broker, 2, &[gone, stays], Settlement::Ack);
     broker.advance(WRITE_DELAY);
     let mut broker = broker.restarted();
@@ -304,7 +304,7 @@ fn publish_succeeds_when_one_target_queue_is_out_of_memory() {
     let mut broker = with_small_budget();
     declare(&mut broker, 1, queue("stuck", false));
     let all = Filter::everything(WildcardScope::All);
-    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "stuck", all)));
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "stuck", all)));
     broker.subscribe(conn(2), 1, "a", false);
     let body = "x".repeat(10_000);
     for _ in 0..100 {
@@ -320,7 +320,7 @@ fn publisher_that_asks_is_told_when_one_target_queue_is_out_of_memory() {
     let mut broker = with_small_budget();
     declare(&mut broker, 1, queue("stuck", false));
     let all = Filter::everything(WildcardScope::All);
-    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "stuck", all)));
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "stuck", all)));
     broker.subscribe(conn(2), 1, "a", false);
     let large = || message("a", &"x".repeat(10_000), AtMostOnce);
     let confirmed = (0..100).filter(|_| {

@@ -10,8 +10,8 @@ use crate::harness::queues::{
 use crate::harness::{TestBroker, conn, message, payload};
 use broker_api::{
     BindTarget, Binding, Consume, Declare, Declared, Delete, DetachSession, HeaderMatch,
-    HeaderMatchMode, Notice, Published, QueueDeclaration, QueueOptions, Reply, Request,
-    RequestError, Settle, Settlement,
+    HeaderMatchMode, Notice, Published, QueueDeclaration, QueueOptions, QueueRequest, Reply,
+    Request, RequestError, SessionRequest, Settle, Settlement, StreamRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -55,10 +55,10 @@ fn queue_keeps_publish_order_across_logs_and_guarantees() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::on(engine.clone());
     declare(&mut broker, 1, queue("q", true));
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("x"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("x"))));
     for source in [Exchange::SHARED, Exchange::named("exchange/x")] {
         let all = Filter::everything(WildcardScope::All);
-        broker.request(conn(1), Request::Bind(binding(source.clone(), "q", all)));
+        broker.request(conn(1), QueueRequest::Bind(binding(source.clone(), "q", all)));
         engine.hold_writes(true);
         for n in 0..12 {
             // Every third message does not wait for the disk.
@@ -115,7 +115,7 @@ fn queue_settlement_survives_restart_when_storage_was_busy() {
     engine.set_busy(true);
     assert_eq!(payload(&take(&mut broker, 1, "q").unwrap()), "1");
     assert_eq!(pull(&mut broker, 1, "q").unwrap().0, "2");
-    let purged = broker.request(conn(1), Request::PurgeQueue(Bytes::from_static(b"q")));
+    let purged = broker.request(conn(1), QueueRequest::Purge(Bytes::from_static(b"q")));
     assert!(matches!(purged, Some(Reply::Purged(1))), "{purged:?}");
     broker.advance(std::time::Duration::from_millis(50));
     engine.set_busy(false);
@@ -132,7 +132,7 @@ fn message_behind_a_write_reaches_queues_and_subscribers_once_and_in_order() {
     let mut broker = TestBroker::on(engine.clone());
     declare(&mut broker, 1, queue("q", true));
     let all = Filter::everything(WildcardScope::All);
-    broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, "q", all)));
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "q", all)));
     broker.subscribe(conn(3), 1, "live", false);
     engine.hold_writes(true);
     broker.start(conn(2), Request::Publish(message("a", "1", AtLeastOnce)));
@@ -159,7 +159,7 @@ fn publish_by_queue_name_reaches_recreated_queue() {
         assert_eq!(pull(&mut broker, 1, "q"), Some((body.to_owned(), false, 0)));
         let name = Bytes::from_static(b"q");
         let destroy = Delete::Queue { name, if_unused: false, if_empty: false };
-        broker.request(conn(1), Request::Delete(destroy));
+        broker.request(conn(1), QueueRequest::Delete(destroy));
         assert_eq!(send(&mut broker, "q", "late", AtLeastOnce).queues, 0);
     }
 }
@@ -174,9 +174,9 @@ fn requeued_messages_return_to_their_position() {
     consume(&mut broker, 2, "q", 3);
     let got = broker.take_deliveries(conn(2));
     assert_eq!(got.iter().map(payload).collect::<Vec<_>>(), ["0", "1", "2"]);
-    broker.request(conn(2), Request::Cancel(1));
+    broker.request(conn(2), QueueRequest::Cancel(1));
     let tags = vec![got[2].tag.unwrap(), got[0].tag.unwrap()];
-    broker.request(conn(2), Request::Settle(Settle { tags, outcome: Settlement::Requeue }));
+    broker.request(conn(2), SessionRequest::Settle(Settle { tags, outcome: Settlement::Requeue }));
     assert_eq!(pull(&mut broker, 1, "q"), Some(("0".to_owned(), true, 3)));
     broker.disconnect(conn(2));
     let rest: Vec<_> = std::iter::from_fn(|| pull(&mut broker, 1, "q")).collect();
@@ -203,7 +203,7 @@ fn queue_dispatch_is_round_robin_within_prefetch_and_skips_paused_consumers() {
 #[test]
 fn queues_sharing_a_prefetch_window_are_all_served() {
     let mut broker = TestBroker::new();
-    broker.request(conn(2), Request::SetPrefetch { prefetch_id: 1, size: 1 });
+    broker.request(conn(2), QueueRequest::SetPrefetch { prefetch_id: 1, size: 1 });
     for (number, name) in [(1, "one"), (2, "two")] {
         declare(&mut broker, 1, queue(name, false));
         for _ in 0..40 {
@@ -217,7 +217,7 @@ fn queues_sharing_a_prefetch_window_are_all_served() {
             priority: 0,
             prefetch_ids: vec![1],
         };
-        broker.request(conn(2), Request::Consume(consume));
+        broker.request(conn(2), QueueRequest::Consume(consume));
     }
     for _ in 0..40 {
         let got = broker.take_deliveries(conn(2));
@@ -249,7 +249,7 @@ fn queue_gets_one_copy_when_several_bindings_match() {
         declare(&mut broker, 1, queue(name, true));
         for key in ["a.#", "a.*"] {
             let filter = Filter::amqp(key.as_bytes()).unwrap();
-            broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, name, filter)));
+            broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, name, filter)));
         }
     }
     let reply = broker.publish(conn(9), "a/b", "x", AtLeastOnce);
@@ -264,7 +264,7 @@ fn queue_gets_one_copy_when_several_bindings_match() {
 fn exchange_binding_cycle_delivers_once_per_queue() {
     let mut broker = TestBroker::new();
     for name in ["one", "two"] {
-        broker.request(conn(1), Request::Declare(Declare::Exchange(exchange(name))));
+        broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange(name))));
     }
     declare(&mut broker, 1, queue("q", true));
     let all = || Filter::everything(WildcardScope::All);
@@ -272,14 +272,14 @@ fn exchange_binding_cycle_delivers_once_per_queue() {
         target: BindTarget::Exchange(Bytes::from_static(to.as_bytes())),
         ..binding(Exchange::named(&format!("exchange/{from}")), "unused", all())
     };
-    broker.request(conn(1), Request::Bind(chained("one", "two")));
-    broker.request(conn(1), Request::Bind(chained("two", "one")));
+    broker.request(conn(1), QueueRequest::Bind(chained("one", "two")));
+    broker.request(conn(1), QueueRequest::Bind(chained("two", "one")));
     let mut conditional = binding(Exchange::named("exchange/two"), "q", all());
     conditional.headers = Some(HeaderMatch {
         mode: HeaderMatchMode::All,
         headers: vec![(Bytes::from_static(b"k"), Some(Bytes::from_static(b"v")))],
     });
-    broker.request(conn(1), Request::Bind(conditional));
+    broker.request(conn(1), QueueRequest::Bind(conditional));
     let mut publish = |attributes: Vec<(Bytes, Bytes)>| {
         let mut publish = message("x", "hit", AtLeastOnce);
         publish.to = Address::Subject(Exchange::named("exchange/one"), Subject::NONE);
@@ -298,11 +298,14 @@ fn exchange_binding_cycle_delivers_once_per_queue() {
 fn header_bindings_between_exchanges_are_evaluated_independently() {
     let mut broker = TestBroker::new();
     for name in ["one", "two", "three"] {
-        broker.request(conn(1), Request::Declare(Declare::Exchange(exchange(name))));
+        broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange(name))));
     }
     declare(&mut broker, 1, queue("q", true));
     let all = || Filter::everything(WildcardScope::All);
-    broker.request(conn(1), Request::Bind(binding(Exchange::named("exchange/three"), "q", all())));
+    broker.request(
+        conn(1),
+        QueueRequest::Bind(binding(Exchange::named("exchange/three"), "q", all())),
+    );
     let color =
         |color: &'static str| (Bytes::from_static(b"k"), Bytes::from_static(color.as_bytes()));
     for (from, to, by) in [
@@ -319,7 +322,7 @@ fn header_bindings_between_exchanges_are_evaluated_independently() {
             headers: Some(HeaderMatch { mode: HeaderMatchMode::All, headers }),
             ..binding(Exchange::named(&format!("exchange/{from}")), "unused", all())
         };
-        broker.request(conn(1), Request::Bind(chained));
+        broker.request(conn(1), QueueRequest::Bind(chained));
     }
     let ways: [(&[&'static str], bool); 6] = [
         (&["red"], false),
@@ -342,7 +345,7 @@ fn header_bindings_between_exchanges_are_evaluated_independently() {
 #[test]
 fn header_binding_to_shared_exchange_stores_messages_for_sessions() {
     let mut broker = TestBroker::new();
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("private"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("private"))));
     broker.attach(conn(2), "s", false, 10);
     broker.subscribe(conn(2), 1, "a/#", true);
     let headers = vec![(Bytes::from_static(b"k"), None)];
@@ -355,7 +358,7 @@ fn header_binding_to_shared_exchange_stores_messages_for_sessions() {
             Filter::everything(WildcardScope::All),
         )
     };
-    broker.request(conn(1), Request::Bind(chained));
+    broker.request(conn(1), QueueRequest::Bind(chained));
     for here in [true, false] {
         let mut publish = message("a/b", "x", AtLeastOnce);
         let Address::Subject(_, subject) = publish.to else { unreachable!() };
@@ -364,7 +367,7 @@ fn header_binding_to_shared_exchange_stores_messages_for_sessions() {
         broker.request(conn(9), Request::Publish(publish));
         if here {
             assert_eq!(broker.take(conn(2)), ["x"]);
-            broker.request(conn(2), Request::DetachSession(DetachSession::default()));
+            broker.request(conn(2), SessionRequest::Detach(DetachSession::default()));
         }
     }
     broker.attach(conn(2), "s", false, 10);
@@ -374,13 +377,13 @@ fn header_binding_to_shared_exchange_stores_messages_for_sessions() {
 #[test]
 fn binding_to_shared_exchange_delivers_and_stores() {
     let mut broker = TestBroker::new();
-    broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("private"))));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("private"))));
     broker.subscribe(conn(2), 1, "a/#", false);
     let opened = Binding {
         target: BindTarget::Exchange(Bytes::new()),
         ..binding(Exchange::named("exchange/private"), "unused", Filter::amqp(b"a.#").unwrap())
     };
-    let reply = broker.request(conn(1), Request::Bind(opened));
+    let reply = broker.request(conn(1), QueueRequest::Bind(opened));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
     let mut publish = message("a/b", "x", AtLeastOnce);
     let Address::Subject(_, subject) = publish.to else { panic!("expected a subject") };
@@ -388,7 +391,8 @@ fn binding_to_shared_exchange_delivers_and_stores() {
     broker.request(conn(9), Request::Publish(publish));
     assert_eq!(broker.take(conn(2)), ["x"]);
     let stream = broker_api::StreamRef::Name(Bytes::from_static(b"a.b"));
-    let request = Request::DescribeStreams { streams: Some(vec![stream]), create: false };
+    let request =
+        Request::Stream(StreamRequest::Describe { streams: Some(vec![stream]), create: false });
     match broker.request(conn(1), request) {
         Some(Reply::Streams(statuses)) => assert_eq!(statuses[0].error, None),
         other => panic!("{other:?}"),
@@ -423,7 +427,11 @@ fn queue_deletion_cancels_consumers_and_survives_restart() {
         send(&mut broker, "q", "x", AtLeastOnce);
     }
     let destroy = |if_unused, if_empty| {
-        Request::Delete(Delete::Queue { name: Bytes::from_static(b"q"), if_unused, if_empty })
+        Request::Queue(QueueRequest::Delete(Delete::Queue {
+            name: Bytes::from_static(b"q"),
+            if_unused,
+            if_empty,
+        }))
     };
     let rejected = broker.request(conn(1), destroy(true, false));
     assert!(matches!(rejected, Some(Reply::Error(RequestError::InUse))), "{rejected:?}");
@@ -443,7 +451,7 @@ fn publish_in_flight_reaches_other_queues_when_one_is_deleted() {
     for name in ["gone", "stays"] {
         declare(&mut broker, 1, queue(name, true));
         let all = Filter::everything(WildcardScope::All);
-        broker.request(conn(1), Request::Bind(binding(Exchange::SHARED, name, all)));
+        broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, name, all)));
     }
     engine.hold_writes(true);
     let request_id = broker.start(conn(2), Request::Publish(message("a", "x", AtLeastOnce)));
@@ -451,7 +459,7 @@ fn publish_in_flight_reaches_other_queues_when_one_is_deleted() {
     let name = Bytes::from_static(b"gone");
     broker.request(
         conn(1),
-        Request::Delete(Delete::Queue { name, if_unused: false, if_empty: false }),
+        QueueRequest::Delete(Delete::Queue { name, if_unused: false, if_empty: false }),
     );
     engine.release_all();
     broker.run_until_idle();
@@ -470,7 +478,7 @@ fn consume_unacknowledged(broker: &mut TestBroker) {
         priority: 0,
         prefetch_ids: Vec::new(),
     };
-    broker.request(conn(2), Request::Consume(consume));
+    broker.request(conn(2), QueueRequest::Consume(consume));
 }
 
 #[test]
@@ -492,7 +500,7 @@ fn no_ack_consumer_is_subject_to_flow_control() {
     for _ in 0..10 {
         send(&mut broker, "q", &"x".repeat(200_000), AtLeastOnce);
     }
-    broker.request(conn(2), Request::SetPrefetch { prefetch_id: 1, size: 0 });
+    broker.request(conn(2), QueueRequest::SetPrefetch { prefetch_id: 1, size: 0 });
     broker.set_paused(conn(2), true);
     consume_unacknowledged(&mut broker);
     let got = broker.take_next_page(conn(2));
@@ -514,11 +522,11 @@ fn disconnect_deletes_only_own_exclusive_queues() {
         declare(&mut broker, 1, QueueDeclaration { exclusive: true, ..queue("own", false) });
         let jobs = Bytes::from_static(b"jobs");
         let destroy = Delete::Queue { name: jobs, if_unused: false, if_empty: false };
-        broker.request(conn(1), Request::Delete(destroy));
+        broker.request(conn(1), QueueRequest::Delete(destroy));
         declare(&mut broker, 2, queue("jobs", true));
         send(&mut broker, "jobs", "x", AtLeastOnce);
         if by_request {
-            broker.request(conn(1), Request::Delete(Delete::ExclusiveQueues));
+            broker.request(conn(1), QueueRequest::Delete(Delete::ExclusiveQueues));
         } else {
             broker.disconnect(conn(1));
         }

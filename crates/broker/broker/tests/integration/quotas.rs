@@ -6,7 +6,8 @@ use std::time::Duration;
 use broker::{Change, Quota};
 use broker_api::{
     AckLevel, Append, AttachSession, ConnId, Declare, Delete, DetachSession, Expiry, Notice,
-    Publish, Reply, Request, RequestError, StreamRef,
+    Publish, QueueRequest, Reply, Request, RequestError, SessionRequest, StreamRef, StreamRequest,
+    WriteRequest,
 };
 use model::record::DeliveryGuarantee;
 use security::{Grantee, User};
@@ -31,7 +32,7 @@ fn attach(broker: &mut TestBroker, conn: ConnId, name: &'static str) -> Option<R
     let (name, expiry) = (bytes(name), Expiry::Never);
     broker.request(
         conn,
-        Request::AttachSession(AttachSession {
+        SessionRequest::Attach(AttachSession {
             name,
             clean: false,
             expiry,
@@ -112,7 +113,7 @@ fn connection_over_port_limit_cannot_authenticate() {
             is_limit_error(Some(&log_in(&mut broker, conn, "ada", "wrong"))),
             "the password is not checked"
         );
-        let stream = Request::Declare(Declare::Stream(stream("s")));
+        let stream = Request::Stream(StreamRequest::Declare(stream("s")));
         let rejected = broker.request(conn, stream);
         assert!(
             matches!(rejected, Some(Reply::Error(RequestError::PermissionDenied))),
@@ -150,7 +151,7 @@ fn tenant_quota_is_shared_by_its_users() {
         assert!(matches!(log_in(&mut broker, conn, name, "secret"), Reply::Authenticated(_)));
     }
     assert!(is_limit_error(Some(&log_in(&mut broker, conn(4), "ada", "secret"))));
-    let create = |name| Request::Declare(Declare::Stream(stream(name)));
+    let create = |name| Request::Stream(StreamRequest::Declare(stream(name)));
     assert!(matches!(broker.request(ada, create("a")), Some(Reply::Declared(_))));
     assert!(
         is_limit_error(broker.request(bob, create("b")).as_ref()),
@@ -161,7 +162,7 @@ fn tenant_quota_is_shared_by_its_users() {
     for conn in [ada, bob] {
         broker.subscribe(conn, 1, "a", false);
         assert!(is_limit_error(
-            broker.request(conn, Request::Subscribe(subscription(2, "b", false))).as_ref()
+            broker.request(conn, SessionRequest::Subscribe(subscription(2, "b", false))).as_ref()
         ));
     }
     for name in ["a", "b"] {
@@ -223,7 +224,7 @@ fn with_stream_owners(engine: Arc<MemoryEngine>) -> (TestBroker, [ConnId; 2]) {
     for (conn, name) in [(ada, "ada"), (eve, "eve")] {
         put_user(&broker, name, ALL);
         log_in(&mut broker, conn, name, "secret");
-        let created = broker.request(conn, Request::Declare(Declare::Stream(stream(name))));
+        let created = broker.request(conn, StreamRequest::Declare(stream(name)));
         assert!(matches!(created, Some(Reply::Declared(_))), "{created:?}");
     }
     (broker, [ada, eve])
@@ -248,7 +249,7 @@ fn append(broker: &mut TestBroker, conn: ConnId, stream: &'static str) -> Option
         batch,
         ack_level: AckLevel::Stored,
     };
-    broker.request(conn, Request::Append(append))
+    broker.request(conn, WriteRequest::Append(append))
 }
 
 #[test]
@@ -287,10 +288,10 @@ fn user_over_storage_quota_cannot_create_streams() {
     assert!(matches!(publish(&mut broker), Reply::Published(_)));
     set_storage_quota(&mut broker, 0);
     let (streams, create) = (Some(vec![name("temp")]), true);
-    let view = broker.request(ada, Request::DescribeStreams { streams, create });
+    let view = broker.request(ada, StreamRequest::Describe { streams, create });
     assert!(matches!(view, Some(Reply::Streams(_))), "{view:?}");
     assert!(is_over_quota(append(&mut broker, ada, "temp").as_ref()));
-    let created = broker.request(ada, Request::Declare(Declare::Stream(stream("more"))));
+    let created = broker.request(ada, StreamRequest::Declare(stream("more")));
     assert!(is_over_quota(created.as_ref()), "{created:?}");
     let reply = publish(&mut broker);
     assert!(
@@ -321,7 +322,7 @@ fn offline_external_user_has_default_storage_quota() {
     let mut broker = setup_on(Arc::new(memory()));
     broker.inner.set_quota(Quota { stored_bytes: Some(1), ..Quota::default() });
     log_in(&mut broker, conn(1), GUEST, "");
-    let created = broker.request(conn(1), Request::Declare(Declare::Stream(stream("guests"))));
+    let created = broker.request(conn(1), StreamRequest::Declare(stream("guests")));
     assert!(matches!(created, Some(Reply::Declared(_))), "{created:?}");
     broker.disconnect(conn(1));
     let publish = |broker: &mut TestBroker| {
@@ -363,11 +364,14 @@ fn resource_quota_counts_across_restarts_until_deletion() {
     limit(&broker, quota);
     let ada = conn(1);
     let create = |name: &'static str| {
-        [Declare::Stream(stream(name)), Declare::Queue(queue(name, true))].map(Request::Declare)
+        [
+            Request::from(StreamRequest::Declare(stream(name))),
+            QueueRequest::Declare(Declare::Queue(queue(name, true))).into(),
+        ]
     };
     log_in(&mut broker, ada, "ada", "secret");
     assert!(matches!(attach(&mut broker, ada, "one"), Some(Reply::SessionAttached(_))));
-    broker.request(ada, Request::DetachSession(DetachSession::default()));
+    broker.request(ada, SessionRequest::Detach(DetachSession::default()));
     for make in create("one") {
         assert!(matches!(broker.request(ada, make), Some(Reply::Declared(_))));
     }
@@ -383,7 +387,7 @@ fn resource_quota_counts_across_restarts_until_deletion() {
     );
     broker.subscribe(ada, 1, "a", false);
     assert!(is_limit_error(
-        broker.request(ada, Request::Subscribe(subscription(2, "b", false))).as_ref()
+        broker.request(ada, SessionRequest::Subscribe(subscription(2, "b", false))).as_ref()
     ));
     for make in create("two") {
         assert!(
@@ -391,9 +395,12 @@ fn resource_quota_counts_across_restarts_until_deletion() {
             "other users are not affected"
         );
     }
-    broker.request(ada, Request::Delete(Delete::Stream(StreamRef::Name(bytes("one")))));
+    broker.request(ada, StreamRequest::Delete(StreamRef::Name(bytes("one"))));
     let (if_unused, if_empty) = (false, false);
-    broker.request(ada, Request::Delete(Delete::Queue { name: bytes("one"), if_unused, if_empty }));
+    broker.request(
+        ada,
+        QueueRequest::Delete(Delete::Queue { name: bytes("one"), if_unused, if_empty }),
+    );
     for make in create("three") {
         assert!(matches!(broker.request(ada, make), Some(Reply::Declared(_))));
     }

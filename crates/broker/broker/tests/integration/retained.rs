@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::RetainedLimits;
-use broker_api::{Message, Publish, Reply, Request, RequestError};
+use broker_api::{Message, Publish, Reply, Request, RequestError, SessionRequest};
 use model::limits::Limits;
 use model::record::DeliveryGuarantee;
 
@@ -155,7 +155,7 @@ fn retained_scan_with_few_matches_yields_between_pages() {
         broker.send_oneway(conn(1), retained(&format!("devices/{n:04}/state"), "on", AtMostOnce));
     }
     broker.send_oneway(conn(1), retained("devices/4321/alarm", "fire", AtMostOnce));
-    broker.start(conn(2), Request::Subscribe(subscription(1, "devices/+/alarm", false)));
+    broker.start(conn(2), SessionRequest::Subscribe(subscription(1, "devices/+/alarm", false)));
     assert!(broker.take(conn(2)).is_empty(), "the scan yields before it finds the match");
     broker.run_until_idle();
     assert_eq!(broker.take(conn(2)), ["fire"]);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    Alter, Declare, Declared, Durability, Published, Reply, Request, RequestError, Retention,
-    StreamDeclaration, StreamRef,
+    Alter, Declare, Declared, Durability, Published, QueueRequest, ReadRequest, Reply, Request,
+    RequestError, Retention, SessionRequest, StreamDeclaration, StreamRef, StreamRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -48,15 +48,15 @@ pub(crate) fn declaration(stream: &str, filter: &str, retention: Retention) -> S
 }
 
 pub(crate) fn declare(broker: &mut TestBroker, stream: &str, filter: &str, retention: Retention) {
-    let declare = Declare::Stream(declaration(stream, filter, retention));
-    let reply = broker.request(conn(9), Request::Declare(declare));
+    let declare = StreamRequest::Declare(declaration(stream, filter, retention));
+    let reply = broker.request(conn(9), declare);
     assert!(matches!(reply, Some(Reply::Declared(Declared::Stream(_)))), "{reply:?}");
 }
 
 /// Returns the values of all visible records of a stream.
 pub(crate) fn visible(broker: &mut TestBroker, stream: &str) -> Vec<String> {
     let first = match broker
-        .request(conn(9), Request::ListOffset(name(stream), 0, broker_api::Position::Earliest))
+        .request(conn(9), ReadRequest::ListOffset(name(stream), 0, broker_api::Position::Earliest))
     {
         Some(Reply::Located(Some(found))) => found.offset,
         other => panic!("{other:?}"),
@@ -154,7 +154,7 @@ fn retention_by_interest_removes_records_acked_by_all_sessions() {
         assert_eq!(visible(&mut broker, "t"), ["x"], "a session has not acknowledged the record");
         let tags = broker.take_deliveries(conn(n)).iter().filter_map(|d| d.tag).collect();
         let outcome = broker_api::Settlement::Ack;
-        broker.request(conn(n), Request::Settle(broker_api::Settle { tags, outcome }));
+        broker.request(conn(n), SessionRequest::Settle(broker_api::Settle { tags, outcome }));
         advance_secs(&mut broker, 1);
     }
     assert!(visible(&mut broker, "t").is_empty());
@@ -173,7 +173,7 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
         options: None,
         dry_run: false,
     };
-    match broker.request(conn(9), Request::Alter(alter)) {
+    match broker.request(conn(9), StreamRequest::Alter(alter)) {
         Some(Reply::Declared(Declared::Stream(status))) => assert_eq!(status.retention, retention),
         other => panic!("{other:?}"),
     }
@@ -193,7 +193,7 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
             options: None,
             dry_run: false,
         };
-        match broker.request(conn(9), Request::Alter(alter)) {
+        match broker.request(conn(9), StreamRequest::Alter(alter)) {
             Some(Reply::Error(rejected)) => assert_eq!(rejected, error),
             other => panic!("{other:?}"),
         }
@@ -235,7 +235,7 @@ fn spool_record_is_removed_when_queues_have_settled_it() {
         arguments: Bytes::new(),
         options: None,
     };
-    broker.request(conn(1), Request::Declare(Declare::Queue(declare)));
+    broker.request(conn(1), QueueRequest::Declare(Declare::Queue(declare)));
     let mut publish = crate::harness::message("x", "held", AtLeastOnce);
     publish.to = model::record::Address::Queue(Bytes::from_static(b"q"));
     broker.request(conn(1), Request::Publish(publish));
@@ -248,7 +248,7 @@ fn spool_record_is_removed_when_queues_have_settled_it() {
     };
     assert!(stored_bytes(&broker) > 0);
     let pull = broker_api::Pull { queue: Bytes::from_static(b"q"), no_ack: true };
-    match broker.request(conn(1), Request::Pull(pull)) {
+    match broker.request(conn(1), QueueRequest::Pull(pull)) {
         Some(Reply::Pulled(Some(pulled))) => {
             assert_eq!(pulled.delivery.message.record.payload(), "held");
         }

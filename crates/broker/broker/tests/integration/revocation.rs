@@ -6,7 +6,8 @@ use std::time::Duration;
 use broker::Change;
 use broker_api::{
     AttachSession, BindTarget, Binding, ConnId, Declare, DetachSession, Expiry, Notice,
-    QueueDeclaration, Read, ReadItem, Reply, Request, RequestError, Subscribe, SubscriptionGroup,
+    QueueDeclaration, QueueRequest, Read, ReadItem, ReadRequest, Reply, Request, RequestError,
+    SessionRequest, Subscribe, SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Exchange};
@@ -32,7 +33,7 @@ fn retained_payloads(broker: &mut TestBroker) -> Vec<String> {
     broker.subscribe(reader, 1, "#", false);
     let mut values = broker.take(reader);
     values.sort();
-    broker.request(reader, Request::Unsubscribe(1));
+    broker.request(reader, SessionRequest::Unsubscribe(1));
     values
 }
 
@@ -91,7 +92,7 @@ fn attach(broker: &mut TestBroker, conn: ConnId, clean: bool) -> Option<Reply> {
         will: None,
         claim: None,
     };
-    broker.request(conn, Request::AttachSession(attach))
+    broker.request(conn, SessionRequest::Attach(attach))
 }
 
 #[test]
@@ -104,7 +105,7 @@ fn session_cannot_be_attached_by_another_user() {
         log_in(&mut broker, conn, who, "secret");
     }
     assert!(matches!(attach(&mut broker, anyone, true), Some(Reply::SessionAttached(_))));
-    broker.request(anyone, Request::DetachSession(DetachSession::default()));
+    broker.request(anyone, SessionRequest::Detach(DetachSession::default()));
     let reply = attach(&mut broker, ada, false);
     assert!(
         matches!(reply, Some(Reply::SessionAttached(_))),
@@ -183,7 +184,7 @@ fn revocation_drops_messages_buffered_for_receive_window() {
     );
     let tags = first.iter().filter_map(|delivery| delivery.tag).collect();
     let settle = broker_api::Settle { tags, outcome: broker_api::Settlement::Ack };
-    broker.request(ada, Request::Settle(settle));
+    broker.request(ada, SessionRequest::Settle(settle));
     assert_eq!(broker.take(ada), ["2"]);
 }
 
@@ -195,7 +196,12 @@ fn read(wait_ms: u64) -> Request {
         offset: 0,
         max_bytes: 1000,
     };
-    Request::Read(Read { items: vec![item], min_bytes: 1, max_bytes: 1000, wait_ms })
+    Request::Read(ReadRequest::Batches(Read {
+        items: vec![item],
+        min_bytes: 1,
+        max_bytes: 1000,
+        wait_ms,
+    }))
 }
 
 #[test]
@@ -271,9 +277,9 @@ fn shared_subscription_and_binding_cannot_bypass_deny() {
     let (mut broker, ada) = setup_as_ada(&grants);
     broker.attach(ada, "ada", true, 10);
     assert!(is_permission_denied(
-        broker.request(ada, Request::Subscribe(share(1, "s/#"))).as_ref()
+        broker.request(ada, SessionRequest::Subscribe(share(1, "s/#"))).as_ref()
     ));
-    let reply = broker.request(ada, Request::Subscribe(share(2, "s/x")));
+    let reply = broker.request(ada, SessionRequest::Subscribe(share(2, "s/x")));
     assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
     let binding = |filter: &str| Binding {
         source: Exchange::SHARED,
@@ -284,15 +290,17 @@ fn shared_subscription_and_binding_cannot_bypass_deny() {
         durable: false,
         weight: 1,
     };
-    assert!(is_permission_denied(broker.request(ada, Request::Bind(binding("s/+"))).as_ref()));
-    assert!(!is_permission_denied(broker.request(ada, Request::Bind(binding("s/x"))).as_ref()));
+    assert!(is_permission_denied(broker.request(ada, QueueRequest::Bind(binding("s/+"))).as_ref()));
+    assert!(!is_permission_denied(
+        broker.request(ada, QueueRequest::Bind(binding("s/x"))).as_ref()
+    ));
 }
 
 #[test]
 fn shared_subscription_is_authorized_by_its_subjects() {
     let (mut broker, ada) = setup_as_ada(&["allow consume subject s/**"]);
     broker.attach(ada, "ada", true, 10);
-    broker.request(ada, Request::Subscribe(share(1, "s/#")));
+    broker.request(ada, SessionRequest::Subscribe(share(1, "s/#")));
     put_user(&broker, "ada", &["allow consume subject s/**", "allow publish subject **"]);
     broker.run_until_idle();
     broker.publish(conn(8), "s/x", "1", DeliveryGuarantee::AtLeastOnce);
@@ -316,7 +324,8 @@ fn reply_inbox_needs_no_grant_and_is_private_to_requester() {
     let bob = conn(2);
     log_in(&mut broker, bob, "bob", "secret");
     const INBOX: &str = "_INBOX/AbCdEfGhIjKlMnOpQrStUv";
-    let listen = |filter: &str| Request::Subscribe(subscription(1, filter, false));
+    let listen =
+        |filter: &str| Request::Session(SessionRequest::Subscribe(subscription(1, filter, false)));
     let reply = broker.request(ada, listen(&format!("{INBOX}/+")));
     assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
     broker.publish(bob, &format!("{INBOX}/1"), "answer", DeliveryGuarantee::AtMostOnce);
@@ -359,7 +368,7 @@ fn reply_alias_needs_publish_permission_of_requester_or_responder() {
             setup_as_ada(&["allow publish subject service", "allow create queue own", asks]);
         let own =
             QueueDeclaration { exclusive: true, ..crate::harness::queues::queue("own", false) };
-        broker.request(ada, Request::Declare(Declare::Queue(own)));
+        broker.request(ada, QueueRequest::Declare(Declare::Queue(own)));
         put_user(&broker, "bob", &["allow consume subject service", answers]);
         let bob = conn(2);
         log_in(&mut broker, bob, "bob", "secret");

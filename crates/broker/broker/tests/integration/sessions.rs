@@ -7,8 +7,9 @@ use crate::harness::{TestBroker, conn, message, payload, subscription};
 use crate::publish::name;
 use crate::retention::declare;
 use broker_api::{
-    AttachSession, Delete, DeliveryTag, DetachSession, Expiry, Handover, Notice, PutSessionState,
-    Reply, Request, Retention, Settle, Settlement, StreamRef, Subscribe, SubscriptionGroup,
+    AttachSession, DeliveryTag, DetachSession, Expiry, Handover, Notice, PutSessionState, Reply,
+    Request, Retention, SessionRequest, Settle, Settlement, StreamRef, StreamRequest, Subscribe,
+    SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::record::{DeliveryGuarantee, Record};
@@ -16,8 +17,8 @@ use model::record::{DeliveryGuarantee, Record};
 use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 fn ack(broker: &mut TestBroker, number: u32, tags: Vec<DeliveryTag>) {
-    let reply =
-        broker.request(conn(number), Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+    let reply = broker
+        .request(conn(number), SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
 }
 
@@ -33,7 +34,7 @@ fn join(broker: &mut TestBroker, number: u32, name: &str) {
     broker.attach(conn(number), name, true, 2);
     let mut subscribe = subscription(1, "jobs", true);
     subscribe.group = Some(SubscriptionGroup::Share(Bytes::from_static(b"g")));
-    broker.request(conn(number), Request::Subscribe(subscribe));
+    broker.request(conn(number), SessionRequest::Subscribe(subscribe));
 }
 
 // covers: [MQTT-3.1.2-23] [MQTT-4.5.0-1] [MQTT-4.6.0-5] [MQTT311-3.1.2-5] [MQTT311-4.5.0-1]
@@ -135,10 +136,10 @@ fn session_receives_first_message_of_new_stream_after_crash() {
     let mut broker = TestBroker::new();
     broker.attach(conn(1), "s", false, 10);
     broker.subscribe(conn(1), 1, "n/#", true);
-    broker.request(conn(1), Request::DetachSession(DetachSession::default()));
+    broker.request(conn(1), SessionRequest::Detach(DetachSession::default()));
     broker.advance(Duration::from_millis(100));
     let streams = Some(vec![name("n.t")]);
-    broker.request(conn(2), Request::DescribeStreams { streams, create: true });
+    broker.request(conn(2), StreamRequest::Describe { streams, create: true });
     broker.publish(conn(2), "n/t", "first", AtLeastOnce);
     // Crash before the next cursor flush.
     let mut broker = broker.restarted();
@@ -194,7 +195,7 @@ fn session_continues_on_other_logs_after_stream_deletion() {
     broker.subscribe(conn(1), 1, "#", true);
     broker.publish(conn(2), "t/x", "of the stream", AtLeastOnce);
     let stream = StreamRef::Name(Bytes::from_static(b"t"));
-    broker.request(conn(2), Request::Delete(Delete::Stream(stream)));
+    broker.request(conn(2), StreamRequest::Delete(stream));
     broker.subscribe(conn(1), 1, "#", true);
     for n in 0..3 {
         broker.publish(conn(2), "a", &n.to_string(), AtLeastOnce);
@@ -216,7 +217,7 @@ fn session_no_local_applies_after_reconnect() {
         let mut broker = TestBroker::new();
         broker.attach(conn(1), "s", true, window);
         let subscribe = Subscribe { no_local: true, ..subscription(1, "a", true) };
-        broker.request(conn(1), Request::Subscribe(subscribe));
+        broker.request(conn(1), SessionRequest::Subscribe(subscribe));
         for n in 0..2 {
             broker.publish(conn(2), "a", &format!("another's {n}"), AtLeastOnce);
             broker.publish(conn(1), "a", &format!("own {n}"), AtLeastOnce);
@@ -262,13 +263,13 @@ fn session_takeover_notifies_old_connection_and_passes_handover() {
         will: None,
         claim: None,
     };
-    let request_id = broker.start(conn(2), Request::AttachSession(attach));
+    let request_id = broker.start(conn(2), SessionRequest::Attach(attach));
     assert_eq!(broker.sink.notices.pop(), Some((conn(1), Notice::SessionTakenOver)));
     broker.run_until_idle();
     assert!(!broker.sink.replies.contains_key(&request_id), "the old connection must detach first");
     let handover = Some(Handover::new("state".into(), Vec::new()));
     let release = DetachSession { handover, ..DetachSession::default() };
-    broker.request(conn(1), Request::DetachSession(release));
+    broker.request(conn(1), SessionRequest::Detach(release));
     let Some(Reply::SessionAttached(attached)) = broker.sink.replies.remove(&request_id) else {
         panic!()
     };
@@ -283,7 +284,7 @@ fn session_handover_survives_takeover_of_unanswered_attach() {
     let handover = Some(Handover::new("state".into(), Vec::new()));
     broker.request(
         conn(1),
-        Request::DetachSession(DetachSession { handover, ..DetachSession::default() }),
+        SessionRequest::Detach(DetachSession { handover, ..DetachSession::default() }),
     );
     let attach = || AttachSession {
         name: Bytes::from_static(b"s"),
@@ -293,8 +294,8 @@ fn session_handover_survives_takeover_of_unanswered_attach() {
         will: None,
         claim: None,
     };
-    broker.start(conn(2), Request::AttachSession(attach()));
-    let request_id = broker.start(conn(3), Request::AttachSession(attach()));
+    broker.start(conn(2), SessionRequest::Attach(attach()));
+    let request_id = broker.start(conn(3), SessionRequest::Attach(attach()));
     broker.run_until_idle();
     broker.disconnect(conn(2));
     let Some(Reply::SessionAttached(attached)) = broker.sink.replies.remove(&request_id) else {
@@ -315,9 +316,9 @@ fn session_attach_is_answered_by_worker_of_new_connection() {
             will: None,
             claim: None,
         };
-        broker.request(conn(1), Request::AttachSession(attach()));
-        broker.start(conn(2), Request::AttachSession(attach()));
-        broker.request(conn(1), Request::DetachSession(DetachSession::default()));
+        broker.request(conn(1), SessionRequest::Attach(attach()));
+        broker.start(conn(2), SessionRequest::Attach(attach()));
+        broker.request(conn(1), SessionRequest::Detach(DetachSession::default()));
         assert_eq!(broker.sink.attaches, [(conn(1), 1), (conn(2), 0)], "{expiry:?}");
     }
 }
@@ -329,7 +330,7 @@ fn session_clean_start_discards_subscriptions_and_state() {
     broker.attach(conn(1), "s", true, 10);
     broker.subscribe(conn(1), 1, "a", true);
     let rows = vec![(Bytes::from_static(b"in/1"), Some(Bytes::from_static(b"x")))];
-    broker.request(conn(1), Request::PutSessionState(PutSessionState::new(rows)));
+    broker.request(conn(1), SessionRequest::PutState(PutSessionState::new(rows)));
     broker.disconnect(conn(1));
     let attached = broker.attach(conn(2), "s", false, 10);
     assert_eq!(attached.state, [(Bytes::from_static(b"in/1"), Bytes::from_static(b"x"))]);
@@ -411,7 +412,7 @@ fn shared_qos2_delivery_in_flight_stays_with_its_session() {
     join(&mut broker, 2, "m2");
     let half = broker.take_deliveries(conn(1))[0].tag.unwrap();
     let release = || DetachSession { keep: vec![half], ..DetachSession::default() };
-    broker.request(conn(1), Request::DetachSession(release()));
+    broker.request(conn(1), SessionRequest::Detach(release()));
     assert_eq!(broker.take(conn(2)), ["not sent"]);
 
     broker.attach(conn(3), "m1", false, 2);
@@ -419,7 +420,7 @@ fn shared_qos2_delivery_in_flight_stays_with_its_session() {
     assert_eq!(again.iter().map(payload).collect::<Vec<_>>(), ["half"]);
     assert_eq!((again[0].tag, again[0].redelivered), (Some(half), true));
     let release = DetachSession { expiry: Some(Expiry::After(0)), ..release() };
-    broker.request(conn(3), Request::DetachSession(release));
+    broker.request(conn(3), SessionRequest::Detach(release));
     assert!(broker.take(conn(2)).is_empty(), "the message was discarded with its session");
     broker.publish(conn(9), "jobs", "next", AtLeastOnce);
     assert_eq!(broker.take(conn(2)), ["next"]);
@@ -436,7 +437,7 @@ fn shared_qos2_delivery_in_flight_stays_with_its_session_across_crashes() {
     let half = broker.take_deliveries(conn(1))[1].tag.unwrap();
     let value = [half.source, half.offset].map(u64::to_be_bytes).concat();
     let rows = vec![(Bytes::from_static(b"half"), Some(Bytes::from(value)))];
-    broker.request(conn(1), Request::PutSessionState(PutSessionState::new(rows)));
+    broker.request(conn(1), SessionRequest::PutState(PutSessionState::new(rows)));
 
     let mut broker = broker.restarted();
     broker.attach(conn(2), "m2", false, 2);
@@ -452,7 +453,7 @@ fn shared_qos2_delivery_in_flight_stays_with_its_session_across_crashes() {
 
     broker.request(
         conn(4),
-        Request::DetachSession(DetachSession { keep: vec![half], ..DetachSession::default() }),
+        SessionRequest::Detach(DetachSession { keep: vec![half], ..DetachSession::default() }),
     );
     broker.attach(conn(5), "m1", true, 2);
     let mut broker = broker.restarted();
@@ -479,7 +480,7 @@ fn session_redelivers_started_message_after_expiry_or_unsubscribe() {
     broker.advance(Duration::from_secs(2));
     broker.attach(conn(3), "s", false, 10);
     assert_eq!(broker.take(conn(3)), ["begun"]);
-    broker.request(conn(3), Request::Unsubscribe(1));
+    broker.request(conn(3), SessionRequest::Unsubscribe(1));
     broker.disconnect(conn(3));
     broker.attach(conn(4), "s", false, 10);
     let again = broker.take_deliveries(conn(4));
@@ -494,7 +495,7 @@ fn shared_subscription_balances_between_live_and_durable_members() {
         let mut subscribe = subscription(1, "jobs", durable);
         subscribe.group = Some(SubscriptionGroup::Share(Bytes::from_static(b"g")));
         subscribe.manual_ack = durable;
-        Request::Subscribe(subscribe)
+        Request::Session(SessionRequest::Subscribe(subscribe))
     };
     let attach = AttachSession {
         name: Bytes::from_static(b"live"),
@@ -504,7 +505,7 @@ fn shared_subscription_balances_between_live_and_durable_members() {
         will: None,
         claim: None,
     };
-    broker.request(conn(1), Request::AttachSession(attach));
+    broker.request(conn(1), SessionRequest::Attach(attach));
     broker.request(conn(1), share(false));
     broker.attach(conn(2), "durable", true, 100);
     broker.request(conn(2), share(true));
@@ -515,7 +516,7 @@ fn shared_subscription_balances_between_live_and_durable_members() {
         (ack_all(broker, 1).len(), ack_all(broker, 2).len())
     };
     assert_eq!(given(&mut broker), (2, 2));
-    broker.request(conn(2), Request::Unsubscribe(1));
+    broker.request(conn(2), SessionRequest::Unsubscribe(1));
     assert_eq!(given(&mut broker), (4, 0));
     broker.disconnect(conn(1));
     let mut broker = broker.restarted();

@@ -11,9 +11,9 @@ use std::time::Duration;
 use broker_api::{
     AckOutcome, AckPolicy, Acknowledgement, ConnId, ConsumedRecord, ConsumerConfig, ConsumerError,
     ConsumerName, ConsumerOperation, ConsumerOutput, ConsumerRequest, ConsumerStart,
-    ConsumerStatus, Consumption, Declare, Delete, DeliveryMode, FixedSetting, Inbox, PullConfig,
-    PullEnd, PullRequest, PullSelection, PurgeSelector, PurgeStream, PutMode, Reply, Request,
-    RequestError, Retention, StreamDeclaration, StreamOptions, StreamRef,
+    ConsumerStatus, Consumption, DeliveryMode, FixedSetting, Inbox, PullConfig, PullEnd,
+    PullRequest, PullSelection, PurgeSelector, PurgeStream, PutMode, Reply, Request, RequestError,
+    Retention, StreamDeclaration, StreamOptions, StreamRef, StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -74,7 +74,7 @@ impl Jobs {
             options: StreamOptions { consumption, ..StreamOptions::default() },
             dry_run: false,
         };
-        let reply = broker.request(conn(8), Request::Declare(Declare::Stream(stream)));
+        let reply = broker.request(conn(8), StreamRequest::Declare(stream));
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
         broker.subscribe(conn(1), 1, "inbox", false);
         Self { broker, client: conn(2) }
@@ -104,7 +104,7 @@ impl Jobs {
 
     fn purge(&mut self, selector: PurgeSelector) {
         let purge = PurgeStream { stream: StreamRef::Name("jobs".into()), partition: 0, selector };
-        let reply = self.broker.request(conn(8), Request::PurgeStream(purge));
+        let reply = self.broker.request(conn(8), WriteRequest::Purge(purge));
         assert!(matches!(reply, Some(Reply::StreamPurged(_))), "{reply:?}");
     }
 
@@ -497,7 +497,7 @@ fn shared_consumer_deletion_ends_pulls_and_removes_rows() {
         jobs.pull("c", 101);
         jobs.advance(50);
         let delete = match with_stream {
-            true => Request::Delete(Delete::Stream(StreamRef::Name("jobs".into()))),
+            true => Request::Stream(StreamRequest::Delete(StreamRef::Name("jobs".into()))),
             false => request_for("jobs", "c", ConsumerOperation::Delete),
         };
         jobs.broker.request(conn(2), delete);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use broker::{BalanceStrategy, SharedSubscriptionConfig};
 use broker_api::{
-    AttachSession, ConnId, Delete, Expiry, PutSessionState, Reply, Request, Settle, Settlement,
-    Subscribe, SubscriptionGroup,
+    AttachSession, ConnId, Delete, Expiry, PutSessionState, QueueRequest, Reply, SessionRequest,
+    Settle, Settlement, Subscribe, SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
@@ -32,7 +32,7 @@ fn attach_transient(broker: &mut TestBroker, conn: ConnId, name: &'static str, w
         claim: None,
     };
     assert!(matches!(
-        broker.request(conn, Request::AttachSession(attach)),
+        broker.request(conn, SessionRequest::Attach(attach)),
         Some(Reply::SessionAttached(_))
     ));
 }
@@ -40,7 +40,7 @@ fn attach_transient(broker: &mut TestBroker, conn: ConnId, name: &'static str, w
 fn join(broker: &mut TestBroker, conn: ConnId, group: SubscriptionGroup, manual_ack: bool) {
     let subscribe =
         Subscribe { group: Some(group), manual_ack, ..subscription(1, "jobs/#", false) };
-    let reply = broker.request(conn, Request::Subscribe(subscribe));
+    let reply = broker.request(conn, SessionRequest::Subscribe(subscribe));
     assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
 }
 
@@ -52,7 +52,7 @@ fn share() -> SubscriptionGroup {
 fn settle(broker: &mut TestBroker, conn: ConnId) -> Vec<String> {
     let got = broker.take_deliveries(conn);
     let tags = got.iter().filter_map(|delivery| delivery.tag).collect();
-    broker.send_oneway(conn, Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+    broker.send_oneway(conn, SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
     got.iter().map(payload).collect()
 }
 
@@ -190,23 +190,23 @@ fn shared_ack_with_session_state_survives_crash() {
         let member = |broker: &mut TestBroker, number, name| {
             broker.attach(conn(number), name, true, 10);
             let subscribe = Subscribe { group: Some(share()), ..subscription(1, "jobs/#", true) };
-            broker.request(conn(number), Request::Subscribe(subscribe));
+            broker.request(conn(number), SessionRequest::Subscribe(subscribe));
         };
         member(&mut broker, 1, "kept");
         broker.publish(conn(9), "jobs/x", "once", AtLeastOnce);
         member(&mut broker, 2, "other");
         if unsubscribes {
-            broker.request(conn(1), Request::Unsubscribe(1));
+            broker.request(conn(1), SessionRequest::Unsubscribe(1));
         }
         let got = broker.take_deliveries(conn(1));
         let tags: Vec<_> = got.iter().filter_map(|delivery| delivery.tag).collect();
         assert_eq!(tags.len(), 1);
         let settle = Settle { tags: tags.clone(), outcome: Settlement::Ack };
-        broker.send_oneway(conn(1), Request::Settle(settle));
+        broker.send_oneway(conn(1), SessionRequest::Settle(settle));
         let rows = vec![(Bytes::from_static(b"out/1"), None)];
         broker.send_oneway(
             conn(1),
-            Request::PutSessionState(PutSessionState {
+            SessionRequest::PutState(PutSessionState {
                 settled: tags,
                 ..PutSessionState::new(rows)
             }),
@@ -225,23 +225,23 @@ fn shared_ack_of_last_member_survives_crash_that_undoes_unsubscribe() {
     let mut broker = TestBroker::on(engine.clone());
     broker.attach(conn(1), "last", true, 10);
     let subscribe = Subscribe { group: Some(share()), ..subscription(1, "jobs/#", true) };
-    broker.request(conn(1), Request::Subscribe(subscribe));
+    broker.request(conn(1), SessionRequest::Subscribe(subscribe));
     broker.publish(conn(9), "jobs/x", "done", AtLeastOnce);
     broker.publish(conn(9), "jobs/x", "open", AtLeastOnce);
     let tags = vec![broker.take_deliveries(conn(1))[0].tag.unwrap()];
 
     // These writes are overtaken and never reach the disk.
     engine.hold_writes(true);
-    broker.send_oneway(conn(1), Request::Unsubscribe(1));
+    broker.send_oneway(conn(1), SessionRequest::Unsubscribe(1));
     engine.hold_writes(false);
     broker.send_oneway(
         conn(1),
-        Request::Settle(Settle { tags: tags.clone(), outcome: Settlement::Ack }),
+        SessionRequest::Settle(Settle { tags: tags.clone(), outcome: Settlement::Ack }),
     );
     let rows = vec![(Bytes::from_static(b"out/1"), None)];
     broker.send_oneway(
         conn(1),
-        Request::PutSessionState(PutSessionState { settled: tags, ..PutSessionState::new(rows) }),
+        SessionRequest::PutState(PutSessionState { settled: tags, ..PutSessionState::new(rows) }),
     );
 
     let mut broker = broker.restarted();
@@ -261,7 +261,7 @@ fn shared_subscription_keeps_messages_when_only_member_resubscribes() {
         let again = |broker: &mut TestBroker| {
             let subscribe = subscription(1, "jobs/#", durable);
             let subscribe = Subscribe { group: Some(share()), ..subscribe };
-            broker.request(conn(1), Request::Subscribe(subscribe));
+            broker.request(conn(1), SessionRequest::Subscribe(subscribe));
         };
         again(&mut broker);
         for n in 0..3 {
@@ -313,12 +313,12 @@ fn queue_subscription_expires_when_unused() {
     broker.attach(conn(1), "kept", true, 10);
     let durable = subscription(1, "jobs/#", true);
     let subscribe = Subscribe { group: Some(SubscriptionGroup::Queue), ..durable };
-    broker.request(conn(1), Request::Subscribe(subscribe));
+    broker.request(conn(1), SessionRequest::Subscribe(subscribe));
     broker.disconnect(conn(1));
     broker.advance(Duration::from_secs(300));
     assert_eq!(broker.stats().queues, 1, "an offline session still subscribes to it");
     broker.attach(conn(2), "kept", false, 10);
-    broker.request(conn(2), Request::Unsubscribe(1));
+    broker.request(conn(2), SessionRequest::Unsubscribe(1));
     broker.advance(Duration::from_secs(59));
     assert_eq!(broker.stats().queues, 1);
     broker.advance(Duration::from_secs(2));
@@ -331,10 +331,13 @@ fn queue_subscription_is_recreated_when_session_resumes() {
     broker.attach(conn(1), "kept", true, 10);
     let durable = subscription(1, "jobs/#", true);
     let subscribe = Subscribe { group: Some(SubscriptionGroup::Queue), ..durable };
-    broker.request(conn(1), Request::Subscribe(subscribe));
+    broker.request(conn(1), SessionRequest::Subscribe(subscribe));
     let name = Bytes::from_static(b"$queue/jobs/#");
     let remove = Delete::Queue { name, if_unused: false, if_empty: false };
-    assert!(matches!(broker.request(conn(9), Request::Delete(remove)), Some(Reply::Deleted(0))));
+    assert!(matches!(
+        broker.request(conn(9), QueueRequest::Delete(remove)),
+        Some(Reply::Deleted(0))
+    ));
     broker.disconnect(conn(1));
     broker.attach(conn(2), "kept", false, 10);
     broker.publish(conn(9), "jobs/x", "again", AtLeastOnce);

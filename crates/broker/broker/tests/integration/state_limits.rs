@@ -6,7 +6,8 @@ use std::time::Duration;
 use broker::{Change, Quota};
 use broker_api::{
     AttachSession, Binding, ConnId, Declare, Delete, Expiry, HeaderMatch, HeaderMatchMode,
-    QueueDeclaration, Reply, Request, RequestError, StreamRef, Subscribe, SubscriptionGroup,
+    QueueDeclaration, QueueRequest, Reply, Request, RequestError, SessionRequest, StreamRef,
+    StreamRequest, Subscribe, SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::budget::{MemoryBudget, PressureLevel};
@@ -45,7 +46,11 @@ fn until_limit(
 }
 
 fn long_filter(number: u32) -> Request {
-    Request::Subscribe(subscription(number, &format!("{number}{}", "x".repeat(20_000)), true))
+    Request::Session(SessionRequest::Subscribe(subscription(
+        number,
+        &format!("{number}{}", "x".repeat(20_000)),
+        true,
+    )))
 }
 
 /// Asserts that a new client gets a durable session, a subscription and an acknowledged publish.
@@ -63,11 +68,12 @@ fn deep_filters_are_rejected_at_half_of_the_budget_and_freed_at_disconnect() {
     let (mut broker, budget) = open(Arc::new(memory()));
     let before = budget.used();
     let deep = |n| subscription(n, &format!("{n}{}/+", "/a".repeat(126)), false);
-    let (_, limit) = until_limit(&mut broker, conn(1), |n| Request::Subscribe(deep(n)));
+    let (_, limit) =
+        until_limit(&mut broker, conn(1), |n| Request::Session(SessionRequest::Subscribe(deep(n))));
     assert!(limit.contains("memory.budget"), "{limit}");
     assert!((BUDGET * 45 / 100..=BUDGET / 2).contains(&budget.used()), "{}", budget.used());
     assert_eq!(broker.stats().state_requests_rejected, 1);
-    let repeated = broker.request(conn(1), Request::Subscribe(deep(0)));
+    let repeated = broker.request(conn(1), SessionRequest::Subscribe(deep(0)));
     assert!(matches!(repeated, Some(Reply::Subscribed)), "{repeated:?}");
     assert_serves(&mut broker, conn(2));
     broker.disconnect(conn(1));
@@ -114,7 +120,7 @@ fn many_sessions_of_the_default_tenant_leave_memory_for_publishes_and_other_tena
             will: None,
             claim: None,
         };
-        let reply = broker.request(conn(*n), Request::AttachSession(attach));
+        let reply = broker.request(conn(*n), SessionRequest::Attach(attach));
         broker.disconnect(conn(*n));
         matches!(reply, Some(Reply::SessionAttached(_)))
     });
@@ -132,14 +138,18 @@ fn wildcard_patterns_of_one_client_are_limited_and_others_can_still_subscribe() 
     let mut broker = TestBroker::new();
     let shape = |n: u32| {
         let levels: String = (0..16).map(|bit| ["a/", "+/"][(n >> bit & 1) as usize]).collect();
-        Request::Subscribe(subscription(n, &format!("dev/{levels}+/never"), false))
+        Request::Session(SessionRequest::Subscribe(subscription(
+            n,
+            &format!("dev/{levels}+/never"),
+            false,
+        )))
     };
     let (accepted, limit) = until_limit(&mut broker, conn(1), shape);
     assert_eq!(
         (accepted, limit),
         (4_096, "subscriptions of a connection that can match one subject")
     );
-    broker.request(conn(1), Request::Unsubscribe(0));
+    broker.request(conn(1), SessionRequest::Unsubscribe(0));
     assert!(matches!(broker.request(conn(1), shape(accepted)), Some(Reply::Subscribed)));
     assert_serves(&mut broker, conn(2));
 }
@@ -149,7 +159,10 @@ fn queue_groups_of_one_connection_are_limited_per_subject() {
     let mut broker = TestBroker::new();
     let member = |n: u32, subject: &str| {
         let group = Some(SubscriptionGroup::Named(n.to_string().into()));
-        Request::Subscribe(Subscribe { group, ..subscription(n, subject, false) })
+        Request::Session(SessionRequest::Subscribe(Subscribe {
+            group,
+            ..subscription(n, subject, false)
+        }))
     };
     assert_eq!(until_limit(&mut broker, conn(1), |n| member(n, "jobs")).0, 4_096);
     assert!(matches!(broker.request(conn(1), member(5_000, "other")), Some(Reply::Subscribed)));
@@ -167,9 +180,10 @@ fn bindings_are_limited_by_the_work_of_matching_them() {
     for costly in [&patterns as &dyn Fn(u32) -> Binding, &conditions] {
         let mut broker = TestBroker::new();
         declare(&mut broker, 1, queue("q", false));
-        let (accepted, limit) = until_limit(&mut broker, conn(1), |n| Request::Bind(costly(n)));
+        let (accepted, limit) =
+            until_limit(&mut broker, conn(1), |n| Request::Queue(QueueRequest::Bind(costly(n))));
         assert!((300..800).contains(&accepted) && limit.contains("match"), "{accepted} {limit}");
-        let reply = broker.request(conn(2), Request::Bind(plain("orders.*")));
+        let reply = broker.request(conn(2), QueueRequest::Bind(plain("orders.*")));
         assert!(matches!(reply, Some(Reply::Done)), "another client can bind: {reply:?}");
     }
 }
@@ -208,7 +222,7 @@ fn clean_start_removes_many_durable_subscriptions_over_several_iterations() {
         will: None,
         claim: None,
     };
-    broker.start(conn(3), Request::AttachSession(attach));
+    broker.start(conn(3), SessionRequest::Attach(attach));
     assert!(broker.stats().subscriptions > 0);
     broker.publish(conn(2), "a/0", "old", AtMostOnce);
     assert!(broker.take(conn(3)).is_empty());
@@ -225,14 +239,14 @@ fn delete_removes_many_bindings_over_several_iterations() {
     for delete in deletes {
         let mut broker = TestBroker::new();
         declare(&mut broker, 1, queue("q", true));
-        broker.request(conn(1), Request::Declare(Declare::Exchange(exchange("x"))));
+        broker.request(conn(1), QueueRequest::Declare(Declare::Exchange(exchange("x"))));
         for n in 0..2_500 {
             let filter = Filter::amqp(n.to_string().as_bytes()).unwrap();
             let bind = binding(Exchange::named("exchange/x"), "q", filter);
-            broker.request(conn(1), Request::Bind(bind));
+            broker.request(conn(1), QueueRequest::Bind(bind));
         }
         let is_queue = matches!(delete, Delete::Queue { .. });
-        let request_id = broker.start(conn(1), Request::Delete(delete));
+        let request_id = broker.start(conn(1), QueueRequest::Delete(delete));
         assert!((1_000..2_000).contains(&broker.stats().subscriptions));
         broker.run_until_idle();
         assert!(matches!(broker.sink.replies.remove(&request_id), Some(Reply::Deleted(0))));
@@ -247,7 +261,8 @@ fn describe_creates_many_streams_over_several_requests() {
     let mut broker = TestBroker::new();
     let names: Vec<_> = (0..300).map(|n| StreamRef::Name(format!("t{n}").into())).collect();
     let missing = [(); 2].map(|()| {
-        let request = Request::DescribeStreams { streams: Some(names.clone()), create: true };
+        let request =
+            Request::Stream(StreamRequest::Describe { streams: Some(names.clone()), create: true });
         let Some(Reply::Streams(all)) = broker.request(conn(1), request) else { panic!() };
         all.iter().filter(|status| status.error == Some(RequestError::NotFound)).count()
     });

@@ -1,7 +1,8 @@
 //! How grants on subjects apply to streams: they must cover a stream's contents, not its name.
 
 use broker_api::{
-    AckLevel, Append, ConnId, Read, ReadItem, Reply, Request, RequestError, Retention,
+    AckLevel, Append, ConnId, Read, ReadItem, ReadRequest, Reply, RequestError, Retention,
+    StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
@@ -41,7 +42,7 @@ fn stream_describe_is_implied_by_other_permissions() {
     ] {
         let (mut broker, ada) = setup(&[grant]);
         let streams = Some(vec![name("orders")]);
-        let reply = broker.request(ada, Request::DescribeStreams { streams, create: false });
+        let reply = broker.request(ada, StreamRequest::Describe { streams, create: false });
         assert_eq!(!is_permission_denied(reply.as_ref()), allowed, "{grant}");
         assert_eq!(explain_allows(&broker, Action::Describe, "orders"), allowed, "{grant}");
     }
@@ -92,7 +93,7 @@ fn view_fetch_needs_permission_for_its_subject_only() {
     for (subject, view) in [("f/t", "f.t"), ("orders/eu", "orders.eu")] {
         broker.publish(conn(8), subject, "mine", DeliveryGuarantee::AtLeastOnce);
         let streams = Some(vec![name(view)]);
-        broker.request(ada, Request::DescribeStreams { streams, create: false });
+        broker.request(ada, StreamRequest::Describe { streams, create: false });
         let found = records(broker.request(ada, read_from(name(view), 0, 0)));
         assert_eq!(found, [(0, "mine".to_owned())], "{view}");
     }
@@ -125,7 +126,7 @@ fn stream_append_needs_permission_for_the_written_subject() {
         let (stream, batch) = (name(stream), Bytes::new());
         let append =
             Append { transaction: None, stream, partition: 0, batch, ack_level: AckLevel::Stored };
-        let reply = broker.request(ada, Request::Append(append));
+        let reply = broker.request(ada, WriteRequest::Append(append));
         assert_eq!(!is_permission_denied(reply.as_ref()), allowed, "{subject}: {reply:?}");
     }
 }
@@ -143,7 +144,8 @@ fn spool_is_hidden_from_all_clients() {
             max_bytes: 10,
         };
         let read = Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 };
-        let Some(Reply::Read(outcomes)) = broker.request(requester, Request::Read(read)) else {
+        let Some(Reply::Read(outcomes)) = broker.request(requester, ReadRequest::Batches(read))
+        else {
             panic!("expected a fetch reply")
         };
         assert_eq!(outcomes[0].error, Some(RequestError::NotFound));

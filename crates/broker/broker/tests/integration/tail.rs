@@ -1,8 +1,9 @@
 //! Tail readers, which read a stream continuously at the pace of their connection.
 
 use broker_api::{
-    AckLevel, Append, ConnId, Declare, Delete, PartitionOffset, PurgeSelector, PurgeStream, Reply,
-    Request, RequestError, Retention, StartPosition, StreamDeclaration, Tail, TailBatch,
+    AckLevel, Append, ConnId, PartitionOffset, PurgeSelector, PurgeStream, ReadRequest, Reply,
+    Request, RequestError, Retention, SessionRequest, StartPosition, StreamDeclaration,
+    StreamRequest, Tail, TailBatch, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -18,7 +19,13 @@ const READER: u32 = 3;
 
 fn tail(filter: &str, from: StartPosition) -> Request {
     let filter = Filter::mqtt(&Bytes::copy_from_slice(filter.as_bytes())).unwrap();
-    Request::Tail(Tail { number: 7, stream: name("t"), filter, from, known_partitions: None })
+    Request::Read(ReadRequest::Tail(Tail {
+        number: 7,
+        stream: name("t"),
+        filter,
+        from,
+        known_partitions: None,
+    }))
 }
 
 fn tail_batch(reply: Option<Reply>) -> TailBatch {
@@ -143,7 +150,7 @@ fn tail_reads_partitions_round_robin() {
         options: broker_api::StreamOptions::default(),
         dry_run: false,
     };
-    broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
+    broker.request(conn(9), StreamRequest::Declare(stream));
     for n in 0..1500 {
         broker.publish(conn(1), &format!("t/{n}"), &n.to_string(), DeliveryGuarantee::AtLeastOnce);
     }
@@ -167,7 +174,7 @@ fn tail_skips_and_counts_expired_records() {
     let selector = PurgeSelector::Below(Some(4));
     broker.request(
         conn(9),
-        Request::PurgeStream(PurgeStream { stream: name("t"), partition: 0, selector }),
+        WriteRequest::Purge(PurgeStream { stream: name("t"), partition: 0, selector }),
     );
     let got = tail_batch(broker.request(conn(READER), tail("#", at(1))));
     assert_eq!(payloads(&got), ["a2", "b2"]);
@@ -190,10 +197,10 @@ fn tail_request_is_answered_when_replaced_cancelled_or_stream_deleted() {
         matches!(broker.sink.replies.remove(&first), Some(Reply::Done)),
         "the second request replaced the first"
     );
-    assert!(matches!(broker.request(reader, Request::Unsubscribe(7)), Some(Reply::Done)));
+    assert!(matches!(broker.request(reader, SessionRequest::Unsubscribe(7)), Some(Reply::Done)));
     assert!(matches!(broker.sink.replies.remove(&second), Some(Reply::Done)));
     let third = waits(&mut broker);
-    broker.request(conn(9), Request::Delete(Delete::Stream(name("t"))));
+    broker.request(conn(9), StreamRequest::Delete(name("t")));
     let reply = broker.sink.replies.remove(&third);
     assert!(matches!(reply, Some(Reply::Error(RequestError::NotFound))), "{reply:?}");
     assert_eq!(from(&mut broker, "#", StartPosition::First), Err(RequestError::NotFound));
@@ -227,7 +234,7 @@ fn tail_of_view_continues_in_all_partitions_after_promotion() {
     let before = tail_batch(broker.request(conn(READER), tail("#", at(0))));
     let stream = declaration("t", "t", Retention::default());
     let stream = StreamDeclaration { partitions: 3, ..stream };
-    broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
+    broker.request(conn(9), StreamRequest::Declare(stream));
     for partition in 0..3_u32 {
         let batch = producer_batch(&[&partition.to_string()]);
         let record = Append {
@@ -237,7 +244,7 @@ fn tail_of_view_continues_in_all_partitions_after_promotion() {
             batch,
             ack_level: AckLevel::Stored,
         };
-        broker.request(conn(9), Request::Append(record));
+        broker.request(conn(9), WriteRequest::Append(record));
     }
     let got = tail_batch(
         broker.request(conn(READER), tail("#", StartPosition::Offsets(before.next_offsets))),

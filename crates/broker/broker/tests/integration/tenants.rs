@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::{Ban, Change, TenantError};
-use broker_api::{ConnId, Declare, Notice, Publish, QueueOptions, Reply, Request, RequestError};
+use broker_api::{
+    AccessRequest, ConnId, Declare, Notice, Publish, QueueOptions, QueueRequest, Reply, Request,
+    RequestError,
+};
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::{Address, DeliveryGuarantee};
 use security::{Credential, Grantee, Identity, User};
@@ -71,8 +74,8 @@ fn tenant_messages_reach_only_its_own_clients() {
 fn tenant_queues_are_isolated_across_restart() {
     let engine = Arc::new(memory());
     let (mut broker, [ada, _, eve]) = setup_on(engine.clone());
-    let declare = || Request::Declare(Declare::Queue(queue("orders", true)));
-    let describe = || Request::DescribeQueue("orders".into());
+    let declare = || Request::Queue(QueueRequest::Declare(Declare::Queue(queue("orders", true))));
+    let describe = || Request::Queue(QueueRequest::Describe("orders".into()));
     assert!(matches!(broker.request(ada, declare()), Some(Reply::Declared(_))));
     assert!(matches!(broker.request(ada, describe()), Some(Reply::Queue(_))));
     assert!(matches!(broker.request(eve, describe()), Some(Reply::Error(RequestError::NotFound))));
@@ -87,7 +90,7 @@ fn tenant_removal_kicks_clients_and_deletes_data() {
     let (mut broker, [ada, ben, eve]) = setup();
     assert!(matches!(broker.tenants.remove("acme"), Err(TenantError::HasUsers(..))));
     assert!(matches!(broker.tenants.remove("other"), Err(TenantError::NotFound(_))));
-    let declare = Request::Declare(Declare::Queue(queue("orders", true)));
+    let declare = Request::Queue(QueueRequest::Declare(Declare::Queue(queue("orders", true))));
     assert!(matches!(broker.request(ada, declare), Some(Reply::Declared(_))));
     for name in ["ada", "ben"] {
         put_user(&broker, name, "");
@@ -110,7 +113,7 @@ fn tenant_removal_kicks_clients_and_deletes_data() {
     assert_eq!(broker.tenants.names("", 9).len(), 1);
     put_user(&broker, "ada", "acme");
     let [ada, ..] = log_in_all(&mut broker);
-    let describe = Request::DescribeQueue("orders".into());
+    let describe = Request::Queue(QueueRequest::Describe("orders".into()));
     assert!(matches!(broker.request(ada, describe), Some(Reply::Error(RequestError::NotFound))));
 }
 
@@ -123,7 +126,7 @@ fn tenant_memory_is_accounted_and_released_on_removal() {
     let [ada, eve] = [conn(1), conn(2)];
     assert!(broker.on_connect(ada, 1884, false));
     let fill = |broker: &mut TestBroker, conn, count| {
-        let declare = Request::Declare(Declare::Queue(queue("q", true)));
+        let declare = Request::Queue(QueueRequest::Declare(Declare::Queue(queue("q", true))));
         assert!(matches!(broker.request(conn, declare), Some(Reply::Declared(_))));
         for _ in 0..count {
             let to = Address::Queue("q".into());
@@ -164,7 +167,10 @@ fn tenant_removal_is_not_delayed_by_closed_local_client() {
     authorization::put_user(&broker, "eve", &["allow describe admin tenants.acme"]);
     let eve = ConnId { worker: 2, ..conn(1) };
     assert!(broker.set_authenticated(eve, Identity::builtin("eve")));
-    assert!(matches!(broker.request(eve, Request::SelectTenant("acme".into())), Some(Reply::Done)));
+    assert!(matches!(
+        broker.request(eve, AccessRequest::SelectTenant("acme".into())),
+        Some(Reply::Done)
+    ));
     broker.disconnect(eve);
     broker.tenants.remove("acme").unwrap();
     broker.run_until_idle();
@@ -176,7 +182,10 @@ fn visit_acme(broker: &mut TestBroker, eve: ConnId) {
     let grant = "allow describe admin tenants.acme".parse().unwrap();
     let grantee = Grantee::User("eve".to_owned());
     broker.inner.change_policy(Change::Grant(grantee, grant), "root", 1).unwrap();
-    assert!(matches!(broker.request(eve, Request::SelectTenant("acme".into())), Some(Reply::Done)));
+    assert!(matches!(
+        broker.request(eve, AccessRequest::SelectTenant("acme".into())),
+        Some(Reply::Done)
+    ));
 }
 
 #[test]
@@ -208,13 +217,13 @@ fn timers_fire_in_all_tenants() {
         let options = QueueOptions { unused_ms: Some(1_000), ..QueueOptions::default() };
         let short = with("short", options);
         assert!(matches!(
-            broker.request(conn, Request::Declare(Declare::Queue(short))),
+            broker.request(conn, QueueRequest::Declare(Declare::Queue(short))),
             Some(Reply::Declared(_))
         ));
     }
     broker.advance(Duration::from_secs(5));
     for conn in [ada, eve] {
-        let describe = Request::DescribeQueue("short".into());
+        let describe = Request::Queue(QueueRequest::Describe("short".into()));
         assert!(matches!(
             broker.request(conn, describe),
             Some(Reply::Error(RequestError::NotFound))
@@ -260,7 +269,7 @@ fn tenant_selection_needs_admin_grant() {
     let (mut broker, [ada, _, eve]) = setup();
     broker.tenants.create("beta").unwrap();
     let enter = |broker: &mut TestBroker, conn, name: &'static str| {
-        broker.request(conn, Request::SelectTenant(name.into())).unwrap()
+        broker.request(conn, AccessRequest::SelectTenant(name.into())).unwrap()
     };
     let is = |reply: Reply, expected| matches!(reply, Reply::Error(why) if why == expected);
     assert!(

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use broker_api::{
-    AckLevel, Append, Appended, Cleanup, Declare, Position, Read, ReadItem, Reply, Request,
-    RequestError, Retention, StreamDeclaration,
+    AckLevel, Append, Appended, Cleanup, Position, Read, ReadItem, ReadRequest, Reply, Request,
+    RequestError, Retention, StreamDeclaration, StreamRequest, WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
 use model::record::DeliveryGuarantee::AtLeastOnce;
@@ -24,13 +24,13 @@ fn append_once(stream: &str, sequence: i32, value: &str) -> Request {
     batch[PRODUCER].copy_from_slice(&id);
     batch::reseal(&mut batch);
     let batch = batch.freeze();
-    Request::Append(Append {
+    Request::Write(WriteRequest::Append(Append {
         transaction: None,
         stream: name(stream),
         partition: 0,
         batch,
         ack_level: AckLevel::Stored,
-    })
+    }))
 }
 
 #[test]
@@ -116,7 +116,8 @@ fn view_continues_when_a_stream_captures_its_subject() {
             broker.advance(Duration::from_millis(100));
             broker.publish(conn(1), "plant/1", value, AtLeastOnce);
         }
-        let find = Request::ListOffset(name("plant.1"), 0, Position::Time(time_ms));
+        let find =
+            Request::Read(ReadRequest::ListOffset(name("plant.1"), 0, Position::Time(time_ms)));
         let Some(Reply::Located(Some(found))) = broker.request(conn(9), find) else {
             panic!("{value}")
         };
@@ -165,7 +166,7 @@ fn subject_spread_over_partitions_has_no_view() {
     let mut broker = TestBroker::new();
     let stream = declaration("orders", "shop/orders", Retention::default());
     let stream = StreamDeclaration { partitions: 3, ..stream };
-    broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
+    broker.request(conn(9), StreamRequest::Declare(stream));
     broker.publish(conn(1), "shop/orders", "x", AtLeastOnce);
     let overlap = RequestError::Overlap(Bytes::from_static(b"orders"));
     for (create, error) in [(false, RequestError::NotFound), (true, overlap)] {
@@ -203,7 +204,12 @@ fn delayed_fetch_waits_for_min_bytes_unless_max_bytes_is_reached() {
             max_bytes,
         };
         let (items, max_bytes) = (vec![item], 1 << 20);
-        Request::Read(Read { items, min_bytes: 20_000, max_bytes, wait_ms: 10_000 })
+        Request::Read(ReadRequest::Batches(Read {
+            items,
+            min_bytes: 20_000,
+            max_bytes,
+            wait_ms: 10_000,
+        }))
     };
     let request_id = broker.start(conn(9), read(1 << 20));
     for n in 0..20 {
@@ -234,7 +240,7 @@ fn view_of_rare_subject_is_read_in_bounded_steps() {
     };
     let (items, max_bytes) = (vec![item], 1 << 20);
     let read = Read { items, min_bytes: 10_000, max_bytes, wait_ms: 10_000 };
-    let found = records(broker.request(conn(9), Request::Read(read)));
+    let found = records(broker.request(conn(9), ReadRequest::Batches(read)));
     assert!((10..20).contains(&found.len()), "{}", found.len());
     assert_eq!(visible(&mut broker, "s.rare").len(), 20);
 }

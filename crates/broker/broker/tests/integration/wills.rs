@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{AttachSession, DetachSession, Expiry, Publish, Reply, Request, Will};
+use broker_api::{
+    AttachSession, DetachSession, Expiry, Publish, Reply, Request, SessionRequest, Will,
+};
 use model::record::DeliveryGuarantee::{self, AtLeastOnce, AtMostOnce};
 use security::Identity;
 
@@ -32,14 +34,14 @@ fn watched(mut broker: TestBroker) -> TestBroker {
 
 fn attach_request(expiry: Expiry, publish: Option<Publish>) -> Request {
     let will = publish.map(|publish| Box::new(Will { delay_ms: 0, publish }));
-    Request::AttachSession(AttachSession {
+    Request::Session(SessionRequest::Attach(AttachSession {
         name: "c".into(),
         clean: false,
         expiry,
         window: 1,
         will,
         claim: None,
-    })
+    }))
 }
 
 // covers: [MQTT-3.1.2-7] [MQTT-3.1.2-8] [MQTT-3.1.2-10] [MQTT311-3.1.2-8] [MQTT311-3.1.2-10]
@@ -167,7 +169,7 @@ fn discarded_will_is_removed_before_reply() {
         broker.attach_with_will(conn(1), "c", expiry, 0, will(AtLeastOnce));
         engine.hold_writes(true);
         let detach = DetachSession { discard_will: true, ..DetachSession::default() };
-        let request = broker.start(conn(1), Request::DetachSession(detach));
+        let request = broker.start(conn(1), SessionRequest::Detach(detach));
         broker.run_until_idle();
         assert!(!broker.sink.replies.contains_key(&request));
         engine.hold_writes(false);
@@ -220,7 +222,7 @@ fn will_skips_no_local_subscription_of_its_own_session() {
     let mut broker = TestBroker::new();
     broker.attach_with_will(conn(1), "c", Expiry::Never, 0, will(AtLeastOnce));
     let subscribe = broker_api::Subscribe { no_local: true, ..subscription(1, "state", true) };
-    broker.request(conn(1), Request::Subscribe(subscribe));
+    broker.request(conn(1), SessionRequest::Subscribe(subscribe));
     broker.disconnect(conn(1));
     broker.publish(conn(2), "state", "other", AtLeastOnce);
     broker.attach(conn(3), "c", false, 10);

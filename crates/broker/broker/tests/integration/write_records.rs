@@ -1,9 +1,9 @@
 //! Atomic writes of several records, copies at given offsets, and checkpoints.
 
 use broker_api::{
-    Checkpoint, Declare, Delete, Durability, FindPartition, NewRecord, PartitionRef,
-    ReadCheckpoint, Reply, Request, RequestError, Retention, StreamDeclaration, StreamOptions,
-    StreamViolation, WriteRecords, WriteTarget, Written,
+    Checkpoint, Durability, FindPartition, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest,
+    Reply, Request, RequestError, Retention, StreamDeclaration, StreamOptions, StreamRequest,
+    StreamViolation, WriteRecords, WriteRequest, WriteTarget, Written,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee::AtMostOnce;
@@ -28,7 +28,7 @@ fn request(target: WriteTarget, records: Vec<NewRecord>, expected: Option<u64>) 
         expected_version: Some(version),
         is_on_disk: false,
     });
-    Request::WriteRecords(Box::new(WriteRecords { target, records, checkpoint }))
+    Request::Write(WriteRequest::Records(Box::new(WriteRecords { target, records, checkpoint })))
 }
 
 fn write(broker: &mut TestBroker, request: Request) -> Result<Written, RequestError> {
@@ -41,7 +41,7 @@ fn write(broker: &mut TestBroker, request: Request) -> Result<Written, RequestEr
 
 fn checkpoint(broker: &mut TestBroker, stream: &str) -> Option<(u64, Bytes)> {
     let read = ReadCheckpoint { partition: partition(stream), key: "key".into() };
-    match broker.request(conn(1), Request::ReadCheckpoint(read)) {
+    match broker.request(conn(1), WriteRequest::ReadCheckpoint(read)) {
         Some(Reply::Checkpoint(found)) => found.map(|found| (found.version, found.value)),
         other => panic!("{other:?}"),
     }
@@ -55,7 +55,7 @@ fn declare_copy(broker: &mut TestBroker, durability: Durability) {
     let options = StreamOptions { no_capture: true, ..StreamOptions::default() };
     let plain = declaration("copy", "unused", Retention::default());
     let stream = StreamDeclaration { filters: Vec::new(), options, durability, ..plain };
-    let reply = broker.request(conn(9), Request::Declare(Declare::Stream(stream)));
+    let reply = broker.request(conn(9), StreamRequest::Declare(stream));
     assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
 }
 
@@ -80,7 +80,10 @@ fn published_records_reach_subscribers_and_need_one_partition() {
 fn uncaptured_record_goes_to_the_default_stream() {
     let mut broker = setup();
     let new = record("uncaptured", "1", None);
-    let find = Request::FindPartition(FindPartition { to: new.to.clone(), key: None });
+    let find = Request::Write(WriteRequest::FindPartition(FindPartition {
+        to: new.to.clone(),
+        key: None,
+    }));
     let Some(Reply::Partition(target)) = broker.request(conn(1), find) else { panic!() };
     assert!(target.is_default);
     let publish = WriteTarget::Publish(Some(target.reference()));
@@ -93,7 +96,7 @@ fn uncaptured_record_goes_to_the_default_stream() {
         max_bytes: 1024,
         direct: false,
     };
-    let reply = broker.request(conn(1), Request::GetRecords(get));
+    let reply = broker.request(conn(1), ReadRequest::Records(get));
     let Some(Reply::Records(found)) = reply else { panic!("{reply:?}") };
     assert_eq!(found.records[0].record.payload(), "1");
 }
@@ -135,7 +138,7 @@ fn checkpoint_lasts_as_long_as_the_records_of_its_stream() {
         write(&mut broker, request(copy(None), Vec::new(), Some(0))).unwrap();
         let mut broker = broker.restarted();
         assert_eq!(checkpoint(&mut broker, "copy").is_some(), durability == Durability::Durable);
-        broker.request(conn(9), Request::Delete(Delete::Stream(name("copy"))));
+        broker.request(conn(9), StreamRequest::Delete(name("copy")));
         assert!(broker.engine.scan("checkpoints", b"", 1).is_empty());
     }
 }
@@ -153,13 +156,13 @@ fn checkpoint_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
             is_on_disk: true,
         });
         let records = WriteRecords { target: copy(None), records: Vec::new(), checkpoint };
-        write(&mut broker, Request::WriteRecords(Box::new(records))).unwrap();
+        write(&mut broker, Request::Write(WriteRequest::Records(Box::new(records)))).unwrap();
     }
     let mut broker = broker.restarted();
     let values =
         |broker: &TestBroker| broker.engine.bounds(broker::RESERVED_LOGS[1]).unwrap().records;
     assert_eq!((checkpoint(&mut broker, "copy"), values(&broker)), (Some((2, value(2))), 1));
     assert!(broker.engine.index_memory(0).rows < 10_000);
-    broker.request(conn(9), Request::Delete(Delete::Stream(name("copy"))));
+    broker.request(conn(9), StreamRequest::Delete(name("copy")));
     assert_eq!(values(&broker), 0);
 }

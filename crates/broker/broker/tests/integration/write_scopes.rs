@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{Declare, Request, Retention, StreamDeclaration};
+use broker_api::{Retention, StreamDeclaration, StreamRequest};
 use model::record::DeliveryGuarantee::AtLeastOnce;
 
 use crate::authorization::stream;
@@ -18,7 +18,7 @@ fn age_retention_writes_each_partition_separately() {
     for name in ["a", "b", "c"] {
         let retention = Retention { max_age_ms: Some(1_000), ..Retention::default() };
         let declaration = StreamDeclaration { retention, ..stream(name) };
-        broker.request(conn(0), Request::Declare(Declare::Stream(declaration)));
+        broker.request(conn(0), StreamRequest::Declare(declaration));
         broker.publish(conn(0), name, "old", AtLeastOnce);
     }
     engine.hold_writes(true);

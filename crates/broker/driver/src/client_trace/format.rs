@@ -1,8 +1,9 @@
 //! Formats requests, replies and deliveries as text for client traces.
 
 use broker_api::{
-    Authenticate, BindTarget, Binding, Close, Credentials, Declare, Delete, Delivery, Reply,
-    Request, StreamRef,
+    AccessRequest, Authenticate, BindTarget, Binding, Close, Credentials, Declare, Delete,
+    Delivery, QueueRequest, ReadRequest, Reply, Request, ServiceRequest, SessionRequest, StreamRef,
+    StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::{Address, Exchange};
@@ -68,107 +69,157 @@ fn read(read: &broker_api::Read) -> String {
 
 fn declare(declare: &Declare) -> String {
     match declare {
-        Declare::Stream(stream) => format!("declare stream {}", text(&stream.name)),
         Declare::Exchange(exchange) => format!("declare exchange {}", text(&exchange.name)),
         Declare::Queue(queue) => format!("declare queue {}", text(&queue.name)),
-        Declare::View(view) => format!("declare view {}", text(&view.name)),
-        Declare::Partitions(add) => format!("add partitions to stream {}", stream(&add.stream)),
     }
 }
 
 pub(crate) fn request(request: &Request) -> String {
     match request {
-        Request::Authenticate(auth) => authenticate(auth),
-        Request::SelectTenant(name) => format!("select tenant {}", text(name)),
         Request::Publish(request) => publish(request),
-        Request::PublishSystem(_) => "publish a system event".to_owned(),
-        Request::Append(append) => {
-            let (to, bytes) = (stream(&append.stream), append.batch.len());
-            format!("append to {to} partition {}, {bytes} bytes", append.partition)
-        }
-        Request::Read(request) => read(request),
-        Request::ListOffset(reference, partition, _) => {
-            format!("list an offset of {} partition {partition}", stream(reference))
-        }
-        Request::Subscribe(request) => {
-            format!("subscribe {}{}", request.filter, in_exchange(&request.exchange))
-        }
-        Request::Unsubscribe(number) => format!("unsubscribe {number}"),
-        Request::LimitSubscription { number, remaining } => {
-            format!("unsubscribe {number} after {remaining} messages")
-        }
-        Request::Tail(follow) => {
-            let (reference, from) =
-                (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
-            format!("tail {} of {reference} from {from}", follow.filter)
-        }
-        Request::Reread(reread) => format!("read {} messages again", reread.offsets.len()),
-        Request::AttachSession(claim) => format!("attach session {}", text(&claim.name)),
-        Request::DetachSession(_) => "detach session".to_owned(),
-        Request::PutSessionState(_) => "write session state".to_owned(),
-        Request::Settle(settle) => {
-            format!("settle {} deliveries: {:?}", settle.tags.len(), settle.outcome)
-        }
-        Request::Declare(request) => declare(request),
-        Request::Alter(alter) => format!("alter stream {}", stream(&alter.stream)),
-        Request::Delete(Delete::Stream(reference)) => {
-            format!("delete stream {}", stream(reference))
-        }
-        Request::Delete(Delete::Exchange { name, .. }) => format!("delete exchange {}", text(name)),
-        Request::Delete(Delete::Queue { name, .. }) => format!("delete queue {}", text(name)),
-        Request::Delete(Delete::ExclusiveQueues) => "delete own exclusive queues".to_owned(),
-        Request::Bind(bound) => format!("bind {}", binding(bound)),
-        Request::Unbind(bound) => format!("unbind {}", binding(bound)),
-        Request::DescribeStreams { streams: None, .. } => "list streams".to_owned(),
-        Request::DescribeStreams { streams: Some(streams), .. } => {
-            let names: Vec<_> = streams.iter().take(10).map(stream).collect();
-            format!("describe streams {}", names.join(", "))
-        }
-        Request::CallService(call) => {
-            format!("call {} {}", text(&call.service), text(&call.operation))
-        }
-        Request::CheckPublishDenies(to)
-        | Request::ApiCall(broker_api::ApiCall::Admit(to) | broker_api::ApiCall::Get(to, _)) => {
-            match to {
-                Address::Subject(_, subject) => format!("call {subject}"),
-                Address::Queue(name) => format!("call queue {}", text(name)),
-            }
-        }
-        Request::ApiCall(broker_api::ApiCall::Count { .. }) => "end a call".to_owned(),
-        Request::Shard(_) => "route between shards".to_owned(),
-        Request::Link(_) => "update link".to_owned(),
-        Request::InspectStreams(_) => "inspect streams".to_owned(),
-        Request::GetRecords(get) => format!("get records of {}", stream(&get.stream)),
-        Request::WriteRecords(write) => format!("write {} records", write.records.len()),
-        Request::PublishAtomic(atomic) => {
-            format!("publish {} messages atomically", atomic.publishes.len())
-        }
-        Request::ReadCheckpoint(read) => {
-            format!("read a checkpoint of {}", stream(&read.partition.stream))
-        }
-        Request::FindQueues(_) => "find the queues of a message".to_owned(),
-        Request::FindPartition(_) => "find the stream of a subject".to_owned(),
-        Request::DescribeQueue(name) => format!("describe queue {}", text(name)),
-        Request::DescribeExchange(name) => format!("describe exchange {}", text(name)),
-        Request::PurgeQueue(name) => format!("purge queue {}", text(name)),
-        Request::PurgeStream(purge) => format!("purge stream {}", stream(&purge.stream)),
-        Request::Consume(consume) => format!("consume queue {}", text(&consume.queue)),
-        Request::Cancel(number) => format!("cancel consumer {number}"),
-        Request::SetPrefetch { prefetch_id, size } => {
-            format!("set prefetch to {size} ({prefetch_id})")
-        }
-        Request::Pull(pull) => format!("pull a message from queue {}", text(&pull.queue)),
+        Request::Write(request) => write_request(request),
+        Request::Read(request) => read_request(request),
+        Request::Stream(request) => stream_request(request),
+        Request::Session(request) => session_request(request),
+        Request::Queue(request) => queue_request(request),
+        Request::Access(request) => access_request(request),
+        Request::Service(request) => service_request(request),
         Request::Consumer(request) => {
             let name = &request.consumer;
             format!("use consumer {} of stream {}", text(&name.name), text(&name.stream))
         }
-        Request::Coordinator(propose) => {
+        Request::Shard(_) => "route between shards".to_owned(),
+    }
+}
+
+fn write_request(request: &WriteRequest) -> String {
+    match request {
+        WriteRequest::PublishSystem(_) => "publish a system event".to_owned(),
+        WriteRequest::Append(append) => {
+            let (to, bytes) = (stream(&append.stream), append.batch.len());
+            format!("append to {to} partition {}, {bytes} bytes", append.partition)
+        }
+        WriteRequest::Records(write) => format!("write {} records", write.records.len()),
+        WriteRequest::PublishAtomic(atomic) => {
+            format!("publish {} messages atomically", atomic.publishes.len())
+        }
+        WriteRequest::ReadCheckpoint(read) => {
+            format!("read a checkpoint of {}", stream(&read.partition.stream))
+        }
+        WriteRequest::FindQueues(_) => "find the queues of a message".to_owned(),
+        WriteRequest::FindPartition(_) => "find the stream of a subject".to_owned(),
+        WriteRequest::Purge(purge) => format!("purge stream {}", stream(&purge.stream)),
+    }
+}
+
+fn read_request(request: &ReadRequest) -> String {
+    match request {
+        ReadRequest::Batches(request) => read(request),
+        ReadRequest::ListOffset(reference, partition, _) => {
+            format!("list an offset of {} partition {partition}", stream(reference))
+        }
+        ReadRequest::Tail(follow) => {
+            let (reference, from) =
+                (stream(&follow.stream), format!("{:?}", follow.from).to_lowercase());
+            format!("tail {} of {reference} from {from}", follow.filter)
+        }
+        ReadRequest::Reread(reread) => format!("read {} messages again", reread.offsets.len()),
+        ReadRequest::ApiCall(broker_api::ApiCall::Count { .. }) => "end a call".to_owned(),
+        ReadRequest::Inspect(_) => "inspect streams".to_owned(),
+        ReadRequest::Records(get) => format!("get records of {}", stream(&get.stream)),
+        ReadRequest::ApiCall(broker_api::ApiCall::Admit(to) | broker_api::ApiCall::Get(to, _)) => {
+            call(to)
+        }
+    }
+}
+
+fn stream_request(request: &StreamRequest) -> String {
+    match request {
+        StreamRequest::Alter(alter) => format!("alter stream {}", stream(&alter.stream)),
+        StreamRequest::Delete(reference) => {
+            format!("delete stream {}", stream(reference))
+        }
+        StreamRequest::Describe { streams: None, .. } => "list streams".to_owned(),
+        StreamRequest::Describe { streams: Some(streams), .. } => {
+            let names: Vec<_> = streams.iter().take(10).map(stream).collect();
+            format!("describe streams {}", names.join(", "))
+        }
+        StreamRequest::Declare(stream) => format!("declare stream {}", text(&stream.name)),
+        StreamRequest::DeclareView(view) => format!("declare view {}", text(&view.name)),
+        StreamRequest::AddPartitions(add) => {
+            format!("add partitions to stream {}", stream(&add.stream))
+        }
+    }
+}
+
+fn session_request(request: &SessionRequest) -> String {
+    match request {
+        SessionRequest::Subscribe(request) => {
+            format!("subscribe {}{}", request.filter, in_exchange(&request.exchange))
+        }
+        SessionRequest::Unsubscribe(number) => format!("unsubscribe {number}"),
+        SessionRequest::LimitSubscription { number, remaining } => {
+            format!("unsubscribe {number} after {remaining} messages")
+        }
+        SessionRequest::Attach(claim) => format!("attach session {}", text(&claim.name)),
+        SessionRequest::Detach(_) => "detach session".to_owned(),
+        SessionRequest::PutState(_) => "write session state".to_owned(),
+        SessionRequest::Settle(settle) => {
+            format!("settle {} deliveries: {:?}", settle.tags.len(), settle.outcome)
+        }
+        SessionRequest::Link(_) => "update link".to_owned(),
+    }
+}
+
+fn queue_request(request: &QueueRequest) -> String {
+    match request {
+        QueueRequest::Declare(request) => declare(request),
+        QueueRequest::Delete(Delete::Exchange { name, .. }) => {
+            format!("delete exchange {}", text(name))
+        }
+        QueueRequest::Delete(Delete::Queue { name, .. }) => format!("delete queue {}", text(name)),
+        QueueRequest::Delete(Delete::ExclusiveQueues) => "delete own exclusive queues".to_owned(),
+        QueueRequest::Bind(bound) => format!("bind {}", binding(bound)),
+        QueueRequest::Unbind(bound) => format!("unbind {}", binding(bound)),
+        QueueRequest::Describe(name) => format!("describe queue {}", text(name)),
+        QueueRequest::DescribeExchange(name) => format!("describe exchange {}", text(name)),
+        QueueRequest::Purge(name) => format!("purge queue {}", text(name)),
+        QueueRequest::Consume(consume) => format!("consume queue {}", text(&consume.queue)),
+        QueueRequest::Cancel(number) => format!("cancel consumer {number}"),
+        QueueRequest::SetPrefetch { prefetch_id, size } => {
+            format!("set prefetch to {size} ({prefetch_id})")
+        }
+        QueueRequest::Pull(pull) => format!("pull a message from queue {}", text(&pull.queue)),
+    }
+}
+
+fn access_request(request: &AccessRequest) -> String {
+    match request {
+        AccessRequest::Authenticate(auth) => authenticate(auth),
+        AccessRequest::SelectTenant(name) => format!("select tenant {}", text(name)),
+        AccessRequest::DescribePolicy => "describe users".to_owned(),
+        AccessRequest::ChangePolicy(_) => "change users".to_owned(),
+        AccessRequest::CheckPublishDenies(to) => call(to),
+    }
+}
+
+fn service_request(request: &ServiceRequest) -> String {
+    match request {
+        ServiceRequest::Call(call) => {
+            format!("call {} {}", text(&call.service), text(&call.operation))
+        }
+        ServiceRequest::Coordinator(propose) => {
             format!("{:?} {} {}", propose.operation, text(&propose.coordinator), text(&propose.key))
                 .to_lowercase()
         }
-        Request::InitProducerId => "request a producer id".to_owned(),
-        Request::DescribePolicy => "describe users".to_owned(),
-        Request::ChangePolicy(_) => "change users".to_owned(),
+        ServiceRequest::InitProducerId => "request a producer id".to_owned(),
+    }
+}
+
+fn call(to: &Address) -> String {
+    match to {
+        Address::Subject(_, subject) => format!("call {subject}"),
+        Address::Queue(name) => format!("call queue {}", text(name)),
     }
 }
 

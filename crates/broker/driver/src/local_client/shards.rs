@@ -8,8 +8,8 @@ use std::sync::{Arc, PoisonError};
 
 use broker::BrokerHost;
 use broker_api::{
-    ConnId, Login, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardNotice,
-    ShardRequest, StreamDetail, StreamSelector, Subscribe,
+    ConnId, Login, Notice, ReadRequest, Reply, Request, RequestError, RequestId, SessionRequest,
+    ShardId, ShardNotice, ShardRequest, StreamDetail, StreamSelector, Subscribe,
 };
 use shard_client::{Output, copy_subscription};
 
@@ -55,7 +55,7 @@ impl LocalClients {
 
 /// Returns `true` for a listing whose details the home does not know for other shards.
 fn can_span_shards(request: &Request) -> bool {
-    let Request::InspectStreams(inspect) = request else { return false };
+    let Request::Read(ReadRequest::Inspect(inspect)) = request else { return false };
     matches!(inspect.selector, StreamSelector::Page { .. })
         && matches!(inspect.detail, StreamDetail::Contents { .. })
 }
@@ -77,12 +77,12 @@ impl LocalState {
             return Some(request);
         };
         let proxy = &mut client.proxy;
-        let copy = if let Request::Subscribe(subscribe) = &request {
+        let copy = if let Request::Session(SessionRequest::Subscribe(subscribe)) = &request {
             proxy.subscriptions.insert(subscribe.number, copy_subscription(subscribe));
-            Request::Subscribe(copy_subscription(subscribe))
-        } else if let Request::Unsubscribe(number) = &request {
+            Request::Session(SessionRequest::Subscribe(copy_subscription(subscribe)))
+        } else if let Request::Session(SessionRequest::Unsubscribe(number)) = &request {
             proxy.subscriptions.remove(number);
-            Request::Unsubscribe(*number)
+            Request::Session(SessionRequest::Unsubscribe(*number))
         } else {
             return Some(request);
         };
@@ -111,8 +111,12 @@ impl LocalState {
         if let Some(login) = proxy.login.take() {
             proxy.is_open = true;
             commands.push(ProxyCommand::Open(*login));
-            let subscribe =
-                |subscription| ProxyCommand::Request(None, Request::Subscribe(subscription));
+            let subscribe = |subscription| {
+                ProxyCommand::Request(
+                    None,
+                    Request::Session(SessionRequest::Subscribe(subscription)),
+                )
+            };
             commands.extend(proxy.subscriptions.values().map(copy_subscription).map(subscribe));
         }
         if !proxy.is_open {

@@ -3,7 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker_api::{Delivery, Message, Reply, Request, RequestError, RequestId, Settlement};
+use broker_api::{
+    AccessRequest, Delivery, Message, QueueRequest, Reply, Request, RequestError, RequestId,
+    SessionRequest, Settlement, WriteRequest,
+};
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Record};
 use storage::batch::BatchHeader;
@@ -255,22 +258,26 @@ impl ProtocolTotals {
         for (_, request) in requests {
             if let Request::Publish(publish) = request {
                 published[guarantee_label(publish.record.guarantee) as usize] += 1;
-            } else if let Request::Append(append) = request {
+            } else if let Request::Write(WriteRequest::Append(append)) = request {
                 published[GuaranteeLabel::AtLeastOnce as usize] += records(&append.batch);
-            } else if let Request::PublishAtomic(atomic) = request {
+            } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
                 for publish in &atomic.publishes {
                     published[guarantee_label(publish.record.guarantee) as usize] += 1;
                 }
                 for settle in &atomic.settlements {
                     add(&self.settled[outcome_label(settle.outcome) as usize], settle.tags.len());
                 }
-            } else if let Request::Settle(settle) = request {
+            } else if let Request::Session(SessionRequest::Settle(settle)) = request {
                 add(&self.settled[outcome_label(settle.outcome) as usize], settle.tags.len());
-            } else if let Request::Subscribe(_) | Request::Consume(_) = request {
+            } else if let Request::Session(SessionRequest::Subscribe(_))
+            | Request::Queue(QueueRequest::Consume(_)) = request
+            {
                 add(&self.subscribes, 1);
-            } else if let Request::Unsubscribe(_) | Request::Cancel(_) = request {
+            } else if let Request::Session(SessionRequest::Unsubscribe(_))
+            | Request::Queue(QueueRequest::Cancel(_)) = request
+            {
                 add(&self.unsubscribes, 1);
-            } else if let Request::Authenticate(_) = request {
+            } else if let Request::Access(AccessRequest::Authenticate(_)) = request {
                 authenticating = true;
             }
         }
@@ -357,11 +364,11 @@ impl ProtocolTotals {
 
 /// Returns the number of messages that a request publishes.
 pub(crate) fn published_count(request: &Request) -> usize {
-    if let Request::Append(append) = request {
+    if let Request::Write(WriteRequest::Append(append)) = request {
         records(&append.batch)
-    } else if let Request::WriteRecords(write) = request {
+    } else if let Request::Write(WriteRequest::Records(write)) = request {
         write.records.len()
-    } else if let Request::PublishAtomic(atomic) = request {
+    } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
         atomic.publishes.len()
     } else {
         usize::from(matches!(request, Request::Publish(_)))

@@ -30,6 +30,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use broker_api::{
     Append, ConnId, Delivery, Publish, ReadOutcome, Reply, Request, RequestId, StreamRef,
+    WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
 use model::record::{Address, Header, Record};
@@ -228,7 +229,7 @@ impl WorkerTracer {
         let mut spans = Vec::new();
         if let Request::Publish(publish) = request {
             spans.extend(self.publish(protocol, publish));
-        } else if let Request::Append(append) = request {
+        } else if let Request::Write(WriteRequest::Append(append)) = request {
             spans = self.append(protocol, append);
         }
         if spans.is_empty() {

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Outbox, Request, RequestId};
+use broker_api::{AccessRequest, ConnId, Outbox, Request, RequestId};
 
 use crate::broker_access::BrokerApi;
 use crate::connection::deferred::DeferredRequests;
@@ -86,9 +86,12 @@ impl<R: BrokerApi> Worker<R> {
         let before = self.table.delivered();
         self.table.shared.counters.count_published(&request);
         // Each binding of a request copies it, so the common case passes it on directly.
-        if let Request::Authenticate(mut authenticate) = request {
+        if let Request::Access(AccessRequest::Authenticate(mut authenticate)) = request {
             authenticate.peer = self.table.peer_info(conn);
-            let request = self.table.round_trip.request(Request::Authenticate(authenticate));
+            let request = self
+                .table
+                .round_trip
+                .request(Request::Access(AccessRequest::Authenticate(authenticate)));
             self.broker.request(self.now, conn, token, request, &mut self.table);
         } else {
             #[cfg(feature = "round-trip")]

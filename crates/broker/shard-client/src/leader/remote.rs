@@ -8,7 +8,8 @@
 use std::borrow::Cow;
 
 use broker_api::{
-    ConnId, DirectNotice, DirectRequest, DirectRouteId, Notice, Now, Request, ShardRequest,
+    ConnId, DirectNotice, DirectRequest, DirectRouteId, Notice, Now, Request, SessionRequest,
+    ShardRequest,
 };
 use model::budget::PressureLevel;
 use security::Quota;
@@ -282,7 +283,8 @@ impl Leader {
         {
             connections.send(conn, Output::Notice(DirectNotice::Revoked(*number).into()), host);
         }
-        let is_light = matches!(request, Request::Publish(_) | Request::Settle(_));
+        let is_light =
+            matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_)));
         let before = connections.delivered;
         host.observe(conn, Activity::Request(&request));
         tenants.request(now, conn, id, request, &mut LeaderSink(connections, host));

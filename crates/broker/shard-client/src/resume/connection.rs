@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use broker_api::{
-    AttachSession, Authenticate, Credentials, Notice, Published, Reply, Request, RequestError,
-    RequestId, SendRetained, SessionClaim, Settle, Settlement, ShardRequest,
+    AccessRequest, AttachSession, Authenticate, Credentials, Notice, Published, Reply, Request,
+    RequestError, RequestId, SendRetained, SessionClaim, SessionRequest, Settle, Settlement,
+    ShardRequest,
 };
 use bytes::Bytes;
 
@@ -179,7 +180,7 @@ impl ResumableConnection {
         if id.is_none() && !needs_reply(&request) {
             return (None, request);
         }
-        if let Request::AttachSession(attach) = &mut request {
+        if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
         let recovery = Recovery::of(&request, !matches!(self.attachment, Attachment::None));
@@ -223,8 +224,10 @@ impl ResumableConnection {
     /// Returns `true` for a request that has no effect and only asks whether the earlier ones
     /// without a reply have been executed, while none of them is held. A ping makes such a request.
     pub(super) fn is_idle_barrier(&self, request: &Request) -> bool {
-        matches!(request, Request::LimitSubscription { number: u32::MAX, .. })
-            && self.held.iter().all(|held| held.id.is_some())
+        matches!(
+            request,
+            Request::Session(SessionRequest::LimitSubscription { number: u32::MAX, .. })
+        ) && self.held.iter().all(|held| held.id.is_some())
     }
 
     /// Handles a reply, and passes what the session must get to `output`.
@@ -268,20 +271,25 @@ impl ResumableConnection {
 
     /// Records the effect of a request on the subscriptions and the session.
     fn confirm(&mut self, request: Request, reply: &Reply) {
-        if let Request::Unsubscribe(number) = request {
+        if let Request::Session(SessionRequest::Unsubscribe(number)) = request {
             self.remove_subscription(number);
-        } else if let Request::DetachSession(_) = request {
+        } else if let Request::Session(SessionRequest::Detach(_)) = request {
             self.attachment = Attachment::None;
         } else if let (Request::Shard(_), Reply::Done) = (&request, reply) {
             // Another shard has verified the login, and this one has adopted the connection.
             self.login = Some(EncodedRequest::new(&request));
-        } else if let (Request::Subscribe(mut subscribe), Reply::Subscribed) = (request, reply) {
+        } else if let (
+            Request::Session(SessionRequest::Subscribe(mut subscribe)),
+            Reply::Subscribed,
+        ) = (request, reply)
+        {
             let number = subscribe.number;
             self.remove_subscription(number);
             if !subscribe.durable {
                 subscribe.send_retained = SendRetained::Never;
-                let encoded = (!subscribe.manual_ack)
-                    .then(|| EncodedRequest::new(&Request::Subscribe(subscribe)));
+                let encoded = (!subscribe.manual_ack).then(|| {
+                    EncodedRequest::new(&Request::Session(SessionRequest::Subscribe(subscribe)))
+                });
                 self.saved_bytes += subscription_memory(encoded.as_ref());
                 self.subscriptions.insert(number, encoded);
             }
@@ -301,7 +309,8 @@ impl ResumableConnection {
             && let Some(login) = &authenticated.login
         {
             let request = Authenticate::new(Credentials::Verified(login.clone()), client);
-            self.login = Some(EncodedRequest::new(&Request::Authenticate(request)));
+            self.login =
+                Some(EncodedRequest::new(&Request::Access(AccessRequest::Authenticate(request))));
         }
     }
 
@@ -310,7 +319,9 @@ impl ResumableConnection {
         self.attachment = attached.claim.map_or(Attachment::Unclaimed, |number| {
             let claim = Some(SessionClaim::Replay(number));
             let attach = AttachSession { clean: false, claim, ..attach };
-            Attachment::Claimed(EncodedRequest::new(&Request::AttachSession(attach)))
+            Attachment::Claimed(EncodedRequest::new(&Request::Session(SessionRequest::Attach(
+                attach,
+            ))))
         });
     }
 
@@ -390,16 +401,21 @@ impl ResumableConnection {
         // The acknowledgements go first, because the writes that make them durable rely on them.
         let mut in_doubt = Vec::new();
         self.retain_held(|held| {
-            if let Request::PutSessionState(put) = &held.request {
+            if let Request::Session(SessionRequest::PutState(put)) = &held.request {
                 in_doubt.extend(&put.settled);
             }
-            let Request::Settle(settle) = &held.request else { return true };
+            let Request::Session(SessionRequest::Settle(settle)) = &held.request else {
+                return true;
+            };
             in_doubt.extend(settle.tags.iter().filter(|_| settle.outcome == Settlement::Ack));
             held.id.is_some()
         });
         let tags = self.tags.interrupt(in_doubt);
         if !tags.is_empty() {
-            self.hold_first(None, Request::Settle(Settle { tags, outcome: Settlement::Ack }));
+            self.hold_first(
+                None,
+                Request::Session(SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack })),
+            );
         }
         if self.publishes_directly {
             self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));

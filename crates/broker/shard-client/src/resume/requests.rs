@@ -1,8 +1,9 @@
 //! Decides what happens to a request that is in flight when its leader goes away.
 
 use broker_api::{
-    AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish, Request,
-    ShardRequest,
+    AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish,
+    ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest, StreamRequest,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -39,16 +40,27 @@ impl Recovery {
                 repeat(Request::Publish(publish.clone()))
             }
             Request::Publish(_) if has_session => Self::Close,
-            Request::PutSessionState(put) => repeat(Request::PutSessionState(put.clone())),
-            Request::Read(read) => repeat(Request::Read(read.clone())),
-            Request::Authenticate(login) => Self::Login(Bytes::copy_from_slice(&login.client)),
-            Request::AttachSession(attach) => {
+            Request::Session(SessionRequest::PutState(put)) => {
+                repeat(Request::Session(SessionRequest::PutState(put.clone())))
+            }
+            Request::Read(ReadRequest::Batches(read)) => {
+                repeat(Request::Read(ReadRequest::Batches(read.clone())))
+            }
+            Request::Access(AccessRequest::Authenticate(login)) => {
+                Self::Login(Bytes::copy_from_slice(&login.client))
+            }
+            Request::Session(SessionRequest::Attach(attach)) => {
                 copy(attach).map_or(Self::Close, |attach| Self::Attach(Box::new(attach)))
             }
-            Request::DetachSession(DetachSession { expiry, discard_will, keep, handover: _ }) => {
+            Request::Session(SessionRequest::Detach(DetachSession {
+                expiry,
+                discard_will,
+                keep,
+                handover: _,
+            })) => {
                 let (expiry, discard_will, keep) = (*expiry, *discard_will, keep.clone());
                 let detach = DetachSession { expiry, discard_will, keep, handover: None };
-                repeat(Request::DetachSession(detach))
+                repeat(Request::Session(SessionRequest::Detach(detach)))
             }
             Request::Consumer(command) if can_repeat_operation(&command.operation) => {
                 repeat(Request::Consumer(command.clone()))
@@ -56,19 +68,17 @@ impl Recovery {
             Request::Shard(shard_request) if matches!(**shard_request, ShardRequest::Adopt(_)) => {
                 copy(request).map_or(Self::Close, repeat)
             }
-            Request::Subscribe(_)
-            | Request::Unsubscribe(_)
-            | Request::Tail(_)
-            | Request::ListOffset(..)
-            | Request::DescribeStreams { .. }
-            | Request::InspectStreams(_)
-            | Request::GetRecords(_)
-            | Request::FindPartition(_)
-            | Request::FindQueues(_)
-            | Request::CheckPublishDenies(_)
-            | Request::ApiCall(ApiCall::Admit(_) | ApiCall::Get(..))
-            | Request::DescribePolicy
-            | Request::InitProducerId => copy(request).map_or(Self::Close, repeat),
+            Request::Session(SessionRequest::Subscribe(_) | SessionRequest::Unsubscribe(_))
+            | Request::Read(ReadRequest::Tail(_) | ReadRequest::ListOffset(..))
+            | Request::Stream(StreamRequest::Describe { .. })
+            | Request::Read(ReadRequest::Inspect(_) | ReadRequest::Records(_))
+            | Request::Write(WriteRequest::FindPartition(_) | WriteRequest::FindQueues(_))
+            | Request::Access(AccessRequest::CheckPublishDenies(_))
+            | Request::Read(ReadRequest::ApiCall(ApiCall::Admit(_) | ApiCall::Get(..)))
+            | Request::Access(AccessRequest::DescribePolicy)
+            | Request::Service(ServiceRequest::InitProducerId) => {
+                copy(request).map_or(Self::Close, repeat)
+            }
             _ => Self::Fail,
         }
     }
@@ -115,13 +125,20 @@ fn can_repeat_operation(operation: &ConsumerOperation) -> bool {
 /// Returns `true` if the node needs the reply to a request, even if the session does not.
 #[inline]
 pub(super) fn needs_reply(request: &Request) -> bool {
-    matches!(request, Request::Subscribe(_) | Request::Unsubscribe(_) | Request::PutSessionState(_))
+    matches!(
+        request,
+        Request::Session(
+            SessionRequest::Subscribe(_)
+                | SessionRequest::Unsubscribe(_)
+                | SessionRequest::PutState(_)
+        )
+    )
 }
 
 /// Returns `true` for a message whose sender waits for no acknowledgement.
 pub(super) fn is_unacknowledged(request: &Request) -> bool {
     matches!(request, Request::Publish(publish) if publish.ack_level == AckLevel::Routed)
-        || matches!(request, Request::Append(append) if append.ack_level == AckLevel::Routed)
+        || matches!(request, Request::Write(WriteRequest::Append(append)) if append.ack_level == AckLevel::Routed)
 }
 
 /// Returns `true` if a held request is still sent after its connection has closed. The client has
@@ -129,16 +146,19 @@ pub(super) fn is_unacknowledged(request: &Request) -> bool {
 pub(super) fn outlives_connection(request: &Request, awaits_reply: bool) -> bool {
     !awaits_reply
         || is_unacknowledged(request)
-        || matches!(request, Request::PutSessionState(_) | Request::DetachSession(_))
+        || matches!(
+            request,
+            Request::Session(SessionRequest::PutState(_) | SessionRequest::Detach(_))
+        )
 }
 
 /// Returns the approximate memory of a request in bytes.
 pub(super) fn request_memory(request: &Request) -> usize {
     let content = if let Request::Publish(publish) = request {
         publish.to.memory() + publish.record.memory()
-    } else if let Request::Append(append) = request {
+    } else if let Request::Write(WriteRequest::Append(append)) = request {
         append.batch.len()
-    } else if let Request::Read(read) = request {
+    } else if let Request::Read(ReadRequest::Batches(read)) = request {
         size_of_val(&read.items[..])
     } else {
         2 * wire::encode(request).len()

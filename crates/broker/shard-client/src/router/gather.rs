@@ -6,15 +6,15 @@
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    ConnId, InspectStreams, Read, ReadItem, Reply, Request, RequestError, RequestId, ShardId,
-    ShardRequest, StartPosition, StreamDetail, StreamPage, Tail,
+    ConnId, InspectStreams, Read, ReadItem, ReadRequest, Reply, Request, RequestError, RequestId,
+    SessionRequest, ShardId, ShardRequest, StartPosition, StreamDetail, StreamKey, StreamPage,
+    Tail,
 };
 
 use super::ShardRouter;
 use super::connection::{OutgoingRequest, SplitRequest, Waiter};
 use super::path::Context;
 use crate::host::Output;
-use crate::placements::StreamKey;
 use crate::split::{self, Merge, Parts};
 
 /// The time for which the other parts of a tail request can still reply after the first one. A kernel
@@ -105,7 +105,8 @@ impl ShardRouter {
         let shards: Vec<_> = read.items.iter().map(shard_of).collect();
         let first = shards.first().copied().unwrap_or(home);
         if shards.iter().all(|shard| *shard == first) {
-            let outgoing = OutgoingRequest::new(Some(id), Request::Read(read));
+            let outgoing =
+                OutgoingRequest::new(Some(id), Request::Read(ReadRequest::Batches(read)));
             return self.send(cx, first, conn, OutgoingRequest { hops, ..outgoing });
         }
         let (merge, parts) = split::split_read(read, &shards);
@@ -125,7 +126,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         let home = connection.home();
         let Some(placed) = self.placements.find(connection.tenant(), (&tail.stream).into()) else {
-            let outgoing = OutgoingRequest::new(Some(id), Request::Tail(tail));
+            let outgoing = OutgoingRequest::new(Some(id), Request::Read(ReadRequest::Tail(tail)));
             return self.send(cx, home, conn, OutgoingRequest { hops: attempts, ..outgoing });
         };
         let shards = placed.stream.shards.clone();
@@ -160,7 +161,7 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
         let merge = Merge::Listing(inspect.detail.clone());
-        let parts = vec![(connection.home(), Request::InspectStreams(inspect))];
+        let parts = vec![(connection.home(), Request::Read(ReadRequest::Inspect(inspect)))];
         self.scatter(cx, conn, id, 0, merge, parts);
     }
 
@@ -272,7 +273,13 @@ impl ShardRouter {
         }
         if let Merge::Tail(tail, _) = &gather.merge {
             for shard in gather.unanswered() {
-                self.paths.request(cx, shard, conn, None, Request::Unsubscribe(tail.number));
+                self.paths.request(
+                    cx,
+                    shard,
+                    conn,
+                    None,
+                    Request::Session(SessionRequest::Unsubscribe(tail.number)),
+                );
             }
             return;
         }

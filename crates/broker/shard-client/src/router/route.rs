@@ -5,12 +5,16 @@
 //! that uses a newer placement waits for a barrier on the home. So does a publish that could
 //! overtake a matching subscription.
 
-use broker_api::{ConnId, Reply, Request, RequestId, ShardId, ShardRequest};
+use broker_api::{
+    ConnId, Destination, ReadRequest, Reply, Request, RequestId, SessionRequest, ShardId,
+    ShardRequest,
+};
+use model::record::Address;
 
 use super::ShardRouter;
 use super::connection::{ConnectionKind, HoldReason, OutgoingRequest, Waiter};
 use super::path::Context;
-use crate::destination::{Destination, copy_for_any};
+use crate::destination::copy_for_any;
 use crate::placements::KnownPlacement;
 
 /// The result of looking up a request.
@@ -69,7 +73,7 @@ impl ShardRouter {
     #[inline]
     fn find_route(&self, conn: ConnId, request: &Request) -> Option<Route> {
         let connection = self.connections.get(conn)?;
-        let destination = Destination::of(request, connection.routing.publishes_directly);
+        let destination = request.destination(connection.routing.publishes_directly);
         let tenant = connection.tenant();
         // The home must learn the publisher of a message, to keep it from its own subscriptions.
         let passes_home = connection.has_no_local
@@ -83,17 +87,19 @@ impl ShardRouter {
             Destination::Login => Route::Shard(connection.entry, true),
             _ if connection.login.is_none() => Route::Unknown,
             Destination::Meta => Route::Shard(ShardId::META, false),
-            Destination::Home => Route::Shard(connection.home(), true),
-            Destination::Any => Route::Any,
-            Destination::Monitoring => Route::Monitoring,
-            Destination::Several => Route::Several,
+            Destination::Home
+            | Destination::Receiver
+            | Destination::Address(Address::Queue(_), _) => Route::Shard(connection.home(), true),
+            Destination::Any { .. } => Route::Any,
+            Destination::Monitoring { .. } => Route::Monitoring,
+            Destination::Several(_) => Route::Several,
             Destination::Partition(stream, partition) => {
                 let placed = self.placements.find(tenant, stream);
                 placed
                     .and_then(|placed| route(placed, placed.shard(partition)))
                     .unwrap_or(Route::Unplaced)
             }
-            Destination::Subject(exchange, subject, key) => {
+            Destination::Address(Address::Subject(exchange, subject), key) => {
                 let placed = self.placements.capturing(tenant, exchange, subject);
                 let shard = |placed: &KnownPlacement| {
                     placed.stream.shard_of(subject, key, publisher_number(conn))
@@ -230,15 +236,27 @@ impl ShardRouter {
         let id = if let Waiter::Session(id) = outgoing.waiter { Some(id) } else { None };
         let hops = outgoing.hops;
         match (outgoing.request, id) {
-            (Request::Subscribe(subscribe), _) => self.subscribe(cx, conn, id, subscribe),
-            (Request::Link(request), _) => self.leaf_link_request(cx, conn, id, request),
-            (Request::Unsubscribe(number), _) => self.unsubscribe(cx, conn, id, number),
-            (Request::LimitSubscription { number, remaining }, _) => {
+            (Request::Session(SessionRequest::Subscribe(subscribe)), _) => {
+                self.subscribe(cx, conn, id, subscribe)
+            }
+            (Request::Session(SessionRequest::Link(request)), _) => {
+                self.leaf_link_request(cx, conn, id, request)
+            }
+            (Request::Session(SessionRequest::Unsubscribe(number)), _) => {
+                self.unsubscribe(cx, conn, id, number)
+            }
+            (Request::Session(SessionRequest::LimitSubscription { number, remaining }), _) => {
                 self.limit_subscription(cx, conn, id, number, remaining);
             }
-            (Request::Read(read), Some(id)) => self.read(cx, conn, id, hops, read),
-            (Request::Tail(tail), Some(id)) => self.tail(cx, conn, id, hops, tail),
-            (Request::InspectStreams(inspect), Some(id)) => self.list(cx, conn, id, inspect),
+            (Request::Read(ReadRequest::Batches(read)), Some(id)) => {
+                self.read(cx, conn, id, hops, read)
+            }
+            (Request::Read(ReadRequest::Tail(tail)), Some(id)) => {
+                self.tail(cx, conn, id, hops, tail)
+            }
+            (Request::Read(ReadRequest::Inspect(inspect)), Some(id)) => {
+                self.list(cx, conn, id, inspect)
+            }
             (Request::Shard(_), Some(id)) => self.barrier(cx, conn, id, 0),
             // A query without an id has no effect.
             _ => {}

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use broker_api::{ConnId, Notice, Reply, Request, RequestError, RequestId, ShardId, ShardRequest};
+use broker_api::{
+    ConnId, Notice, ReadRequest, Reply, Request, RequestError, RequestId, ShardId, ShardRequest,
+};
 
 use super::ShardRouter;
 use super::connection::{Attachment, ConnectionKind, OutgoingRequest, PendingRequest, Waiter};
@@ -145,7 +147,7 @@ impl ShardRouter {
             if !is_home {
                 self.mirror(cx, shard, conn);
             }
-        } else if let (Request::Read(read), Waiter::Part(number, _)) =
+        } else if let (Request::Read(ReadRequest::Batches(read)), Waiter::Part(number, _)) =
             (&mut outgoing.request, &outgoing.waiter)
             && connection.gathers.get(number).is_none_or(|gather| gather.is_ending)
         {

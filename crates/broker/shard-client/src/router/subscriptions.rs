@@ -5,8 +5,8 @@
 //! gets nothing else, so no message arrives twice.
 
 use broker_api::{
-    ConnId, LeafLinkRequest, LeafLinkSubscribe, Reply, Request, RequestId, SendRetained, ShardId,
-    Subscribe, SubscriptionGroup,
+    ConnId, LeafLinkRequest, LeafLinkSubscribe, Reply, Request, RequestId, SendRetained,
+    SessionRequest, ShardId, Subscribe, SubscriptionGroup,
 };
 use bytes::Bytes;
 use model::subject::Subject;
@@ -68,12 +68,13 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let (home, number) = (connection.home(), subscribe.number);
         if !connection.routing.receives_consumer_output || subscribe.durable {
-            let outgoing = OutgoingRequest::new(id, Request::Subscribe(subscribe));
+            let outgoing =
+                OutgoingRequest::new(id, Request::Session(SessionRequest::Subscribe(subscribe)));
             return self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
         connection.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
-        let request = Request::Subscribe(subscribe);
+        let request = Request::Session(SessionRequest::Subscribe(subscribe));
         let id = self.answer_without_home(cx, conn, id, Reply::Subscribed);
         if let Some(connection) = self.connections.get_mut(conn)
             && id.is_some()
@@ -104,7 +105,8 @@ impl ShardRouter {
             waiter = Waiter::Subscribe(id, subscribe.number);
             self.record(cx, conn, of_leaf_link(subscribe));
         }
-        let outgoing = OutgoingRequest::for_waiter(waiter, Request::Link(request));
+        let outgoing =
+            OutgoingRequest::for_waiter(waiter, Request::Session(SessionRequest::Link(request)));
         self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
     }
 
@@ -112,7 +114,8 @@ impl ShardRouter {
     fn record(&mut self, cx: &mut Context<'_>, conn: ConnId, subscribe: Subscribe) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         for shard in connection.attached_mirrors() {
-            let request = Request::Subscribe(copy_subscription(&subscribe));
+            let request =
+                Request::Session(SessionRequest::Subscribe(copy_subscription(&subscribe)));
             self.paths.request(cx, shard, conn, None, request);
         }
         let (number, filter) = (subscribe.number, subscribe.filter.clone());
@@ -151,7 +154,9 @@ impl ShardRouter {
         let is_silent = matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
         if connection.kind == ConnectionKind::Proxy {
             // The local client has its own subscription, but its tail request can be here.
-            if matches!(outgoing.request, Request::Unsubscribe(_)) && connection.is_attached(home) {
+            if matches!(outgoing.request, Request::Session(SessionRequest::Unsubscribe(_)))
+                && connection.is_attached(home)
+            {
                 self.send(cx, home, conn, outgoing);
             }
         } else if is_silent && !connection.is_attached(home) && !self.paths.is_available(home) {
@@ -184,11 +189,17 @@ impl ShardRouter {
             // The reply must follow the last delivery from every shard.
             let shards = [connection.home()].into_iter().chain(mirrors);
             self.unindex(conn, &removed);
-            let parts = shards.map(|shard| (shard, Request::Unsubscribe(number))).collect();
+            let parts = shards
+                .map(|shard| (shard, Request::Session(SessionRequest::Unsubscribe(number))))
+                .collect();
             return self.scatter(cx, conn, id, 0, Merge::First, parts);
         }
         self.forget_subscription(cx, conn, number);
-        self.send_to_home(cx, conn, OutgoingRequest::new(id, Request::Unsubscribe(number)));
+        self.send_to_home(
+            cx,
+            conn,
+            OutgoingRequest::new(id, Request::Session(SessionRequest::Unsubscribe(number))),
+        );
     }
 
     /// Passes the limit of a group member to all its shards. Each of them counts for itself.
@@ -200,7 +211,7 @@ impl ShardRouter {
         number: u32,
         remaining: u64,
     ) {
-        let request = || Request::LimitSubscription { number, remaining };
+        let request = || Request::Session(SessionRequest::LimitSubscription { number, remaining });
         let Some(connection) = self.connections.get(conn) else { return };
         for shard in connection.attached_mirrors() {
             self.paths.request(cx, shard, conn, None, request());
@@ -214,7 +225,13 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let Some(removed) = connection.subscriptions.remove(&number) else { return };
         for shard in connection.attached_mirrors() {
-            self.paths.request(cx, shard, conn, None, Request::Unsubscribe(number));
+            self.paths.request(
+                cx,
+                shard,
+                conn,
+                None,
+                Request::Session(SessionRequest::Unsubscribe(number)),
+            );
         }
         self.unindex(conn, &removed);
     }
@@ -279,7 +296,7 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
         for subscribe in connection.subscriptions.values() {
-            let request = Request::Subscribe(copy_subscription(subscribe));
+            let request = Request::Session(SessionRequest::Subscribe(copy_subscription(subscribe)));
             self.paths.request(cx, shard, conn, None, request);
         }
     }

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
 use broker_api::{
-    AckLevel, ApiCall, Append, ConnId, ConsumerName, ConsumerOperation, ConsumerRequest, Isolation,
-    Login, Notice, Now, PartitionOffset, PlacementChange, Publish, Read, ReadItem, ReadOutcome,
-    Reply, Request, RequestError, RequestId, ShardId, ShardNotice, ShardRequest, ShardRouting,
-    StartPosition, StreamPlacement, StreamRef, StreamWrite, Tail, TailBatch,
+    AccessRequest, AckLevel, ApiCall, Append, ConnId, ConsumerName, ConsumerOperation,
+    ConsumerRequest, Isolation, Login, Notice, Now, PartitionOffset, PlacementChange, Publish,
+    Read, ReadItem, ReadOutcome, ReadRequest, Reply, Request, RequestError, RequestId,
+    ServiceRequest, SessionRequest, ShardId, ShardNotice, ShardRequest, ShardRouting,
+    StartPosition, StreamPlacement, StreamRef, StreamWrite, Tail, TailBatch, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -162,7 +163,13 @@ fn stream() -> StreamRef {
 
 fn append(partition: u32, bytes: usize) -> Request {
     let (batch, ack_level) = (vec![0; bytes].into(), AckLevel::Stored);
-    Request::Append(Append { stream: stream(), partition, batch, transaction: None, ack_level })
+    Request::Write(WriteRequest::Append(Append {
+        stream: stream(),
+        partition,
+        batch,
+        transaction: None,
+        ack_level,
+    }))
 }
 
 fn address() -> Address {
@@ -185,7 +192,12 @@ fn read(max_bytes: usize) -> Request {
     let isolation = Isolation::Committed;
     let item =
         |partition| ReadItem { stream: stream(), partition, offset: 0, isolation, max_bytes };
-    Request::Read(Read { items: vec![item(0), item(1)], min_bytes: 1, max_bytes, wait_ms: 9_000 })
+    Request::Read(ReadRequest::Batches(Read {
+        items: vec![item(0), item(1)],
+        min_bytes: 1,
+        max_bytes,
+        wait_ms: 9_000,
+    }))
 }
 
 fn outcome(partition: u32, sizes: &[usize]) -> Reply {
@@ -213,13 +225,13 @@ fn at(partition: u32, offset: u64) -> PartitionOffset {
 
 fn tail() -> Request {
     let (filter, from) = (Filter::nats(b"a").unwrap(), vec![at(0, 5), at(1, 6)]);
-    Request::Tail(Tail {
+    Request::Read(ReadRequest::Tail(Tail {
         number: 3,
         stream: stream(),
         filter,
         from: StartPosition::Offsets(from),
         known_partitions: None,
-    })
+    }))
 }
 
 fn is_barrier(request: &Request) -> bool {
@@ -316,7 +328,7 @@ fn read_fails_only_the_partitions_of_an_unavailable_shard() {
     fixture.lose(1);
     fixture.request(Some(1), read(100));
     let (id, request) = fixture.only(2);
-    assert!(matches!(request, Request::Read(read) if read.wait_ms > 0));
+    assert!(matches!(request, Request::Read(ReadRequest::Batches(read)) if read.wait_ms > 0));
     fixture.reply(2, id, outcome(1, &[10]));
     let [(1, Reply::Read(outcomes))] = &fixture.replies()[..] else { panic!("no reply") };
     assert_eq!(outcomes[0].error, Some(RequestError::ShardUnavailable));
@@ -332,7 +344,7 @@ fn tail_keeps_the_offsets_of_an_idle_shard() {
     let batch = TailBatch { number: 3, messages: Vec::new(), next_offsets: vec![at(1, 8)] };
     fixture.reply(2, second, Reply::TailBatch(batch));
     fixture.advance(5);
-    assert!(matches!(fixture.only(1), (None, Request::Unsubscribe(3))));
+    assert!(matches!(fixture.only(1), (None, Request::Session(SessionRequest::Unsubscribe(3)))));
     fixture.reply(1, first, Reply::Done);
     let [(1, Reply::TailBatch(batch))] = &fixture.replies()[..] else { panic!("no reply") };
     assert_eq!(batch.next_offsets, [at(1, 8), at(0, 5)]);
@@ -347,8 +359,8 @@ fn tail_continues_after_the_failover_of_a_shard() {
     (0..100).for_each(|_| fixture.advance(100));
     fixture.shard_conn(1);
     fixture.advance(100);
-    assert!(matches!(fixture.only(1), (Some(_), Request::Tail(_))));
-    fixture.request(Some(2), Request::Unsubscribe(3));
+    assert!(matches!(fixture.only(1), (Some(_), Request::Read(ReadRequest::Tail(_)))));
+    fixture.request(Some(2), Request::Session(SessionRequest::Unsubscribe(3)));
     assert!(matches!(fixture.replies()[..], [(1, Reply::Done), (2, Reply::Done)]));
     assert!(fixture.router.timers.is_empty());
 }
@@ -368,7 +380,7 @@ fn loss_of_a_data_shard_leaves_the_connection_open() {
         ]
     ));
     fixture.shard_conn(1);
-    assert!(matches!(fixture.only(1), (Some(_), Request::Append(_))));
+    assert!(matches!(fixture.only(1), (Some(_), Request::Write(WriteRequest::Append(_)))));
 }
 
 fn publish_with_id(value: &'static str) -> Request {
@@ -435,11 +447,17 @@ fn subscriptions_are_mirrored_again_after_a_failover() {
     fixture.place(&[1]);
     fixture.request(None, subscribe());
     fixture.request(Some(1), describe_consumer());
-    assert!(matches!(fixture.sent(1)[..], [(_, Request::Subscribe(_)), (_, Request::Consumer(_))]));
+    assert!(matches!(
+        fixture.sent(1)[..],
+        [(_, Request::Session(SessionRequest::Subscribe(_))), (_, Request::Consumer(_))]
+    ));
     fixture.lose(1);
     fixture.shard_conn(1);
     fixture.advance(100);
-    assert!(matches!(fixture.sent(1)[..], [(_, Request::Subscribe(_)), (_, Request::Consumer(_))]));
+    assert!(matches!(
+        fixture.sent(1)[..],
+        [(_, Request::Session(SessionRequest::Subscribe(_))), (_, Request::Consumer(_))]
+    ));
 }
 
 #[test]
@@ -460,7 +478,7 @@ fn barrier_covers_the_shards_of_earlier_publishes() {
 #[test]
 fn calls_and_pings_do_not_wait_for_an_unavailable_home() {
     let mut fixture = Fixture::new();
-    fixture.request(Some(1), Request::ApiCall(ApiCall::Admit(address())));
+    fixture.request(Some(1), Request::Read(ReadRequest::ApiCall(ApiCall::Admit(address()))));
     fixture.request(Some(2), ShardRequest::Barrier.into());
     fixture.lose(0);
     let (id, _) = fixture.only(1);
@@ -489,10 +507,10 @@ fn requests_follow_a_login_to_another_home() {
     let mut fixture = Fixture::new();
     let login = Login { tenant: 7, home: ShardId(2), ..Login::default() };
     fixture.send(0, &ToBroker::Notice(ShardNotice::Login(login).into()));
-    fixture.request(Some(1), Request::InitProducerId);
-    fixture.request(Some(2), Request::DescribePolicy);
-    assert!(matches!(fixture.only(2).1, Request::InitProducerId));
-    assert!(matches!(fixture.only(0).1, Request::DescribePolicy));
+    fixture.request(Some(1), Request::Service(ServiceRequest::InitProducerId));
+    fixture.request(Some(2), Request::Access(AccessRequest::DescribePolicy));
+    assert!(matches!(fixture.only(2).1, Request::Service(ServiceRequest::InitProducerId)));
+    assert!(matches!(fixture.only(0).1, Request::Access(AccessRequest::DescribePolicy)));
 }
 
 #[test]
@@ -504,7 +522,7 @@ fn subscriber_of_a_push_subject_is_mirrored_without_a_request() {
     let notice = ShardNotice::Placement { tenant: 0, changes, is_complete: false };
     let watcher = Target::of(fixture.worker.reserved[2]);
     fixture.send_to(2, watcher, &ToBroker::Notice(notice.into()));
-    assert!(matches!(fixture.only(2), (None, Request::Subscribe(_))));
+    assert!(matches!(fixture.only(2), (None, Request::Session(SessionRequest::Subscribe(_)))));
     fixture.router.disconnect(fixture.now, fixture.conn, &mut fixture.worker);
     assert!(fixture.router.subscriptions.is_empty() && fixture.router.state_bytes == 0);
 }

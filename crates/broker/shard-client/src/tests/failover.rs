@@ -1,6 +1,6 @@
 //! Connections of a broker node while its leader is replaced.
 
-use broker_api::{AckLevel, DeliveryTag, PutSessionState, Settle, Settlement};
+use broker_api::{AckLevel, DeliveryTag, PutSessionState, SessionRequest, Settle, Settlement};
 
 use super::*;
 
@@ -37,11 +37,21 @@ impl Cluster {
         let (conn, name, expiry) = (self.resumable(), "client".into(), Expiry::Never);
         let attach =
             AttachSession { name, clean: false, expiry, window: 9, will: None, claim: None };
-        self.broker.request(self.now, conn, Some(1), Request::AttachSession(attach));
+        self.broker.request(
+            self.now,
+            conn,
+            Some(1),
+            Request::Session(SessionRequest::Attach(attach)),
+        );
         self.run();
-        let Request::Subscribe(live) = subscribe() else { unreachable!() };
+        let Request::Session(SessionRequest::Subscribe(live)) = subscribe() else { unreachable!() };
         let durable = Subscribe { durable: true, manual_ack: true, ..live };
-        self.broker.request(self.now, conn, Some(2), Request::Subscribe(durable));
+        self.broker.request(
+            self.now,
+            conn,
+            Some(2),
+            Request::Session(SessionRequest::Subscribe(durable)),
+        );
         self.run();
         assert_eq!(self.broker.worker.take(), ["1", "2"]);
         conn
@@ -92,8 +102,18 @@ fn deliveries_that_the_session_has_or_had_are_not_repeated() {
     for tag in &tags[..2] {
         let settle = Settle { tags: vec![*tag], outcome: Settlement::Ack };
         let put = PutSessionState { settled: vec![*tag], ..PutSessionState::new(Vec::new()) };
-        cluster.broker.request(cluster.now, conn, None, Request::Settle(settle));
-        cluster.broker.request(cluster.now, conn, None, Request::PutSessionState(put));
+        cluster.broker.request(
+            cluster.now,
+            conn,
+            None,
+            Request::Session(SessionRequest::Settle(settle)),
+        );
+        cluster.broker.request(
+            cluster.now,
+            conn,
+            None,
+            Request::Session(SessionRequest::PutState(put)),
+        );
     }
     cluster.lose_leader();
     cluster.elect();

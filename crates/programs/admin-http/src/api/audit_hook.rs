@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use broker::Actor;
 use broker_api::{
-    BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation, Request,
-    StreamRef,
+    BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation,
+    QueueRequest, Request, ServiceRequest, StreamRef, StreamRequest, WriteRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -84,21 +84,29 @@ impl Drop for AuditedAction {
 /// Describes a request in the terms of grants, or returns `None` if it is not audited.
 pub(super) fn describe_request(request: &Request) -> Option<String> {
     let (action, name) = match request {
-        Request::Declare(Declare::Stream(stream)) => ("create stream", text(&stream.name)),
-        Request::Declare(Declare::Exchange(exchange)) => ("create exchange", text(&exchange.name)),
-        Request::Declare(Declare::Queue(queue)) => ("create queue", text(&queue.name)),
-        Request::Declare(Declare::View(view)) => ("create view", text(&view.name)),
-        Request::Declare(Declare::Partitions(add)) => ("alter stream", stream(&add.stream)),
-        Request::Alter(alter) => ("alter stream", stream(&alter.stream)),
-        Request::Delete(Delete::Stream(name)) => ("delete stream", stream(name)),
-        Request::Delete(Delete::Exchange { name, .. }) => ("delete exchange", text(name)),
-        Request::Delete(Delete::Queue { name, .. }) => ("delete queue", text(name)),
-        Request::PurgeQueue(queue) => ("purge queue", text(queue)),
+        Request::Stream(StreamRequest::Declare(stream)) => ("create stream", text(&stream.name)),
+        Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange))) => {
+            ("create exchange", text(&exchange.name))
+        }
+        Request::Queue(QueueRequest::Declare(Declare::Queue(queue))) => {
+            ("create queue", text(&queue.name))
+        }
+        Request::Stream(StreamRequest::DeclareView(view)) => ("create view", text(&view.name)),
+        Request::Stream(StreamRequest::AddPartitions(add)) => ("alter stream", stream(&add.stream)),
+        Request::Stream(StreamRequest::Alter(alter)) => ("alter stream", stream(&alter.stream)),
+        Request::Stream(StreamRequest::Delete(name)) => ("delete stream", stream(name)),
+        Request::Queue(QueueRequest::Delete(Delete::Exchange { name, .. })) => {
+            ("delete exchange", text(name))
+        }
+        Request::Queue(QueueRequest::Delete(Delete::Queue { name, .. })) => {
+            ("delete queue", text(name))
+        }
+        Request::Queue(QueueRequest::Purge(queue)) => ("purge queue", text(queue)),
         // The partition is omitted, so that the requests for all partitions merge into one event.
-        Request::PurgeStream(purge) => ("purge stream", stream(&purge.stream)),
-        Request::Bind(binding) => ("bind", describe_binding(binding)),
-        Request::Unbind(binding) => ("unbind", describe_binding(binding)),
-        Request::Coordinator(propose) => match propose.operation {
+        Request::Write(WriteRequest::Purge(purge)) => ("purge stream", stream(&purge.stream)),
+        Request::Queue(QueueRequest::Bind(binding)) => ("bind", describe_binding(binding)),
+        Request::Queue(QueueRequest::Unbind(binding)) => ("unbind", describe_binding(binding)),
+        Request::Service(ServiceRequest::Coordinator(propose)) => match propose.operation {
             Operation::Use | Operation::Alter => ("alter group", text(&propose.key)),
             Operation::Delete => ("delete group", text(&propose.key)),
             Operation::Transact => ("abort transaction", text(&propose.key)),
@@ -112,45 +120,15 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         },
         Request::Consumer(request) => describe_consumer(request)?,
         // Messages and queries are not audited. Changes of users and roles create their own events.
-        Request::Authenticate(_)
-        | Request::SelectTenant(_)
-        | Request::Publish(_)
-        | Request::PublishAtomic(_)
-        | Request::Shard(_)
-        | Request::PublishSystem(_)
-        | Request::Append(_)
+        Request::Publish(_)
+        | Request::Write(_)
         | Request::Read(_)
-        | Request::ListOffset(..)
-        | Request::Subscribe(_)
-        | Request::Unsubscribe(_)
-        | Request::LimitSubscription { .. }
-        | Request::Tail(_)
-        | Request::Reread(_)
-        | Request::CallService(_)
-        | Request::AttachSession(_)
-        | Request::DetachSession(_)
-        | Request::PutSessionState(_)
-        | Request::Settle(_)
-        | Request::Delete(Delete::ExclusiveQueues)
-        | Request::DescribeStreams { .. }
-        | Request::CheckPublishDenies(_)
-        | Request::ApiCall(_)
-        | Request::Link(_)
-        | Request::InspectStreams(_)
-        | Request::GetRecords(_)
-        | Request::WriteRecords(_)
-        | Request::ReadCheckpoint(_)
-        | Request::FindPartition(_)
-        | Request::FindQueues(_)
-        | Request::DescribeQueue(_)
-        | Request::DescribeExchange(_)
-        | Request::Consume(_)
-        | Request::Cancel(_)
-        | Request::SetPrefetch { .. }
-        | Request::Pull(_)
-        | Request::InitProducerId
-        | Request::DescribePolicy
-        | Request::ChangePolicy(_) => return None,
+        | Request::Stream(StreamRequest::Describe { .. })
+        | Request::Session(_)
+        | Request::Queue(_)
+        | Request::Access(_)
+        | Request::Service(_)
+        | Request::Shard(_) => return None,
     };
     Some(format!("{action} {name}"))
 }

@@ -20,7 +20,9 @@ use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use broker::{Actor, AuthResult, BanTarget, Broker, BrokerHandle};
-use broker_api::{ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret};
+use broker_api::{
+    AccessRequest, ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret,
+};
 use bytes::Bytes;
 use driver::CallError;
 use driver::websocket::is_loopback_host;
@@ -218,7 +220,8 @@ impl ApiContext {
             let hint = "this requires the grant `allow describe admin tenants.NAME`";
             HttpError::from(error).for_resource("tenant", name).hint(hint)
         };
-        let select = Request::SelectTenant(Bytes::copy_from_slice(name.as_bytes()));
+        let select =
+            Request::Access(AccessRequest::SelectTenant(Bytes::copy_from_slice(name.as_bytes())));
         if name == security::DEFAULT_TENANT {
             return self.client.request(select).await.map(drop).map_err(rejected);
         }

@@ -22,8 +22,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Close, ConnId, Delivery, Input, Matched, Message, Node, Notice, Now, Outbox, Peer, Protocol,
-    Publish, Reply, Request, RequestId, Session, SlowReceiver,
+    AccessRequest, Close, ConnId, Delivery, Input, Matched, Message, Node, Notice, Now, Outbox,
+    Peer, Protocol, Publish, QueueRequest, Reply, Request, RequestId, ServiceRequest, Session,
+    SlowReceiver,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use driver::websocket::HandshakeConfig;
@@ -122,7 +123,7 @@ impl FakeSession {
         match kind {
             b'E' => send(out, b'E', &body),
             b'S' => {
-                out.send_oneway(Request::Cancel(1));
+                out.send_oneway(QueueRequest::Cancel(1));
                 send(out, b'S', &[self.conn.worker as u8]);
             }
             b'P' => {
@@ -137,9 +138,9 @@ impl FakeSession {
                     self.waiting = Some(token);
                 }
                 self.pending.push((token, kind, body));
-                out.send_request(token, Request::InitProducerId);
+                out.send_request(token, ServiceRequest::InitProducerId);
             }
-            b'K' => out.send_oneway(Request::SetPrefetch { prefetch_id: 0, size: 0 }),
+            b'K' => out.send_oneway(QueueRequest::SetPrefetch { prefetch_id: 0, size: 0 }),
             b'T' => {
                 let ms = u32::from_be_bytes([body[0], body[1], body[2], body[3]]);
                 self.deadline = Some(now.instant + Duration::from_millis(ms.into()));
@@ -148,7 +149,7 @@ impl FakeSession {
                 send(out, b'B', &body);
                 return Err(Close::Done);
             }
-            b'C' => out.send_oneway(Request::Authenticate(broker_api::Authenticate::new(
+            b'C' => out.send_oneway(AccessRequest::Authenticate(broker_api::Authenticate::new(
                 broker_api::Credentials::None,
                 Bytes::new(),
             ))),
@@ -288,10 +289,10 @@ impl BrokerApi for FakeBroker {
     ) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         match request {
-            Request::Cancel(_) => {
+            Request::Queue(QueueRequest::Cancel(_)) => {
                 self.shared.subscribers.lock().unwrap().insert(conn);
             }
-            Request::Authenticate(authenticate) => {
+            Request::Access(AccessRequest::Authenticate(authenticate)) => {
                 let origin = authenticate.peer;
                 let text =
                     format!("{} {:?} {:?}", origin.encrypted, origin.certificate, origin.remote);
@@ -305,8 +306,10 @@ impl BrokerApi for FakeBroker {
                     sink.deliver(*subscriber, delivery(message.clone()));
                 }
             }
-            Request::SetPrefetch { .. } => std::thread::sleep(Duration::from_millis(1)),
-            Request::InitProducerId => {
+            Request::Queue(QueueRequest::SetPrefetch { .. }) => {
+                std::thread::sleep(Duration::from_millis(1))
+            }
+            Request::Service(ServiceRequest::InitProducerId) => {
                 self.shared.waiting.lock().unwrap().push((conn, token.unwrap()));
             }
             other => panic!("unexpected request: {other:?}"),

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::harness::{Harness, capable, declared, start_ok, text};
 use amqp_codec::{Frame, LongStr, Method, TableWriter, Value, channel, connection, queue};
-use broker_api::{Authenticated, Close, Credentials, Delete, Notice, Reply, Request, RequestError};
+use broker_api::{
+    Authenticated, Close, Credentials, Delete, Notice, QueueRequest, Reply, Request, RequestError,
+};
 use bytes::Bytes;
 
 #[test]
@@ -207,14 +209,18 @@ fn exclusive_queues_are_deleted_before_close_ok() {
             queue::Declare { queue: text(name), exclusive: true, ..queue::Declare::default() };
         harness.send(1, declare);
         let (token, request) = harness.take_awaited();
-        let Request::Declare(broker_api::Declare::Queue(declaration)) = request else { panic!() };
+        let Request::Queue(QueueRequest::Declare(broker_api::Declare::Queue(declaration))) =
+            request
+        else {
+            panic!()
+        };
         harness.reply_to(token, declared(declaration, 0, 0));
         harness.next();
     }
     harness.send(0, connection::Close::default());
     harness.nothing_sent();
     harness.answer(
-        |request| matches!(request, Request::Delete(Delete::ExclusiveQueues)),
+        |request| matches!(request, Request::Queue(QueueRequest::Delete(Delete::ExclusiveQueues))),
         Reply::Deleted(0),
     );
     harness.expect(0, connection::CloseOk {});

@@ -11,10 +11,10 @@ use amqp_codec::{
     basic, channel, connection, decode,
 };
 use broker_api::{
-    Authenticate, Authenticated, Close, ConnId, Declared, Delivery, DeliveryTag,
+    AccessRequest, Authenticate, Authenticated, Close, ConnId, Declared, Delivery, DeliveryTag,
     ExchangeDeclaration, ExchangeStatus, Input, Matched, Message, Node, Notice, Now, Outbox, Peer,
-    Protocol, Published, QueueDeclaration, QueueStatus, Reply, Request, RequestError, RequestId,
-    Session,
+    Protocol, Published, QueueDeclaration, QueueRequest, QueueStatus, Reply, Request, RequestError,
+    RequestId, Session,
 };
 use bytes::{Bytes, BytesMut};
 use model::record::{Address, Exchange, Record};
@@ -99,7 +99,9 @@ impl Harness {
 
     /// Removes and returns the pending authentication request.
     pub(crate) fn take_authenticate(&mut self) -> (RequestId, Authenticate) {
-        let Some((Some(token), Request::Authenticate(asked))) = self.requests.pop_front() else {
+        let Some((Some(token), Request::Access(AccessRequest::Authenticate(asked)))) =
+            self.requests.pop_front()
+        else {
             panic!("expected an authentication request");
         };
         (token, asked)
@@ -107,7 +109,9 @@ impl Harness {
 
     /// Removes the pending request to select `tenant` and returns its ID.
     pub(crate) fn take_select_tenant(&mut self, tenant: &str) -> RequestId {
-        let Some((Some(token), Request::SelectTenant(asked))) = self.requests.pop_front() else {
+        let Some((Some(token), Request::Access(AccessRequest::SelectTenant(asked)))) =
+            self.requests.pop_front()
+        else {
             panic!("expected a request to select the tenant");
         };
         assert_eq!(asked, tenant);
@@ -325,7 +329,9 @@ impl Harness {
 
     /// Answers the lookup of a queue with a plain queue.
     pub(crate) fn describe_queue(&mut self) {
-        let (token, Request::DescribeQueue(name)) = self.take_awaited() else { panic!("a lookup") };
+        let (token, Request::Queue(QueueRequest::Describe(name))) = self.take_awaited() else {
+            panic!("a lookup")
+        };
         let declaration = QueueDeclaration {
             name,
             durable: true,
@@ -357,8 +363,8 @@ impl Harness {
         self.describe_queue();
         let number = loop {
             match self.request() {
-                (None, Request::SetPrefetch { .. }) => {}
-                (Some(token), Request::Consume(consume)) => {
+                (None, Request::Queue(QueueRequest::SetPrefetch { .. })) => {}
+                (Some(token), Request::Queue(QueueRequest::Consume(consume))) => {
                     self.reply_to(token, Reply::Subscribed);
                     break consume.number;
                 }

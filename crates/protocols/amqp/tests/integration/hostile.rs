@@ -3,7 +3,7 @@
 
 use crate::harness::{Harness, routed, text};
 use amqp_codec::{Frame, basic};
-use broker_api::{Reply, Request, RequestError};
+use broker_api::{QueueRequest, Reply, Request, RequestError, SessionRequest};
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 
@@ -59,9 +59,9 @@ proptest! {
                 let reply = match request {
                     _ if refuse => Reply::Error(RequestError::NotFound),
                     Request::Publish(_) => routed(0, 0),
-                    Request::Consume(_) | Request::Subscribe(_) => Reply::Subscribed,
-                    Request::Pull(_) => Reply::Pulled(None),
-                    Request::Delete(_) => Reply::Deleted(0),
+                    Request::Queue(QueueRequest::Consume(_)) | Request::Session(SessionRequest::Subscribe(_)) => Reply::Subscribed,
+                    Request::Queue(QueueRequest::Pull(_)) => Reply::Pulled(None),
+                    Request::Queue(QueueRequest::Delete(_)) => Reply::Deleted(0),
                     _ => Reply::Done,
                 };
                 harness.reply_to(token, reply);

@@ -11,8 +11,8 @@ use amqp_codec::{
     confirm, queue,
 };
 use broker_api::{
-    AckLevel, Delivery, Message, Notice, Publish, Pulled, QueueStatus, Reply, Request,
-    RequestError, Settle, Settlement,
+    AckLevel, Delivery, Message, Notice, Publish, Pulled, QueueRequest, QueueStatus, Reply,
+    Request, RequestError, SessionRequest, Settle, Settlement,
 };
 use bytes::Bytes;
 use model::fields::SourceProtocol;
@@ -46,7 +46,9 @@ fn publish(request: Request) -> Publish {
 }
 
 fn settle(request: Request) -> Settle {
-    let Request::Settle(settle) = request else { panic!("a settle, not {request:?}") };
+    let Request::Session(SessionRequest::Settle(settle)) = request else {
+        panic!("a settle, not {request:?}")
+    };
     settle
 }
 
@@ -155,7 +157,7 @@ fn exchange_lookup_is_cached_briefly() {
     harness.publish(to("logs", "a"), &PLAIN, b"1");
     assert!(harness.paused);
     harness.answer(
-        |request| matches!(request, Request::DescribeExchange(name) if name == "logs"),
+        |request| matches!(request, Request::Queue(QueueRequest::DescribeExchange(name)) if name == "logs"),
         described(exchange_declaration("logs", "fanout")),
     );
     assert_eq!(publish(harness.take_oneway()).to, subject(Exchange::named("exchange/logs"), "a"));
@@ -164,7 +166,7 @@ fn exchange_lookup_is_cached_briefly() {
     harness.advance(std::time::Duration::from_secs(2));
     harness.publish(to("logs", "b"), &PLAIN, b"3");
     harness.answer(
-        |request| matches!(request, Request::DescribeExchange(_)),
+        |request| matches!(request, Request::Queue(QueueRequest::DescribeExchange(_))),
         rejected(RequestError::NotFound),
     );
     harness.channel_error(1, 404, "NOT_FOUND - no exchange 'logs' in vhost '/'");
@@ -280,7 +282,10 @@ fn queue_methods_wait_for_earlier_publishes() {
     harness.no_requests();
     assert!(harness.paused);
     harness.reply_to(token, routed(1, 1));
-    harness.answer(|request| matches!(request, Request::Pull(_)), Reply::Pulled(None));
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Pull(_))),
+        Reply::Pulled(None),
+    );
     harness.expect(1, basic::GetEmpty::default());
     assert!(!harness.paused);
 }
@@ -371,7 +376,9 @@ fn channel_close_cancels_consumers_before_requeueing() {
     harness.deliver(&[delivery(number, 1, &message), delivery(number, 2, &message)]);
     harness.sent.clear();
     harness.send(1, channel::Close::default());
-    assert!(matches!(harness.take_oneway(), Request::Cancel(cancelled) if cancelled == number));
+    assert!(
+        matches!(harness.take_oneway(), Request::Queue(QueueRequest::Cancel(cancelled)) if cancelled == number)
+    );
     let settled = settle(harness.take_oneway());
     assert_eq!((settled.tags, settled.outcome), (vec![tag(1), tag(2)], Settlement::Requeue));
     harness.expect(1, channel::CloseOk {});
@@ -391,7 +398,8 @@ fn cancelled_consumer_can_still_ack() {
     harness.deliver(&[delivery(number, 1, &message("q", "x"))]);
     harness.sent.clear();
     harness.send(1, basic::Cancel { consumer_tag: text("c"), nowait: false });
-    harness.answer(|request| matches!(request, Request::Cancel(_)), Reply::Done);
+    harness
+        .answer(|request| matches!(request, Request::Queue(QueueRequest::Cancel(_))), Reply::Done);
     harness.expect(1, basic::CancelOk { consumer_tag: text("c") });
     harness.send(1, basic::Ack { delivery_tag: 1, multiple: false });
     assert_eq!(settle(harness.take_oneway()).tags, [tag(1)]);
@@ -406,7 +414,8 @@ fn cancel_is_confirmed_when_the_queue_is_deleted_meanwhile() {
     harness.send(1, basic::Cancel { consumer_tag: text("c"), nowait: false });
     harness.notice(Notice::ConsumerCancelled(number));
     harness.sent.clear();
-    harness.answer(|request| matches!(request, Request::Cancel(_)), Reply::Done);
+    harness
+        .answer(|request| matches!(request, Request::Queue(QueueRequest::Cancel(_))), Reply::Done);
     harness.expect(1, basic::CancelOk { consumer_tag: text("c") });
 }
 
@@ -421,20 +430,26 @@ fn prefetch_applies_per_consumer_or_per_channel() {
         basic::Consume { queue: text("q"), consumer_tag: text("c"), ..Default::default() },
     );
     harness.describe_queue();
-    let Request::SetPrefetch { prefetch_id: own, size: 3 } = harness.take_oneway() else {
+    let Request::Queue(QueueRequest::SetPrefetch { prefetch_id: own, size: 3 }) =
+        harness.take_oneway()
+    else {
         panic!("expected the consumer's window")
     };
-    let Request::SetPrefetch { prefetch_id: shared, size: 100_000 } = harness.take_oneway() else {
+    let Request::Queue(QueueRequest::SetPrefetch { prefetch_id: shared, size: 100_000 }) =
+        harness.take_oneway()
+    else {
         panic!("shared")
     };
-    let (token, Request::Consume(consume)) = harness.take_awaited() else { panic!("consume") };
+    let (token, Request::Queue(QueueRequest::Consume(consume))) = harness.take_awaited() else {
+        panic!("consume")
+    };
     assert_eq!(consume.prefetch_ids, [shared, own]);
     harness.reply_to(token, Reply::Subscribed);
     harness.next();
     harness.send(1, basic::Qos { prefetch_size: 0, prefetch_count: 7, global: true });
     harness.expect(1, basic::QosOk {});
     assert!(
-        matches!(harness.take_oneway(), Request::SetPrefetch { prefetch_id, size: 7 } if prefetch_id == shared)
+        matches!(harness.take_oneway(), Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size: 7 }) if prefetch_id == shared)
     );
     let no_ack = basic::Consume {
         queue: text("q"),
@@ -444,7 +459,9 @@ fn prefetch_applies_per_consumer_or_per_channel() {
     };
     harness.send(1, no_ack);
     harness.describe_queue();
-    let (token, Request::Consume(consume)) = harness.take_awaited() else { panic!("consume") };
+    let (token, Request::Queue(QueueRequest::Consume(consume))) = harness.take_awaited() else {
+        panic!("consume")
+    };
     assert!(consume.prefetch_ids.is_empty());
     harness.reply_to(token, Reply::Subscribed);
     harness.next();
@@ -457,7 +474,10 @@ fn consumer_tags_are_unique_and_generated_when_empty() {
     let mut harness = Harness::channel();
     harness.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
     harness.describe_queue();
-    harness.answer(|request| matches!(request, Request::Consume(_)), Reply::Subscribed);
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Consume(_))),
+        Reply::Subscribed,
+    );
     let Method::Basic(basic::Method::ConsumeOk(ok)) = harness.next() else { panic!("consume-ok") };
     assert!(ok.consumer_tag.to_text().starts_with("amq.ctag-"));
     let again = basic::Consume {
@@ -476,7 +496,7 @@ fn get_returns_a_message_and_the_remaining_count() {
     harness.send(1, basic::Get { queue: text("q"), ..basic::Get::default() });
     let pulled = Pulled { delivery: delivery(0, 5, &message("q", "x")), remaining: 4 };
     harness.answer(
-        |request| matches!(request, Request::Pull(pull) if pull.queue == "q" && !pull.no_ack),
+        |request| matches!(request, Request::Queue(QueueRequest::Pull(pull)) if pull.queue == "q" && !pull.no_ack),
         Reply::Pulled(Some(Box::new(pulled))),
     );
     let expected = basic::GetOk {
@@ -548,7 +568,9 @@ fn direct_reply_to_uses_a_per_channel_address() {
     };
     harness.send(1, consume.clone());
     let (token, request) = harness.take_awaited();
-    let Request::Subscribe(subscribe) = request else { panic!("{request:?}") };
+    let Request::Session(SessionRequest::Subscribe(subscribe)) = request else {
+        panic!("{request:?}")
+    };
     let address = subscribe.filter.as_literal().expect("one subject");
     assert!(address.is_inbox() && subscribe.exchange.is_shared() && !subscribe.durable);
     harness.reply_to(token, Reply::Subscribed);
@@ -576,7 +598,7 @@ fn direct_reply_to_uses_a_per_channel_address() {
     harness.send(1, basic::Consume { consumer_tag: text("s"), ..consume });
     harness.channel_error(1, 406, "PRECONDITION_FAILED - reply consumer already set");
     assert!(
-        matches!(harness.take_oneway(), Request::Unsubscribe(number) if number == subscribe.number)
+        matches!(harness.take_oneway(), Request::Session(SessionRequest::Unsubscribe(number)) if number == subscribe.number)
     );
 }
 
@@ -683,13 +705,16 @@ fn consumer_is_cancelled_when_its_channel_closed_before_it_started() {
     let (publish_token, _) = harness.take_awaited();
     harness.send(1, basic::Consume { queue: text("q"), no_ack: true, ..basic::Consume::default() });
     harness.describe_queue();
-    let (consume_token, Request::Consume(consume)) = harness.take_awaited() else {
+    let (consume_token, Request::Queue(QueueRequest::Consume(consume))) = harness.take_awaited()
+    else {
         panic!("consume")
     };
     harness.reply_to(publish_token, rejected(RequestError::NotFound));
     harness.channel_error(1, 404, "NOT_FOUND - no exchange 'amq.fanout' in vhost '/'");
     harness.reply_to(consume_token, Reply::Subscribed);
-    assert!(matches!(harness.take_oneway(), Request::Cancel(number) if number == consume.number));
+    assert!(
+        matches!(harness.take_oneway(), Request::Queue(QueueRequest::Cancel(number)) if number == consume.number)
+    );
     harness.nothing_sent();
 }
 
@@ -728,7 +753,7 @@ fn passive_declare_waits_for_earlier_publishes() {
         options: None,
     };
     harness.answer(
-        |request| matches!(request, Request::DescribeQueue(_)),
+        |request| matches!(request, Request::Queue(QueueRequest::Describe(_))),
         Reply::Queue(QueueStatus { declaration, ready: 1, consumers: 0 }),
     );
     harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 1, consumer_count: 0 });

@@ -8,7 +8,7 @@ use amqp_codec::{
 };
 use broker_api::{
     BindTarget, Binding, Declare, Declared, Delete, HeaderMatchMode, Notice, Protocol,
-    QueueDeclaration, QueueStatus, Reply, Request, RequestError,
+    QueueDeclaration, QueueRequest, QueueStatus, Reply, Request, RequestError,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -40,7 +40,7 @@ fn bind(queue: &str, exchange: &str, key: &str) -> queue::Bind {
 
 fn bound(request: Request) -> Binding {
     match request {
-        Request::Bind(binding) | Request::Unbind(binding) => binding,
+        Request::Queue(QueueRequest::Bind(binding) | QueueRequest::Unbind(binding)) => binding,
         other => panic!("a binding, not {other:?}"),
     }
 }
@@ -155,7 +155,9 @@ fn queue_declare_returns_counts() {
     harness.send(1, channel::Flow { active: true });
     harness.nothing_sent();
     let (token, request) = harness.take_awaited();
-    let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
+    let Request::Queue(QueueRequest::Declare(Declare::Queue(declaration))) = request else {
+        panic!("{request:?}")
+    };
     assert_eq!(declaration, QueueDeclaration { durable: true, ..queue_declaration("q") });
     harness.reply_to(token, declared(declaration, 5, 2));
     harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 5, consumer_count: 2 });
@@ -168,7 +170,9 @@ fn exclusive_queue_is_not_durable_and_empty_name_is_generated() {
     let mut harness = Harness::channel();
     harness.send(1, queue::Declare { exclusive: true, durable: true, ..declare("") });
     let (token, request) = harness.take_awaited();
-    let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
+    let Request::Queue(QueueRequest::Declare(Declare::Queue(declaration))) = request else {
+        panic!("{request:?}")
+    };
     assert!(declaration.exclusive && !declaration.durable);
     assert!(declaration.name.starts_with(b"amq.gen-"));
     let name = declaration.name.clone();
@@ -312,7 +316,7 @@ fn delete_and_unbind_succeed_when_the_resource_is_missing() {
     harness.expect(1, queue::DeleteOk { message_count: 0 });
     harness.send(1, exchange::Delete { exchange: text("x"), ..exchange::Delete::default() });
     harness.answer(
-        |request| matches!(request, Request::Delete(Delete::Exchange { name, .. }) if name == "x"),
+        |request| matches!(request, Request::Queue(QueueRequest::Delete(Delete::Exchange { name, .. })) if name == "x"),
         rejected(RequestError::NotFound),
     );
     harness.expect(1, exchange::DeleteOk {});
@@ -320,7 +324,7 @@ fn delete_and_unbind_succeed_when_the_resource_is_missing() {
         queue::Unbind { queue: text("q"), exchange: text("gone"), ..queue::Unbind::default() };
     harness.send(1, unbind);
     harness.answer(
-        |request| matches!(request, Request::DescribeExchange(_)),
+        |request| matches!(request, Request::Queue(QueueRequest::DescribeExchange(_))),
         rejected(RequestError::NotFound),
     );
     harness.expect(1, queue::UnbindOk {});
@@ -365,7 +369,9 @@ fn queue_arguments_become_options_and_are_compared() {
         queue::Declare { arguments, ..declare("q") }
     };
     harness.send(1, with(Value::I32(1000)));
-    let (token, Request::Declare(Declare::Queue(first))) = harness.take_awaited() else {
+    let (token, Request::Queue(QueueRequest::Declare(Declare::Queue(first)))) =
+        harness.take_awaited()
+    else {
         panic!("a queue")
     };
     assert_eq!(first.options().message_ttl_ms, Some(1000));
@@ -374,9 +380,15 @@ fn queue_arguments_become_options_and_are_compared() {
     // The same integer in another width is equivalent.
     harness.send(1, with(Value::I64(1000)));
     let different = || RequestError::DifferentQueue(Box::new(first.clone()));
-    harness.answer(|request| matches!(request, Request::Declare(_)), rejected(different()));
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Declare(_))),
+        rejected(different()),
+    );
     let status = QueueStatus { declaration: first.clone(), ready: 3, consumers: 1 };
-    harness.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Describe(_))),
+        Reply::Queue(status),
+    );
     harness.expect(1, queue::DeclareOk { queue: text("q"), message_count: 3, consumer_count: 1 });
     harness.send(1, with(Value::I32(999)));
     harness.answer(|_| true, rejected(different()));
@@ -393,7 +405,7 @@ fn reserved_names_are_rejected() {
     let mut harness = Harness::channel();
     harness.send(1, declare("amq.foo"));
     harness.answer(
-        |request| matches!(request, Request::DescribeQueue(_)),
+        |request| matches!(request, Request::Queue(QueueRequest::Describe(_))),
         rejected(RequestError::NotFound),
     );
     harness.channel_error(
@@ -406,8 +418,14 @@ fn reserved_names_are_rejected() {
     harness.send(1, declare("amq.gen-x"));
     let declaration = queue_declaration("amq.gen-x");
     let status = QueueStatus { declaration: declaration.clone(), ready: 1, consumers: 0 };
-    harness.answer(|request| matches!(request, Request::DescribeQueue(_)), Reply::Queue(status));
-    harness.answer(|request| matches!(request, Request::Declare(_)), declared(declaration, 1, 0));
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Describe(_))),
+        Reply::Queue(status),
+    );
+    harness.answer(
+        |request| matches!(request, Request::Queue(QueueRequest::Declare(_))),
+        declared(declaration, 1, 0),
+    );
     harness.expect(
         1,
         queue::DeclareOk { queue: text("amq.gen-x"), message_count: 1, consumer_count: 0 },
@@ -458,7 +476,9 @@ fn nowait_suppresses_the_reply_but_not_errors() {
     let mut harness = Harness::channel();
     harness.send(1, queue::Declare { nowait: true, ..declare("q") });
     let (token, request) = harness.take_awaited();
-    let Request::Declare(Declare::Queue(declaration)) = request else { panic!("{request:?}") };
+    let Request::Queue(QueueRequest::Declare(Declare::Queue(declaration))) = request else {
+        panic!("{request:?}")
+    };
     harness.reply_to(token, declared(declaration, 0, 0));
     harness.nothing_sent();
     harness.send(1, queue::Purge { nowait: true, ..queue::Purge::default() });
@@ -476,7 +496,7 @@ fn binding_filter_depends_on_the_exchange_type() {
     ] {
         harness.send(1, bind("q", kind, key));
         harness.answer(
-            |request| matches!(request, Request::DescribeExchange(name) if name == kind),
+            |request| matches!(request, Request::Queue(QueueRequest::DescribeExchange(name)) if name == kind),
             described(exchange_declaration(kind, kind)),
         );
         let (token, request) = harness.take_awaited();
@@ -491,8 +511,7 @@ fn binding_filter_depends_on_the_exchange_type() {
     harness.send(1, bind("q", "topic", "x"));
     harness.answer(|_| true, described(exchange_declaration("topic", "fanout")));
     let everything = Filter::everything(model::filter::WildcardScope::All);
-    let is_fanout =
-        |request: &Request| matches!(request, Request::Bind(b) if b.filter == everything);
+    let is_fanout = |request: &Request| matches!(request, Request::Queue(QueueRequest::Bind(b)) if b.filter == everything);
     harness.answer(is_fanout, Reply::Done);
     harness.expect(1, queue::BindOk {});
 }
@@ -540,7 +559,7 @@ fn exchanges_are_bound_and_unbound() {
     };
     harness.send(1, unbind);
     let (token, request) = harness.take_awaited();
-    assert!(matches!(&request, Request::Unbind(_)));
+    assert!(matches!(&request, Request::Queue(QueueRequest::Unbind(_))));
     assert_eq!(bound(request), binding, "the same binding");
     harness.reply_to(token, Reply::Done);
     harness.expect(1, exchange::UnbindOk {});
@@ -591,7 +610,9 @@ fn exchange_is_declared_with_its_type() {
     };
     harness.send(1, declare);
     let (token, request) = harness.take_awaited();
-    let Request::Declare(Declare::Exchange(declaration)) = request else { panic!("{request:?}") };
+    let Request::Queue(QueueRequest::Declare(Declare::Exchange(declaration))) = request else {
+        panic!("{request:?}")
+    };
     assert_eq!((&declaration.name[..], &declaration.kind[..]), (&b"logs"[..], &b"topic"[..]));
     assert!(declaration.internal && !declaration.builtin);
     harness.reply_to(token, Reply::Declared(Declared::Exchange));

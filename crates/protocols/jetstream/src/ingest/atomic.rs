@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     NewRecord, PartitionRef, Reply, Request, StreamOptions, TargetPartition, WRITE_BYTES_MAX,
-    WriteRecords, WriteTarget, detach_record, detached_address,
+    WriteRecords, WriteRequest, WriteTarget, detach_record, detached_address,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -135,7 +135,10 @@ impl Batches {
         if is_last {
             let target = WriteTarget::Publish(Some(batch.partition));
             let write = WriteRecords { target, records: batch.records, checkpoint: None };
-            return Ok(Next::Request(Request::WriteRecords(Box::new(write)), Step::Commit(id, to)));
+            return Ok(Next::Request(
+                Request::Write(WriteRequest::Records(Box::new(write))),
+                Step::Commit(id, to),
+            ));
         }
         self.0.insert(id, Batch { deadline, ..batch });
         respond(cx, to, Bytes::new());

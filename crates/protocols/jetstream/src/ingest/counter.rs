@@ -4,8 +4,8 @@
 //! last one. If another connection was faster, the increment starts again.
 
 use broker_api::{
-    AckLevel, GetRecords, Publish, RecordSelector, Reply, Request, RequestError, StreamOptions,
-    StreamViolation, StreamWrite, TargetPartition,
+    AckLevel, GetRecords, Publish, ReadRequest, RecordSelector, Reply, Request, RequestError,
+    StreamOptions, StreamViolation, StreamWrite, TargetPartition,
 };
 use model::filter::Filter;
 use model::record::Address;
@@ -87,7 +87,7 @@ fn read(mut step: Box<Step>) -> Next<super::Step> {
         max_bytes: u64::MAX,
         direct: false,
     };
-    Next::Request(Request::GetRecords(get), super::Step::Counter(step))
+    Next::Request(Request::Read(ReadRequest::Records(get)), super::Step::Counter(step))
 }
 
 /// Stores the sum of the increment and the last total, which is at `offset`.

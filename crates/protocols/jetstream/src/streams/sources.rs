@@ -2,7 +2,7 @@
 
 use broker_api::{
     CONSUMER_FILTERS_MAX, ConsumerStart, FIND_MIRROR, REFRESH_SOURCES, Reply, Request, SOURCES_MAX,
-    SOURCES_SERVICE, ServiceCall, StreamDetails, StreamSource, StreamSources,
+    SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDetails, StreamSource, StreamSources,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -271,7 +271,7 @@ pub(super) fn has_origins(details: &StreamDetails) -> bool {
 fn call(operation: &'static str, value: Bytes) -> Request {
     let (service, operation) = (SOURCES_SERVICE.into(), operation.into());
     let record = Record { value: Some(value), ..Record::default() };
-    Request::CallService(Box::new(ServiceCall { service, operation, record }))
+    Request::Service(ServiceRequest::Call(Box::new(ServiceCall { service, operation, record })))
 }
 
 /// Returns the request that applies the definitions of streams and reports their progress.

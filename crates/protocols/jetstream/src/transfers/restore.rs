@@ -4,9 +4,9 @@
 //! sealed. A restore that fails deletes it.
 
 use broker_api::{
-    Alter, ConsumerError, ConsumerOperation, Declare, Declared, Delete, FoundRecord, NewRecord,
-    PartitionRef, Reply, Request, RequestError, StreamDeclaration, StreamOptions, StreamRef,
-    WriteRecords, WriteTarget,
+    Alter, ConsumerError, ConsumerOperation, Declared, FoundRecord, NewRecord, PartitionRef, Reply,
+    Request, RequestError, StreamDeclaration, StreamOptions, StreamRef, StreamRequest,
+    WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -161,7 +161,7 @@ impl Restore {
             deferred: None,
             has_trailer: false,
         };
-        Ok((Box::new(restore), Request::Declare(Declare::Stream(check))))
+        Ok((Box::new(restore), Request::Stream(StreamRequest::Declare(check))))
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -173,7 +173,7 @@ impl Restore {
 
     /// Returns the request that deletes the incomplete stream, if there is one.
     pub(super) fn cleanup(&self) -> Option<Request> {
-        Some(Request::Delete(Delete::Stream(StreamRef::Id(self.id?))))
+        Some(Request::Stream(StreamRequest::Delete(StreamRef::Id(self.id?))))
     }
 
     fn request(&mut self, request: Request, stage: Stage) -> Progress {
@@ -202,14 +202,14 @@ impl Restore {
         let (filters, options) = (Some(filters), Some(options));
         let alter =
             Alter { stream: StreamRef::Id(id), retention, filters, options, dry_run: false };
-        self.request(Request::Alter(alter), Stage::Activate)
+        self.request(Request::Stream(StreamRequest::Alter(alter)), Stage::Activate)
     }
 
     /// Continues with the broker's reply.
     pub(super) fn resume(&mut self, cx: &mut Context<'_, '_>, reply: Reply) -> Progress {
         match (std::mem::replace(&mut self.stage, Stage::Store), reply) {
             (Stage::Validate, Reply::Declared(_)) => {
-                let create = Request::Declare(Declare::Stream(self.inactive_declaration()));
+                let create = Request::Stream(StreamRequest::Declare(self.inactive_declaration()));
                 self.request(create, Stage::Create)
             }
             (Stage::Create, Reply::Declared(Declared::Stream(status))) => {
@@ -324,7 +324,11 @@ impl Restore {
     fn copy(&self, records: Vec<NewRecord>, end: Option<u64>) -> Option<Request> {
         let partition = PartitionRef { stream: StreamRef::Id(self.id?), partition: 0 };
         let target = WriteTarget::Copy { partition, end };
-        Some(Request::WriteRecords(Box::new(WriteRecords { target, records, checkpoint: None })))
+        Some(Request::Write(WriteRequest::Records(Box::new(WriteRecords {
+            target,
+            records,
+            checkpoint: None,
+        }))))
     }
 }
 

@@ -3,8 +3,8 @@
 //! The archive has the records that existed at the request and still exist when their page is read.
 
 use broker_api::{
-    ConsumerError, ConsumerOperation, GetRecords, RecordBound, RecordSelector, Reply, Request,
-    RequestError,
+    ConsumerError, ConsumerOperation, GetRecords, ReadRequest, RecordBound, RecordSelector, Reply,
+    Request, RequestError,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -114,14 +114,14 @@ impl Snapshot {
     }
 
     fn get(&self, selector: RecordSelector) -> Request {
-        Request::GetRecords(GetRecords {
+        Request::Read(ReadRequest::Records(GetRecords {
             stream: self.stream.stream_ref(),
             partition: self.stream.partition(),
             selector,
             batch: Some(PAGE_RECORDS),
             max_bytes: self.page_bytes as u64,
             direct: false,
-        })
+        }))
     }
 
     /// Reads the next page, or ends the archive.

@@ -5,7 +5,7 @@
 //! reply    [DescribeConfigs response, version 4]
 //! ```
 
-use broker_api::{CoordinatorCommand, Operation, Reply, Request, RequestError};
+use broker_api::{CoordinatorCommand, Operation, Reply, Request, RequestError, ServiceRequest};
 use bytes::Bytes;
 use kafka_codec::messages::describe_configs_response::DescribeConfigsResult;
 use kafka_codec::messages::incremental_alter_configs_request::{
@@ -76,7 +76,12 @@ impl Command {
         };
         let command = [&[self.verb as u8][..], &request.encode(COMMAND_VERSION)].concat().into();
         let coordinator = SETTINGS_MODULE.into();
-        Request::Coordinator(CoordinatorCommand { coordinator, key, operation, command })
+        Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
+            coordinator,
+            key,
+            operation,
+            command,
+        }))
     }
 
     pub(crate) fn parse(command: &Bytes) -> Option<Self> {

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use broker_api::{
-    Authenticate, Close, LeafLinkRequest, Node, Now, OpenLeafLink, Outbox, Reply, Request,
-    RequestError,
+    AccessRequest, Authenticate, Close, LeafLinkRequest, Node, Now, OpenLeafLink, Outbox, Reply,
+    Request, RequestError, SessionRequest,
 };
 use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
@@ -184,7 +184,7 @@ impl LeafLinkSession {
         let name =
             format!("remote {}", self.dialed.as_ref().map_or("", |dialed| dialed.options.label));
         self.stage = Stage::Opening;
-        out.send_request(OPEN, Request::Link(self.open_request(name.clone(), name)));
+        out.send_request(OPEN, SessionRequest::Link(self.open_request(name.clone(), name)));
     }
 
     fn open_request(&self, name: String, cluster: String) -> Box<LeafLinkRequest> {
@@ -255,7 +255,8 @@ impl LeafLinkSession {
             return Err(self.violation("Authorization Violation"));
         };
         self.stage = Stage::Opening;
-        let request = Request::Authenticate(Authenticate::new(credentials, client));
+        let request =
+            Request::Access(AccessRequest::Authenticate(Authenticate::new(credentials, client)));
         out.send_request(AUTHENTICATE, request);
         Ok(())
     }
@@ -266,7 +267,7 @@ impl LeafLinkSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         if let (Reply::Authenticated(_), Some(open)) = (reply, self.open_request.take()) {
-            out.send_request(OPEN, Request::Link(open));
+            out.send_request(OPEN, SessionRequest::Link(open));
             return Ok(());
         }
         let is_full = matches!(reply, Reply::Error(RequestError::Limit(_)));

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use broker_api::{
     AckLevel, Close, LeafLinkRequest, Now, Outbox, Reply, Request, RequestError, RequestId,
+    SessionRequest,
 };
 use bytes::Bytes;
 use jetstream::{
@@ -68,7 +69,10 @@ impl LeafLinkSession {
             // A change of the weight can follow before the reply, and repeats the id. The replies
             // are only counted, so that does no harm.
             let id = RequestId(FIRST_SUBSCRIBE + u64::from(subscribe.number));
-            out.send_request(id, Request::Link(Box::new(LeafLinkRequest::Subscribe(subscribe))));
+            out.send_request(
+                id,
+                SessionRequest::Link(Box::new(LeafLinkRequest::Subscribe(subscribe))),
+            );
         }
         Ok(())
     }

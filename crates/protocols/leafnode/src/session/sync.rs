@@ -5,7 +5,7 @@
 
 use broker_api::{
     Message, Outbox, Reply, Request, RequestId, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE,
-    SYNC_SERVICE, SendRetained, ServiceCall, Subscribe,
+    SYNC_SERVICE, SendRetained, ServiceCall, ServiceRequest, SessionRequest, Subscribe,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -46,7 +46,7 @@ impl LeafLinkSession {
         if self.is_uplink()
             && let Ok(filter) = Filter::nats(format!("{SYNC_REQUEST}.*").as_bytes())
         {
-            out.send_oneway(Request::Subscribe(Subscribe {
+            out.send_oneway(SessionRequest::Subscribe(Subscribe {
                 number: SUBSCRIPTION,
                 exchange: Exchange::named(SYNC_EXCHANGE),
                 filter,
@@ -86,7 +86,7 @@ impl LeafLinkSession {
             self.sync_calls += 1;
             let (service, operation) = (SYNC_SERVICE.into(), Bytes::new());
             let call = Box::new(ServiceCall { service, operation, record: record() });
-            out.send_request(RequestId(FIRST_SYNC_CALL + id), Request::CallService(call));
+            out.send_request(RequestId(FIRST_SYNC_CALL + id), ServiceRequest::Call(call));
         } else if let Some(id) =
             id_after(RESPONSE_PREFIX, &message.subject).filter(|_| self.is_uplink())
             && let Ok(subject) = Subject::from_tokens([SYNC_RESPONSE, &id.to_string()])

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    ClientRules, Close, ConnId, Input, Node, Now, Outbox, Peer, Protocol, Reply, Request,
-    RequestId, Session,
+    AccessRequest, ClientRules, Close, ConnId, Input, Node, Now, Outbox, Peer, Protocol, Reply,
+    Request, RequestId, Session, SessionRequest,
 };
 use bytes::{Bytes, BytesMut};
 use mqtt::Mqtt;
@@ -52,13 +52,14 @@ fn quic_stream_inherits_the_first_streams_client() {
     let mut bytes = BytesMut::from(PINGREQ);
     stream.handle(NOW(), Input::Bytes(&mut bytes), &mut out).unwrap();
     assert!(out.take_pause() && bytes == PINGREQ, "input waits until the session is attached");
-    let (token, Request::Authenticate(login)) = take_request(&mut out) else {
+    let (token, Request::Access(AccessRequest::Authenticate(login))) = take_request(&mut out)
+    else {
         panic!("expected an authentication request")
     };
     assert_eq!(login.client, "c");
     let authenticated = Reply::Authenticated(broker_api::Authenticated::default());
     stream.handle(NOW(), Input::Reply(token, authenticated), &mut out).unwrap();
-    let (token, Request::AttachSession(claim)) = take_request(&mut out) else {
+    let (token, Request::Session(SessionRequest::Attach(claim))) = take_request(&mut out) else {
         panic!("expected an attach request")
     };
     assert_eq!(
@@ -94,10 +95,19 @@ fn quic_stream_skips_auto_subscribe_and_connection_events() {
         let login = token(input(Input::Bytes(&mut begins.into())));
         let claim = token(input(Input::Reply(login, Reply::Authenticated(Default::default()))));
         let automatic = input(Input::Reply(claim, attached()));
-        assert_eq!(automatic.iter().any(|(_, r)| matches!(r, Request::Subscribe(_))), is_first);
+        assert_eq!(
+            automatic
+                .iter()
+                .any(|(_, r)| matches!(r, Request::Session(SessionRequest::Subscribe(_)))),
+            is_first
+        );
         assert_eq!(automatic.is_empty(), !is_first);
         let left = input(Input::End);
-        assert_eq!(matches!(left[..], [(None, Request::DetachSession(_))]), !is_first, "{left:?}");
+        assert_eq!(
+            matches!(left[..], [(None, Request::Session(SessionRequest::Detach(_)))]),
+            !is_first,
+            "{left:?}"
+        );
     }
 }
 

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Close, ConnId, Credentials, Delivery, DeliveryTag, Expiry, Handover, Input, Matched, Message,
-    Node, Notice, Now, Outbox, PartitionOffset, Peer, Published, Reply, Request, RequestId,
-    Session as _, SessionAttached, StartPosition, StreamRef,
+    AccessRequest, Close, ConnId, Credentials, Delivery, DeliveryTag, Expiry, Handover, Input,
+    Matched, Message, Node, Notice, Now, Outbox, PartitionOffset, Peer, Published, ReadRequest,
+    Reply, Request, RequestId, Session as _, SessionAttached, SessionRequest, StartPosition,
+    StreamRef, WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
@@ -144,7 +145,7 @@ impl Script {
         let dropped = self.out.dropped.drain(..);
         output.extend(dropped.map(|message| format!("drop {}", show_address(&message.address))));
         for (token, request) in self.out.requests.drain(..) {
-            if let Request::DetachSession(release) = request {
+            if let Request::Session(SessionRequest::Detach(release)) = request {
                 output.push(format!("detach {}", show_release(&release)));
                 self.handover = release.handover;
                 self.pending.extend(token);
@@ -497,7 +498,7 @@ fn show_release(release: &broker_api::DetachSession) -> String {
 )]
 fn show_request(request: &Request) -> String {
     match request {
-        Request::AttachSession(claim) => {
+        Request::Session(SessionRequest::Attach(claim)) => {
             let name = String::from_utf8_lossy(&claim.name);
             let clean = if claim.clean { " clean" } else { "" };
             let will = claim.will.as_ref().map_or_else(String::new, |will| {
@@ -506,7 +507,7 @@ fn show_request(request: &Request) -> String {
             let (expiry, window) = (show_expiry(claim.expiry), claim.window);
             format!("attach {name}{clean} {expiry} window={window}{will}")
         }
-        Request::Authenticate(login) => match &login.credentials {
+        Request::Access(AccessRequest::Authenticate(login)) => match &login.credentials {
             Credentials::Sasl { mechanism, message } => {
                 let mechanism = String::from_utf8_lossy(mechanism);
                 format!("login {mechanism}:{}", String::from_utf8_lossy(&message.0))
@@ -515,12 +516,12 @@ fn show_request(request: &Request) -> String {
             other => format!("login {other:?}"),
         },
         Request::Publish(publish) => format!("publish {}", show_published(publish)),
-        Request::PublishSystem(publish) => {
+        Request::Write(WriteRequest::PublishSystem(publish)) => {
             let payload = publish.record.payload();
             let payload = String::from_utf8_lossy(&payload);
             format!("system {} {payload}", show_address(&publish.to))
         }
-        Request::Subscribe(own) => {
+        Request::Session(SessionRequest::Subscribe(own)) => {
             let filter = own.filter.to_mqtt().expect("an MQTT filter");
             let mut output = format!("subscribe {} ", own.number);
             if let Some(exchange) = own.exchange.name() {
@@ -540,9 +541,9 @@ fn show_request(request: &Request) -> String {
             let _ = write!(output, " {:?}", own.send_retained);
             output
         }
-        Request::Unsubscribe(number) => format!("unsubscribe {number}"),
-        Request::Reread(reread) => format!("reread {:?}", reread.offsets),
-        Request::Tail(follow) => {
+        Request::Session(SessionRequest::Unsubscribe(number)) => format!("unsubscribe {number}"),
+        Request::Read(ReadRequest::Reread(reread)) => format!("reread {:?}", reread.offsets),
+        Request::Read(ReadRequest::Tail(follow)) => {
             let StreamRef::Name(stream) = &follow.stream else { panic!("expected a stream name") };
             let stream = String::from_utf8_lossy(stream);
             let from = match &follow.from {
@@ -555,7 +556,7 @@ fn show_request(request: &Request) -> String {
             };
             format!("tail {} {stream} {} {from}", follow.number, follow.filter)
         }
-        Request::PutSessionState(remember) => {
+        Request::Session(SessionRequest::PutState(remember)) => {
             let row = |(key, value): &(Bytes, Option<Bytes>)| {
                 let sign = if value.is_some() { '+' } else { '-' };
                 let end = value.as_ref().filter(|_| key[0] == b'o').map_or("", |value| {
@@ -567,7 +568,7 @@ fn show_request(request: &Request) -> String {
             let source = if remember.uses_reserve { " from reserve" } else { "" };
             format!("state {}{source}", rows.join(" "))
         }
-        Request::Settle(settle) => {
+        Request::Session(SessionRequest::Settle(settle)) => {
             let places: Vec<_> = settle.tags.iter().map(|tag| tag.offset.to_string()).collect();
             let how =
                 if settle.outcome == broker_api::Settlement::Ack { "settle" } else { "return" };

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{Close, Now, Outbox, Reply, Request, RequestError, RequestId, ServiceCall};
+use broker_api::{Close, Now, Outbox, Reply, RequestError, RequestId, ServiceCall, ServiceRequest};
 use bytes::Bytes;
 use jetstream::Response;
 use model::filter::Filter;
@@ -106,7 +106,7 @@ impl Mq9Calls {
         let id = RequestId(ID_BIT | self.last_id);
         self.calls.insert(id, call);
         let call = ServiceCall { service: Bytes::from_static(b"mq9"), operation, record };
-        out.send_request(id, Request::CallService(Box::new(call)));
+        out.send_request(id, ServiceRequest::Call(Box::new(call)));
     }
 
     fn finish(&mut self, id: RequestId) -> Option<Call> {

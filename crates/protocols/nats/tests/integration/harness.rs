@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     Close, ConnId, Delivery, Input, Matched, Message, Node, Now, Outbox, Peer, Protocol, Published,
-    Reply, Request, RequestError, RequestId, Session, Subscribe,
+    Reply, Request, RequestError, RequestId, Session, SessionRequest, Subscribe,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
@@ -268,20 +268,22 @@ impl TestBroker {
         self.replies += usize::from(token.is_some());
         let error = self.reject_with.clone();
         let reply = match request {
-            Request::Subscribe(_) | Request::Publish(_) if error.is_some() => {
+            Request::Session(SessionRequest::Subscribe(_)) | Request::Publish(_)
+                if error.is_some() =>
+            {
                 Reply::Error(error.expect("just seen"))
             }
-            Request::Subscribe(subscribe) => {
+            Request::Session(SessionRequest::Subscribe(subscribe)) => {
                 self.subscriptions
                     .retain(|(owner, old)| (*owner, old.number) != (conn, subscribe.number));
                 self.subscriptions.push((conn, subscribe));
                 Reply::Subscribed
             }
-            Request::Unsubscribe(number) => {
+            Request::Session(SessionRequest::Unsubscribe(number)) => {
                 self.subscriptions.retain(|(owner, old)| (*owner, old.number) != (conn, number));
                 Reply::Done
             }
-            Request::LimitSubscription { .. } => Reply::Done,
+            Request::Session(SessionRequest::LimitSubscription { .. }) => Reply::Done,
             Request::Publish(publish) => {
                 self.published.push((publish.to.clone(), publish.record.clone()));
                 let message = Arc::new(Message::new(publish.to, publish.record, Some(conn)));

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Declare, Durability, FindPartition, PartitionOffset, PartitionRef, Reply, Request, Retention,
-    SYNC_SERVICE, ServiceCall, StartPosition, StreamDeclaration, StreamOptions, StreamRef, Tail,
-    TailBatch, TargetPartition,
+    Durability, FindPartition, PartitionOffset, PartitionRef, ReadRequest, Reply, Request,
+    Retention, SYNC_SERVICE, ServiceCall, StartPosition, StreamDeclaration, StreamOptions,
+    StreamRef, StreamRequest, Tail, TailBatch, TargetPartition, WriteRequest,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -395,7 +395,7 @@ impl Hub {
             from: start,
         };
         let reply = tokio::select! {
-            reply = client.send(Request::Tail(tail)) => reply,
+            reply = client.send(Request::Read(ReadRequest::Tail(tail))) => reply,
             () = caller.disconnected() => return Ok(Bytes::new()),
             () = tokio::time::sleep(DOWNLOAD_WAIT) => {
                 return Ok(frame::encode(&ResponseHead::Records(from, 0), []));
@@ -445,7 +445,8 @@ impl Tenant {
                 options: StreamOptions::default(),
                 dry_run: false,
             };
-            let created = self.client.send(Request::Declare(Declare::Stream(declaration))).await;
+            let created =
+                self.client.send(Request::Stream(StreamRequest::Declare(declaration))).await;
             target = target_of(&self.client, site).await?;
             if let Some(error) = created.err().filter(|_| target.is_default) {
                 return Err(CopyError::other(format_args!(
@@ -511,7 +512,7 @@ fn probe_subject(site: &str) -> Result<Subject, CopyError> {
 /// Returns the partition that stores the records of a site.
 async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, CopyError> {
     let find = FindPartition { to: Address::shared(probe_subject(site)?), key: None };
-    let reply = client.send(Request::FindPartition(find)).await;
+    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await;
     let Reply::Partition(target) = reply.map_err(CopyError::of("find the site's stream"))? else {
         return Err(CopyError::unexpected_reply());
     };

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Alter, Declare, Durability, REFRESH_SOURCES, Request, Retention, SOURCES_SERVICE, ServiceCall,
-    StreamDeclaration, StreamOptions, StreamRef, StreamSource, StreamSources,
+    Alter, Durability, REFRESH_SOURCES, Request, Retention, SOURCES_SERVICE, ServiceCall,
+    ServiceRequest, StreamDeclaration, StreamOptions, StreamRef, StreamRequest, StreamSource,
+    StreamSources,
 };
 use futures_util::FutureExt;
 use model::filter::Filter;
@@ -193,7 +194,8 @@ async fn follow_partitions(uplink: Uplink, settings: SiteSettings, mut sources: 
                     operation: REFRESH_SOURCES.into(),
                     record: Record { value, ..Record::default() },
                 };
-                let reply = client.send(Request::CallService(Box::new(refresh))).await;
+                let reply =
+                    client.send(Request::Service(ServiceRequest::Call(Box::new(refresh)))).await;
                 reply.map_err(CopyError::of("start the sources"))?;
             }
             Ok::<_, CopyError>(count)
@@ -326,14 +328,14 @@ async fn put_stream(
         return Ok(());
     }
     let request = match is_new {
-        true => Request::Declare(Declare::Stream(StreamDeclaration { filters, ..new })),
-        false => Request::Alter(Alter {
+        true => Request::Stream(StreamRequest::Declare(StreamDeclaration { filters, ..new })),
+        false => Request::Stream(StreamRequest::Alter(Alter {
             stream: StreamRef::Name(name.into()),
             retention: new.retention,
             filters: (filters != new.filters).then_some(filters),
             options: Some(new.options),
             dry_run: false,
-        }),
+        })),
     };
     // The change takes effect at once, and a rejection is answered before a later read. Its commit is
     // not awaited, because the workers of a single node are not running yet.

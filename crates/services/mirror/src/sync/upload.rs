@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use broker_api::{
     FoundRecord, FoundRecords, GetRecords, PartitionOffset, PartitionRef, PurgeSelector,
-    PurgeStream, RecordBound, RecordSelector, Reply, Request, StartPosition, StreamDetails,
-    StreamRef, Tail,
+    PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request, StartPosition,
+    StreamDetails, StreamRef, Tail, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::{Deserialize, Serialize};
@@ -446,7 +446,7 @@ impl Uploader {
             max_bytes: bytes as u64,
             direct: false,
         };
-        let reply = self.uplink.client.send(Request::GetRecords(get)).await;
+        let reply = self.uplink.client.send(Request::Read(ReadRequest::Records(get))).await;
         let Reply::Records(found) = reply.map_err(CopyError::of("read the sync buffer"))? else {
             return Err(CopyError::unexpected_reply());
         };
@@ -505,7 +505,9 @@ impl Uploader {
         if retention.discard_new && is_half_full && contents.first < lowest {
             let selector = PurgeSelector::Below(Some(lowest.min(contents.end)));
             let purge = PurgeStream { stream: self.buffer_ref(), partition: 0, selector };
-            if let Err(error) = self.uplink.client.send(Request::PurgeStream(purge)).await {
+            if let Err(error) =
+                self.uplink.client.send(Request::Write(WriteRequest::Purge(purge))).await
+            {
                 tracing::debug!("failed to remove uploaded records from the sync buffer: {error}");
             }
         }
@@ -526,7 +528,7 @@ impl Uploader {
                 from: StartPosition::Offsets(vec![offset]),
                 known_partitions: None,
             };
-            self.uplink.client.send(Request::Tail(tail)).await
+            self.uplink.client.send(Request::Read(ReadRequest::Tail(tail))).await
         };
         let is_saved = self.saved.as_ref().is_none_or(|(stored, _)| stored.value == self.totals);
         let is_idle = is_saved && self.settings.schedule == Schedule::default();

@@ -12,7 +12,7 @@ use admin_api::MailboxPriority as Priority;
 use broker_api::{
     AckOutcome, Acknowledgement, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
     ConsumerOutput, ConsumerRequest, ConsumerStart, ConsumerStatus, Inbox, PullRequest, PutMode,
-    Reply, Request, RequestError, SendRetained, Subscribe, is_delivered_alone,
+    Reply, Request, RequestError, SendRetained, SessionRequest, Subscribe, is_delivered_alone,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -117,7 +117,7 @@ impl Puller {
             send_retained: SendRetained::Never,
             options_blob: Bytes::new(),
         };
-        client.send(Request::Subscribe(subscribe)).await?;
+        client.send(Request::Session(SessionRequest::Subscribe(subscribe))).await?;
         Ok(Self { client, inbox })
     }
 

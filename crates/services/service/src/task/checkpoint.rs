@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::LocalClient;
 use broker_api::{
     Checkpoint, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError, StreamRef,
-    WriteRecords, WriteTarget,
+    WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 
@@ -41,7 +41,7 @@ impl CheckpointStore {
     ) -> Result<(Self, Option<Bytes>), TaskError> {
         let key = Bytes::from(key);
         let read = ReadCheckpoint { partition: partition.clone(), key: key.clone() };
-        let reply = client.send(Request::ReadCheckpoint(read)).await;
+        let reply = client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await;
         let reply = reply.map_err(|error| TaskError::failed("read the checkpoint", error))?;
         let Reply::Checkpoint(stored) = reply else { return Err(TaskError::unexpected_reply()) };
         let version = stored.as_ref().map_or(0, |stored| stored.version);
@@ -66,7 +66,8 @@ impl CheckpointStore {
         };
         let target = WriteTarget::Publish(Some(self.partition.clone()));
         let write = WriteRecords { target, records, checkpoint: Some(checkpoint) };
-        let reply = self.client.send(Request::WriteRecords(Box::new(write))).await?;
+        let reply =
+            self.client.send(Request::Write(WriteRequest::Records(Box::new(write)))).await?;
         let Reply::Written(written) = reply else { return Err(RequestError::UnknownOutcome) };
         self.version = written.checkpoint_version;
         Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::{Backoff, LocalClient, ServiceContext, now_ms};
 use admin_api::{StreamTaskState, StreamTaskStatus};
-use broker_api::{GetRecords, RecordBound, RecordSelector, Reply, Request, StreamRef};
+use broker_api::{GetRecords, ReadRequest, RecordBound, RecordSelector, Reply, Request, StreamRef};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use tokio::sync::Notify;
@@ -181,7 +181,8 @@ async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
             max_bytes: 1,
             direct: false,
         };
-        let Ok(Reply::Records(found)) = cursor.client.request(Request::GetRecords(get)).await
+        let Ok(Reply::Records(found)) =
+            cursor.client.request(Request::Read(ReadRequest::Records(get))).await
         else {
             return None;
         };

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::{LocalClient, PendingReply};
 use broker_api::{
-    Consumption, GetRecords, InspectStreams, PartitionOffset, RecordBound, RecordSelector, Reply,
-    Request, RequestError, StartPosition, StreamDetail, StreamDetails, StreamRef, StreamSelector,
-    StreamStatus, Tail,
+    Consumption, GetRecords, InspectStreams, PartitionOffset, ReadRequest, RecordBound,
+    RecordSelector, Reply, Request, RequestError, StartPosition, StreamDetail, StreamDetails,
+    StreamRef, StreamRequest, StreamSelector, StreamStatus, Tail,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -289,13 +289,13 @@ impl StreamReader {
             partition: partition as u32,
             offset: self.partitions[partition].next,
         };
-        self.client.send(Request::Tail(Tail {
+        self.client.send(Request::Read(ReadRequest::Tail(Tail {
             number: 0,
             stream: StreamRef::Id(self.id),
             filter: self.input.filter.clone(),
             from: StartPosition::Offsets(partitions.map(position).collect()),
             known_partitions: Some(self.partitions.len() as u32),
-        }))
+        })))
     }
 
     /// Buffers the records of a reply. The buffers of the requested partitions are empty.
@@ -350,7 +350,7 @@ impl StreamReader {
             max_bytes: 1,
             direct: false,
         };
-        let reply = self.client.send(Request::GetRecords(get)).await;
+        let reply = self.client.send(Request::Read(ReadRequest::Records(get))).await;
         let Reply::Records(found) = reply.map_err(|error| self.failed(error))? else {
             return Err(TaskError::unexpected_reply());
         };
@@ -379,7 +379,9 @@ async fn inspect(
     selector: StreamSelector,
 ) -> Result<Vec<StreamDetails>, RequestError> {
     let request = InspectStreams { selector, detail: StreamDetail::Bounds };
-    let Reply::StreamDetails(page) = client.send(Request::InspectStreams(request)).await? else {
+    let Reply::StreamDetails(page) =
+        client.send(Request::Read(ReadRequest::Inspect(request))).await?
+    else {
         return Err(RequestError::UnknownOutcome);
     };
     Ok(page.partitions)
@@ -406,7 +408,8 @@ pub async fn origin_id(client: &LocalClient) -> Result<[u8; 16], TaskError> {
 async fn describe_stream(client: &LocalClient, name: &str) -> Result<StreamStatus, TaskError> {
     let failed = |error| TaskError::failed(format!("open stream {name}"), error);
     let streams = Some(vec![StreamRef::Name(Bytes::from(name.to_owned()))]);
-    let reply = client.send(Request::DescribeStreams { streams, create: false }).await;
+    let reply =
+        client.send(Request::Stream(StreamRequest::Describe { streams, create: false })).await;
     let Reply::Streams(mut found) = reply.map_err(failed)? else {
         return Err(TaskError::unexpected_reply());
     };

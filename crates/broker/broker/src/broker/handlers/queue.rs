@@ -39,7 +39,7 @@ use crate::routing::target::hash;
 use crate::sessions::Sessions;
 
 impl BrokerState {
-    /// Handles `Request::Cancel`. A client that waits for the reply still accepts deliveries, so it
+    /// Handles `QueueRequest::Cancel`. A client that waits for the reply still accepts deliveries, so it
     /// first gets the messages that have left the queue for its consumer (ADR 96).
     pub(crate) fn cancel_request(
         &mut self,

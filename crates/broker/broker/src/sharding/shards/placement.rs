@@ -1,7 +1,7 @@
 //! Decides which streams are spread, chooses the shards of new partitions, and derives what routers
 //! and data shards must learn from a write of the catalog.
 
-use broker_api::{Request, ShardId, StreamPlacement, WriteTarget};
+use broker_api::{Request, ShardId, StreamPlacement, WriteRequest, WriteTarget};
 use bytes::Bytes;
 use catalog::{Catalog, Stream, StreamRow};
 use storage::{LogId, Op};
@@ -167,8 +167,8 @@ fn distribute(placed: &[ShardId], total: usize, loads: &[(ShardId, u64)]) -> Vec
 /// Returns `true` for a write whose records go on to subscribers and queues. A router and the
 /// kernels must agree on these, because the home authorizes them before it returns them.
 pub fn is_routed_write(request: &Request) -> bool {
-    matches!(request, Request::Publish(_) | Request::Append(_))
-        || matches!(request, Request::WriteRecords(write) if matches!(write.target, WriteTarget::Publish(_)))
+    matches!(request, Request::Publish(_) | Request::Write(WriteRequest::Append(_)))
+        || matches!(request, Request::Write(WriteRequest::Records(write)) if matches!(write.target, WriteTarget::Publish(_)))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use broker::{
 use broker_api::{
     AckLevel, AttachSession, ConnId, Coordinator, Delivery, DeliveryTag, Expiry, Message, Node,
     Notice, Now, Peer, Protocol, Publish, Reply, Request, RequestId, RoundTrips, SendRetained,
-    Session, SessionAttached, StreamDeclaration, Subscribe,
+    Session, SessionAttached, SessionRequest, StreamDeclaration, Subscribe,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -271,14 +271,14 @@ impl TestBroker {
     }
 
     /// Sends a request and runs until idle. Returns the reply if one has arrived.
-    pub fn request(&mut self, conn: ConnId, request: Request) -> Option<Reply> {
-        let request_id = self.start(conn, request);
+    pub fn request(&mut self, conn: ConnId, request: impl Into<Request>) -> Option<Reply> {
+        let request_id = self.start(conn, request.into());
         self.run_until_idle();
         self.sink.replies.remove(&request_id)
     }
 
     /// Sends a request without handling the resulting events. Returns the request id.
-    pub fn start(&mut self, conn: ConnId, request: Request) -> u64 {
+    pub fn start(&mut self, conn: ConnId, request: impl Into<Request>) -> u64 {
         self.last_request_id += 1;
         self.sink.worker = conn.worker;
         let dispatcher = &mut self.dispatchers[usize::from(conn.worker)];
@@ -286,7 +286,7 @@ impl TestBroker {
             self.now,
             conn,
             Some(RequestId(self.last_request_id)),
-            self.sink.pass(request),
+            self.sink.pass(request.into()),
             &mut self.sink,
         );
         self.last_request_id
@@ -305,7 +305,8 @@ impl TestBroker {
     }
 
     /// Sends a request that expects no reply, and runs until idle.
-    pub fn send_oneway(&mut self, conn: ConnId, request: Request) {
+    pub fn send_oneway(&mut self, conn: ConnId, request: impl Into<Request>) {
+        let request = request.into();
         self.sink.worker = conn.worker;
         let dispatcher = &mut self.dispatchers[usize::from(conn.worker)];
         let request = self.sink.pass(request);
@@ -457,7 +458,8 @@ impl TestBroker {
     }
 
     pub fn subscribe(&mut self, conn: ConnId, number: u32, filter: &str, durable: bool) {
-        let request = Request::Subscribe(subscription(number, filter, durable));
+        let request =
+            Request::Session(SessionRequest::Subscribe(subscription(number, filter, durable)));
         let reply = self.request(conn, request);
         assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
     }
@@ -495,11 +497,11 @@ impl TestBroker {
 
     /// Detaches the session of a connection without discarding its will.
     pub fn detach(&mut self, conn: ConnId) {
-        self.request(conn, Request::DetachSession(broker_api::DetachSession::default()));
+        self.request(conn, SessionRequest::Detach(broker_api::DetachSession::default()));
     }
 
     fn attach_with(&mut self, conn: ConnId, attach: AttachSession) -> Box<SessionAttached> {
-        match self.request(conn, Request::AttachSession(attach)) {
+        match self.request(conn, SessionRequest::Attach(attach)) {
             Some(Reply::SessionAttached(attached)) => attached,
             other => panic!("{other:?}"),
         }
@@ -515,7 +517,8 @@ pub struct DetachedWorker {
 }
 
 impl DetachedWorker {
-    pub fn start(&mut self, conn: ConnId, request_id: u64, request: Request) {
+    pub fn start(&mut self, conn: ConnId, request_id: u64, request: impl Into<Request>) {
+        let request = request.into();
         assert_eq!(conn.worker, 0);
         let request = self.sink.pass(request);
         self.handle.request(self.now, conn, Some(RequestId(request_id)), request, &mut self.sink);

@@ -2,7 +2,8 @@
 
 use broker_api::{
     BindTarget, Binding, Consume, Declare, Delivery, ExchangeDeclaration, Published, Pull,
-    QueueDeclaration, QueueOptions, Reply, Request, Settle, Settlement,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, SessionRequest, Settle,
+    Settlement,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -33,7 +34,9 @@ pub fn create_queue(broker: &mut TestBroker, name: &'static str, options: QueueO
 }
 
 pub fn declare(broker: &mut TestBroker, number: u32, declaration: QueueDeclaration) -> Reply {
-    broker.request(conn(number), Request::Declare(Declare::Queue(declaration))).expect("answered")
+    broker
+        .request(conn(number), QueueRequest::Declare(Declare::Queue(declaration)))
+        .expect("answered")
 }
 
 pub fn send(
@@ -51,7 +54,7 @@ pub fn send(
 }
 
 pub fn consume(broker: &mut TestBroker, number: u32, queue: &'static str, window: u32) -> Reply {
-    broker.request(conn(number), Request::SetPrefetch { prefetch_id: 1, size: window });
+    broker.request(conn(number), QueueRequest::SetPrefetch { prefetch_id: 1, size: window });
     let consume = Consume {
         number: 1,
         queue: Bytes::from_static(queue.as_bytes()),
@@ -60,7 +63,7 @@ pub fn consume(broker: &mut TestBroker, number: u32, queue: &'static str, window
         priority: 0,
         prefetch_ids: vec![1],
     };
-    broker.request(conn(number), Request::Consume(consume)).expect("answered")
+    broker.request(conn(number), QueueRequest::Consume(consume)).expect("answered")
 }
 
 pub fn pull(
@@ -69,7 +72,7 @@ pub fn pull(
     queue: &'static str,
 ) -> Option<(String, bool, u64)> {
     let pull = Pull { queue: Bytes::from_static(queue.as_bytes()), no_ack: true };
-    match broker.request(conn(number), Request::Pull(pull)) {
+    match broker.request(conn(number), QueueRequest::Pull(pull)) {
         Some(Reply::Pulled(pulled)) => {
             pulled.map(|p| (payload(&p.delivery), p.delivery.redelivered, p.remaining))
         }
@@ -121,7 +124,7 @@ pub fn offer(
 /// Pulls one message that needs an acknowledgement.
 pub fn take(broker: &mut TestBroker, number: u32, queue: &'static str) -> Option<Delivery> {
     let pull = Pull { queue: Bytes::from_static(queue.as_bytes()), no_ack: false };
-    match broker.request(conn(number), Request::Pull(pull)) {
+    match broker.request(conn(number), QueueRequest::Pull(pull)) {
         Some(Reply::Pulled(pulled)) => pulled.map(|pulled| pulled.delivery),
         other => panic!("{other:?}"),
     }
@@ -129,13 +132,13 @@ pub fn take(broker: &mut TestBroker, number: u32, queue: &'static str) -> Option
 
 pub fn settle(broker: &mut TestBroker, number: u32, deliveries: &[Delivery], outcome: Settlement) {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
-    let reply = broker.request(conn(number), Request::Settle(Settle { tags, outcome }));
+    let reply = broker.request(conn(number), SessionRequest::Settle(Settle { tags, outcome }));
     assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
 }
 
 /// Returns the number of ready messages, or `None` if the queue does not exist.
 pub fn ready(broker: &mut TestBroker, queue: &'static str) -> Option<u64> {
-    let request = Request::DescribeQueue(Bytes::from_static(queue.as_bytes()));
+    let request = Request::Queue(QueueRequest::Describe(Bytes::from_static(queue.as_bytes())));
     match broker.request(conn(1), request) {
         Some(Reply::Queue(status)) => Some(status.ready),
         Some(Reply::Error(broker_api::RequestError::NotFound)) => None,

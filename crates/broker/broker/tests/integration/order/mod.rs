@@ -10,7 +10,7 @@ mod workers;
 
 use std::sync::Arc;
 
-use broker_api::{Reply, Request, RequestError, Reread};
+use broker_api::{ReadRequest, Reply, Request, RequestError, Reread};
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 use crate::harness::faulty_engine::FaultyEngine;
@@ -64,7 +64,8 @@ fn reread_returns_subscribed_messages_and_fails_when_they_are_gone() {
     assert!(!first.is_live(), "the driver must not drop it");
     let source = first.message.position.get().unwrap().source;
     let mut reread = |from, offsets: &[u64]| {
-        let request = Request::Reread(Reread { source, offsets: offsets.to_vec() });
+        let request =
+            Request::Read(ReadRequest::Reread(Reread { source, offsets: offsets.to_vec() }));
         match broker.request(conn(from), request).unwrap() {
             Reply::Reread(batch) => {
                 Ok((batch.covered, batch.deliveries.iter().map(payload).collect::<String>()))

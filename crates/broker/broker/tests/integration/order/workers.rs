@@ -11,8 +11,8 @@ use broker::{
     Protocols, Quota,
 };
 use broker_api::{
-    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Session,
-    StreamDeclaration,
+    ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, ReadRequest, Reply, Request,
+    RequestId, Session, StreamDeclaration,
 };
 use bytes::BytesMut;
 use model::limits::Limits;
@@ -224,7 +224,7 @@ impl Server {
             sink.has_batch = true;
         }
         for (request_id, request) in out.requests.drain(..) {
-            self.rereads += usize::from(matches!(request, Request::Reread(_)));
+            self.rereads += usize::from(matches!(request, Request::Read(ReadRequest::Reread(_))));
             handle.request(self.now, conn, request_id, request, sink);
         }
         let paused = out.take_deliveries_paused();

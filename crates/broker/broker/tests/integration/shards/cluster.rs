@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    ConnId, CurrentTopology, Declare, Declared, Notice, Now, Reply, Request, ShardId, ShardNodes,
-    ShardNotice, ShardRequest, StreamDeclaration, StreamStatus, Topology,
+    ConnId, CurrentTopology, Declared, Notice, Now, Reply, Request, ShardId, ShardNodes,
+    ShardNotice, ShardRequest, StreamDeclaration, StreamRequest, StreamStatus, Topology,
 };
 use storage::Engine;
 
@@ -85,7 +85,7 @@ impl TestCluster {
         let end = conn(self.last_slot + u32::from(!is_initiator));
         assert!(self.kernels[on].on_connect(end, 0, true));
         let open = ShardRequest::OpenPipe { peer: shard(peer), is_initiator, epoch };
-        (end, self.kernels[on].request(end, open.into()).unwrap())
+        (end, self.kernels[on].request(end, open).unwrap())
     }
 
     /// Opens all missing shard channels, and runs until idle.
@@ -152,8 +152,7 @@ impl TestCluster {
                         Notice::BrokerClosed => self.close_shard_channel(from, to),
                         Notice::Shard(notice) if self.shard_channels.contains_key(&(from, to)) => {
                             let ShardNotice::Pipe(bytes) = *notice else { panic!("{notice:?}") };
-                            self.kernels[target]
-                                .send_oneway(other, ShardRequest::Pipe(bytes).into());
+                            self.kernels[target].send_oneway(other, ShardRequest::Pipe(bytes));
                         }
                         _ => {}
                     }
@@ -187,7 +186,7 @@ impl TestCluster {
 
     /// Creates a stream in the default tenant.
     pub fn declare(&mut self, declaration: StreamDeclaration) -> StreamStatus {
-        match self.request(0, conn(9), Request::Declare(Declare::Stream(declaration))) {
+        match self.request(0, conn(9), StreamRequest::Declare(declaration)) {
             Some(Reply::Declared(Declared::Stream(status))) => *status,
             other => panic!("{other:?}"),
         }

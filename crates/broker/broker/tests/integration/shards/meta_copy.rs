@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker::{Ban, BanTarget, Change, Quota};
 use broker_api::{
-    ConnId, Declare, Login, Notice, Reply, Request, RequestError, ShardNotice, ShardRequest,
+    ConnId, Login, Notice, Reply, RequestError, ShardNotice, ShardRequest, StreamRequest,
 };
 use security::{Grantee, Identity, User};
 use storage::{Engine, LogId};
@@ -132,7 +132,7 @@ fn with_tenant(home: usize) -> TestCluster {
         assert!(matches!(adopt(&mut cluster, index, ADA, login), Some(Reply::Done)));
     }
     let declaration = broker_api::StreamDeclaration { partitions: 2, ..stream("orders") };
-    let reply = cluster.request(home, ADA, Request::Declare(Declare::Stream(declaration)));
+    let reply = cluster.request(home, ADA, StreamRequest::Declare(declaration));
     assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     cluster
 }

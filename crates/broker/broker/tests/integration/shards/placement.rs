@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use broker::StreamSummary;
 use broker_api::{
-    AckLevel, AddPartitions, Alter, Append, ConnId, Declare, Declared, Delete, Notice,
-    PlacementChange, Publish, Reply, Request, RequestError, Retention, ShardNotice, ShardRequest,
-    StreamDeclaration, StreamOptions, ViewDeclaration,
+    AckLevel, AddPartitions, Alter, Append, ConnId, Declared, Notice, PlacementChange, Publish,
+    Reply, Request, RequestError, Retention, ShardNotice, ShardRequest, StreamDeclaration,
+    StreamOptions, StreamRequest, ViewDeclaration, WriteRequest,
 };
 use model::filter::Filter;
 use model::record::DeliveryGuarantee::AtLeastOnce;
@@ -29,8 +29,10 @@ fn capturing(name: &'static str, filter: &'static str) -> StreamDeclaration {
 }
 
 fn append_to(stream: &str, partition: u32, values: &[&str]) -> Request {
-    let Request::Append(append) = append(name(stream), values) else { unreachable!() };
-    Request::Append(Append { partition, ..append })
+    let Request::Write(WriteRequest::Append(append)) = append(name(stream), values) else {
+        unreachable!()
+    };
+    Request::Write(WriteRequest::Append(Append { partition, ..append }))
 }
 
 fn captured(subject: &str, body: &str) -> Request {
@@ -100,7 +102,7 @@ fn added_partitions_even_out_the_shards() {
     let mut cluster = TestCluster::new(3);
     cluster.declare(partitioned("orders", 2));
     let add = AddPartitions { stream: name("orders"), total: 3, dry_run: false };
-    let reply = cluster.request(0, CLIENT, Request::Declare(Declare::Partitions(add)));
+    let reply = cluster.request(0, CLIENT, StreamRequest::AddPartitions(add));
     let Some(Reply::Declared(Declared::Stream(status))) = reply else { panic!("{reply:?}") };
     assert_eq!(status.shards, [1, 2, 3].map(shard));
     let reply = cluster.request(3, CLIENT, append_to("orders", 2, &["x"]));
@@ -117,7 +119,7 @@ fn stream_with_a_home_setting_stays_at_home_and_a_spread_one_cannot_get_it() {
     cluster.declare(stream("spread"));
     let (stream, retention) = (name("spread"), Retention::default());
     let alter = Alter { stream, retention, filters: None, options: Some(options), dry_run: false };
-    let reply = cluster.request(0, CLIENT, Request::Alter(alter));
+    let reply = cluster.request(0, CLIENT, StreamRequest::Alter(alter));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
 }
 
@@ -128,7 +130,7 @@ fn changed_retention_applies_on_the_shard_of_the_partition() {
     let (stream, retention) =
         (name("orders"), Retention { max_records: Some(1), ..<_>::default() });
     let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
-    cluster.request(0, CLIENT, Request::Alter(alter)).unwrap();
+    cluster.request(0, CLIENT, StreamRequest::Alter(alter)).unwrap();
     for value in ["a", "b"] {
         cluster.request(1, CLIENT, append_to("orders", 0, &[value]));
     }
@@ -141,7 +143,7 @@ fn changed_retention_applies_on_the_shard_of_the_partition() {
 fn declaration_waits_for_an_unreachable_shard_only_once() {
     let mut cluster = TestCluster::new(2);
     cluster.isolate(2);
-    let declare = Request::Declare(Declare::Stream(partitioned("orders", 2)));
+    let declare = Request::Stream(StreamRequest::Declare(partitioned("orders", 2)));
     let id = cluster.kernels[0].start(CLIENT, declare);
     cluster.advance_seconds(2);
     assert!(!cluster.kernels[0].sink.replies.contains_key(&id));
@@ -171,7 +173,7 @@ fn stream_that_was_replaced_during_an_outage_loses_its_records() {
     cluster.declare(stream("orders"));
     cluster.request(1, CLIENT, append_to("orders", 0, &["old"]));
     cluster.isolate(1);
-    cluster.request(0, CLIENT, Request::Delete(Delete::Stream(name("orders"))));
+    cluster.request(0, CLIENT, StreamRequest::Delete(name("orders")));
     cluster.advance_seconds(25);
     cluster.declare(stream("orders"));
     cluster.restart(0);
@@ -201,7 +203,7 @@ fn copy_is_completed_after_its_write_has_failed() {
     let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
     cluster.heal();
     faulty.set_busy(true);
-    cluster.request(0, CLIENT, Request::Declare(Declare::Stream(stream("orders"))));
+    cluster.request(0, CLIENT, StreamRequest::Declare(stream("orders")));
     assert_eq!(hosted_logs(&*faulty), 0);
     faulty.set_busy(false);
     cluster.heal();
@@ -217,7 +219,7 @@ fn stream_is_deleted_while_the_disks_are_full() {
     cluster.heal();
     cluster.declare(stream("orders"));
     faulty.iter().for_each(|engine| engine.set_full(true));
-    let reply = cluster.request(0, CLIENT, Request::Delete(Delete::Stream(name("orders"))));
+    let reply = cluster.request(0, CLIENT, StreamRequest::Delete(name("orders")));
     assert!(matches!(reply, Some(Reply::Deleted(_))), "{reply:?}");
     assert_eq!(hosted_logs(&*faulty[1]), 0);
 }
@@ -226,7 +228,7 @@ fn stream_is_deleted_while_the_disks_are_full() {
 fn large_catalog_is_copied_in_pages_and_within_the_window() {
     let mut cluster = TestCluster::new(1);
     cluster.isolate(1);
-    cluster.request(0, CLIENT, Request::Declare(Declare::Stream(stream("first"))));
+    cluster.request(0, CLIENT, StreamRequest::Declare(stream("first")));
     cluster.advance_seconds(4);
     let options = StreamOptions { metadata: vec![0; 20_000].into(), ..StreamOptions::default() };
     for number in 0..600 {
@@ -250,8 +252,8 @@ fn watcher_gets_all_placements_and_then_the_changes() {
     cluster.declare(stream("orders"));
     let view =
         ViewDeclaration { name: "all".into(), filter: Filter::mqtt(&"sensors/+".into()).unwrap() };
-    cluster.request(0, CLIENT, Request::Declare(Declare::View(view)));
-    cluster.request(0, CLIENT, Request::Delete(Delete::Stream(name("orders"))));
+    cluster.request(0, CLIENT, StreamRequest::DeclareView(view));
+    cluster.request(0, CLIENT, StreamRequest::Delete(name("orders")));
     let expected = ["orders [2]", "all [0, 0, 0, 0, 0, 0, 0, 0, 1]", "removed"];
     assert_eq!(take_placements(&mut cluster, watcher), expected);
 }
@@ -267,7 +269,7 @@ fn view_exists_only_if_the_other_shard_has_its_subject() {
     assert!(matches!(reply, Some(Reply::Stored(_))), "{reply:?}");
     let describe = || {
         let streams = Some(vec![name("sensors.a"), name("sensors.b")]);
-        Request::DescribeStreams { streams, create: false }
+        Request::Stream(StreamRequest::Describe { streams, create: false })
     };
     let Some(Reply::Streams(found)) = cluster.request(0, CLIENT, describe()) else { panic!() };
     assert_eq!(
@@ -277,7 +279,7 @@ fn view_exists_only_if_the_other_shard_has_its_subject() {
     let read = records(cluster.request(1, CLIENT, read_from(name("sensors.a"), 0, 0)));
     assert_eq!(read, [(0, "x".to_owned())]);
 
-    cluster.request(0, CLIENT, Request::Delete(Delete::Stream(name("sensors.a"))));
+    cluster.request(0, CLIENT, StreamRequest::Delete(name("sensors.a")));
     let Some(Reply::Streams(found)) = cluster.request(0, CLIENT, describe()) else { panic!() };
     assert_eq!(found[0].error, Some(RequestError::NotFound), "the records were purged");
 }

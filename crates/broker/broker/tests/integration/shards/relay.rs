@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AckLevel, Delete, Publish, PurgeSelector, PurgeStream, Reply, Request, RequestError, Retention,
-    Settlement, Subscribe,
+    AckLevel, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply, Request, RequestError,
+    Retention, SessionRequest, Settlement, StreamRequest, Subscribe, WriteRequest,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Properties};
@@ -58,7 +58,7 @@ impl Relay {
     }
 
     pub fn subscribe(&mut self, number: u32, subscribe: Subscribe) {
-        let reply = self.cluster.request(HOME, conn(number), Request::Subscribe(subscribe));
+        let reply = self.cluster.request(HOME, conn(number), SessionRequest::Subscribe(subscribe));
         assert!(matches!(reply, Some(Reply::Subscribed)), "{reply:?}");
     }
 
@@ -73,7 +73,7 @@ impl Relay {
     fn bind_queue(&mut self) {
         declare(&mut self.cluster.kernels[HOME], 4, queue("q", true));
         let bind = binding(Exchange::SHARED, "q", Filter::amqp(b"#").unwrap());
-        let reply = self.cluster.request(HOME, conn(4), Request::Bind(bind));
+        let reply = self.cluster.request(HOME, conn(4), QueueRequest::Bind(bind));
         assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
     }
 
@@ -240,7 +240,7 @@ fn live_subscriber_needs_no_write_and_gets_nothing_older_than_its_kernel() {
     assert_eq!(relay.engines[HOME].bounds(relay.log()).unwrap().end, 0);
     relay.cluster.restart(HOME);
     relay.produce(&["old"]);
-    relay.cluster.kernels[HOME].start(conn(1), Request::Subscribe(live()));
+    relay.cluster.kernels[HOME].start(conn(1), SessionRequest::Subscribe(live()));
     relay.cluster.heal();
     relay.produce(&["new"]);
     assert_eq!(relay.cluster.kernels[HOME].take(conn(1)), ["new"]);
@@ -266,8 +266,8 @@ fn record_keeps_its_headers_and_reply_address() {
 fn subscription_is_confirmed_only_after_a_durable_start() {
     let mut relay = Relay::new();
     relay.engines[PARTITION].hold_writes(true);
-    assert!(relay.cluster.request(HOME, conn(1), Request::Subscribe(live())).is_none());
-    let unrelated = Request::Subscribe(subscription(1, "other", false));
+    assert!(relay.cluster.request(HOME, conn(1), SessionRequest::Subscribe(live())).is_none());
+    let unrelated = Request::Session(SessionRequest::Subscribe(subscription(1, "other", false)));
     assert!(relay.cluster.request(HOME, conn(2), unrelated).is_some());
     relay.engines[PARTITION].release_all();
     relay.cluster.settle();
@@ -279,7 +279,7 @@ fn subscription_is_confirmed_only_after_a_durable_start() {
 fn subscription_fails_if_the_shard_stays_down() {
     let mut relay = Relay::new();
     relay.cluster.isolate(PARTITION);
-    let id = relay.cluster.kernels[HOME].start(conn(1), Request::Subscribe(live()));
+    let id = relay.cluster.kernels[HOME].start(conn(1), SessionRequest::Subscribe(live()));
     relay.cluster.advance_seconds(30);
     let reply = relay.cluster.kernels[HOME].sink.replies.remove(&id);
     assert!(matches!(reply, Some(Reply::Error(RequestError::UnknownOutcome))), "{reply:?}");
@@ -330,7 +330,7 @@ fn full_stream_rejects_new_publishes_and_loses_no_accepted_one() {
     assert!(matches!(relay.publish("d"), Some(Reply::Error(RequestError::Limit(_)))));
     let selector = PurgeSelector::Below(None);
     let purge = PurgeStream { stream: name("t"), partition: 0, selector };
-    relay.cluster.request(PARTITION, conn(3), Request::PurgeStream(purge)).unwrap();
+    relay.cluster.request(PARTITION, conn(3), WriteRequest::Purge(purge)).unwrap();
     relay.cluster.advance_seconds(1);
     assert!(is_published(relay.publish("e").as_ref()));
     assert_eq!(relay.stored(), ["c", "e"]);
@@ -343,7 +343,7 @@ fn queue_gets_the_records_of_a_stream_that_is_deleted_at_once() {
     for value in ["a", "b", "c"] {
         relay.cluster.kernels[PARTITION].request(conn(3), append(name("t"), &[value])).unwrap();
     }
-    let reply = relay.cluster.request(HOME, conn(4), Request::Delete(Delete::Stream(name("t"))));
+    let reply = relay.cluster.request(HOME, conn(4), StreamRequest::Delete(name("t")));
     assert!(matches!(reply, Some(Reply::Deleted(_))), "{reply:?}");
     assert_eq!(drain(&mut relay.cluster.kernels[HOME], "q"), ["a", "b", "c"]);
     assert_eq!((relay.rows(HOME), relay.rows(PARTITION)), (0, 0));

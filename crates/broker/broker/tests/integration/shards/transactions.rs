@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use broker_api::{
     Append, AppendTransaction, ConnId, Coordinator, CoordinatorCommand, Effects, Now, Operation,
-    Reply, Request, RequestError, Requester, Retention, TransactionEnd, TransactionPart,
+    Reply, Request, RequestError, Requester, Retention, ServiceRequest, TransactionEnd,
+    TransactionPart, WriteRequest,
 };
 use bytes::Bytes;
 use storage::{Engine, batch};
@@ -81,7 +82,9 @@ fn coordinated() -> Relay {
 }
 
 fn transactional(sequence: i32, value: &str) -> Request {
-    let Request::Append(append) = append(name("t"), &[value]) else { unreachable!() };
+    let Request::Write(WriteRequest::Append(append)) = append(name("t"), &[value]) else {
+        unreachable!()
+    };
     let mut bytes = append.batch.to_vec();
     bytes[22] |= 0x10;
     let producer = [&PRODUCER.to_be_bytes()[..], &[0, 0], &sequence.to_be_bytes()].concat();
@@ -89,17 +92,21 @@ fn transactional(sequence: i32, value: &str) -> Request {
     batch::reseal(&mut bytes);
     let transaction =
         AppendTransaction { coordinator: "one".into(), id: "id".into(), may_join: true };
-    Request::Append(Append { batch: bytes.into(), transaction: Some(transaction), ..append })
+    Request::Write(WriteRequest::Append(Append {
+        batch: bytes.into(),
+        transaction: Some(transaction),
+        ..append
+    }))
 }
 
 fn end(decision: &'static str) -> Request {
     let (coordinator, key, command) = ("one".into(), "id".into(), decision.into());
-    Request::Coordinator(CoordinatorCommand {
+    Request::Service(ServiceRequest::Coordinator(CoordinatorCommand {
         coordinator,
         key,
         operation: Operation::Use,
         command,
-    })
+    }))
 }
 
 fn write_two_batches(relay: &mut Relay) {

@@ -1,6 +1,6 @@
 //! Push delivery: interest, groups, flow control and heartbeats.
 
-use broker_api::{PushConfig, Subscribe, SubscriptionGroup};
+use broker_api::{PushConfig, SessionRequest, Subscribe, SubscriptionGroup};
 
 use super::*;
 use crate::harness::subscription;
@@ -38,7 +38,7 @@ fn push_consumer_balances_over_its_group() {
     for member in [4, 5] {
         let group = Some(SubscriptionGroup::Named("workers".into()));
         let join = Subscribe { group, ..subscription(1, "out", false) };
-        jobs.broker.request(conn(member), Request::Subscribe(join));
+        jobs.broker.request(conn(member), SessionRequest::Subscribe(join));
     }
     jobs.publish_many(4);
     assert_eq!([4, 5].map(|member| offsets(&jobs.records(conn(member)))), [[0, 2], [1, 3]]);

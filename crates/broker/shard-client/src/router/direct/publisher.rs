@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     AckLevel, ConnId, DIRECT_SUBJECTS_MAX, DirectGrant, DirectRequest, DirectRouteId,
-    DirectTargets, DirectTraffic, Matched, Publish, Published, Reply, Request, ShardRequest,
+    DirectTargets, DirectTraffic, Matched, Publish, Published, Reply, Request, SessionRequest,
+    ShardRequest,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -164,7 +165,7 @@ fn live_subject(request: &Request) -> Option<&Subject> {
 /// Returns `true` if a request needs no order with the connection's live messages.
 #[inline]
 fn is_independent(request: &Request) -> bool {
-    matches!(request, Request::Settle(_))
+    matches!(request, Request::Session(SessionRequest::Settle(_)))
         || matches!(request, Request::Shard(shard_request) if **shard_request == ShardRequest::Barrier)
 }
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use broker::BrokerHost;
 use broker_api::{
-    AttachSession, ConnId, Expiry, Now, Publish, Request, RequestId, ShardId, Subscribe,
-    SubscriptionGroup,
+    AttachSession, ConnId, Expiry, Now, Publish, Request, RequestId, SessionRequest, ShardId,
+    Subscribe, SubscriptionGroup,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Record};
@@ -202,10 +202,12 @@ impl Cluster {
 }
 
 fn subscription(filter: &str, group: Option<&'static str>) -> Request {
-    let Request::Subscribe(subscribe) = subscribe() else { panic!("not a subscription") };
+    let Request::Session(SessionRequest::Subscribe(subscribe)) = subscribe() else {
+        panic!("not a subscription")
+    };
     let filter = Filter::nats(filter.as_bytes()).unwrap();
     let group = group.map(|name| SubscriptionGroup::Named(name.into()));
-    Request::Subscribe(Subscribe { filter, group, number: 1, ..subscribe })
+    Request::Session(SessionRequest::Subscribe(Subscribe { filter, group, number: 1, ..subscribe }))
 }
 
 fn message(subject: &str, next: &mut u64, guarantee: DeliveryGuarantee) -> Request {
@@ -310,10 +312,16 @@ fn durable_session_keeps_the_messages_at_the_home() {
     let (subscriber, publisher) = (cluster.connect(2), cluster.connect(1));
     let (name, expiry) = ("s".into(), Expiry::Never);
     let attach = AttachSession { name, clean: true, expiry, window: 1, will: None, claim: None };
-    cluster.request(subscriber, Some(1), Request::AttachSession(attach));
+    cluster.request(subscriber, Some(1), Request::Session(SessionRequest::Attach(attach)));
     cluster.settle();
-    let Request::Subscribe(subscribe) = subscription("a", None) else { panic!("not one") };
-    cluster.request(subscriber, None, Request::Subscribe(Subscribe { durable: true, ..subscribe }));
+    let Request::Session(SessionRequest::Subscribe(subscribe)) = subscription("a", None) else {
+        panic!("not one")
+    };
+    cluster.request(
+        subscriber,
+        None,
+        Request::Session(SessionRequest::Subscribe(Subscribe { durable: true, ..subscribe })),
+    );
     cluster.settle();
     cluster.warm_up(publisher, &mut next);
     assert_eq!((cluster.received(subscriber), cluster.direct_messages()), (up_to(next), 0));
@@ -356,7 +364,11 @@ fn changes_of_the_path_keep_the_order_and_lose_nothing() {
                     cluster.request(members[members.len() - 1], None, subscription("*", Some("g")));
                 }
                 2 if members.len() > 1 => {
-                    cluster.request(members[members.len() - 1], Some(2), Request::Unsubscribe(1));
+                    cluster.request(
+                        members[members.len() - 1],
+                        Some(2),
+                        Request::Session(SessionRequest::Unsubscribe(1)),
+                    );
                 }
                 3 => cluster.request(
                     publisher,

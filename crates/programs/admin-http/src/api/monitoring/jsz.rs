@@ -3,8 +3,8 @@
 use admin_api::Code;
 use axum::response::Response;
 use broker_api::{
-    ConsumerName, ConsumerOperation, Durability, InspectStreams, Reply, Request, StreamDetail,
-    StreamDetails, StreamSelector,
+    ConsumerName, ConsumerOperation, Durability, InspectStreams, ReadRequest, Reply, Request,
+    StreamDetail, StreamDetails, StreamSelector,
 };
 use driver::read_clocks;
 use serde::{Deserialize, Serialize};
@@ -170,7 +170,9 @@ pub(super) async fn show(
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip: jsz.streams, limit: 1024 };
         let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        let Reply::StreamDetails(page) = cx.request(Request::InspectStreams(inspect)).await? else {
+        let Reply::StreamDetails(page) =
+            cx.request(Request::Read(ReadRequest::Inspect(inspect))).await?
+        else {
             return Err(HttpError::unexpected_reply());
         };
         if with_streams && page.total > LISTED_MAX as u64 {

@@ -2,8 +2,8 @@
 
 use admin_api::{Code, StoredObject};
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, Publish, PurgeSelector, PurgeStream, RecordSelector,
-    Reply, Request, RequestError, StreamViolation,
+    FoundRecord, FoundRecords, GetRecords, Publish, PurgeSelector, PurgeStream, ReadRequest,
+    RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
 };
 use driver::read_clocks;
 use model::filter::Filter;
@@ -87,7 +87,7 @@ impl ObjectStore {
     ) -> ApiResult<FoundRecords> {
         let (stream, max_bytes) = (self.bucket.stream_ref(), 256 << 10);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        let reply = self.request(Request::GetRecords(get)).await;
+        let reply = self.request(Request::Read(ReadRequest::Records(get))).await;
         let Reply::Records(found) = reply.map_err(|error| self.name_bucket(error))? else {
             return Err(HttpError::unexpected_reply());
         };
@@ -131,7 +131,7 @@ impl ObjectStore {
     async fn purge(&self, subject: &Subject, below: Option<u64>) -> ApiResult<()> {
         let selector = PurgeSelector::Matching { filter: Filter::literal(subject), below, keep: 0 };
         let purge = PurgeStream { stream: self.bucket.stream_ref(), partition: 0, selector };
-        let reply = self.request(Request::PurgeStream(purge)).await;
+        let reply = self.request(Request::Write(WriteRequest::Purge(purge))).await;
         reply.map(drop).map_err(|error| self.name_bucket(error))
     }
 

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Json, Router};
 use broker::{Page as BrokerPage, StreamSummary};
-use broker_api::{Declare, Delete, RecordBound, RecordSelector, Request};
+use broker_api::{RecordBound, RecordSelector, Request, StreamRequest};
 use serde::Deserialize;
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -128,7 +128,7 @@ async fn create(
     let declaration = bucket.declaration(spec.max_bytes, spec.max_age_ms).map_err(|error| {
         HttpError::invalid(format!("invalid limits for bucket {name:?}: {}", error.description))
     })?;
-    let declared = cx.request(Request::Declare(Declare::Stream(declaration))).await;
+    let declared = cx.request(Request::Stream(StreamRequest::Declare(declaration))).await;
     declared.map_err(|error| error.for_resource("bucket", &name))?;
     Ok((StatusCode::CREATED, Json(find(&cx, &bucket)?)))
 }
@@ -142,7 +142,7 @@ async fn create(
     responses((status = 204, description = "The bucket was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let delete = Request::Delete(Delete::Stream(bucket_name(&name)?.stream_ref()));
+    let delete = Request::Stream(StreamRequest::Delete(bucket_name(&name)?.stream_ref()));
     cx.request(delete).await.map_err(|error| error.for_resource("bucket", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }

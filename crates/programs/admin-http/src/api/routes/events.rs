@@ -14,7 +14,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broker::TenantStats;
-use broker_api::{Delivery, Notice, Request, SendRetained, ShardId, Subscribe};
+use broker_api::{Delivery, Notice, Request, SendRetained, SessionRequest, ShardId, Subscribe};
 use bytes::Bytes;
 use driver::{PROTOCOL_COUNTERS, read_clocks};
 use model::filter::Filter;
@@ -72,7 +72,8 @@ async fn events(
     let filter = request.tail.as_deref().map(filter).transpose()?;
     if let Some(filter) = filter {
         let name = spelled(&filter);
-        let subscribed = cx.request(Request::Subscribe(tail(filter))).await;
+        let subscribed =
+            cx.request(Request::Session(SessionRequest::Subscribe(tail(filter)))).await;
         subscribed.map_err(|error| error.for_resource("filter", &name))?;
     }
     // This check comes last, because a browser repeats a failed upgrade as a plain request to read

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broker::Page as BrokerPage;
-use broker_api::{BindTarget, Delete, ExchangeDeclaration, Reply, Request};
+use broker_api::{BindTarget, Delete, ExchangeDeclaration, QueueRequest, Reply, Request};
 use bytes::{Buf, BufMut, Bytes};
 use model::filter::{Filter, WildcardScope};
 
@@ -68,7 +68,8 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     responses((status = 200, body = Exchange))
 )]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchange>> {
-    let request = Request::DescribeExchange(Bytes::copy_from_slice(name.as_bytes()));
+    let request =
+        Request::Queue(QueueRequest::DescribeExchange(Bytes::copy_from_slice(name.as_bytes())));
     let found = cx.request(request).await.map_err(|error| error.for_resource("exchange", &name))?;
     let Reply::Exchange(status) = found else { return Err(HttpError::unexpected_reply()) };
     Ok(Json(view(&cx, &status.declaration)))
@@ -85,7 +86,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchan
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let destroy =
         Delete::Exchange { name: Bytes::copy_from_slice(name.as_bytes()), if_unused: false };
-    let deleted = cx.request(Request::Delete(destroy)).await;
+    let deleted = cx.request(Request::Queue(QueueRequest::Delete(destroy))).await;
     deleted.map_err(|error| error.for_resource("exchange", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -151,7 +152,7 @@ async fn bind(
         durable: true,
         weight: 1,
     };
-    let created = cx.request(Request::Bind(binding.clone())).await;
+    let created = cx.request(Request::Queue(QueueRequest::Bind(binding.clone()))).await;
     created.map_err(|error| error.for_resource("queue", &to.queue))?;
     Ok((StatusCode::CREATED, Json(binding_view(&binding))))
 }
@@ -168,7 +169,7 @@ async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let key = parse_id(&id)?;
     let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));
     let binding = found.ok_or_else(|| HttpError::not_found("binding", &id))?;
-    let deleted = cx.request(Request::Unbind(binding)).await;
+    let deleted = cx.request(Request::Queue(QueueRequest::Unbind(binding))).await;
     deleted.map_err(|error| error.for_resource("binding", &id))?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -12,7 +12,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use broker_api::{
     ConsumerName, ConsumerOperation, ConsumerState, CoordinatorCommand, GroupAdmin, GroupPosition,
-    Reply, Request, RequestError,
+    Reply, Request, RequestError, ServiceRequest,
 };
 use bytes::Bytes;
 use storage::Bounds;
@@ -49,7 +49,8 @@ async fn call_coordinator<T>(
         let Reply::Coordinator(response) = reply else { return Ok(None) };
         read(response).map(Some)
     };
-    let response = cx.request_with(Request::Coordinator(command), read).await;
+    let response =
+        cx.request_with(Request::Service(ServiceRequest::Coordinator(command)), read).await;
     let response = response.map_err(|error| match error.is(Code::NotFound) {
         true => HttpError::not_found("group", &name),
         false => error.for_resource("group", &name),

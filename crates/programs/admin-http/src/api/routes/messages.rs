@@ -3,7 +3,7 @@
 use admin_api::{Code, Message, Publish, Published, SubscribeQuery};
 use axum::Json;
 use axum::response::Response;
-use broker_api::{AckLevel, Reply, Request, SendRetained, Subscribe};
+use broker_api::{AckLevel, Reply, Request, SendRetained, SessionRequest, Subscribe};
 use bytes::Bytes;
 use driver::LocalEvent;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
@@ -94,7 +94,7 @@ async fn listen(
         send_retained,
         options_blob: Bytes::new(),
     };
-    let subscribed = cx.request(Request::Subscribe(subscribe)).await;
+    let subscribed = cx.request(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     subscribed.map_err(|error| error.for_resource("filter", &request.filter))?;
     let lines = futures_util::stream::unfold((cx, 0), |(cx, dropped)| async move {
         let (line, dropped) = next(&cx, dropped).await?;

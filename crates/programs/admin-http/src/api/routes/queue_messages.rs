@@ -11,8 +11,8 @@ use axum::Json;
 use axum::extract::Path;
 use axum::response::Response;
 use broker_api::{
-    AckLevel, Delivery, DeliveryTag, Overflow, Pull, Reply, Request, RequestError, Settle,
-    Settlement,
+    AckLevel, Delivery, DeliveryTag, Overflow, Pull, QueueRequest, Reply, Request, RequestError,
+    SessionRequest, Settle, Settlement,
 };
 use bytes::Bytes;
 use model::record::{Address, DeadLetterReason, Record};
@@ -55,7 +55,8 @@ impl<'a> PulledMessages<'a> {
 
     async fn pull(&mut self) -> ApiResult<Option<Delivery>> {
         let pull = Pull { queue: Bytes::copy_from_slice(self.queue.as_bytes()), no_ack: false };
-        let Reply::Pulled(pulled) = self.request(Request::Pull(pull)).await? else {
+        let Reply::Pulled(pulled) = self.request(Request::Queue(QueueRequest::Pull(pull))).await?
+        else {
             return Err(HttpError::unexpected_reply());
         };
         self.remaining = pulled.as_ref().map_or(0, |pulled| pulled.remaining);
@@ -67,7 +68,12 @@ impl<'a> PulledMessages<'a> {
     /// Removes the message that was pulled last from the queue.
     async fn remove_last(&mut self) -> ApiResult<()> {
         let tags = self.held.pop().into_iter().collect();
-        self.request(Request::Settle(Settle { tags, outcome: Settlement::Ack })).await.map(drop)
+        self.request(Request::Session(SessionRequest::Settle(Settle {
+            tags,
+            outcome: Settlement::Ack,
+        })))
+        .await
+        .map(drop)
     }
 
     /// Returns the held messages to their positions, without counting a delivery.
@@ -75,7 +81,8 @@ impl<'a> PulledMessages<'a> {
         let tags = std::mem::take(&mut self.held);
         if !tags.is_empty() {
             let outcome = Settlement::RequeueUndelivered;
-            self.request(Request::Settle(Settle { tags, outcome })).await?;
+            self.request(Request::Session(SessionRequest::Settle(Settle { tags, outcome })))
+                .await?;
         }
         Ok(())
     }
@@ -236,7 +243,9 @@ async fn move_messages(
 /// Returns `true` if the queue would discard its oldest message to store the record. Publishing
 /// reports the errors of a queue that cannot be described.
 async fn would_discard(cx: &ApiContext, queue: &Bytes, record: &Record) -> bool {
-    let Ok(Reply::Queue(status)) = cx.request(Request::DescribeQueue(queue.clone())).await else {
+    let Ok(Reply::Queue(status)) =
+        cx.request(Request::Queue(QueueRequest::Describe(queue.clone()))).await
+    else {
         return false;
     };
     let options = status.declaration.options();

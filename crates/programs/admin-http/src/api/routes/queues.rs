@@ -8,7 +8,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{Page as BrokerPage, QueueSummary};
 use broker_api::{
-    DeadLetter, Declare, Delete, Overflow, QueueDeclaration, QueueOptions, Reply, Request,
+    DeadLetter, Declare, Delete, Overflow, QueueDeclaration, QueueOptions, QueueRequest, Reply,
+    Request,
 };
 use bytes::Bytes;
 use model::record::{Address, Exchange};
@@ -101,7 +102,7 @@ async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
         return Ok(view(cx, &queue));
     }
     // The request tells a missing queue from a missing permission, and audits the latter.
-    let answer = cx.request(Request::DescribeQueue(bytes(name))).await;
+    let answer = cx.request(Request::Queue(QueueRequest::Describe(bytes(name)))).await;
     let Reply::Queue(status) = answer.map_err(|error| error.for_resource("queue", name))? else {
         return Err(HttpError::unexpected_reply());
     };
@@ -148,7 +149,8 @@ async fn put(
         arguments: protocols::queue_arguments(&options),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     };
-    let created = cx.request(Request::Declare(Declare::Queue(declaration))).await;
+    let created =
+        cx.request(Request::Queue(QueueRequest::Declare(Declare::Queue(declaration)))).await;
     created.map_err(|error| error.for_resource("queue", &name))?;
     describe(&cx, &name).await.map(Json)
 }
@@ -168,7 +170,7 @@ async fn remove(
 ) -> ApiResult<StatusCode> {
     let DeleteQueueQuery { if_unused, if_empty } = only;
     let destroy = Delete::Queue { name: bytes(&name), if_unused, if_empty };
-    let deleted = cx.request(Request::Delete(destroy)).await;
+    let deleted = cx.request(Request::Queue(QueueRequest::Delete(destroy))).await;
     deleted.map_err(|error| error.for_resource("queue", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -182,7 +184,7 @@ async fn remove(
     responses((status = 200, body = Purged))
 )]
 async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purged>> {
-    let purged = cx.request(Request::PurgeQueue(bytes(&name))).await;
+    let purged = cx.request(Request::Queue(QueueRequest::Purge(bytes(&name)))).await;
     let Reply::Purged(removed) = purged.map_err(|error| error.for_resource("queue", &name))? else {
         return Err(HttpError::unexpected_reply());
     };

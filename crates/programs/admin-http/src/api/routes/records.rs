@@ -3,7 +3,7 @@
 use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
 use axum::extract::Path;
 use axum::response::Response;
-use broker_api::{Position, Read, ReadItem, Reply, Request};
+use broker_api::{Position, Read, ReadItem, ReadRequest, Reply, Request};
 
 use super::streams::{named, partition_error};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -65,7 +65,9 @@ async fn list(
     };
     let wait_ms = request.wait.unwrap_or(0).min(WAIT_MAX);
     let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
-    let Reply::Read(outcomes) = cx.request(Request::Read(read)).await.map_err(here)? else {
+    let Reply::Read(outcomes) =
+        cx.request(Request::Read(ReadRequest::Batches(read))).await.map_err(here)?
+    else {
         return Err(HttpError::unexpected_reply());
     };
     let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
@@ -114,7 +116,9 @@ pub(super) async fn locate(
     position: Position,
 ) -> ApiResult<u64> {
     for position in [position, Position::Latest] {
-        let answer = cx.request(Request::ListOffset(named(name), partition, position)).await;
+        let answer = cx
+            .request(Request::Read(ReadRequest::ListOffset(named(name), partition, position)))
+            .await;
         let Reply::Located(located) =
             answer.map_err(|error| partition_error(cx, name, partition, error))?
         else {

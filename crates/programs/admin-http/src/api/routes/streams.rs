@@ -11,8 +11,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::{PARTITIONS_MAX, Page as BrokerPage, StreamSummary};
 use broker_api::{
-    Alter, Compaction, Declare, Delete, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules,
-    Reply, Request, StreamDeclaration, StreamRef, ViewDeclaration,
+    Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
+    StreamDeclaration, StreamRef, StreamRequest, ViewDeclaration, WriteRequest,
 };
 use bytes::Bytes;
 use serde_json::{Map, Value};
@@ -156,7 +156,7 @@ async fn put(
         options: broker_api::StreamOptions::default(),
         dry_run: false,
     };
-    let created = cx.request(Request::Declare(Declare::Stream(declaration))).await;
+    let created = cx.request(Request::Stream(StreamRequest::Declare(declaration))).await;
     created.map_err(|error| error.for_resource("stream", &name))?;
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
@@ -177,7 +177,7 @@ async fn put_view(
     Body(to): Body<ViewSpec>,
 ) -> ApiResult<(StatusCode, Json<Stream>)> {
     let declaration = ViewDeclaration { name: name.clone().into(), filter: filter(&to.filter)? };
-    let created = cx.request(Request::Declare(Declare::View(declaration))).await;
+    let created = cx.request(Request::Stream(StreamRequest::DeclareView(declaration))).await;
     created.map_err(|error| error.for_resource("view", &name))?;
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
@@ -213,7 +213,7 @@ async fn patch(
         options: None,
         dry_run: false,
     };
-    let done = cx.request(Request::Alter(alter)).await;
+    let done = cx.request(Request::Stream(StreamRequest::Alter(alter))).await;
     done.map_err(|error| error.for_resource("stream", &name))?;
     Ok(Json(view(&find(&cx, &name)?, true)))
 }
@@ -227,7 +227,7 @@ async fn patch(
     responses((status = 204, description = "The stream was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let deleted = cx.request(Request::Delete(Delete::Stream(named(&name)))).await;
+    let deleted = cx.request(Request::Stream(StreamRequest::Delete(named(&name)))).await;
     deleted.map_err(|error| error.for_resource("stream", &name))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -268,7 +268,7 @@ async fn purge(
             }
         };
         let purge = PurgeStream { stream: named(&name), partition, selector };
-        let answer = cx.request(Request::PurgeStream(purge)).await;
+        let answer = cx.request(Request::Write(WriteRequest::Purge(purge))).await;
         let Reply::StreamPurged(purged) =
             answer.map_err(|error| partition_error(&cx, &name, partition, error))?
         else {

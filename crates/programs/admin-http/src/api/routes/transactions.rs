@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::{Code, Page, PageQuery, Transaction, TransactionPartition};
 use axum::Json;
 use axum::extract::Path;
-use broker_api::{CoordinatorCommand, Reply, Request, TransactionStatus};
+use broker_api::{CoordinatorCommand, Reply, Request, ServiceRequest, TransactionStatus};
 
 use super::groups::group_admin;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -27,7 +27,8 @@ async fn call_coordinator(
         let Reply::Coordinator(response) = reply else { return Ok(None) };
         admin.decode_transactions(response).map(Some)
     };
-    let found = cx.request_with(Request::Coordinator(command), read).await?;
+    let found =
+        cx.request_with(Request::Service(ServiceRequest::Coordinator(command)), read).await?;
     found.ok_or_else(HttpError::unexpected_reply)
 }
 

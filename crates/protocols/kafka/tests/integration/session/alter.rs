@@ -2,7 +2,7 @@
 
 use broker_api::{
     Alter, Cleanup, Compaction, Declared, PurgeSelector, PurgeStream, Reply, Request, RequestError,
-    Retention, StreamPurged, StreamStatus,
+    Retention, StreamPurged, StreamRequest, StreamStatus, WriteRequest,
 };
 use kafka_codec::messages::alter_configs_request as whole;
 use kafka_codec::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
@@ -56,7 +56,10 @@ fn amended(
         return Err((answer.error_code, answer.error_message.unwrap().to_string()));
     }
     let (token, request) = client.take_request();
-    let Request::Alter(Alter { stream, retention, dry_run, .. }) = request else { panic!() };
+    let Request::Stream(StreamRequest::Alter(Alter { stream, retention, dry_run, .. })) = request
+    else {
+        panic!()
+    };
     assert_eq!((stream, dry_run), (name("t"), false));
     client.reply(token, Reply::Declared(Declared::Stream(Box::new(status)))).unwrap();
     let AnyResponse::IncrementalAlterConfigs(response) = client.response() else { panic!() };
@@ -144,7 +147,7 @@ fn alter_configs_resets_omitted_configs() {
     let status = StreamStatus { retention, ..stream("t", 1) };
     client.reply(token, Reply::Streams(vec![status])).unwrap();
     let (token, request) = client.take_request();
-    let Request::Alter(alter) = request else { panic!() };
+    let Request::Stream(StreamRequest::Alter(alter)) = request else { panic!() };
     assert!(alter.dry_run);
     let expected = Retention { max_age_ms: Some(9), max_records: Some(7), ..Retention::default() };
     assert_eq!(
@@ -198,7 +201,9 @@ fn delete_records_purges_each_partition_below_its_offset() {
     for ((number, below), (token, request)) in [(0, Some(5)), (1, None)].into_iter().zip(submitted)
     {
         let token = token.unwrap();
-        let Request::PurgeStream(PurgeStream { stream, partition, selector }) = request else {
+        let Request::Write(WriteRequest::Purge(PurgeStream { stream, partition, selector })) =
+            request
+        else {
             panic!()
         };
         assert_eq!((stream, partition, selector), (name("t"), number, PurgeSelector::Below(below)));

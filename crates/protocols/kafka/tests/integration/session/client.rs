@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     Close, ConnId, Input, Node, Notice, Now, Outbox, Peer, Reply, Request, RequestId, Retention,
-    Session, StreamRef, StreamStatus,
+    ServiceRequest, Session, StreamRef, StreamStatus,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka::KafkaSession;
@@ -88,7 +88,7 @@ impl TestClient {
         self.received.extend_from_slice(&out.take_bytes());
         let mut effects = broker_api::Effects::default();
         for (id, request) in std::mem::take(&mut out.requests) {
-            if let Request::Coordinator(command) = &request
+            if let Request::Service(ServiceRequest::Coordinator(command)) = &request
                 && command.coordinator == self.settings.name()
             {
                 let conn = ConnId { worker: 0, slot: 0, generation: 0 };

@@ -2,8 +2,9 @@
 //! formed.
 
 use broker_api::{
-    Appended, Authenticated, Close, Declare, Declared, Located, ReadOutcome, Reply, Request,
-    RequestError, Retention, StreamPurged, StreamRef, StreamStatus,
+    AccessRequest, Appended, Authenticated, Close, Declared, Located, ReadOutcome, ReadRequest,
+    Reply, Request, RequestError, Retention, ServiceRequest, StreamPurged, StreamRef,
+    StreamRequest, StreamStatus, WriteRequest,
 };
 use bytes::Bytes;
 use kafka::advertised;
@@ -75,53 +76,59 @@ fn read_outcome(item: &broker_api::ReadItem, sampler: &mut Sampler) -> ReadOutco
 fn broker(request: &Request, seed: u64) -> Reply {
     let mut sampler = Sampler::new(seed, 0);
     let bits = sampler.bits();
-    if bits.is_multiple_of(5) && !matches!(request, Request::Read(_)) {
+    if bits.is_multiple_of(5) && !matches!(request, Request::Read(ReadRequest::Batches(_))) {
         return Reply::Error(sample_error(bits / 5));
     }
     match request {
-        Request::Append(_) => Reply::Appended(Appended {
+        Request::Write(WriteRequest::Append(_)) => Reply::Appended(Appended {
             base_offset: bits,
             log_start: 3,
             duplicate: false,
             append_time_ms: None,
         }),
-        Request::Read(read) => {
+        Request::Read(ReadRequest::Batches(read)) => {
             Reply::Read(read.items.iter().map(|item| read_outcome(item, &mut sampler)).collect())
         }
-        Request::ListOffset(..) => Reply::Located(
+        Request::Read(ReadRequest::ListOffset(..)) => Reply::Located(
             bits.is_multiple_of(2).then_some(Located { offset: bits, timestamp_ms: 5 }),
         ),
-        Request::DescribeStreams { streams, .. } => {
+        Request::Stream(StreamRequest::Describe { streams, .. }) => {
             let all = vec![StreamRef::Name(Bytes::from_static(b"a")); 4];
             let streams = streams.as_ref().unwrap_or(&all);
             Reply::Streams(streams.iter().map(|one| status(one, sampler.bits())).collect())
         }
-        Request::Declare(Declare::Stream(declaration)) => {
+        Request::Stream(StreamRequest::Declare(declaration)) => {
             Reply::Declared(Declared::Stream(Box::new(StreamStatus {
                 error: None,
                 ..status(&StreamRef::Name(declaration.name.clone()), 1)
             })))
         }
-        Request::Alter(alter) => Reply::Declared(Declared::Stream(Box::new(StreamStatus {
-            error: None,
-            ..status(&alter.stream, 1)
-        }))),
-        Request::Declare(Declare::Partitions(add)) => {
+        Request::Stream(StreamRequest::Alter(alter)) => {
+            Reply::Declared(Declared::Stream(Box::new(StreamStatus {
+                error: None,
+                ..status(&alter.stream, 1)
+            })))
+        }
+        Request::Stream(StreamRequest::AddPartitions(add)) => {
             Reply::Declared(Declared::Stream(Box::new(status(&add.stream, 1))))
         }
-        Request::InspectStreams(inspect)
+        Request::Read(ReadRequest::Inspect(inspect))
             if inspect.detail == broker_api::StreamDetail::Producers =>
         {
             Reply::Producers(Vec::new())
         }
-        Request::InspectStreams(_) => Reply::StreamDetails(broker_api::StreamPage::default()),
-        Request::PurgeStream(_) => Reply::StreamPurged(StreamPurged { records: 1, first: bits }),
-        Request::Delete(_) => Reply::Deleted(0),
-        Request::InitProducerId => Reply::ProducerId(7),
-        Request::Coordinator(command) => {
+        Request::Read(ReadRequest::Inspect(_)) => {
+            Reply::StreamDetails(broker_api::StreamPage::default())
+        }
+        Request::Write(WriteRequest::Purge(_)) => {
+            Reply::StreamPurged(StreamPurged { records: 1, first: bits })
+        }
+        Request::Stream(StreamRequest::Delete(_)) => Reply::Deleted(0),
+        Request::Service(ServiceRequest::InitProducerId) => Reply::ProducerId(7),
+        Request::Service(ServiceRequest::Coordinator(command)) => {
             Reply::Coordinator(coordinator_response(&command.command, bits))
         }
-        Request::DescribePolicy => {
+        Request::Access(AccessRequest::DescribePolicy) => {
             let grants =
                 ["allow consume,alter stream a", "deny all group b**", "allow all admin **"];
             let grants = grants.iter().map(|grant| grant.parse().unwrap()).collect();
@@ -129,42 +136,22 @@ fn broker(request: &Request, seed: u64) -> Reply {
             policy.put_user(User { grants, ..User::new("ada") }).unwrap();
             Reply::Policy(policy)
         }
-        Request::ChangePolicy(changes) => Reply::PolicyChanged(vec![Ok(()); changes.len()]),
-        Request::Authenticate(_) => Reply::Authenticated(Authenticated::default()),
+        Request::Access(AccessRequest::ChangePolicy(changes)) => {
+            Reply::PolicyChanged(vec![Ok(()); changes.len()])
+        }
+        Request::Access(AccessRequest::Authenticate(_)) => {
+            Reply::Authenticated(Authenticated::default())
+        }
         Request::Consumer(_) => Reply::Error(sample_error(bits)),
         Request::Publish(_)
-        | Request::Subscribe(_)
-        | Request::Unsubscribe(_)
-        | Request::LimitSubscription { .. }
-        | Request::AttachSession(_)
-        | Request::DetachSession(_)
-        | Request::PutSessionState(_)
-        | Request::Settle(_)
-        | Request::Declare(Declare::Exchange(_) | Declare::Queue(_) | Declare::View(_))
-        | Request::Bind(_)
-        | Request::Unbind(_)
-        | Request::CheckPublishDenies(_)
-        | Request::ApiCall(_)
-        | Request::Link(_)
-        | Request::PublishAtomic(_)
-        | Request::Shard(_)
-        | Request::GetRecords(_)
-        | Request::WriteRecords(_)
-        | Request::ReadCheckpoint(_)
-        | Request::FindPartition(_)
-        | Request::FindQueues(_)
-        | Request::DescribeQueue(_)
-        | Request::DescribeExchange(_)
-        | Request::PurgeQueue(_)
-        | Request::Consume(_)
-        | Request::Cancel(_)
-        | Request::SetPrefetch { .. }
-        | Request::Pull(_)
-        | Request::CallService(_)
-        | Request::PublishSystem(_)
-        | Request::Tail(_)
-        | Request::Reread(_)
-        | Request::SelectTenant(_) => {
+        | Request::Write(_)
+        | Request::Read(_)
+        | Request::Stream(_)
+        | Request::Session(_)
+        | Request::Queue(_)
+        | Request::Access(_)
+        | Request::Service(_)
+        | Request::Shard(_) => {
             panic!("unexpected request from a Kafka session: {request:?}")
         }
     }

@@ -1,7 +1,8 @@
 //! Forwarding of group requests to the coordinator.
 
 use broker_api::{
-    CoordinatorCommand, Reply, Request, RequestError, RequestId, StreamRef, StreamStatus,
+    CoordinatorCommand, Reply, Request, RequestError, RequestId, ServiceRequest, StreamRef,
+    StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::delete_groups_response::DeletableGroupResult;
@@ -32,7 +33,9 @@ const UNAVAILABLE: i16 = ErrorCode::CoordinatorNotAvailable as i16;
 
 fn take_command(client: &mut TestClient) -> (RequestId, CoordinatorCommand) {
     let (token, request) = client.take_request();
-    let Request::Coordinator(command) = request else { panic!("{request:?}") };
+    let Request::Service(ServiceRequest::Coordinator(command)) = request else {
+        panic!("{request:?}")
+    };
     (token, command)
 }
 
@@ -129,7 +132,7 @@ fn multi_group_request_is_split_and_merged() {
 
     client.send(DeleteGroupsRequest { groups_names: groups }, 2).unwrap();
     for (token, request) in std::mem::take(&mut client.requests) {
-        let Request::Coordinator(command) = request else { panic!() };
+        let Request::Service(ServiceRequest::Coordinator(command)) = request else { panic!() };
         let request: DeleteGroupsRequest = in_command(&command, 2);
         let group_id = request.groups_names[0].clone();
         let result = DeletableGroupResult { group_id, error_code: 0 };
@@ -169,7 +172,7 @@ fn offset_commit_for_a_deleted_topic_is_rejected() {
     let mut client = TestClient::new();
     client.send(commit(&["a", "gone"]), 7).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::DescribeStreams { streams, create: false } = submitted else {
+    let Request::Stream(StreamRequest::Describe { streams, create: false }) = submitted else {
         panic!("{submitted:?}")
     };
     assert_eq!(streams, Some(vec![name("a"), name("gone")]));
@@ -265,7 +268,9 @@ fn offset_commit_is_submitted_before_a_following_leave() {
     assert!(!client.paused);
     client.feed_again().unwrap();
     let commands = client.requests.iter().map(|(_, request)| {
-        let Request::Coordinator(command) = request else { panic!("{request:?}") };
+        let Request::Service(ServiceRequest::Coordinator(command)) = request else {
+            panic!("{request:?}")
+        };
         command.command[1]
     });
     let expected = [ApiKey::OffsetCommit, ApiKey::LeaveGroup].map(|api| api.number() as u8);
@@ -279,7 +284,9 @@ fn offset_commit_looks_up_many_topics_in_chunks() {
     client.send(commit(&names.iter().map(String::as_str).collect::<Vec<_>>()), 7).unwrap();
     for (token, submitted) in std::mem::take(&mut client.requests) {
         assert!(client.requests.is_empty(), "the commit waits for all lookups");
-        let Request::DescribeStreams { streams, .. } = submitted else { panic!("{submitted:?}") };
+        let Request::Stream(StreamRequest::Describe { streams, .. }) = submitted else {
+            panic!("{submitted:?}")
+        };
         let streams = streams.unwrap().into_iter().map(|submitted| {
             let StreamRef::Name(name) = submitted else { panic!("{submitted:?}") };
             stream(std::str::from_utf8(&name).unwrap(), 1)
@@ -296,7 +303,7 @@ fn offset_commit_by_id_is_forwarded_by_name() {
     let mut client = TestClient::new();
     client.send(commit(&["a", "gone"]), 10).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::DescribeStreams { streams, create: false } = submitted else {
+    let Request::Stream(StreamRequest::Describe { streams, create: false }) = submitted else {
         panic!("{submitted:?}")
     };
     assert_eq!(streams, Some(vec![StreamRef::Id(id("a")), StreamRef::Id(id("gone"))]));
@@ -390,7 +397,7 @@ fn offset_fetch_of_all_topics_returns_topic_ids() {
     assert_eq!(request.groups[0].topics, None);
     client.reply(token, Reply::Coordinator(positions(&["a"]))).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::DescribeStreams { streams, create: false } = submitted else {
+    let Request::Stream(StreamRequest::Describe { streams, create: false }) = submitted else {
         panic!("{submitted:?}")
     };
     assert_eq!(streams, Some(vec![name("a")]));

@@ -1,8 +1,8 @@
 //! Produce, Fetch, ListOffsets, InitProducerId.
 
 use broker_api::{
-    AckLevel, Appended, Close, Located, Position, Read, ReadOutcome, Reply, Request, RequestError,
-    StreamRef,
+    AckLevel, Appended, Close, Located, Position, Read, ReadOutcome, ReadRequest, Reply, Request,
+    RequestError, ServiceRequest, StreamRef, WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
 use kafka_codec::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -46,7 +46,7 @@ fn produce_appends_the_batch_unchanged_and_returns_its_offset() {
         9,
         Reply::Appended(reply),
     );
-    let Request::Append(append) = submitted else { panic!("{submitted:?}") };
+    let Request::Write(WriteRequest::Append(append)) = submitted else { panic!("{submitted:?}") };
     assert_eq!((append.stream, append.partition), (name("t"), 0));
     assert_eq!((append.batch, append.ack_level), (sent, AckLevel::Stored));
     let answer = &produced(response)[0];
@@ -58,7 +58,7 @@ fn produce_appends_the_batch_unchanged_and_returns_its_offset() {
 fn produce_with_acks_1_waits_for_storage() {
     let mut client = TestClient::new();
     client.send(produce(1, &[batch(0, 10)]), 8).unwrap();
-    let (_, Request::Append(append)) = client.take_request() else { panic!() };
+    let (_, Request::Write(WriteRequest::Append(append))) = client.take_request() else { panic!() };
     assert_eq!(append.ack_level, AckLevel::Stored);
 }
 
@@ -66,7 +66,9 @@ fn produce_with_acks_1_waits_for_storage() {
 fn produce_uses_topic_ids_from_v13() {
     let mut client = TestClient::new();
     client.send(produce(-1, &[batch(0, 10)]), 13).unwrap();
-    let (token, Request::Append(append)) = client.take_request() else { panic!() };
+    let (token, Request::Write(WriteRequest::Append(append))) = client.take_request() else {
+        panic!()
+    };
     assert_eq!(append.stream, StreamRef::Id(id("t")));
     client.reply(token, Reply::Error(RequestError::NotFound)).unwrap();
     assert_eq!(error(client.response()), ErrorCode::UnknownTopicId.number());
@@ -99,7 +101,9 @@ fn produce_returns_partitions_in_request_order() {
 fn produce_with_acks_0_has_no_response() {
     let mut client = TestClient::new();
     client.send(produce(0, &[batch(0, 10)]), 9).unwrap();
-    let (token, Request::Append(append)) = client.take_request() else { panic!() };
+    let (token, Request::Write(WriteRequest::Append(append))) = client.take_request() else {
+        panic!()
+    };
     assert_eq!(append.ack_level, AckLevel::Routed);
     let appended =
         Appended { base_offset: 0, log_start: 0, duplicate: false, append_time_ms: None };
@@ -165,7 +169,7 @@ fn idempotent_producer_gets_an_id_and_sequence_errors() {
     let mut client = TestClient::new();
     let (submitted, response) =
         client.exchange(InitProducerIdRequest::default(), 4, Reply::ProducerId(77));
-    assert!(matches!(submitted, Request::InitProducerId));
+    assert!(matches!(submitted, Request::Service(ServiceRequest::InitProducerId)));
     let AnyResponse::InitProducerId(response) = response else { panic!() };
     assert_eq!((response.producer_id, response.producer_epoch), (77, 0));
     for (cause, code) in [
@@ -236,7 +240,9 @@ fn fetched(response: AnyResponse) -> FetchResponse {
 fn fetch_submits_one_read_for_all_partitions() {
     let mut client = TestClient::new();
     client.send(fetch(2), 11).unwrap();
-    let (token, Request::Read(read)) = client.take_request() else { panic!() };
+    let (token, Request::Read(ReadRequest::Batches(read))) = client.take_request() else {
+        panic!()
+    };
     let Read { items, min_bytes, max_bytes, wait_ms } = read;
     assert_eq!((min_bytes, max_bytes, wait_ms), (1, 50 << 20, 500));
     let partitions: Vec<_> = items.iter().map(|it| (it.partition, it.offset)).collect();
@@ -265,7 +271,9 @@ fn fetch_lists_aborted_transactions_only_for_read_committed() {
 fn fetch_uses_topic_ids_from_v13() {
     let mut client = TestClient::new();
     client.send(fetch(1), 13).unwrap();
-    let (token, Request::Read(read)) = client.take_request() else { panic!() };
+    let (token, Request::Read(ReadRequest::Batches(read))) = client.take_request() else {
+        panic!()
+    };
     assert_eq!(read.items[0].stream, StreamRef::Id(id("t")));
     let gone = ReadOutcome {
         unstable: 0,
@@ -347,7 +355,9 @@ fn list_offsets_finds_offsets_by_position_and_time() {
         let located = Located { offset: 9, timestamp_ms: 1500 };
         let (submitted, response) =
             TestClient::new().exchange(list(timestamp), 8, Reply::Located(Some(located)));
-        let Request::ListOffset(stream, 0, submitted) = submitted else { panic!("{submitted:?}") };
+        let Request::Read(ReadRequest::ListOffset(stream, 0, submitted)) = submitted else {
+            panic!("{submitted:?}")
+        };
         assert_eq!((stream, submitted), (name("t"), position));
         let AnyResponse::ListOffsets(response) = response else { panic!() };
         let partition = &response.topics[0].partitions[0];
@@ -390,7 +400,10 @@ fn incremental_fetch_reports_only_the_partitions_with_news() {
     let reply = Reply::Read(vec![outcome(vec![batch(0, 10)]), outcome(Vec::new())]);
     let news = fetched(client.exchange(next(2), 12, reply).1);
     assert_eq!(news.responses[0].partitions.len(), 1);
-    let (Request::Read(read), _) = client.exchange(next(3), 12, empty()) else { panic!() };
+    let (Request::Read(ReadRequest::Batches(read)), _) = client.exchange(next(3), 12, empty())
+    else {
+        panic!()
+    };
     let order: Vec<u32> = read.items.iter().map(|item| item.partition).collect();
     assert_eq!(order, [1, 0], "the partition with records is read last");
     client.send(next(3), 12).unwrap();

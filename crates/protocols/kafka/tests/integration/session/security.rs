@@ -1,6 +1,6 @@
 //! ACLs, SCRAM credentials and quotas, which map to the users and roles that all protocols share.
 
-use broker_api::{Reply, Request, RequestError};
+use broker_api::{AccessRequest, Reply, Request, RequestError};
 use kafka_codec::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_codec::messages::alter_user_scram_credentials_request as alter;
 use kafka_codec::messages::create_acls_request::AclCreation;
@@ -76,7 +76,7 @@ fn create_acls_adds_a_grant_and_rejects_unsupported_acls() {
     let request = CreateAclsRequest { creations: vec![acl("no address"), acl("*")] };
     let (submitted, response) =
         TestClient::new().exchange(request, 3, Reply::PolicyChanged(vec![Ok(())]));
-    let Request::ChangePolicy(changes) = submitted else { panic!() };
+    let Request::Access(AccessRequest::ChangePolicy(changes)) = submitted else { panic!() };
     let [Change::Grant(holder, grant)] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!(*holder, Grantee::User("ada".to_owned()));
     assert_eq!(grant.to_string(), "allow consume stream orders");
@@ -101,7 +101,7 @@ fn delete_acls_keeps_the_rest_of_the_grant() {
     let (token, _) = client.take_request();
     client.reply(token, Reply::Policy(policy())).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::ChangePolicy(changes) = submitted else { panic!() };
+    let Request::Access(AccessRequest::ChangePolicy(changes)) = submitted else { panic!() };
     let descriptions: Vec<String> = changes.iter().map(ToString::to_string).collect();
     assert_eq!(
         descriptions,
@@ -135,7 +135,7 @@ fn scram_credentials_are_set_from_a_salted_password() {
     let request = AlterUserScramCredentialsRequest { deletions: Vec::new(), upsertions };
     let (submitted, response) =
         TestClient::new().exchange(request, 0, Reply::PolicyChanged(vec![Ok(())]));
-    let Request::ChangePolicy(changes) = submitted else { panic!() };
+    let Request::Access(AccessRequest::ChangePolicy(changes)) = submitted else { panic!() };
     let [Change::PutScram(name, forms)] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!((&**name, forms.len()), ("ada", 2), "one change for both mechanisms");
     let AnyResponse::AlterUserScramCredentials(response) = response else { panic!() };
@@ -261,7 +261,7 @@ fn alter_client_quotas_changes_only_the_given_rate() {
     let (token, _) = client.take_request();
     client.reply(token, Reply::Policy(with_quota())).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::ChangePolicy(changes) = submitted else { panic!() };
+    let Request::Access(AccessRequest::ChangePolicy(changes)) = submitted else { panic!() };
     let Some(Change::PutQuota(holder, quota)) = changes.last() else { panic!("{changes:?}") };
     assert_eq!((changes.len(), holder), (2, &Grantee::User("ada".to_owned())));
     let left = Quota { bytes_out: Some(5000), connections: Some(3), ..Quota::default() };

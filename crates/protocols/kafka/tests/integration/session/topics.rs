@@ -1,8 +1,8 @@
 //! Metadata, DescribeCluster, CreateTopics, DeleteTopics, DescribeConfigs, DescribeTopicPartitions.
 
 use broker_api::{
-    Cleanup, Declare, Declared, Delete, Node, Reply, Request, RequestError, Retention,
-    StreamDeclaration, StreamRef, StreamStatus,
+    Cleanup, Declared, Node, Reply, Request, RequestError, Retention, StreamDeclaration, StreamRef,
+    StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::{
@@ -34,7 +34,9 @@ fn metadata(response: AnyResponse) -> MetadataResponse {
 }
 
 fn described(request: Request) -> (Option<Vec<StreamRef>>, bool) {
-    let Request::DescribeStreams { streams, create } = request else { panic!("{request:?}") };
+    let Request::Stream(StreamRequest::Describe { streams, create }) = request else {
+        panic!("{request:?}")
+    };
     (streams, create)
 }
 
@@ -185,7 +187,9 @@ fn declared(topic: CreatableTopic) -> Result<StreamDeclaration, (i16, String)> {
         return Err((error_code, error_message.unwrap().to_string()));
     }
     let (_, request) = client.take_request();
-    let Request::Declare(Declare::Stream(declaration)) = request else { panic!("{request:?}") };
+    let Request::Stream(StreamRequest::Declare(declaration)) = request else {
+        panic!("{request:?}")
+    };
     Ok(declaration)
 }
 
@@ -199,7 +203,9 @@ fn create_topic_uses_the_requested_partitions_and_one_replica() {
     };
     let (submitted, response) =
         TestClient::new().exchange(request, 7, Reply::Declared(Declared::Stream(Box::new(status))));
-    let Request::Declare(Declare::Stream(declaration)) = submitted else { panic!("{submitted:?}") };
+    let Request::Stream(StreamRequest::Declare(declaration)) = submitted else {
+        panic!("{submitted:?}")
+    };
     assert_eq!((&declaration.name[..], declaration.partitions), (&b"t"[..], 3));
     assert!(!declaration.dry_run);
     let AnyResponse::CreateTopics(response) = response else { panic!() };
@@ -309,7 +315,9 @@ fn delete_topic_by_name_or_id_returns_both() {
     let unknown = StreamStatus { error: Some(RequestError::NotFound), ..stream("gone", 0) };
     client.reply(token, Reply::Streams(vec![found, unknown])).unwrap();
     let (token, submitted) = client.take_request();
-    let Request::Delete(Delete::Stream(destroyed)) = submitted else { panic!("{submitted:?}") };
+    let Request::Stream(StreamRequest::Delete(destroyed)) = submitted else {
+        panic!("{submitted:?}")
+    };
     assert_eq!(destroyed, StreamRef::Id(id("a")));
     client.reply(token, Reply::Deleted(0)).unwrap();
     let AnyResponse::DeleteTopics(response) = client.response() else { panic!() };

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Alter, BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation, Publish,
-    QueueDeclaration, Request, RequestError, StreamDeclaration, StreamOptions, StreamRef,
-    Subscribe,
+    AccessRequest, Alter, BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Operation,
+    Publish, QueueDeclaration, QueueRequest, ReadRequest, Request, RequestError, ServiceRequest,
+    SessionRequest, StreamDeclaration, StreamOptions, StreamRef, StreamRequest, Subscribe,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -58,85 +59,22 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         let authorizer = &cx.shared.authorizer;
         let permissions = self.permissions.get(authorizer, conn);
-        let check =
-            |action, kind, name: &[u8]| check_permission(&permissions, (action, kind, name));
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
-            Request::FindQueues(publish) => self.check_publish(cx, conn, &permissions, publish),
-            Request::PublishAtomic(atomic) => self.check_atomic(cx, conn, &permissions, atomic),
-            Request::Append(append) => (append.transaction.iter())
-                .try_for_each(|transaction| check_transactional_id(&permissions, &transaction.id))
-                .and_then(|()| self.check_stream(&permissions, Action::Publish, &append.stream))
-                .and_then(|()| self.check_append_denies(cx, &permissions, &append.stream)),
-            Request::WriteRecords(write) => self.check_write(cx, conn, &permissions, write),
-            Request::ReadCheckpoint(read) => {
-                self.check_stream(&permissions, Action::Publish, &read.partition.stream)
+            Request::Write(request) => self.check_write_request(cx, conn, &permissions, request),
+            Request::Read(request) => self.check_read_request(&permissions, request),
+            Request::Stream(request) => self.check_stream_request(&permissions, request),
+            Request::Session(request) => check_session_request(cx, conn, &permissions, request),
+            Request::Queue(request) => self.check_queue_request(cx, &permissions, request),
+            Request::Access(request) => check_access_request(&permissions, request),
+            Request::Service(ServiceRequest::Coordinator(command)) => {
+                check_command(cx, conn, &permissions, command)
             }
-            Request::FindPartition(find) => check_publish_address(&permissions, &find.to),
-            Request::ListOffset(stream, ..) => {
-                self.check_stream(&permissions, Action::Describe, stream)
-            }
-            Request::PurgeStream(purge) => {
-                self.check_stream(&permissions, Action::Purge, &purge.stream)
-            }
-            Request::Alter(alter) => self.check_alter(&permissions, alter),
-            Request::CheckPublishDenies(to) => {
-                denies::check_address(&permissions, Action::Publish, to)
-            }
-            Request::InspectStreams(inspect) => self.check_inspect(&permissions, inspect),
-            Request::GetRecords(get) => self.check_get(&permissions, get),
-            Request::Subscribe(subscribe) => check_subscribe_request(cx, &permissions, subscribe),
-            Request::Tail(tail) => self.check_tail(&permissions, &tail.stream, &tail.filter),
-            Request::AttachSession(attach) => check_attach(cx, conn, &permissions, &attach.name),
-            Request::Declare(Declare::Stream(stream)) => self.check_create(&permissions, stream),
-            Request::Declare(Declare::Exchange(exchange)) => {
-                check(Action::Create, ResourceKind::Exchange, &exchange.name)
-                    .and_then(|()| check_exchange_options(cx, &permissions, exchange))
-            }
-            Request::Declare(Declare::Queue(queue)) => check_declare_queue(&permissions, queue)
-                .and_then(|()| self.check_declare_stream_queue(&permissions, queue)),
-            Request::Declare(Declare::View(view)) => check_declare_view(&permissions, view),
-            Request::Declare(Declare::Partitions(add)) => {
-                self.check_stream(&permissions, Action::Alter, &add.stream)
-            }
-            Request::Delete(delete) => self.check_delete(&permissions, delete),
-            Request::Bind(binding) => check_bind(&permissions, binding)
-                .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
-            Request::Unbind(binding) => self.check_unbind(&permissions, binding),
-            // Only those who know an inbox can ask whether it has a subscriber.
-            Request::DescribeQueue(name) if inbox_named(name).is_some() => Ok(()),
-            Request::DescribeQueue(name) => check_describe(&permissions, ResourceKind::Queue, name),
-            Request::DescribeExchange(name) => {
-                check_describe(&permissions, ResourceKind::Exchange, name)
-            }
-            Request::PurgeQueue(name) => check_queue(&permissions, Action::Purge, name),
-            Request::Consume(consume) => self.check_consume(&permissions, &consume.queue),
-            Request::Pull(pull) => self.check_consume(&permissions, &pull.queue),
-            Request::Coordinator(command) => check_command(cx, conn, &permissions, command),
-            Request::DescribePolicy => check(Action::Describe, ResourceKind::Admin, b"users"),
-            Request::ChangePolicy(_) => check(Action::Alter, ResourceKind::Admin, b"users"),
-            // Fetches and listings are authorized per item, and requests for a shared consumer where
-            // it is looked up. A service authorizes its own calls. The other requests affect only the
-            // connection's own state, or originate in the server.
-            Request::Authenticate(_)
-            | Request::PublishSystem(_)
-            | Request::ApiCall(_)
-            | Request::SelectTenant(_)
-            | Request::Read(_)
-            | Request::DescribeStreams { .. }
-            | Request::Reread(_)
-            | Request::Unsubscribe(_)
-            | Request::LimitSubscription { .. }
-            | Request::Link(_)
-            | Request::DetachSession(_)
-            | Request::PutSessionState(_)
-            | Request::Settle(_)
-            | Request::Cancel(_)
-            | Request::SetPrefetch { .. }
+            // A service authorizes its own calls, and a shared consumer is authorized where it is
+            // looked up. Only routers send requests for shards.
+            Request::Service(ServiceRequest::Call(_) | ServiceRequest::InitProducerId)
             | Request::Consumer(_)
-            | Request::CallService(_)
-            | Request::Shard(_)
-            | Request::InitProducerId => Ok(()),
+            | Request::Shard(_) => Ok(()),
         };
         match result {
             Ok(()) => {
@@ -147,6 +85,100 @@ impl BrokerHandle {
                 cx.deny(conn, denied_action);
                 Err(RequestError::PermissionDenied)
             }
+        }
+    }
+
+    fn check_write_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+        request: &WriteRequest,
+    ) -> Result<(), String> {
+        match request {
+            WriteRequest::FindQueues(publish) => self.check_publish(cx, conn, permissions, publish),
+            WriteRequest::PublishAtomic(atomic) => self.check_atomic(cx, conn, permissions, atomic),
+            WriteRequest::Append(append) => (append.transaction.iter())
+                .try_for_each(|transaction| check_transactional_id(permissions, &transaction.id))
+                .and_then(|()| self.check_stream(permissions, Action::Publish, &append.stream))
+                .and_then(|()| self.check_append_denies(cx, permissions, &append.stream)),
+            WriteRequest::Records(write) => self.check_write(cx, conn, permissions, write),
+            WriteRequest::ReadCheckpoint(read) => {
+                self.check_stream(permissions, Action::Publish, &read.partition.stream)
+            }
+            WriteRequest::FindPartition(find) => check_publish_address(permissions, &find.to),
+            WriteRequest::Purge(purge) => {
+                self.check_stream(permissions, Action::Purge, &purge.stream)
+            }
+            // The server generates these messages.
+            WriteRequest::PublishSystem(_) => Ok(()),
+        }
+    }
+
+    fn check_read_request(
+        &self,
+        permissions: &Permissions,
+        request: &ReadRequest,
+    ) -> Result<(), String> {
+        match request {
+            ReadRequest::ListOffset(stream, ..) => {
+                self.check_stream(permissions, Action::Describe, stream)
+            }
+            ReadRequest::Inspect(inspect) => self.check_inspect(permissions, inspect),
+            ReadRequest::Records(get) => self.check_get(permissions, get),
+            ReadRequest::Tail(tail) => self.check_tail(permissions, &tail.stream, &tail.filter),
+            // These are authorized per item, where the items are looked up.
+            ReadRequest::Batches(_) | ReadRequest::Reread(_) | ReadRequest::ApiCall(_) => Ok(()),
+        }
+    }
+
+    fn check_stream_request(
+        &self,
+        permissions: &Permissions,
+        request: &StreamRequest,
+    ) -> Result<(), String> {
+        match request {
+            StreamRequest::Alter(alter) => self.check_alter(permissions, alter),
+            StreamRequest::Declare(stream) => self.check_create(permissions, stream),
+            StreamRequest::DeclareView(view) => check_declare_view(permissions, view),
+            StreamRequest::AddPartitions(add) => {
+                self.check_stream(permissions, Action::Alter, &add.stream)
+            }
+            StreamRequest::Delete(stream) => self.check_stream(permissions, Action::Delete, stream),
+            // A listing is authorized per stream.
+            StreamRequest::Describe { .. } => Ok(()),
+        }
+    }
+
+    fn check_queue_request(
+        &self,
+        cx: &RequestContext<'_>,
+        permissions: &Permissions,
+        request: &QueueRequest,
+    ) -> Result<(), String> {
+        match request {
+            QueueRequest::Declare(Declare::Exchange(exchange)) => check_permission(
+                permissions,
+                (Action::Create, ResourceKind::Exchange, &exchange.name),
+            )
+            .and_then(|()| check_exchange_options(cx, permissions, exchange)),
+            QueueRequest::Declare(Declare::Queue(queue)) => check_declare_queue(permissions, queue)
+                .and_then(|()| self.check_declare_stream_queue(permissions, queue)),
+            QueueRequest::Delete(delete) => self.check_delete(permissions, delete),
+            QueueRequest::Bind(binding) => check_bind(permissions, binding)
+                .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
+            QueueRequest::Unbind(binding) => self.check_unbind(permissions, binding),
+            // Only those who know an inbox can ask whether it has a subscriber.
+            QueueRequest::Describe(name) if inbox_named(name).is_some() => Ok(()),
+            QueueRequest::Describe(name) => check_describe(permissions, ResourceKind::Queue, name),
+            QueueRequest::DescribeExchange(name) => {
+                check_describe(permissions, ResourceKind::Exchange, name)
+            }
+            QueueRequest::Purge(name) => check_queue(permissions, Action::Purge, name),
+            QueueRequest::Consume(consume) => self.check_consume(permissions, &consume.queue),
+            QueueRequest::Pull(pull) => self.check_consume(permissions, &pull.queue),
+            // These affect only the connection's own consumers.
+            QueueRequest::Cancel(_) | QueueRequest::SetPrefetch { .. } => Ok(()),
         }
     }
 
@@ -174,7 +206,6 @@ impl BrokerHandle {
 
     fn check_delete(&self, permissions: &Permissions, delete: &Delete) -> Result<(), String> {
         match delete {
-            Delete::Stream(stream) => self.check_stream(permissions, Action::Delete, stream),
             Delete::Exchange { name, .. } => self.check_delete_exchange(permissions, name),
             Delete::Queue { name, .. } => check_queue(permissions, Action::Delete, name)
                 .and_then(|()| self.check_stream_of_queue(permissions, Action::Delete, name)),
@@ -399,6 +430,40 @@ impl BrokerHandle {
             }
         };
         if allowed { Ok(()) } else { Err(describe_permission(required)) }
+    }
+}
+
+fn check_session_request(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    permissions: &Permissions,
+    request: &SessionRequest,
+) -> Result<(), String> {
+    match request {
+        SessionRequest::Subscribe(subscribe) => check_subscribe_request(cx, permissions, subscribe),
+        SessionRequest::Attach(attach) => check_attach(cx, conn, permissions, &attach.name),
+        // A leaf link is authorized per subscription. The others affect only the connection.
+        SessionRequest::Link(_)
+        | SessionRequest::Detach(_)
+        | SessionRequest::PutState(_)
+        | SessionRequest::Unsubscribe(_)
+        | SessionRequest::LimitSubscription { .. }
+        | SessionRequest::Settle(_) => Ok(()),
+    }
+}
+
+fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> Result<(), String> {
+    match request {
+        AccessRequest::CheckPublishDenies(to) => {
+            denies::check_address(permissions, Action::Publish, to)
+        }
+        AccessRequest::DescribePolicy => {
+            check_permission(permissions, (Action::Describe, ResourceKind::Admin, b"users"))
+        }
+        AccessRequest::ChangePolicy(_) => {
+            check_permission(permissions, (Action::Alter, ResourceKind::Admin, b"users"))
+        }
+        AccessRequest::Authenticate(_) | AccessRequest::SelectTenant(_) => Ok(()),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::sync::MutexGuard;
 
-use broker_api::{ConnId, Message, Request};
+use broker_api::{AttachSession, ConnId, DetachSession, Message};
 use model::record::Address;
 
 use crate::broker::handle::BrokerHandle;
@@ -179,38 +179,48 @@ impl BrokerHandle {
         }
     }
 
-    /// Executes an attach or a detach. The session's next connection gets its reply only after the
-    /// messages and the will of the previous one were delivered.
-    pub(crate) fn attach_or_detach(
+    /// Attaches a session. The reply follows a will that was still waiting for its timer.
+    pub(crate) fn attach_in_order(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        request: Request,
+        attach: AttachSession,
+    ) {
+        let mut state = self.broker.lock();
+        if !state.sessions.has_scheduled_will(&attach.name) {
+            return state.attach_session(cx, reply_to, attach);
+        }
+        let name: Box<[u8]> = Box::from(&attach.name[..]);
+        state.sessions.begin_drain(&name);
+        state.attach_session(cx, reply_to, attach);
+        state.sessions.defer_wills(&name);
+        drop(state);
+        self.order.add_successor(reply_to.conn, name);
+        self.continue_release(cx, reply_to.conn);
+    }
+
+    /// Detaches a session. Its next connection gets its reply only after the messages and the will
+    /// of this one were delivered.
+    pub(crate) fn detach_in_order(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        detach: DetachSession,
     ) {
         let conn = reply_to.conn;
-        if let Request::DetachSession(_) = request {
-            cx.sink.flush();
-        }
+        cx.sink.flush();
         let mut state = self.broker.lock();
-        let draining: Option<Box<[u8]>> = if let Request::AttachSession(attach) = &request {
-            // The attach can publish a will that is still waiting for its timer.
-            state.sessions.has_scheduled_will(&attach.name).then(|| Box::from(&attach.name[..]))
-        } else {
-            let has_will = matches!(&request, Request::DetachSession(detach) if !detach.discard_will)
-                && state.has_will(conn);
-            let session =
-                state.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
-            session.and_then(|id| state.sessions.name_of(id)).map(Box::from)
+        let has_will = !detach.discard_will && state.has_will(conn);
+        let session = state.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
+        let Some(name) = session.and_then(|id| state.sessions.name_of(id)).map(Box::<[u8]>::from)
+        else {
+            return state.detach_session(cx, reply_to, detach);
         };
-        if let Some(name) = &draining {
-            state.sessions.begin_drain(name);
-        }
-        state.request(cx, reply_to, request);
-        if let Some(name) = draining {
-            state.sessions.defer_wills(&name);
-            drop(state);
-            self.order.add_successor(conn, name);
-            self.continue_release(cx, conn);
-        }
+        state.sessions.begin_drain(&name);
+        state.detach_session(cx, reply_to, detach);
+        state.sessions.defer_wills(&name);
+        drop(state);
+        self.order.add_successor(conn, name);
+        self.continue_release(cx, conn);
     }
 }

@@ -170,7 +170,7 @@ impl BrokerHandle {
         )
     }
 
-    /// Handles `Request::FindQueues`.
+    /// Handles `WriteRequest::FindQueues`.
     pub(crate) fn find_queues(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Request};
+use broker_api::ConnId;
 
 use super::broadcast::charge;
 use crate::broker::handle::BrokerHandle;
@@ -50,7 +50,7 @@ impl BrokerHandle {
         let Some((reply_to, number)) = self.unsubscribing.remove(&conn) else { return };
         let mut state = self.broker.lock();
         let before = state.state_memory(cx);
-        state.request(cx, reply_to, Request::Unsubscribe(number));
+        state.unsubscribe(cx, reply_to, number);
         state.account_request(cx, conn, before);
         drop(state);
         cx.sink.suspend_requests(conn, self.suspended.contains(&conn));

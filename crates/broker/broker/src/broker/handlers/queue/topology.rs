@@ -32,11 +32,8 @@ impl BrokerState {
         declare: Declare,
     ) {
         match declare {
-            Declare::Stream(stream) => self.declare_stream(cx, reply_to, &stream),
             Declare::Exchange(exchange) => self.declare_exchange(cx, reply_to, exchange),
             Declare::Queue(queue) => self.declare_queue(cx, reply_to, queue),
-            Declare::View(view) => self.declare_view(cx, reply_to, &view),
-            Declare::Partitions(add) => self.add_partitions(cx, reply_to, &add),
         }
     }
 
@@ -264,7 +261,6 @@ impl BrokerState {
     ) {
         let conn = reply_to.conn;
         match delete {
-            Delete::Stream(stream) => self.delete_stream(cx, reply_to, &stream),
             Delete::Exchange { name, if_unused } => {
                 let Some(exchange) = self.catalog.exchange(&name) else {
                     return cx.reject(reply_to, RequestError::NotFound);

@@ -4,9 +4,8 @@
 //! bindings, so it also authorizes the writes that it returns (ADR 94). Only routers see the result.
 
 use broker_api::{
-    AckLevel, ApiCall, ConnId, InspectStreams, PartitionRef, Publish, Reply, Request, RequestId,
-    ShardId, StartPosition, StreamRef, StreamSelector, Tail, WRITE_RECORDS_MAX, WriteRecords,
-    WriteTarget,
+    AccessRequest, AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId,
+    Spread, StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
 };
 use model::record::{Address, Record};
 use storage::LogId;
@@ -73,7 +72,7 @@ impl BrokerHandle {
             );
         }
         let state = self.broker.lock();
-        if let Request::Append(append) = request {
+        if let Request::Write(WriteRequest::Append(append)) = request {
             let name = stream_name(&state.catalog, &append.stream);
             // The log of a view can change, so a view is always checked.
             let Some(stream) = name.and_then(|name| state.catalog.stream(name)) else {
@@ -100,84 +99,44 @@ impl BrokerHandle {
         let (own, home) = (cx.shared.shards.own(), cx.shared.shards.home());
         // Shard 0 stores no partitions for other homes, and has no copy of their catalogs.
         if own == ShardId::META && home != own {
-            return if matches!(request, Request::Authenticate(_)) { own } else { home };
+            return if matches!(request, Request::Access(AccessRequest::Authenticate(_))) {
+                own
+            } else {
+                home
+            };
         }
-        let shard_of =
-            |stream: &StreamRef, partition| self.broker.lock().shard_of(cx, stream, partition);
-        match request {
-            Request::Publish(publish) => self.shard_of_publish(cx, conn, publish),
-            Request::WriteRecords(write) => self.shard_of_write(cx, write),
-            Request::Append(append) if append.transaction.is_some() => home,
-            Request::Append(append) => {
-                let mut state = self.broker.lock();
+        if let Request::Publish(publish) = request {
+            return self.shard_of_publish(cx, conn, publish);
+        }
+        match request.destination(true) {
+            Destination::Partition(stream, partition) => {
+                let (stream, mut state) = (stream.into(), self.broker.lock());
                 // A filter view only returns the records, which the session then publishes.
-                match find_filter_view(&state.catalog, &append.stream) {
-                    Some(_) => own,
-                    None => state.shard_of(cx, &append.stream, append.partition),
+                let is_append = matches!(request, Request::Write(WriteRequest::Append(_)));
+                match is_append && find_filter_view(&state.catalog, &stream).is_some() {
+                    true => own,
+                    false => state.shard_of(cx, &stream, partition),
                 }
             }
-            Request::Read(read) => {
+            Destination::Address(to, key) => self.shard_of_record(cx, to, key, None),
+            Destination::Several(Spread::Read(read)) => {
                 let mut state = self.broker.lock();
                 let all = read.items.iter().map(|it| state.shard_of(cx, &it.stream, it.partition));
                 first_other(all, own)
             }
-            Request::Tail(tail) => self.broker.lock().shard_of_tail(cx, conn, tail),
-            Request::ListOffset(stream, partition, _)
-            | Request::InspectStreams(InspectStreams {
-                selector: StreamSelector::One(stream, partition),
-                ..
-            }) => shard_of(stream, *partition),
-            Request::GetRecords(get) | Request::ApiCall(ApiCall::Get(_, get)) => {
-                shard_of(&get.stream, get.partition)
+            Destination::Several(Spread::Tail(tail)) => {
+                self.broker.lock().shard_of_tail(cx, conn, tail)
             }
-            Request::PurgeStream(purge) => shard_of(&purge.stream, purge.partition),
-            Request::ReadCheckpoint(read) => {
-                shard_of(&read.partition.stream, read.partition.partition)
-            }
-            Request::Consumer(request) => shard_of(
-                &StreamRef::Name(request.consumer.stream.clone()),
-                request.consumer.partition,
-            ),
-            // A host serves the subscriptions that receive the output of its shared consumers.
-            Request::Subscribe(subscribe) if subscribe.durable => home,
-            Request::Authenticate(_)
-            | Request::SelectTenant(_)
-            | Request::Shard(_)
-            | Request::Subscribe(_)
-            | Request::Unsubscribe(_)
-            | Request::LimitSubscription { .. }
-            | Request::CheckPublishDenies(_)
-            | Request::ApiCall(_)
-            | Request::InspectStreams(_)
-            | Request::DescribeStreams { create: false, .. } => own,
-            Request::DescribeStreams { .. }
-            | Request::PublishSystem(_)
-            | Request::PublishAtomic(_)
-            | Request::FindPartition(_)
-            | Request::FindQueues(_)
-            | Request::Reread(_)
-            | Request::AttachSession(_)
-            | Request::DetachSession(_)
-            | Request::PutSessionState(_)
-            | Request::Settle(_)
-            | Request::Declare(_)
-            | Request::Alter(_)
-            | Request::Delete(_)
-            | Request::Bind(_)
-            | Request::Unbind(_)
-            | Request::DescribeQueue(_)
-            | Request::DescribeExchange(_)
-            | Request::PurgeQueue(_)
-            | Request::Consume(_)
-            | Request::Cancel(_)
-            | Request::SetPrefetch { .. }
-            | Request::Pull(_)
-            | Request::Coordinator(_)
-            | Request::CallService(_)
-            | Request::InitProducerId
-            | Request::DescribePolicy
-            | Request::ChangePolicy(_)
-            | Request::Link(_) => home,
+            Destination::Login
+            | Destination::Receiver
+            | Destination::Any { creates: false }
+            | Destination::Monitoring { needs_home: false }
+            | Destination::Several(Spread::EachShard) => own,
+            Destination::Meta
+            | Destination::Home
+            | Destination::Any { creates: true }
+            | Destination::Monitoring { needs_home: true }
+            | Destination::Several(Spread::FromHome) => home,
         }
     }
 
@@ -203,19 +162,6 @@ impl BrokerHandle {
             return shards.home();
         }
         self.shard_of_record(cx, &publish.to, publish.record.key.as_ref(), Some(conn))
-    }
-
-    fn shard_of_write(&mut self, cx: &RequestContext<'_>, write: &WriteRecords) -> ShardId {
-        match (&write.target, write.records.first()) {
-            (WriteTarget::Copy { partition, .. } | WriteTarget::Publish(Some(partition)), _) => {
-                let PartitionRef { stream, partition } = partition;
-                self.broker.lock().shard_of(cx, stream, *partition)
-            }
-            (WriteTarget::Publish(None), Some(first)) => {
-                self.shard_of_record(cx, &first.to, first.record.key.as_ref(), None)
-            }
-            (WriteTarget::Publish(None), None) => cx.shared.shards.home(),
-        }
     }
 
     /// Returns the shard of the partition that stores a message, or else the home.
@@ -301,7 +247,11 @@ fn messages_of(request: &Request) -> impl Iterator<Item = (&Address, &Record)> {
     } else {
         None
     };
-    let many = if let Request::WriteRecords(write) = request { &write.records[..] } else { &[] };
+    let many = if let Request::Write(WriteRequest::Records(write)) = request {
+        &write.records[..]
+    } else {
+        &[]
+    };
     one.into_iter().chain(many.iter().take(WRITE_RECORDS_MAX).map(|new| (&new.to, &new.record)))
 }
 

@@ -57,7 +57,7 @@ impl Broker {
 
 impl BrokerHandle {
     /// Returns a reader for a partition. It checks no permissions: the caller must first authorize
-    /// the access with a [`broker_api::Request::Read`].
+    /// the access with a [`broker_api::ReadRequest::Batches`].
     pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
         let shared = &self.broker.shared;
         let source = self.broker.lock().resolve_partition(shared, stream, partition)?;
