@@ -133,6 +133,8 @@ impl Collector for ServerCollector {
         if let Some(front) = status.cluster.get() {
             cluster::encode(out, front)?;
         }
+        let help = "Logins that were refused because their address or user had failed too often.";
+        out.counter("logins_throttled_total", help, node::auth::throttled_logins())?;
         certificates(out, node)?;
         protocols(out, node)?;
         topics(out, node)?;

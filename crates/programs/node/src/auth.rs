@@ -8,7 +8,7 @@
 //!
 //!  pool      thread pools with bounded queues
 //!  cache     recently verified passwords, which need not be hashed again
-//!  throttle  limits the rate of failed attempts per address
+//!  throttle  limits the rate of failed attempts per address and per user
 //! ```
 //!
 //! The backends are tried in this order, and the first that knows the client decides. One thread
@@ -27,7 +27,7 @@ mod pool;
 mod throttle;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{AuthRequest, AuthResult, Authenticator};
@@ -48,6 +48,7 @@ use password_file::PasswordFile;
 use pool::ThreadPool;
 
 pub use builtin::{credentials_of, random_password};
+pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, throttled_logins};
 
 /// Maximum duration of an authentication attempt.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,16 +62,22 @@ const HASH_QUEUE_CAPACITY: usize = 1024;
 /// Number of threads that wait for external backends.
 const EXTERNAL_THREADS: usize = 16;
 
+/// The shortest time between two failures of paced attempts.
+const PACE_INTERVAL: Duration = Duration::from_millis(50);
+
 /// One authentication attempt.
 struct AuthAttempt {
     /// The connection. It is `None` for HTTP, which has no multi-step mechanisms.
     conn: Option<ConnId>,
     origin: PeerInfo,
     credentials: Credentials,
+    /// The client id, which can be empty.
+    client: Bytes,
     policy: AccessPolicy,
     deadline: Instant,
-    /// Whether the current pool may compute a slow hash. The first pool may not.
-    can_hash: bool,
+    stage: Stage,
+    /// The first stage sets the keys, unless the attempt has nothing to guess.
+    throttle_keys: Option<ThrottleKeys>,
     done: Box<dyn FnOnce(AuthResult) + Send>,
 }
 
@@ -83,17 +90,33 @@ impl AuthAttempt {
         done: Box<dyn FnOnce(AuthResult) + Send>,
     ) -> Self {
         let deadline = Instant::now() + AUTH_TIMEOUT;
-        Self { conn, origin, credentials, policy, deadline, can_hash: false, done }
+        let (client, stage, throttle_keys) = (Bytes::new(), Stage::First, None);
+        Self { conn, origin, credentials, client, policy, deadline, stage, throttle_keys, done }
+    }
+
+    /// Returns `true` if the current pool may compute a slow hash.
+    fn can_hash(&self) -> bool {
+        self.stage != Stage::First
+    }
+
+    /// Returns a failure, which names the user only if it exists.
+    fn failure(&self, name: &[u8]) -> AuthResult {
+        let known = std::str::from_utf8(name).ok().and_then(|name| self.policy.user(name));
+        AuthResult::Failure(known.map(|user| user.name.clone()))
     }
 }
 
-/// The pool that continues an attempt that the first pool cannot decide.
-#[derive(Debug)]
-enum NextStage {
+/// The pool that works on an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The thread that receives all attempts, and never waits.
+    First,
     /// The pool that computes password hashes.
     Hash,
     /// The pool that queries external backends.
     External,
+    /// The thread for [`ThrottleDecision::Pace`], which pauses after each failure.
+    Paced,
 }
 
 /// A user that was authenticated by a backend other than the built-in users.
@@ -140,6 +163,9 @@ struct AuthChain {
     builtin: BuiltinAuthenticator,
     file: Option<PasswordFile>,
     external: Option<ExternalBackends>,
+    throttle: Arc<LoginThrottle>,
+    /// The pool of [`Stage::Paced`], which starts when it is first needed.
+    paced_pool: OnceLock<Option<ThreadPool<AuthAttempt>>>,
 }
 
 /// The server's authenticator.
@@ -170,46 +196,36 @@ impl AuthService {
         let system = |error: std::io::Error| AuthConfigError::new("login", &error.to_string());
         let path = &config.password_file.path;
         let file = (!path.is_empty()).then(|| PasswordFile::open(path.as_ref())).transpose();
+        let throttle = Arc::<LoginThrottle>::default();
         let chain = Arc::new(AuthChain {
             roles: security.external_roles.clone(),
             certificate: security.certificate_user,
             tenant: security.certificate_tenant,
-            builtin: BuiltinAuthenticator::new(secret).map_err(system)?,
+            builtin: BuiltinAuthenticator::new(secret, throttle.clone()).map_err(system)?,
             file: file
                 .map_err(|error| AuthConfigError::new("password_file.path", &error.to_string()))?,
             external: ExternalBackends::open(config)?,
+            throttle,
+            paced_pool: OnceLock::new(),
         });
-        let external_pool = if chain.external.is_some() {
+        let start = |name, threads, capacity| {
             let chain = chain.clone();
-            let ask = move |attempt| {
-                run_stage(attempt, |attempt| Ok(chain.check_external(attempt)));
-            };
-            Some(
-                ThreadPool::start("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY, ask)
-                    .map_err(system)?,
-            )
-        } else {
-            None
+            let finish = move |attempt| chain.finish(attempt);
+            ThreadPool::start(name, threads, capacity, finish).map_err(system)
         };
+        let start_external = || start("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY);
+        let external_pool = chain.external.is_some().then(start_external).transpose()?;
+        let hash_pool = start("login-hash", (cores / 2).clamp(1, 4), HASH_QUEUE_CAPACITY)?;
         let own = chain.clone();
-        let hash = move |attempt| {
-            // This pool queries external backends only if the password file changed after the first
-            // check.
-            run_stage(attempt, |attempt| {
-                Ok(own.check(attempt).unwrap_or_else(|_| own.check_external(attempt)))
-            });
-        };
-        let threads = (cores / 2).clamp(1, 4);
-        let hash_pool =
-            ThreadPool::start("login-hash", threads, HASH_QUEUE_CAPACITY, hash).map_err(system)?;
-        let own = chain.clone();
-        let check = move |attempt| {
-            if let Some((attempt, next)) = run_stage(attempt, |attempt| own.check(attempt)) {
-                let pool = match next {
-                    NextStage::Hash => &hash_pool,
-                    NextStage::External => external_pool.as_ref().unwrap_or(&hash_pool),
-                };
-                submit(pool, AuthAttempt { can_hash: true, ..attempt });
+        let check = move |mut attempt: AuthAttempt| {
+            attempt.throttle_keys = own.throttle_keys(&attempt);
+            match (own.run_stage(&attempt), &external_pool) {
+                (Ok(result), _) => (attempt.done)(result),
+                (Err(Stage::Paced), _) => own.pace(attempt),
+                (Err(stage @ Stage::External), Some(pool)) => {
+                    submit(pool, AuthAttempt { stage, ..attempt });
+                }
+                (Err(stage), _) => submit(&hash_pool, AuthAttempt { stage, ..attempt }),
             }
         };
         let pool = ThreadPool::start("login", 1, QUEUE_CAPACITY, check).map_err(system)?;
@@ -237,10 +253,8 @@ impl AuthService {
 impl Authenticator for AuthService {
     fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
         let AuthRequest { conn, request, policy } = attempt;
-        submit(
-            &self.pool,
-            AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done),
-        );
+        let attempt = AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done);
+        submit(&self.pool, AuthAttempt { client: request.client, ..attempt });
     }
 
     fn on_disconnect(&self, conn: ConnId) {
@@ -261,25 +275,75 @@ fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
     }
 }
 
-/// Runs one stage: completes the attempt, or returns it with the next stage. Pools are FIFO and
-/// each check ends by its deadline, so a queued attempt also completes by its own deadline.
-fn run_stage(
-    attempt: AuthAttempt,
-    check: impl Fn(&AuthAttempt) -> Result<AuthResult, NextStage>,
-) -> Option<(AuthAttempt, NextStage)> {
-    let late = attempt.deadline <= Instant::now();
-    match if late { Ok(AuthResult::Unavailable) } else { check(&attempt) } {
-        Ok(outcome) => {
-            (attempt.done)(outcome);
-            None
-        }
-        Err(next) => Some((attempt, next)),
-    }
-}
-
 impl AuthChain {
+    fn throttle_keys(&self, attempt: &AuthAttempt) -> Option<ThrottleKeys> {
+        let address = attempt.origin.remote.map(|address| address.ip());
+        if let Credentials::Sasl { .. } = attempt.credentials {
+            let user = self.builtin.scram_user(attempt.conn?)?;
+            return Some(self.throttle.scram_keys(address, &user));
+        }
+        // Only an external backend can reject a right password because of the client id.
+        let client = if self.external.is_some() { &attempt.client[..] } else { &[] };
+        self.throttle.keys(address, &attempt.credentials, client)
+    }
+
+    /// Returns the result of an attempt, or its next stage. This is the only caller of the
+    /// backends, so the throttle covers all of them. Pools are FIFO and each check ends by its
+    /// deadline, so a queued attempt also completes by its own deadline.
+    fn run_stage(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
+        let (now, keys) = (Instant::now(), attempt.throttle_keys.as_ref());
+        let decision =
+            keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
+        if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
+            return Ok(AuthResult::Unavailable);
+        }
+        if decision == ThrottleDecision::Pace && attempt.stage != Stage::Paced {
+            return Err(Stage::Paced);
+        }
+        let result = match self.check(attempt) {
+            Err(_) if attempt.stage != Stage::First => self.check_external(attempt),
+            checked => checked?,
+        };
+        match (keys, &result) {
+            (Some(keys), AuthResult::Success(..)) => self.throttle.on_success(keys, Instant::now()),
+            (Some(keys), AuthResult::Failure(_)) => self.throttle.on_failure(keys, Instant::now()),
+            (None, _) | (_, AuthResult::Challenge(_) | AuthResult::Unavailable) => {}
+        }
+        Ok(result)
+    }
+
+    /// Completes an attempt that has left the first stage, unless it must now be paced.
+    fn finish(self: &Arc<Self>, attempt: AuthAttempt) {
+        let started = Instant::now();
+        let Ok(result) = self.run_stage(&attempt) else { return self.pace(attempt) };
+        let pauses = attempt.stage == Stage::Paced && matches!(result, AuthResult::Failure(_));
+        (attempt.done)(result);
+        if pauses {
+            std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
+        }
+    }
+
+    /// Queues an attempt for [`Stage::Paced`].
+    fn pace(self: &Arc<Self>, attempt: AuthAttempt) {
+        let start = || {
+            // The chain owns this pool, so a strong reference would keep both alive.
+            let chain = Arc::downgrade(self);
+            let finish = move |attempt: AuthAttempt| match chain.upgrade() {
+                Some(chain) => chain.finish(attempt),
+                None => (attempt.done)(AuthResult::Unavailable),
+            };
+            ThreadPool::start("login-paced", 1, HASH_QUEUE_CAPACITY, finish)
+                .inspect_err(|error| tracing::error!(%error, "failed to start a login thread"))
+                .ok()
+        };
+        match self.paced_pool.get_or_init(start) {
+            Some(pool) => submit(pool, AuthAttempt { stage: Stage::Paced, ..attempt }),
+            None => (attempt.done)(AuthResult::Unavailable),
+        }
+    }
+
     /// Checks the local backends. Returns the next stage if they cannot decide in this pool.
-    fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, NextStage> {
+    fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         if attempt.credentials.is_none() {
             let external =
                 attempt.origin.certificate.as_deref().and_then(|one| self.certificate_user(one));
@@ -291,15 +355,13 @@ impl AuthChain {
         known.unwrap_or_else(|| {
             if self.external.is_none() {
                 self.builtin.reject_unknown_user(attempt)
-            } else if self.builtin.is_throttled(attempt) {
-                Ok(AuthResult::Unavailable)
             } else {
-                Err(NextStage::External)
+                Err(Stage::External)
             }
         })
     }
 
-    fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, NextStage>> {
+    fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         let Credentials::Password { user, password } = &attempt.credentials else { return None };
         let (name, password) = (std::str::from_utf8(user).ok()?, &password.0[..]);
         let hash = self.file.as_ref()?.hash(name)?;
@@ -317,7 +379,12 @@ impl AuthChain {
     fn check_external(&self, attempt: &AuthAttempt) -> AuthResult {
         match self.external.as_ref().map_or(Ok(None), |external| external.authenticate(attempt)) {
             Ok(Some(external)) => self.accept_external(attempt, external),
-            Ok(None) => self.builtin.reject(attempt),
+            Ok(None) => {
+                let Credentials::Password { user, .. } = &attempt.credentials else {
+                    return AuthResult::Failure(None);
+                };
+                attempt.failure(user)
+            }
             Err(BackendUnavailable) => AuthResult::Unavailable,
         }
     }

@@ -13,15 +13,17 @@ use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{Request, header};
 use broker::Actor;
+use broker_api::{Credentials, Secret};
 use model::log_throttle::LogThrottle;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::audit_hook::AuditedAction;
-use super::context::{ApiContext, check_origin, is_local_request};
+use super::context::{ApiContext, check_origin, credentials, is_local_request};
 use super::{ApiResult, HttpError};
 use crate::front::ATTEMPT_TIMEOUT;
 use crate::{ClusterFront, Peer, ServerStatus};
+use node::auth::{LoginThrottle, ThrottleDecision, ThrottleKeys};
 use node::cluster::messages::{AdminRequest, AdminStream, Authorize, HttpClient, receive};
 
 /// The area of `admin` grants.
@@ -30,10 +32,6 @@ pub(super) const AREA: &str = "cluster";
 const APPROVAL_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum number of approvals. Further ones are not remembered.
 const APPROVALS_MAX: usize = 1024;
-/// The time for which an address is refused after it has sent credentials without an approval.
-const GUESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of such addresses. While it is reached, all addresses are refused.
-const GUESSES_MAX: usize = 1024;
 /// The time within which the leader must decide. An authentication backend can take 5 seconds.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -42,8 +40,7 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) struct Approvals {
     /// The digests of the credentials that the leader has allowed to read an area, and when it has.
     approved: Mutex<HashMap<[u8; 32], Instant>>,
-    /// The addresses that have recently sent other credentials, and when they have.
-    guesses: Mutex<HashMap<IpAddr, Instant>>,
+    throttle: LoginThrottle,
 }
 
 impl Approvals {
@@ -51,7 +48,10 @@ impl Approvals {
         self.approved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, key: [u8; 32], is_approved: bool) {
+    fn record(&self, key: [u8; 32], login: &ThrottleKeys, is_approved: bool) {
+        if is_approved {
+            self.throttle.on_success(login, std::time::Instant::now());
+        }
         let mut all = self.lock();
         all.retain(|other, at| *other != key && at.elapsed() < APPROVAL_LIFETIME);
         if is_approved && all.len() < APPROVALS_MAX {
@@ -60,18 +60,26 @@ impl Approvals {
     }
 
     /// Returns `true` if the credentials are approved. The answer reveals whether a password is
-    /// correct, so an address can make only one wrong attempt per [`GUESS_INTERVAL`].
-    fn admit(&self, key: &[u8; 32], address: IpAddr) -> bool {
-        let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
-        guesses.retain(|_, at| at.elapsed() < GUESS_INTERVAL);
-        if guesses.contains_key(&address) || guesses.len() >= GUESSES_MAX {
+    /// correct, so it is throttled like a login.
+    fn admit(&self, key: &[u8; 32], login: &ThrottleKeys) -> bool {
+        let now = std::time::Instant::now();
+        if self.throttle.decide(login, now) != ThrottleDecision::Verify {
             return false;
         }
         let is_approved = self.lock().get(key).is_some_and(|at| at.elapsed() < APPROVAL_LIFETIME);
         if !is_approved {
-            guesses.insert(address, Instant::now());
+            self.throttle.on_failure(login, now);
         }
         is_approved
+    }
+
+    /// Returns the throttle's keys for a request with an approval key. A cookie counts as a token.
+    fn throttle_keys(&self, parts: &Parts, key: [u8; 32], address: IpAddr) -> Option<ThrottleKeys> {
+        let given = match parts.headers.get(header::AUTHORIZATION) {
+            Some(text) => credentials(text.to_str().ok()?).ok()?,
+            None => Credentials::Token(Secret(key.to_vec().into())),
+        };
+        self.throttle.keys(Some(address), &given, &key)
     }
 }
 
@@ -142,15 +150,18 @@ pub(super) async fn authorize_read(
         return Ok(());
     }
     let (request, key) = (question(client, parts, area, None), approval_key(parts, area));
-    let address = client.address.ip().to_canonical();
+    let approvals = &front.approvals;
+    let keys =
+        key.zip(key.and_then(|key| approvals.throttle_keys(parts, key, client.address.ip())));
     match decision(front.connect(0, &request).await).await {
         // A leader that is losing its quorum has not decided, so an earlier approval remains.
         Ok(Some(error)) if error.code == Code::Unavailable => Err(error.into()),
         Ok(denial) => {
-            key.into_iter().for_each(|key| front.approvals.record(key, denial.is_none()));
+            keys.into_iter()
+                .for_each(|(key, login)| approvals.record(key, &login, denial.is_none()));
             denial.map_or(Ok(()), |error| Err(error.into()))
         }
-        Err(_) if key.is_some_and(|key| front.approvals.admit(&key, address)) => Ok(()),
+        Err(_) if keys.is_some_and(|(key, login)| approvals.admit(&key, &login)) => Ok(()),
         Err(error) => Err(no_leader(front, &error)),
     }
 }

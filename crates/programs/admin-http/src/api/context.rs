@@ -542,7 +542,7 @@ fn authentication_failed(services: &Services, peer: Peer, user: Option<&str>) ->
 }
 
 /// Parses an `Authorization` header.
-fn credentials(text: &str) -> Result<Credentials, HttpError> {
+pub(super) fn credentials(text: &str) -> Result<Credentials, HttpError> {
     let unknown = || HttpError::invalid("invalid Authorization header").hint(AUTH_HINT);
     let (scheme, rest) = text.split_once(' ').ok_or_else(unknown)?;
     if scheme.eq_ignore_ascii_case("bearer") {

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::hint::black_box;
 use std::io;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,9 +14,9 @@ use security::{
     User,
 };
 
-use super::cache::{CredentialCache, CredentialDigest};
-use super::throttle::{FailureLimiter, network};
-use super::{AuthAttempt, NextStage, unix_ms};
+use super::cache::CredentialCache;
+use super::throttle::LoginThrottle;
+use super::{AuthAttempt, Stage, unix_ms};
 
 /// Maximum number of SCRAM exchanges that wait for the client's final message.
 const EXCHANGES: usize = 16_384;
@@ -33,32 +32,29 @@ pub(super) struct BuiltinAuthenticator {
     /// Derives SCRAM challenges for unknown users. It is stable across restarts.
     secret: Bytes,
     cache: CredentialCache,
-    /// Failure limits per address and name, and per address.
-    names: FailureLimiter<CredentialDigest>,
-    addresses: FailureLimiter<IpAddr>,
+    throttle: Arc<LoginThrottle>,
     exchanges: Mutex<HashMap<ConnId, (ScramServer, Instant)>>,
     dummy_credentials: OnceLock<[Credential; 2]>,
 }
 
 impl BuiltinAuthenticator {
-    pub(super) fn new(secret: Bytes) -> io::Result<Self> {
+    pub(super) fn new(secret: Bytes, throttle: Arc<LoginThrottle>) -> io::Result<Self> {
         Ok(Self {
             secret,
             cache: CredentialCache::new()?,
-            names: FailureLimiter::new(10, Duration::from_secs(2)),
-            addresses: FailureLimiter::new(100, Duration::from_millis(100)),
+            throttle,
             exchanges: Mutex::default(),
             dummy_credentials: OnceLock::new(),
         })
     }
 
     /// Authenticates a built-in user. Returns `None` if another backend may know the user.
-    pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, NextStage>> {
+    pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
             Credentials::Token(token) => {
                 let (user, known) = attempt.policy.user_with_token(&token.0, unix_ms())?;
-                Some(Ok(self.accept(attempt, &token.0, user, known)))
+                Some(Ok(accept(user, known)))
             }
             Credentials::Sasl { mechanism, message } => Some(Ok(
                 match (str::from_utf8(mechanism).ok().and_then(Mechanism::of), attempt.conn) {
@@ -70,12 +66,18 @@ impl BuiltinAuthenticator {
             )),
             Credentials::Nkey { key, nonce, signature } => {
                 Some(Ok(match attempt.policy.user_with_nkey(key, nonce, signature) {
-                    Some((user, known)) => self.accept(attempt, key, user, known),
-                    None => self.reject(attempt),
+                    Some((user, known)) => accept(user, known),
+                    None => AuthResult::Failure(None),
                 }))
             }
             Credentials::None | Credentials::Verified(_) => Some(Ok(AuthResult::Failure(None))),
         }
+    }
+
+    /// Returns the user whose SCRAM proof a connection sends next.
+    pub(super) fn scram_user(&self, conn: ConnId) -> Option<String> {
+        let exchanges = self.exchanges.lock().expect("no panic under this lock");
+        exchanges.get(&conn).map(|(exchange, _)| exchange.user.clone())
     }
 
     /// Discards the SCRAM exchange of a closed connection.
@@ -88,10 +90,10 @@ impl BuiltinAuthenticator {
         attempt: &AuthAttempt,
         name: &[u8],
         password: &[u8],
-    ) -> Option<Result<AuthResult, NextStage>> {
+    ) -> Option<Result<AuthResult, Stage>> {
         let user = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name))?;
         if let Some(token) = token_of(user, password) {
-            return Some(Ok(self.accept(attempt, name, user, token)));
+            return Some(Ok(accept(user, token)));
         }
         if !user.has_local_credential() {
             return None;
@@ -111,20 +113,24 @@ impl BuiltinAuthenticator {
         stored: &[u8],
         check: impl FnOnce() -> bool,
         accept: impl FnOnce() -> AuthResult,
-    ) -> Result<AuthResult, NextStage> {
+    ) -> Result<AuthResult, Stage> {
         let now = Instant::now();
         let proof = self.cache.digest(&[name, password, stored]);
-        if self.cache.contains(&proof, now) {
+        let lookup = || self.cache.contains(&proof, now);
+        let is_cached = match &attempt.throttle_keys {
+            Some(keys) if !attempt.can_hash() => {
+                self.throttle.limit_cache_lookup(keys, now, lookup)
+            }
+            _ => lookup(),
+        };
+        if is_cached {
             return Ok(accept());
         }
-        if self.is_throttled_as(attempt, name) {
-            return Ok(AuthResult::Unavailable);
-        }
-        if !attempt.can_hash {
-            return Err(NextStage::Hash);
+        if !attempt.can_hash() {
+            return Err(Stage::Hash);
         }
         if !check() {
-            return Ok(self.reject_as(attempt, name));
+            return Ok(attempt.failure(name));
         }
         self.cache.add(proof, now);
         Ok(accept())
@@ -132,44 +138,12 @@ impl BuiltinAuthenticator {
 
     /// Rejects an unknown user. A password takes the same path and time as the wrong password of a
     /// known user.
-    pub(super) fn reject_unknown_user(
-        &self,
-        attempt: &AuthAttempt,
-    ) -> Result<AuthResult, NextStage> {
+    pub(super) fn reject_unknown_user(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         let Credentials::Password { user, password } = &attempt.credentials else {
-            let throttled = self.is_throttled(attempt);
-            return Ok(if throttled { AuthResult::Unavailable } else { self.reject(attempt) });
+            return Ok(AuthResult::Failure(None));
         };
         let check = || self.is_password(&[], &password.0);
         self.verify_password(attempt, user, &password.0, &[], check, || AuthResult::Failure(None))
-    }
-
-    /// Counts a failure and rejects the attempt.
-    pub(super) fn reject(&self, attempt: &AuthAttempt) -> AuthResult {
-        self.reject_as(attempt, presented(&attempt.credentials))
-    }
-
-    /// Returns `true` if the attempt's address has failed too often.
-    pub(super) fn is_throttled(&self, attempt: &AuthAttempt) -> bool {
-        self.is_throttled_as(attempt, presented(&attempt.credentials))
-    }
-
-    /// Accepts a user whose credential needs no slow hash, unless the user is disabled or
-    /// throttled.
-    fn accept(
-        &self,
-        attempt: &AuthAttempt,
-        name: &[u8],
-        user: &User,
-        proof: &Credential,
-    ) -> AuthResult {
-        if self.is_throttled_as(attempt, name) {
-            return AuthResult::Unavailable;
-        }
-        if !user.enabled {
-            return self.reject_as(attempt, name);
-        }
-        AuthResult::Success(identity_of(user, Some(proof)), Bytes::new())
     }
 
     /// Returns `true` if the password matches the credentials. Missing credentials are replaced by
@@ -209,15 +183,12 @@ impl BuiltinAuthenticator {
         if let Some((exchange, _)) = exchanges.remove(&conn) {
             drop(exchanges);
             let name = exchange.user.clone();
-            if self.is_throttled_as(attempt, name.as_bytes()) {
-                return AuthResult::Unavailable;
-            }
             return match exchange.finish(message) {
                 Ok(last) => match attempt.policy.user(&name) {
                     Some(user) => AuthResult::Success(identity_of(user, None), last.into()),
                     None => AuthResult::Failure(None),
                 },
-                Err(_) => self.reject_as(attempt, name.as_bytes()),
+                Err(_) => attempt.failure(name.as_bytes()),
             };
         }
         if exchanges.len() >= EXCHANGES {
@@ -239,30 +210,14 @@ impl BuiltinAuthenticator {
         exchanges.insert(conn, (exchange, now));
         AuthResult::Challenge(challenge.into())
     }
+}
 
-    fn is_throttled_as(&self, attempt: &AuthAttempt, name: &[u8]) -> bool {
-        let now = Instant::now();
-        attempt.origin.remote.is_some_and(|address| {
-            let network = network(address.ip());
-            self.addresses.is_exceeded(&network, now)
-                || self.names.is_exceeded(&self.pair(network, name), now)
-        })
+/// Accepts a user whose credential needs no slow hash, unless the user is disabled.
+fn accept(user: &User, proof: &Credential) -> AuthResult {
+    if !user.enabled {
+        return AuthResult::Failure(Some(user.name.clone()));
     }
-
-    fn reject_as(&self, attempt: &AuthAttempt, name: &[u8]) -> AuthResult {
-        if let Some(address) = attempt.origin.remote {
-            let (network, now) = (network(address.ip()), Instant::now());
-            self.addresses.failed(network, now);
-            self.names.failed(self.pair(network, name), now);
-        }
-        let known = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name));
-        AuthResult::Failure(known.map(|user| user.name.clone()))
-    }
-
-    /// Returns a fixed-size key for a name tried from a network.
-    fn pair(&self, network: IpAddr, name: &[u8]) -> CredentialDigest {
-        self.cache.digest(&[network.to_string().as_bytes(), name])
-    }
+    AuthResult::Success(identity_of(user, Some(proof)), Bytes::new())
 }
 
 /// Returns the user's unexpired token credential that matches `token`.
@@ -282,16 +237,6 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
         expires_ms,
         credential_digest: proof.and_then(Credential::digest).map(Arc::from),
         ..Identity::builtin(&user.name)
-    }
-}
-
-/// Returns the name by which failures are counted, in addition to the address.
-fn presented(credentials: &Credentials) -> &[u8] {
-    match credentials {
-        Credentials::Password { user, .. } => user,
-        Credentials::Token(token) => &token.0,
-        Credentials::Nkey { key, .. } => key,
-        Credentials::None | Credentials::Sasl { .. } | Credentials::Verified(_) => b"",
     }
 }
 
@@ -353,7 +298,7 @@ mod tests {
         let origin =
             PeerInfo { remote: Some("10.0.0.1:5".parse().unwrap()), ..PeerInfo::default() };
         let attempt = AuthAttempt::new(conn, origin, credentials, policy.clone(), Box::new(|_| ()));
-        AuthAttempt { can_hash: true, ..attempt }
+        AuthAttempt { stage: Stage::Hash, ..attempt }
     }
 
     fn password(user: &'static str, password: &'static str) -> Credentials {
@@ -367,7 +312,7 @@ mod tests {
     }
 
     fn builtin() -> BuiltinAuthenticator {
-        BuiltinAuthenticator::new(Bytes::from_static(b"server")).unwrap()
+        BuiltinAuthenticator::new(Bytes::from_static(b"server"), Arc::default()).unwrap()
     }
 
     #[track_caller]
@@ -434,37 +379,25 @@ mod tests {
     }
 
     #[test]
-    fn repeated_failures_are_throttled_but_cached_password_is_accepted() {
-        // The long interval keeps failures from expiring on a slow machine.
-        let names = FailureLimiter::new(10, Duration::from_secs(600));
-        let (builtin, policy) = (BuiltinAuthenticator { names, ..builtin() }, policy());
-        let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
-        assert_accepted(&check(password("ada", "secret")), "ada");
-        let throttled =
-            (0..20).any(|_| matches!(check(password("ada", "wrong")), AuthResult::Unavailable));
-        assert!(throttled);
-        assert_accepted(&check(password("ada", "secret")), "ada");
-        assert_rejected(&check(password("bob", "wrong")));
+    fn changed_password_is_not_served_from_the_cache() {
+        let (builtin, policy) = (builtin(), policy());
+        assert_accepted(&decide(&builtin, &attempt(password("ada", "secret"), &policy)), "ada");
         let mut changed = policy.clone();
         let credentials = credentials_of("other").unwrap();
         changed.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        let outcome = decide(&builtin, &attempt(password("ada", "secret"), &changed));
-        assert!(
-            matches!(outcome, AuthResult::Unavailable),
-            "a changed password is not served from the cache"
-        );
+        assert_rejected(&decide(&builtin, &attempt(password("ada", "secret"), &changed)));
     }
 
     #[test]
     fn unknown_user_needs_hash_like_wrong_password() {
         let (builtin, policy) = (builtin(), policy());
         let check_without_hash = |credentials| {
-            let attempt = AuthAttempt { can_hash: false, ..attempt(credentials, &policy) };
+            let attempt = AuthAttempt { stage: Stage::First, ..attempt(credentials, &policy) };
             builtin.check(&attempt).unwrap_or_else(|| builtin.reject_unknown_user(&attempt))
         };
         for (user, given) in [("ada", "secret"), ("ada", "wrong"), ("bob", "wrong")] {
             assert!(
-                matches!(check_without_hash(password(user, given)), Err(NextStage::Hash)),
+                matches!(check_without_hash(password(user, given)), Err(Stage::Hash)),
                 "{user} {given}"
             );
         }

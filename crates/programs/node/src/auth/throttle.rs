@@ -1,50 +1,276 @@
-//! Limits the rate of failed authentication attempts.
+//! Limits the rate at which credentials can be guessed (ADR 108).
+//!
+//! The throttle decides before a credential is examined, so its decision is the same for a right
+//! and a wrong one.
 
 use std::collections::HashMap;
-use std::hash::Hash;
+use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of tracked keys.
-const KEYS_MAX: usize = 16_384;
+use broker_api::Credentials;
+use model::log_throttle::LogThrottle;
 
-/// Allows a burst of failures per key, and then one per interval.
-#[derive(Debug)]
-pub(super) struct FailureLimiter<K> {
-    /// For each key, the time at which its failures have expired. Each failure adds one interval.
-    failed: Mutex<HashMap<K, Instant>>,
-    interval: Duration,
+/// Maximum number of failure counters, and of remembered pairs of a user and an address. At the
+/// limit, the half that expires first is removed.
+const KEYS_MAX: usize = 50_000;
+
+/// The time after its last login for which a user is exempt at an address.
+const EXEMPTION_TIME: Duration = Duration::from_secs(30 * 86_400);
+
+/// The failures beyond a burst that still count. Attempts that run in parallel can cause them.
+const OVERSHOOT: u32 = 20;
+
+/// A rate of failures: a burst, and then one per interval.
+#[derive(Clone, Copy, Debug)]
+struct Rate {
     burst: u32,
+    interval: Duration,
 }
 
-impl<K: Eq + Hash> FailureLimiter<K> {
-    pub(super) fn new(burst: u32, interval: Duration) -> Self {
-        Self { failed: Mutex::default(), interval, burst }
+// The rates increase in this order, so that one source alone does not use up the next limit.
+const SAME_SECRET: Rate = Rate { burst: 10, interval: Duration::from_secs(4) };
+const USER_AT_ADDRESS: Rate = Rate { burst: 10, interval: Duration::from_secs(2) };
+const USER: Rate = Rate { burst: 30, interval: Duration::from_secs(1) };
+const ADDRESS: Rate = Rate { burst: 100, interval: Duration::from_millis(100) };
+
+static REFUSED: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the number of attempts that this process has refused because of earlier failures.
+pub fn throttled_logins() -> u64 {
+    REFUSED.load(Ordering::Relaxed)
+}
+
+/// The name under which a client tries to log in.
+#[derive(Clone, Copy, Debug, Hash)]
+enum Name<'a> {
+    User(&'a [u8]),
+    /// An nkey or an access key.
+    Key(&'a [u8]),
+    /// A token names its user only after it has been verified, so all tokens share this name.
+    Token,
+}
+
+/// One failure counter.
+#[derive(Clone, Copy, Debug)]
+struct Counter {
+    key: u64,
+    rate: Rate,
+}
+
+impl Counter {
+    /// Returns the counter of cache misses for the same source.
+    fn of_cache_misses(self) -> Self {
+        Self { key: !self.key, ..self }
+    }
+}
+
+/// The counters that apply to one attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct ThrottleKeys {
+    network: Option<IpAddr>,
+    exemption: u64,
+    same_secret: Option<Counter>,
+    user_at_address: Counter,
+    user: Option<Counter>,
+    address: Counter,
+}
+
+impl ThrottleKeys {
+    /// Returns the counters that limit the guesses of this source.
+    fn counters(&self, is_exempt: bool) -> impl Iterator<Item = Counter> + use<> {
+        let shared = self.user.into_iter().chain([self.address]);
+        shared.filter(move |_| !is_exempt).chain([self.user_at_address])
+    }
+}
+
+/// The decision about an attempt whose credentials have not been examined yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThrottleDecision {
+    /// The credentials may be verified.
+    Verify,
+    /// The user is exempt at this address, but has failed there too often. The credentials may be
+    /// verified only at a limited rate.
+    Pace,
+    /// The credentials must not be examined.
+    Refuse,
+}
+
+/// A bounded set of keys with their expiry times.
+#[derive(Debug, Default)]
+struct ExpiringKeys(HashMap<u64, Instant>);
+
+impl ExpiringKeys {
+    fn remaining(&self, key: u64, now: Instant) -> Duration {
+        self.0.get(&key).map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
-    /// Returns `true` if the next attempt must be throttled.
-    pub(super) fn is_exceeded(&self, key: &K, now: Instant) -> bool {
-        let failed = self.failed.lock().expect("no panic under this lock");
-        failed.get(key).is_some_and(|until| *until > now + self.interval * self.burst)
+    fn set(&mut self, key: u64, until: Instant) {
+        if self.0.len() >= KEYS_MAX && !self.0.contains_key(&key) {
+            let mut all: Vec<_> = self.0.drain().collect();
+            all.select_nth_unstable_by_key(KEYS_MAX / 2, |(_, until)| *until);
+            self.0.extend(all.drain(KEYS_MAX / 2..));
+        }
+        self.0.insert(key, until);
+    }
+}
+
+#[derive(Debug, Default)]
+struct ThrottleState {
+    /// Each failure extends the expiry of its counters by one interval.
+    counters: ExpiringKeys,
+    exemptions: ExpiringKeys,
+}
+
+impl ThrottleState {
+    fn is_exempt(&self, keys: &ThrottleKeys, now: Instant) -> bool {
+        !self.exemptions.remaining(keys.exemption, now).is_zero()
     }
 
-    /// Counts a failed attempt.
-    pub(super) fn failed(&self, key: K, now: Instant) {
-        let mut failed = self.failed.lock().expect("no panic under this lock");
-        if failed.len() >= KEYS_MAX && !failed.contains_key(&key) {
-            failed.retain(|_, until| *until > now);
-            if failed.len() >= KEYS_MAX {
-                return; // The thread pool still bounds the total cost.
+    fn is_exceeded(&self, Counter { key, rate }: Counter, now: Instant) -> bool {
+        self.counters.remaining(key, now) > rate.interval * rate.burst
+    }
+
+    fn count(&mut self, Counter { key, rate }: Counter, now: Instant) {
+        let remaining = self.counters.remaining(key, now) + rate.interval;
+        self.counters.set(key, now + remaining.min(rate.interval * (rate.burst + OVERSHOOT)));
+    }
+}
+
+/// Counts failed logins, and remembers the addresses from which users have logged in.
+#[derive(Debug, Default)]
+pub struct LoginThrottle {
+    /// The hash has a random key, so that a client cannot construct collisions.
+    hasher: RandomState,
+    state: Mutex<ThrottleState>,
+}
+
+impl LoginThrottle {
+    /// Returns the keys of an attempt, or `None` if it has nothing to guess or is a step of SASL.
+    /// `client` is the client id if the result can depend on it, and otherwise empty.
+    pub fn keys(
+        &self,
+        address: Option<IpAddr>,
+        credentials: &Credentials,
+        client: &[u8],
+    ) -> Option<ThrottleKeys> {
+        let (name, secret) = match credentials {
+            // The name next to a JWT is not verified, so it must not become exempt.
+            Credentials::Password { password, .. } if is_jwt(&password.0) => {
+                (Name::Token, &password.0)
+            }
+            Credentials::Password { user, password } => (Name::User(user), &password.0),
+            Credentials::Token(token) => (Name::Token, &token.0),
+            Credentials::Nkey { key, .. } => return Some(self.keys_of(address, Name::Key(key))),
+            Credentials::None | Credentials::Sasl { .. } | Credentials::Verified(_) => return None,
+        };
+        let keys = self.keys_of(address, name);
+        let key = self.hasher.hash_one(("secret", keys.exemption, secret, client));
+        Some(ThrottleKeys { same_secret: Some(Counter { key, rate: SAME_SECRET }), ..keys })
+    }
+
+    /// Returns the keys of a SCRAM proof, which shares the counters of the user's password.
+    pub(super) fn scram_keys(&self, address: Option<IpAddr>, user: &str) -> ThrottleKeys {
+        self.keys_of(address, Name::User(user.as_bytes()))
+    }
+
+    fn keys_of(&self, address: Option<IpAddr>, name: Name<'_>) -> ThrottleKeys {
+        let (network, hasher) = (address.map(network), &self.hasher);
+        let user = match name {
+            // External backends can accept several spellings of one name.
+            Name::User(user) => {
+                Some(hasher.hash_one(Name::User(&user.trim_ascii().to_ascii_lowercase())))
+            }
+            Name::Key(_) => Some(hasher.hash_one(name)),
+            Name::Token => None,
+        };
+        let pair = hasher.hash_one(("pair", network, user));
+        ThrottleKeys {
+            network,
+            exemption: hasher.hash_one((network, name)),
+            same_secret: None,
+            user_at_address: Counter { key: pair, rate: USER_AT_ADDRESS },
+            user: user.map(|key| Counter { key, rate: USER }),
+            address: Counter { key: hasher.hash_one(("address", network)), rate: ADDRESS },
+        }
+    }
+
+    /// Decides about an attempt. A refusal is counted and logged.
+    pub fn decide(&self, keys: &ThrottleKeys, now: Instant) -> ThrottleDecision {
+        static LOG: LogThrottle = LogThrottle::new(1);
+        let state = self.lock();
+        let is_exempt = state.is_exempt(keys, now);
+        if !keys.same_secret.is_some_and(|counter| state.is_exceeded(counter, now)) {
+            if !keys.counters(is_exempt).any(|counter| state.is_exceeded(counter, now)) {
+                return ThrottleDecision::Verify;
+            } else if is_exempt {
+                return ThrottleDecision::Pace;
             }
         }
-        let until = failed.entry(key).or_insert(now);
-        *until = (*until).max(now) + self.interval;
+        drop(state);
+        REFUSED.fetch_add(1, Ordering::Relaxed);
+        if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
+            tracing::warn!(
+                peer = keys.network.map(tracing::field::display),
+                suppressed,
+                "login throttled: the address or the user has failed too often; the audit log \
+                 lists the failures"
+            );
+        }
+        ThrottleDecision::Refuse
     }
+
+    /// Makes the user exempt at the address. Earlier failures still count.
+    pub fn on_success(&self, keys: &ThrottleKeys, now: Instant) {
+        self.lock().exemptions.set(keys.exemption, now + EXEMPTION_TIME);
+    }
+
+    /// Counts a failure.
+    pub fn on_failure(&self, keys: &ThrottleKeys, now: Instant) {
+        let mut state = self.lock();
+        for counter in keys.counters(state.is_exempt(keys, now)).chain(keys.same_secret) {
+            state.count(counter, now);
+        }
+    }
+
+    /// Returns the result of a `lookup` in the cache of passwords, or `false` if the source has
+    /// missed too often. A miss tells the client that its guess is wrong before the failure is
+    /// counted, so misses have the same limits as failures.
+    pub(super) fn limit_cache_lookup(
+        &self,
+        keys: &ThrottleKeys,
+        now: Instant,
+        lookup: impl FnOnce() -> bool,
+    ) -> bool {
+        let mut state = self.lock();
+        let is_exempt = state.is_exempt(keys, now);
+        let misses = || keys.counters(is_exempt).map(Counter::of_cache_misses);
+        if misses().any(|counter| state.is_exceeded(counter, now)) {
+            return false;
+        }
+        let is_hit = lookup();
+        if !is_hit {
+            misses().for_each(|counter| state.count(counter, now));
+        }
+        is_hit
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ThrottleState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns `true` if a password has the form of a signed JSON Web Token (RFC 7515 §7.1).
+fn is_jwt(password: &[u8]) -> bool {
+    // The shortest signature, that of HS256, has 43 characters.
+    let mut parts = password.split(|byte| *byte == b'.');
+    parts.nth(2).is_some_and(|signature| signature.len() >= 43) && parts.next().is_none()
 }
 
 /// Returns the part of an address that a client cannot choose freely: the /64 network for IPv6.
-pub(super) fn network(address: IpAddr) -> IpAddr {
+fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) >> 64 << 64).into()),
         four @ IpAddr::V4(_) => four,
@@ -53,36 +279,77 @@ pub(super) fn network(address: IpAddr) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
+    use broker_api::Secret;
+
+    use super::ThrottleDecision::{Pace, Refuse, Verify};
     use super::*;
 
-    #[test]
-    fn limiter_allows_burst_then_one_per_interval() {
-        let limiter = FailureLimiter::new(3, Duration::from_secs(1));
-        let start = Instant::now();
-        let mut tried = 0;
-        while !limiter.is_exceeded(&'a', start) {
-            limiter.failed('a', start);
-            tried += 1;
-        }
-        assert_eq!(tried, 4);
-        assert!(!limiter.is_exceeded(&'b', start));
-        let later = start + Duration::from_secs(1);
-        assert!(!limiter.is_exceeded(&'a', later));
-        limiter.failed('a', later);
-        assert!(limiter.is_exceeded(&'a', later));
-        assert!(!limiter.is_exceeded(&'a', start + Duration::from_secs(60)));
+    fn keys(
+        throttle: &LoginThrottle,
+        host: u32,
+        user: &str,
+        secret: impl ToString,
+    ) -> ThrottleKeys {
+        let (user, password) = (user.to_owned().into(), Secret(secret.to_string().into()));
+        let credentials = Credentials::Password { user, password };
+        throttle.keys(Some(IpAddr::V4(host.into())), &credentials, b"").unwrap()
+    }
+
+    /// Makes 200 wrong attempts, and returns the number of those that are verified at once.
+    fn guess(throttle: &LoginThrottle, now: Instant, nth: impl Fn(u32) -> ThrottleKeys) -> usize {
+        let verified = (0..200).map(nth).filter(|keys| throttle.decide(keys, now) == Verify);
+        verified.inspect(|keys| throttle.on_failure(keys, now)).count()
     }
 
     #[test]
-    fn tracked_keys_are_bounded() {
-        let limiter = FailureLimiter::new(1, Duration::from_secs(1));
-        let start = Instant::now();
-        for key in 0..2 * KEYS_MAX {
-            limiter.failed(key, start);
+    fn each_limit_allows_a_burst_and_then_its_rate() {
+        let (throttle, start) = (&LoginThrottle::default(), Instant::now());
+        let verified = |now| {
+            [
+                guess(throttle, now, |_| keys(throttle, 1, "ada", "old")),
+                guess(throttle, now, |n| keys(throttle, 2, "bob", n)),
+                guess(throttle, now, |n| keys(throttle, 9 + n, ["cy", "CY "][n as usize % 2], n)),
+                guess(throttle, now, |n| keys(throttle, 3, &n.to_string(), n)),
+            ]
+        };
+        assert_eq!(verified(start), [11, 11, 31, 101]);
+        assert_eq!(verified(start + Duration::from_secs(4)), [1, 2, 4, 40]);
+    }
+
+    #[test]
+    fn user_is_exempt_only_where_it_has_logged_in() {
+        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let right = |host| keys(throttle, host, "ada", "right");
+        throttle.on_success(&right(1), now);
+        throttle.on_success(&keys(throttle, 2, "ADA", "of another user"), now);
+        throttle.on_success(&keys(throttle, 2, "ada", format!("a.b.{}", "c".repeat(43))), now);
+        guess(throttle, now, |n| keys(throttle, 9 + n, "ada", n));
+        guess(throttle, now, |n| keys(throttle, 1, &n.to_string(), n));
+        assert_eq!([1, 2].map(|host| throttle.decide(&right(host), now)), [Verify, Refuse]);
+        guess(throttle, now, |n| keys(throttle, 1, "ada", n));
+        assert_eq!(throttle.decide(&right(1), now), Pace);
+    }
+
+    #[test]
+    fn cache_is_not_consulted_after_many_misses() {
+        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let look_up =
+            |is_hit| throttle.limit_cache_lookup(&keys(throttle, 1, "ada", is_hit), now, || is_hit);
+        assert!((0..100).all(|_| look_up(true)));
+        assert!((0..11).all(|_| !look_up(false)));
+        assert!(!look_up(true));
+    }
+
+    #[test]
+    fn full_table_keeps_throttled_sources_and_counts_new_ones() {
+        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        guess(throttle, now, |n| keys(throttle, 1, "ada", n));
+        for n in 9..KEYS_MAX as u32 / 2 {
+            throttle.on_failure(&keys(throttle, n, &n.to_string(), n), now);
         }
-        assert_eq!(limiter.failed.lock().unwrap().len(), KEYS_MAX);
-        limiter.failed(usize::MAX, start + Duration::from_secs(5));
-        assert_eq!(limiter.failed.lock().unwrap().len(), 1);
+        assert!(throttle.lock().counters.0.len() <= KEYS_MAX);
+        assert_eq!(guess(throttle, now, |n| keys(throttle, 1, "ada", n)), 0);
+        assert_eq!(guess(throttle, now, |n| keys(throttle, 2, "bob", n)), 11);
     }
 
     #[test]
