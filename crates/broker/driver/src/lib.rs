@@ -93,6 +93,7 @@ pub use transport::memory::MemoryPeer;
 #[cfg(feature = "cluster")]
 pub use transport::shard_connection_stream::ShardConnectionStream;
 pub use transport::state::{BridgedPeer, Outgoing};
+pub use transport::tls::TlsProvider;
 pub use worker_queue::{Polls, WorkerQueues, worker_queues};
 
 use broker_access::TenantEvent;

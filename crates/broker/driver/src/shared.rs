@@ -9,7 +9,6 @@ use crate::websocket::HandshakeConfig;
 use broker_api::{CurrentNode, Protocol};
 use model::budget::MemoryBudget;
 use model::filter::Filter;
-use rustls::ServerConfig;
 use security::IpNet;
 
 use crate::limits::connections::{ConnectionLimiter, ConnectionLimits, PortLimit};
@@ -20,6 +19,7 @@ use crate::telemetry::otel::Tracer;
 use crate::transport::listener::ListenerInfo;
 #[cfg(feature = "memory-transport")]
 use crate::transport::memory::MemoryPolls;
+use crate::transport::tls::TlsProvider;
 
 /// The value of [`Settings::stalled_max`] that the server uses.
 pub const STALLED_MAX: Duration = Duration::from_secs(300);
@@ -40,8 +40,8 @@ pub struct Settings {
     pub limits: Arc<ConnectionLimits>,
     /// Per-port connection limits.
     pub port_connections: Arc<[PortLimit]>,
-    /// Returns the TLS configuration for a new connection. Required if any listener uses TLS.
-    pub tls: Option<Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>>,
+    /// The certificates, which are required if any listener uses TLS.
+    pub tls: Option<Arc<dyn TlsProvider>>,
     /// The OpenTelemetry tracer, if tracing is enabled.
     pub tracer: Option<Arc<Tracer>>,
     /// Proxies that are trusted to report the client address.

@@ -9,6 +9,7 @@ mod lame_duck;
 #[cfg(feature = "memory-transport")]
 mod memory_poll;
 mod requests;
+mod revocation;
 #[cfg(feature = "cluster")]
 mod shard_connections;
 mod trace_hooks;
@@ -57,6 +58,7 @@ pub(crate) struct Worker<R: BrokerApi> {
     draining: Option<Instant>,
     lame_duck: Option<Box<lame_duck::LameDuck>>,
     announcement: lame_duck::Announcement,
+    revocation: revocation::RevocationScan,
     /// The time slice of the connection that is being processed.
     slice: TimeSlice,
     /// The length of the time slices in this iteration, and its upper bound.
@@ -102,6 +104,7 @@ impl<R: BrokerApi> Worker<R> {
             draining: None,
             lame_duck: None,
             announcement: lame_duck::Announcement::default(),
+            revocation: revocation::RevocationScan::new(),
             slice: TimeSlice::default(),
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,

@@ -233,7 +233,15 @@ fn certificates(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::R
     for expiry in services.certificates.iter().flat_map(|store| store.expiries()) {
         family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
     }
-    Ok(())
+    let help =
+        "Time at which a file in tls.crl_files needs an update, in seconds since the Unix epoch.";
+    let mut family = out.gauges("revocation_list_expiry_seconds", help)?;
+    for expiry in services.certificates.iter().flat_map(|store| store.revocation_list_expiries()) {
+        family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
+    }
+    let help = "Open connections that were closed because their client certificate was revoked.";
+    let revoked = services.certificates.as_ref().map_or(0, |store| store.revoked_connections());
+    out.counter("connections_revoked_total", help, revoked)
 }
 
 fn protocols(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use driver::TlsProvider;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -12,16 +13,19 @@ use tokio_rustls::{Accept, TlsAcceptor};
 
 use node::net::tls::CertificateStore;
 
+/// Completes when the client certificate of a connection is revoked.
+type Revocation = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+
 /// The byte stream of a connection. The TLS handshake runs on the first read or write, so that it
 /// does not block the accept loop.
 pub(super) enum HttpStream {
     Plain(TcpStream),
-    Handshake(Box<Accept<TcpStream>>),
-    Tls(Box<TlsStream<TcpStream>>),
+    Handshake(Box<Accept<TcpStream>>, Arc<CertificateStore>),
+    Tls(Box<TlsStream<TcpStream>>, Option<Revocation>),
     /// A connection that a cluster node has forwarded.
     #[cfg(feature = "standard")]
     Forwarded(node::cluster::messages::AdminStream),
-    /// The TLS handshake failed.
+    /// The TLS handshake failed, or the client certificate was revoked.
     Failed,
 }
 
@@ -30,7 +34,8 @@ impl HttpStream {
         match certificates {
             None => Self::Plain(stream),
             Some(certificates) => {
-                Self::Handshake(Box::new(TlsAcceptor::from(certificates.server()).accept(stream)))
+                let accept = TlsAcceptor::from(certificates.server()).accept(stream);
+                Self::Handshake(Box::new(accept), certificates.clone())
             }
         }
     }
@@ -40,12 +45,27 @@ impl HttpStream {
         !matches!(self, Self::Plain(_))
     }
 
-    /// Drives the TLS handshake, if one is in progress.
+    /// Drives the TLS handshake, if one is in progress. Fails once the client certificate is revoked.
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Self::Handshake(accept) = self {
+        if let Self::Handshake(accept, certificates) = self {
             let outcome = ready!(Pin::new(accept.as_mut()).poll(context));
+            let certificates = certificates.clone();
             *self = Self::Failed;
-            *self = Self::Tls(Box::new(outcome?));
+            let stream = Box::new(outcome?);
+            let (socket, tls) = stream.get_ref();
+            let revocation: Option<Revocation> = match tls.peer_certificates() {
+                Some(chain) if certificates.revocation_version().is_some() => {
+                    Some(Box::pin(certificates.until_revoked(chain.to_vec(), socket.peer_addr()?)))
+                }
+                _ => None,
+            };
+            *self = Self::Tls(stream, revocation);
+        }
+        if let Self::Tls(_, Some(revocation)) = self
+            && revocation.as_mut().poll(context).is_ready()
+        {
+            *self = Self::Failed;
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Poll::Ready(Ok(()))
     }
@@ -60,10 +80,10 @@ impl AsyncRead for HttpStream {
         ready!(self.poll_handshake(context))?;
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Tls(stream, _) => Pin::new(stream).poll_read(context, buffer),
             #[cfg(feature = "standard")]
             Self::Forwarded(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
+            Self::Handshake(..) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
 }
@@ -77,30 +97,32 @@ impl AsyncWrite for HttpStream {
         ready!(self.poll_handshake(context))?;
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Tls(stream, _) => Pin::new(stream).poll_write(context, bytes),
             #[cfg(feature = "standard")]
             Self::Forwarded(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Handshake(_) | Self::Failed => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+            Self::Handshake(..) | Self::Failed => {
+                Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()))
+            }
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(context),
+            Self::Tls(stream, _) => Pin::new(stream).poll_flush(context),
             #[cfg(feature = "standard")]
             Self::Forwarded(stream) => Pin::new(stream).poll_flush(context),
-            Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
+            Self::Handshake(..) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Tls(stream, _) => Pin::new(stream).poll_shutdown(context),
             #[cfg(feature = "standard")]
             Self::Forwarded(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
+            Self::Handshake(..) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
 }

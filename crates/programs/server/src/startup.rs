@@ -200,7 +200,7 @@ impl Process<'_> {
             budget: self.budget.clone(),
             limits,
             port_connections: config.limits.max_connections_per_port.0.clone().into(),
-            tls: tls::server_configs(self.certificates.clone()),
+            tls: tls::provider(self.certificates.clone()),
             tracer: tracer(endpoint, config.tracing.sample_ratio, instance)?,
             trusted_proxies: config.transport.trusted_proxies.0.clone().into(),
             stalled_max: driver::STALLED_MAX,

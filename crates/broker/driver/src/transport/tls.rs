@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::Certificate;
 use bytes::{Buf, BytesMut};
+use rustls::pki_types::CertificateDer;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{
     ConnectionState, EncodeError, EncodeTlsData, EncryptError, UnbufferedStatus,
@@ -41,6 +42,27 @@ const MEMORY: usize = 4 * 1024;
 
 /// The first byte of a client's handshake (RFC 8446 §5.1).
 pub(crate) const HANDSHAKE_RECORD: u8 = 22;
+
+/// The source of the certificates and revocation lists of the TLS listeners.
+pub trait TlsProvider: Send + Sync {
+    /// Returns the configuration for a new connection.
+    fn server_config(&self) -> Arc<ServerConfig>;
+
+    /// Returns a number that starts at 0 and increases when the revocation lists are reloaded, or
+    /// `None` if none are configured.
+    fn revocation_version(&self) -> Option<u64> {
+        None
+    }
+
+    /// Checks a chain that a handshake has verified against the current revocation lists.
+    ///
+    /// # Errors
+    ///
+    /// Returns the text for the log if the chain is revoked. The caller must close the connection.
+    fn check_revocation(&self, _chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        Ok(())
+    }
+}
 
 /// Returns a configuration that selects an application protocol (RFC 7301), if there is one.
 pub(crate) fn with_alpn(mut config: Arc<ServerConfig>, alpn: Option<&str>) -> Arc<ServerConfig> {
@@ -225,7 +247,12 @@ impl Tls {
 
     /// Returns the names in the verified client certificate.
     pub(crate) fn certificate(&self) -> Option<Certificate> {
-        certificate::names(self.rustls.peer_certificates()?.first()?)
+        certificate::names(self.client_chain()?.first()?)
+    }
+
+    /// Returns the verified client certificate, followed by the others that the client has sent.
+    pub(crate) fn client_chain(&self) -> Option<&[CertificateDer<'static>]> {
+        self.rustls.peer_certificates()
     }
 
     /// Reads from the socket once and decrypts into `plaintext`, which must be longer than any

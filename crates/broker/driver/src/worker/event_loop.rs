@@ -98,6 +98,9 @@ impl<R: BrokerApi> Worker<R> {
             self.poll_memory();
             self.shed_incomplete();
             self.check_lame_duck();
+            if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
+                self.close_revoked();
+            }
             self.accept();
             self.receive();
             #[cfg(feature = "cluster")]
@@ -160,6 +163,7 @@ impl<R: BrokerApi> Worker<R> {
             self.broker.deadline(),
             accept,
             frames,
+            self.revocation.due,
         ];
         let next = next.into_iter().flatten().min()?;
         Some(next.saturating_duration_since(Instant::now()))
@@ -244,12 +248,11 @@ impl<R: BrokerApi> Worker<R> {
         let tls = match &settings.tls {
             _ if !info.encrypted => None,
             None => return self.release_slot(info.admission),
-            Some(config) => {
+            Some(provider) => {
                 // A plaintext greeting cannot precede a WebSocket upgrade.
                 let tls_first_timeout = handler.tls_first_timeout().filter(|_| !info.websocket);
-                let Ok(tls) =
-                    Tls::new(with_alpn(config(), handler.tls_alpn()), now, tls_first_timeout)
-                else {
+                let config = with_alpn(provider.server_config(), handler.tls_alpn());
+                let Ok(tls) = Tls::new(config, now, tls_first_timeout) else {
                     return self.release_slot(info.admission);
                 };
                 Some(Box::new(tls))

@@ -63,6 +63,8 @@ impl<R: BrokerApi> Worker<R> {
                 if is_websocket && !self.upgrade_websocket(slot)? {
                     return Ok(false);
                 }
+                // The handshake has used the lists from the time when the client connected.
+                self.check_revocation(slot)?;
                 let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
                 connection.opening = false;
                 if !greeted || is_websocket {
@@ -128,7 +130,8 @@ impl<R: BrokerApi> Worker<R> {
         let config = shared.settings.tls.as_ref().filter(|_| first == [HANDSHAKE_RECORD]);
         if let Some(config) = config {
             let handler = shared.settings.protocols.get(usize::from(connection.protocol));
-            let config = with_alpn(config(), handler.and_then(|handler| handler.tls_alpn()));
+            let config =
+                with_alpn(config.server_config(), handler.and_then(|handler| handler.tls_alpn()));
             let tls = Tls::new(config, now, None);
             let tls = tls.map_err(|error| CloseReason::Tls(error.to_string()))?;
             connection.tls = Some(Box::new(tls));

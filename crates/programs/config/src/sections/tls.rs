@@ -20,6 +20,10 @@ section! {
         /// none. With `optional`, a client can authenticate with one. With `required`, the
         /// handshake fails without one.
         pub client_certificates: ClientCertificates = ClientCertificates::None,
+        /// PEM or DER files with the certificate revocation lists for client certificates. If any
+        /// is set, every CA in a client's chain needs a list. Changed files are reloaded without a
+        /// restart, and the connections of revoked certificates are closed.
+        pub crl_files: Vec<String> = Vec::new(),
         /// Minimum TLS version.
         pub min_version: TlsVersion = TlsVersion::Tls12,
     }
@@ -115,6 +119,10 @@ impl LoadedConfig {
         if tls.client_certificates != ClientCertificates::None && tls.client_ca_file.is_empty() {
             let message = "requires tls.client_ca_file, which verifies the client certificates";
             return Err(self.invalid("tls.client_certificates", message));
+        }
+        if !tls.crl_files.is_empty() && tls.client_certificates == ClientCertificates::None {
+            let message = "has no effect without client certificates; set tls.client_certificates";
+            return Err(self.invalid("tls.crl_files", message));
         }
         Ok(())
     }

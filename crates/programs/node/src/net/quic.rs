@@ -218,12 +218,15 @@ impl QuicEndpoint {
         Ok(Arc::new(config))
     }
 
-    /// Relays the streams of a connection until the first stream ends.
+    /// Relays the streams of a connection until the first stream ends or the client certificate is
+    /// revoked.
     async fn serve(&self, connection: &Connection, first: (SendStream, RecvStream)) {
         let chain = connection.peer_identity();
         let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+        let chain = chain.map(|chain| *chain).unwrap_or_default();
         let certificate =
-            chain.and_then(|chain| driver::certificate::names(chain.first()?)).map(Arc::new);
+            chain.first().and_then(|own| driver::certificate::names(own)).map(Arc::new);
+        let revoked = self.certificates.clone().until_revoked(chain, connection.remote_address());
         let client = BridgedPeer {
             remote: connection.remote_address(),
             local: self.local,
@@ -260,6 +263,8 @@ impl QuicEndpoint {
             pending::<()>().await
         };
         tokio::select! {
+            biased;
+            () = revoked => {}
             outcome = carried => {
                 if let Err(error) = outcome {
                     tracing::debug!(%error, "QUIC connection failed");

@@ -403,9 +403,7 @@ impl Server {
             budget: budget.clone(),
             limits: Arc::new(bounds),
             port_connections: Arc::default(),
-            tls: certificates
-                .clone()
-                .map(|certificates| Arc::new(move || certificates.server()) as _),
+            tls: certificates.clone().map(|certificates| certificates as _),
             tracer: None,
             trusted_proxies: proxies.into(),
             stalled_max,

@@ -1,4 +1,4 @@
-//! Reads and validates the configured certificates, keys and CA files.
+//! Reads and validates the configured certificates, keys, CA files and revocation lists.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,6 +12,7 @@ use rustls::crypto::aws_lc_rs as crypto_backend;
 use rustls::crypto::ring as crypto_backend;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
@@ -19,11 +20,12 @@ use rustls::{Error, RootCertStore, ServerConfig};
 
 use super::Expiry;
 use super::expiry::expires_at;
+use super::revocation::{RevocationIndex, RevocationLists};
 use super::sni::SniResolver;
 use config::{ClientCertificates, TlsConfig, TlsVersion};
 
-/// Maximum size of a PEM file.
-const FILE_BYTES: u64 = 1024 * 1024;
+/// Maximum size of a file with certificates, a key or revocation lists.
+const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A TLS file is unreadable or invalid. The one-line message names the key and the file.
 #[derive(Debug, thiserror::Error)]
@@ -49,12 +51,32 @@ fn config_error(key: &'static str, path: &str, reason: impl Into<String>) -> Tls
 const CERTIFICATES: &str = "tls.certificates";
 const KEYS: &str = "tls.keys";
 const CLIENT_CA_FILE: &str = "tls.client_ca_file";
+const CRL_FILES: &str = "tls.crl_files";
+
+/// The result of validating the files.
+#[derive(Debug)]
+pub(super) struct LoadedCertificates {
+    pub(super) server: Arc<ServerConfig>,
+    /// The expiry of each certificate file.
+    pub(super) expiries: Vec<Expiry>,
+    pub(super) clients: ClientVerification,
+}
+
+/// The verifier of client certificates, and the facts about its revocation lists.
+#[derive(Debug)]
+pub(super) struct ClientVerification {
+    pub(super) verifier: Arc<dyn ClientCertVerifier>,
+    pub(super) revoked: RevocationIndex,
+    /// The time at which each file with revocation lists is due for an update.
+    pub(super) list_expiries: Vec<Expiry>,
+}
 
 /// The contents of the files at one point in time.
 pub(super) struct PemFiles {
     /// Certificates and keys.
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     client_ca: Option<Vec<u8>>,
+    crls: Vec<Vec<u8>>,
 }
 
 impl PemFiles {
@@ -68,22 +90,19 @@ impl PemFiles {
             "" => None,
             path => Some(read(CLIENT_CA_FILE, path)?),
         };
-        Ok(Self { pairs, client_ca })
+        let crls = config.crl_files.iter().map(|path| read(CRL_FILES, path));
+        Ok(Self { pairs, client_ca, crls: crls.collect::<Result<_, _>>()? })
     }
 
     /// Returns a hash of the contents, to detect changes.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        (&self.pairs, &self.client_ca).hash(&mut hasher);
+        (&self.pairs, &self.client_ca, &self.crls).hash(&mut hasher);
         hasher.finish()
     }
 
-    /// Validates the files and returns the TLS configuration and the expiry of each certificate
-    /// file.
-    pub(super) fn check(
-        &self,
-        config: &TlsConfig,
-    ) -> Result<(Arc<ServerConfig>, Vec<Expiry>), TlsConfigError> {
+    /// Validates the files.
+    pub(super) fn check(&self, config: &TlsConfig) -> Result<LoadedCertificates, TlsConfigError> {
         let provider = Arc::new(provider());
         let mut expiries = Vec::new();
         let mut certified_keys = Vec::new();
@@ -109,38 +128,60 @@ impl PemFiles {
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(broken)?;
-        let server = match (&self.client_ca, config.client_certificates) {
-            (None, _) | (_, ClientCertificates::None) => server.with_no_client_auth(),
-            (Some(text), mode) => {
-                let path = config.client_ca_file.as_str();
-                let authorities = certificates(CLIENT_CA_FILE, path, text)?;
-                expiries.push(expiry(CLIENT_CA_FILE, path, &authorities)?);
-                let roots = roots(CLIENT_CA_FILE, path, authorities)?;
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-                let verifier = if mode == ClientCertificates::Required {
-                    verifier
-                } else {
-                    verifier.allow_unauthenticated()
-                };
-                let verifier = verifier.build();
-                let verifier = verifier
-                    .map_err(|error| config_error(CLIENT_CA_FILE, path, error.to_string()))?;
-                server.with_client_cert_verifier(verifier)
-            }
-        };
+        let clients = self.client_verification(config, provider, &mut expiries)?;
+        let server = server.with_client_cert_verifier(clients.verifier.clone());
         let mut server = server.with_cert_resolver(Arc::new(SniResolver(certified_keys)));
-        // Session resumption uses tickets, so the server stores no session state.
+        // Session resumption uses tickets, so the server stores no session state. A resumed session
+        // is not verified again, so each version of the files has its own ticket keys.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.ticketer = crypto_backend::Ticketer::new().map_err(broken)?;
         server.send_tls13_tickets = 1;
-        Ok((Arc::new(server), expiries))
+        Ok(LoadedCertificates { server: Arc::new(server), expiries, clients })
+    }
+
+    /// Validates the CA file and the revocation lists, and adds the expiry of the CA file.
+    fn client_verification(
+        &self,
+        config: &TlsConfig,
+        provider: Arc<CryptoProvider>,
+        expiries: &mut Vec<Expiry>,
+    ) -> Result<ClientVerification, TlsConfigError> {
+        let (mode, mut list_expiries) = (config.client_certificates, Vec::new());
+        let Some(text) = self.client_ca.as_ref().filter(|_| mode != ClientCertificates::None)
+        else {
+            let (verifier, revoked) =
+                (WebPkiClientVerifier::no_client_auth(), RevocationIndex::default());
+            return Ok(ClientVerification { verifier, revoked, list_expiries });
+        };
+        let path = config.client_ca_file.as_str();
+        let mut authorities = certificates(CLIENT_CA_FILE, path, text)?;
+        expiries.push(expiry(CLIENT_CA_FILE, path, &authorities)?);
+        let mut lists = RevocationLists::default();
+        for (file, name) in self.crls.iter().zip(&config.crl_files) {
+            let added = lists.add(file, &authorities, &provider);
+            let expires_at = added.map_err(|reason| config_error(CRL_FILES, name, reason))?;
+            list_expiries.push(Expiry { name: name.clone(), expires_at });
+        }
+        lists.remove_revoked(&mut authorities);
+        let (lists, revoked) = lists.finish();
+        let roots = roots(CLIENT_CA_FILE, path, authorities)?;
+        let mut builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
+        if mode == ClientCertificates::Optional {
+            builder = builder.allow_unauthenticated();
+        }
+        // The CA file is valid, so only a list can cause an error.
+        let verifier = builder.with_crls(lists).build().map_err(|error| {
+            config_error(CRL_FILES, &config.crl_files.join(", "), error.to_string())
+        })?;
+        Ok(ClientVerification { verifier, revoked, list_expiries })
     }
 }
 
 fn read(key: &'static str, path: &str) -> Result<Vec<u8>, TlsConfigError> {
     let size = fs::metadata(path).map_err(|error| unreadable(key, path, &error))?.len();
-    if size > FILE_BYTES {
-        return Err(config_error(key, path, "the file is too large for a PEM certificate or key"));
+    if size > FILE_BYTES_MAX {
+        let reason = format!("the file is too large: the limit is {FILE_BYTES_MAX} bytes");
+        return Err(config_error(key, path, reason));
     }
     fs::read(path).map_err(|error| unreadable(key, path, &error))
 }

@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use super::sni::SniResolver;
 
 /// Returns the configuration. If no certificate could be generated, its handshakes fail.
-pub(super) fn server() -> Arc<ServerConfig> {
+fn server() -> Arc<ServerConfig> {
     static CONFIG: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
         let provider = Arc::new(default_provider());
         let key = generate(&provider);
@@ -39,4 +39,13 @@ fn generate(provider: &CryptoProvider) -> Result<CertifiedKey, Box<dyn std::erro
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     Ok(CertifiedKey::from_der(vec![generated.cert.der().clone()], key.into(), provider)?)
+}
+
+/// The provider of a server without certificate files.
+pub(super) struct SelfSigned;
+
+impl driver::TlsProvider for SelfSigned {
+    fn server_config(&self) -> Arc<ServerConfig> {
+        server()
+    }
 }
