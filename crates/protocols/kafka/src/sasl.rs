@@ -1,5 +1,6 @@
 //! SASL authentication (KIP-43, KIP-152). SaslHandshake selects a mechanism, and SaslAuthenticate
-//! carries its messages. The broker verifies the credentials.
+//! carries its messages. The broker verifies the credentials. A TLS client that skips SASL logs in
+//! with its certificate.
 
 use broker_api::{AccessRequest, Authenticate, Credentials, Reply, RequestError, Secret};
 use bytes::Bytes;
@@ -24,6 +25,8 @@ pub(crate) enum SaslState {
     MechanismSelected(&'static str),
     /// The broker is verifying a message. No other request is read in the meantime.
     Verifying(&'static str),
+    /// The broker is verifying the client certificate. No request is read in the meantime.
+    VerifyingCertificate,
     /// The client is authenticated.
     Authenticated,
     /// Authentication failed. The connection is closed after the response is sent.
@@ -36,6 +39,18 @@ impl SaslState {
         let before = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
         self == Self::Authenticated || before.contains(&api)
     }
+}
+
+/// Returns the API key and the client id of the next request, once they have arrived. The rest of
+/// the frame can be larger than a client may send before it has authenticated.
+///
+/// ```text
+/// size: i32 | API key: i16 | version: i16 | correlation id: i32 | length: i16 | client id
+/// ```
+pub(crate) fn peek_header(buffer: &[u8]) -> Option<(i16, &[u8])> {
+    let (fixed, rest) = buffer.split_first_chunk::<14>()?;
+    let number = |at: usize| i16::from_be_bytes([fixed[at], fixed[at + 1]]);
+    Some((number(4), rest.get(..usize::try_from(number(12)).unwrap_or(0))?))
 }
 
 /// The supported mechanisms, in order of preference.

@@ -15,7 +15,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use broker_api::{Close, Input, Notice, Now, Outbox, Peer, Reply, RequestId, Session};
+use broker_api::{
+    Authenticate, Close, Credentials, Input, Notice, Now, Outbox, Peer, Reply, Request,
+    RequestError, RequestId, Session,
+};
 use bytes::Bytes;
 use kafka_codec::messages::ApiVersionsResponse;
 use kafka_codec::{
@@ -26,7 +29,7 @@ use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use crate::client_id_quotas::{ClientThrottle, Direction, LOOKUP_ID};
 use crate::fetch_session::FetchSession;
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
-use crate::sasl::SaslState;
+use crate::sasl::{SaslState, peek_header};
 use crate::share_session::ShareSessionsHandle;
 use crate::{dispatch, versions};
 
@@ -50,6 +53,8 @@ const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Bodies up to this size are copied out of the read buffer, so that a long-running request does
 /// not keep the whole buffer alive.
 const DETACHED_MAX: usize = 64 * 1024;
+/// The id of the request with which a session logs in by its client certificate.
+const CERTIFICATE_LOGIN_ID: RequestId = RequestId(LOOKUP_ID.0 - 1);
 
 /// The state of a Kafka client connection.
 #[derive(Debug)]
@@ -124,8 +129,10 @@ impl KafkaSession {
     }
 
     fn is_full(&self) -> bool {
-        matches!(self.sasl, SaslState::Verifying(_) | SaslState::Failed)
-            || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
+        matches!(
+            self.sasl,
+            SaslState::Verifying(_) | SaslState::VerifyingCertificate | SaslState::Failed
+        ) || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
             || self.pending.len() >= PENDING_MAX
             || self.client_throttle.paused_until.is_some()
             || self.queries >= QUERIES_MAX
@@ -247,6 +254,22 @@ impl KafkaSession {
         Ok(())
     }
 
+    /// Completes a login by certificate. Kafka has no response for a failure.
+    fn on_certificate_login(&mut self, reply: Reply) -> Result<(), Close> {
+        if let Reply::Authenticated(_) = reply {
+            (self.sasl, self.login_deadline) = (SaslState::Authenticated, None);
+            return Ok(());
+        }
+        let error = crate::error::from_reply(reply);
+        Err(Close::Rejected(if error == RequestError::PermissionDenied {
+            "authentication required: the client used neither SASL nor the certificate of an \
+             allowed user; see security.certificate_user"
+                .to_owned()
+        } else {
+            format!("authentication by certificate failed: {error}")
+        }))
+    }
+
     /// Sends the completed responses at the front of the queue.
     fn flush(&mut self, out: &mut Outbox) {
         while let Some(InflightRequest { state: ResponseState::Ready(chunks), bytes, .. }) =
@@ -285,6 +308,17 @@ impl KafkaSession {
         out: &mut Outbox,
     ) -> Result<(), Close> {
         while !self.is_full() && !self.draining {
+            if self.sasl == SaslState::Initial && self.peer.auth_required && self.peer.encrypted {
+                let Some((key, client)) = peek_header(buffer) else { return Ok(()) };
+                if ApiKey::from_number(key).is_some_and(|api| !self.sasl.allows(api)) {
+                    // The request stays in the buffer until the broker has replied.
+                    self.sasl = SaslState::VerifyingCertificate;
+                    let login =
+                        Authenticate::new(Credentials::None, Bytes::copy_from_slice(client));
+                    out.send_request(CERTIFICATE_LOGIN_ID, Request::Authenticate(login));
+                    return Ok(());
+                }
+            }
             let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
@@ -343,6 +377,7 @@ impl Session for KafkaSession {
             Input::Reply(token, reply) if token == LOOKUP_ID => {
                 self.client_throttle.on_rates(now.instant, reply);
             }
+            Input::Reply(CERTIFICATE_LOGIN_ID, reply) => self.on_certificate_login(reply)?,
             Input::Reply(token, reply) => {
                 self.active_at = now.instant;
                 let result = self.reply(now, token, reply, out);
