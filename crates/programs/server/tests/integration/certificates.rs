@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use config::TlsConfig;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
+    IsCa, KeyIdMethod, KeyPair, RevokedCertParams, date_time_ymd,
 };
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
@@ -35,7 +36,28 @@ impl Authority {
     }
 
     pub(crate) fn client(&self, name: &str) -> Pair {
-        self.sign(parameters(&[&format!("{name}.example")], name))
+        let mut params = parameters(&[&format!("{name}.example")], name);
+        params.serial_number = Some(name.as_bytes().to_vec().into());
+        self.sign(params)
+    }
+
+    /// Returns a revocation list, as PEM, with the client certificates of these names.
+    pub(crate) fn revocation_list(&self, names: &[&str]) -> String {
+        let revoked = |name: &&str| RevokedCertParams {
+            serial_number: name.as_bytes().to_vec().into(),
+            revocation_time: date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2099, 1, 1),
+            crl_number: 1_u64.into(),
+            issuing_distribution_point: None,
+            revoked_certs: names.iter().map(revoked).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.0).unwrap().pem().unwrap()
     }
 
     fn sign(&self, params: CertificateParams) -> Pair {

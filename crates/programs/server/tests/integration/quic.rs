@@ -37,6 +37,7 @@ impl Server {
             format!("tls.certificates={}", keys.certificates[0]),
             format!("tls.keys={}", keys.keys[0]),
             format!("tls.client_ca_file={clients}"),
+            format!("tls.crl_files={}", dir.write("crl.pem", &authority.revocation_list(&[]))),
             "tls.client_certificates=required".to_owned(),
         ];
         settings.extend(["mqtt", "kafka", "nats", "amqp"].map(|name| format!("{name}.listen=")));
@@ -75,7 +76,6 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.process.kill().and_then(|()| self.process.wait());
-        let _ = &self.dir;
     }
 }
 
@@ -180,4 +180,21 @@ async fn wrong_alpn_or_missing_certificate_is_rejected() {
         let ended = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
         assert!(ended.contains("certificate"), "{ended}");
     }
+}
+
+#[tokio::test]
+async fn revoked_certificate_is_disconnected_and_refused() {
+    let server = Server::start();
+    let connection = server.connect().await;
+    let _stream = Stream::open(&connection, b'a').await;
+    server.dir.write("crl.pem", &server.authority.revocation_list(&["device-7"]));
+    let end = timeout(TIMEOUT, connection.closed()).await.expect("in time");
+    assert!(matches!(end, ConnectionError::ApplicationClosed(_)), "{end}");
+
+    // The client completes its handshake before the server has verified its certificate.
+    let refusal = match server.connect_with(b"mqtt", true).await {
+        Ok(connection) => timeout(TIMEOUT, connection.closed()).await.expect("in time"),
+        Err(error) => error,
+    };
+    assert!(refusal.to_string().to_lowercase().contains("revoked"), "{refusal}");
 }
