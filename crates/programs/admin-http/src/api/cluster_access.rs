@@ -50,7 +50,7 @@ impl Approvals {
 
     fn record(&self, key: [u8; 32], login: &ThrottleKeys, is_approved: bool) {
         if is_approved {
-            self.throttle.on_success(login, std::time::Instant::now());
+            self.throttle.on_success(login, Instant::now());
         }
         let mut all = self.lock();
         all.retain(|other, at| *other != key && at.elapsed() < APPROVAL_LIFETIME);
@@ -62,7 +62,7 @@ impl Approvals {
     /// Returns `true` if the credentials are approved. The answer reveals whether a password is
     /// correct, so it is throttled like a login.
     fn admit(&self, key: &[u8; 32], login: &ThrottleKeys) -> bool {
-        let now = std::time::Instant::now();
+        let now = Instant::now();
         if self.throttle.decide(login, now) != ThrottleDecision::Verify {
             return false;
         }

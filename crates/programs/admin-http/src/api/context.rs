@@ -338,6 +338,12 @@ impl ApiContext {
         self.has_token
     }
 
+    /// Returns `true` if an external backend has given the caller grants for this login. A local
+    /// credential would not have them, so it could escape a deny.
+    pub(super) fn has_external_grants(&self) -> bool {
+        !self.identity.grants.is_empty()
+    }
+
     /// Returns `true` if the caller can read this admin area. A denial is not audited.
     pub(super) fn can_describe(&self, area: &str) -> bool {
         self.admin_client().has_permission(Action::Describe, area)

@@ -59,9 +59,9 @@ section! {
     /// `[http_auth]`.
     pub struct HttpAuthConfig in "http_auth" at Config.auth.http {
         /// URL of an HTTP authentication service. The server posts JSON (`user` and `password`, or
-        /// `token`; `address`, `encrypted`). The service responds with
-        /// `{"result": "allow", "roles": [..]}`, with the result `deny`, or with `ignore` for an
-        /// unknown user. An empty value disables this backend.
+        /// `token`; `client_id`, `address`, `encrypted`). The service responds with
+        /// `{"result": "allow", "roles": [..], "grants": [..]}`, with the result `deny`, or with
+        /// `ignore` for an unknown user. An empty value disables this backend.
         pub url: String = String::new(),
         /// PEM file with the CA certificates that verify the remote server. It is read at startup.
         /// An empty value selects the system's CA certificates.

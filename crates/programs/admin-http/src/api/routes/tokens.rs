@@ -101,6 +101,11 @@ async fn create(
         return Err(HttpError::new(Code::PermissionDenied, "a token cannot create tokens")
             .hint("authenticate with the user's password"));
     }
+    if cx.has_external_grants() {
+        let text = "a login with grants from an external backend cannot create tokens";
+        return Err(HttpError::new(Code::PermissionDenied, text)
+            .hint("send the password with each request"));
+    }
     let user = policy.user(cx.user()).ok_or_else(|| {
         HttpError::new(
             Code::Unauthenticated,

@@ -157,7 +157,7 @@ async fn set_password(
     Body(NewPassword { password }): Body<NewPassword>,
 ) -> ApiResult<StatusCode> {
     // A user who authenticated with a password can change that password.
-    if cx.user() != name || cx.has_token() {
+    if cx.user() != name || cx.has_token() || cx.has_external_grants() {
         cx.require_alter(AREA)?;
     }
     let credentials = hash_password(password).await?;

@@ -61,18 +61,21 @@ impl HttpClient {
         self.read_body(request.call())
     }
 
-    /// Posts a JSON body and returns the response body.
+    /// Posts a JSON body and returns the response body, or `None` for the status 401 or 403.
     pub(super) fn post(
         &self,
         body: &[u8],
         authorization: Option<&str>,
         until: Instant,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Option<Vec<u8>>, String> {
         let mut request = self.agent.post(&self.url).header("content-type", "application/json");
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
-        self.read_body(request.config().timeout_global(Some(remaining(until))).build().send(body))
+        match request.config().timeout_global(Some(remaining(until))).build().send(body) {
+            Ok(response) if matches!(response.status().as_u16(), 401 | 403) => Ok(None),
+            response => self.read_body(response).map(Some),
+        }
     }
 
     fn read_body(

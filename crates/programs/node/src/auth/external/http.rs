@@ -1,9 +1,12 @@
 //! Authenticates clients with an HTTP service. The request and the response are JSON:
 //!
 //! ```text
-//! {"user": "ada", "password": "..", "address": "10.0.0.1:5", "encrypted": true}     or "token"
-//! {"result": "allow", "roles": ["devices"]}     or "deny", or "ignore" for an unknown user
+//! {"user": "ada", "password": "..", "client_id": "d7", "address": "10.0.0.1:5", "encrypted": true}
+//! {"result": "allow", "roles": ["devices"], "grants": ["allow publish subject d7/**"]}
 //! ```
+//!
+//! A request can have a `token` instead. The other results are `deny`, and `ignore` for an unknown
+//! user. Responses are not cached, because they can depend on every field of the request.
 
 use std::time::Instant;
 
@@ -30,6 +33,24 @@ struct AuthResponse {
     tenant: String,
     #[serde(default)]
     roles: Vec<String>,
+    grants: Option<Vec<String>>,
+}
+
+impl AuthResponse {
+    /// Returns the allowed user, unless its name or one of its grants is invalid.
+    fn into_user(self, presented: Option<String>) -> Option<ExternalUser> {
+        let Self { user, tenant, roles, grants, .. } = self;
+        let user = user.or(presented).filter(|user| security::check_name(user).is_ok())?;
+        let parse = |grant: &String| {
+            let log = |reason: &String| {
+                tracing::warn!(user, grant, reason, "http_auth.url: login rejected: invalid grant");
+            };
+            config::spelling::grant(grant).inspect_err(log).ok()
+        };
+        // An invalid grant could be a deny, so it cannot be skipped.
+        let grants = grants.iter().flatten().map(parse).collect::<Option<_>>()?;
+        Some(ExternalUser { user, tenant, roles, grants, expires_ms: None })
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -75,31 +96,30 @@ impl HttpAuthenticator {
             "user": user,
             "password": password,
             "token": token,
+            "client_id": text(&attempt.client).filter(|id| !id.is_empty()),
             "address": attempt.origin.remote.map(|address| address.to_string()),
             "encrypted": attempt.origin.encrypted,
         });
         let body = request.to_string();
         let response = match self.client.post(body.as_bytes(), self.authorization.as_deref(), until)
         {
-            Ok(response) => response,
+            Ok(Some(response)) => response,
+            // The throttle would not count the guess if this were reported as unavailable.
+            Ok(None) => {
+                tracing::info!(
+                    "http_auth.url: login rejected with status 401 or 403; if all logins fail, \
+                     check http_auth.token"
+                );
+                return BackendResult::Rejected;
+            }
             Err(reason) => {
                 tracing::warn!("http_auth.url: request failed: {reason}");
                 return BackendResult::Unavailable;
             }
         };
         match serde_json::from_slice(&response) {
-            Ok(AuthResponse { result: AuthDecision::Allow, user: named, tenant, roles }) => {
-                match named.or(user) {
-                    Some(user) if security::check_name(&user).is_ok() => {
-                        BackendResult::Accepted(ExternalUser {
-                            user,
-                            tenant,
-                            roles,
-                            ..ExternalUser::default()
-                        })
-                    }
-                    _ => BackendResult::Rejected,
-                }
+            Ok(response @ AuthResponse { result: AuthDecision::Allow, .. }) => {
+                response.into_user(user).map_or(BackendResult::Rejected, BackendResult::Accepted)
             }
             Ok(AuthResponse { result: AuthDecision::Deny, .. }) => BackendResult::Rejected,
             Ok(AuthResponse { result: AuthDecision::Ignore, .. }) => BackendResult::Unknown,
