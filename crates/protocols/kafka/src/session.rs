@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Authenticate, Close, Credentials, Input, Notice, Now, Outbox, Peer, Reply, Request,
+    AccessRequest, Authenticate, Close, Credentials, Input, Notice, Now, Outbox, Peer, Reply,
     RequestError, RequestId, Session,
 };
 use bytes::Bytes;
@@ -315,7 +315,7 @@ impl KafkaSession {
                     self.sasl = SaslState::VerifyingCertificate;
                     let login =
                         Authenticate::new(Credentials::None, Bytes::copy_from_slice(client));
-                    out.send_request(CERTIFICATE_LOGIN_ID, Request::Authenticate(login));
+                    out.send_request(CERTIFICATE_LOGIN_ID, AccessRequest::Authenticate(login));
                     return Ok(());
                 }
             }
