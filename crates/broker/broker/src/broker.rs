@@ -4,6 +4,7 @@
 //! the components in [`state`].
 
 pub(crate) mod admin;
+mod borrow;
 pub(crate) mod close;
 pub(crate) mod dispatch;
 pub(crate) mod handle;
@@ -250,9 +251,9 @@ impl Broker {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
         self.lock().consumers.abandon_writes();
-        self.lock().flush(&cx);
+        self.lock().cursor_handler().flush(&cx);
         while self.lock().sessions.has_dirty_cursors() {
-            self.lock().flush(&cx);
+            self.lock().cursor_handler().flush(&cx);
         }
         self.shared.audit.flush(&cx);
         self.lock().queues.record_clean_shutdown(&*self.shared.engine);
@@ -321,6 +322,11 @@ impl Broker {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, BrokerState> {
         self.state.lock().expect("the broker lock is poisoned by an earlier panic")
+    }
+
+    /// Calls `read` under the state lock.
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&BrokerState) -> T) -> T {
+        read(&self.lock())
     }
 }
 

@@ -199,6 +199,11 @@ impl ConnectionStates {
         self.table.find(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_ref)
     }
 
+    /// Returns the session that a connection is attached to.
+    pub(crate) fn session_of(&self, conn: ConnId) -> Option<SessionId> {
+        self.get(conn)?.session()
+    }
+
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut ConnectionState> {
         self.table.find_mut(self.hasher.hash_one(conn), |c| c.id == conn).map(Box::as_mut)
     }

@@ -10,10 +10,15 @@ use broker_api::{
 };
 
 use super::handle::BrokerHandle;
-use super::handlers::access::admission::Lifetime;
+use super::handlers::access::admission::{Lifetime, account_request};
 use super::handlers::access::authorize::reject_denied;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
+use crate::broker::borrow::{QueueHandler, SessionHandler, StreamHandler, TopologyHandler};
+use crate::broker::handlers::queue::stream_queue::is_stream_queue;
+use crate::broker::handlers::session::leaf_link::announce_interest;
+use crate::broker::handlers::session::subscribe::limit_subscription;
+use crate::broker::handlers::session::will::has_will;
 use crate::context::Context;
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::sink::ConnectionSink;
@@ -95,12 +100,12 @@ impl BrokerHandle {
             Request::Read(request) => self.read_request(cx, reply_to, request),
             Request::Stream(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.stream_request(cx, reply_to, request)
+                    state.stream_handler().stream_request(cx, reply_to, request)
                 });
             }
             Request::Queue(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.queue_request(cx, reply_to, request)
+                    state.topology_handler().queue_request(cx, reply_to, request)
                 });
             }
             Request::Session(request) => self.session_request(cx, reply_to, request),
@@ -121,10 +126,11 @@ impl BrokerHandle {
         execute: impl FnOnce(&mut BrokerState, &mut RequestContext<'a>),
     ) {
         let mut state = self.broker.lock();
-        let before = state.state_memory(cx);
+        let before = state.admission().memory.total(cx);
         execute(&mut state, cx);
-        state.announce_interest(cx);
-        state.account_request(cx, reply_to.conn, before);
+        announce_interest(cx);
+        let after = state.admission().memory;
+        account_request(&mut state.connections, cx, reply_to.conn, before, after);
         drop(state);
         self.run_deferred(cx);
     }
@@ -157,15 +163,17 @@ impl BrokerHandle {
         request: ReadRequest,
     ) {
         match request {
-            ReadRequest::Batches(read) => self.read(cx, reply_to, read),
-            ReadRequest::Tail(tail) => self.tail(cx, reply_to, tail),
-            ReadRequest::Records(get) => self.get_records(cx, reply_to, get),
+            ReadRequest::Batches(read) => self.read_handler().read(cx, reply_to, read),
+            ReadRequest::Tail(tail) => self.read_handler().tail(cx, reply_to, tail),
+            ReadRequest::Records(get) => self.read_handler().get_records(cx, reply_to, get),
             ReadRequest::ListOffset(stream, partition, position) => {
-                self.list_offset(cx, reply_to, &stream, partition, position);
+                self.read_handler().list_offset(cx, reply_to, &stream, partition, position);
             }
             ReadRequest::Reread(reread) => self.reread(cx, reply_to, reread),
-            ReadRequest::Inspect(inspect) => self.inspect_streams(cx, reply_to, inspect),
-            ReadRequest::ApiCall(call) => self.api_call(cx, reply_to, call),
+            ReadRequest::Inspect(inspect) => {
+                self.read_handler().inspect_streams(cx, reply_to, inspect)
+            }
+            ReadRequest::ApiCall(call) => self.read_handler().api_call(cx, reply_to, call),
         }
     }
 
@@ -178,7 +186,7 @@ impl BrokerHandle {
         match request {
             // Acknowledgements are on the message path and add no state.
             SessionRequest::Settle(settle) => {
-                self.broker.lock().settle(cx, reply_to, settle);
+                self.broker.lock().delivery_handler().settle(cx, reply_to, settle);
                 self.run_deferred(cx);
             }
             SessionRequest::Attach(attach) => {
@@ -191,11 +199,13 @@ impl BrokerHandle {
             }
             SessionRequest::PutState(put) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.put_session_state(cx, reply_to, &put)
+                    state.session_handler().put_session_state(cx, reply_to, &put)
                 });
             }
             SessionRequest::Subscribe(subscribe) => {
-                self.with_state(cx, reply_to, |state, cx| state.subscribe(cx, reply_to, subscribe));
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.session_handler().subscribe(cx, reply_to, subscribe)
+                });
             }
             SessionRequest::Unsubscribe(number)
                 if cx.shared.broadcast_bytes.load(Ordering::Relaxed) > 0 =>
@@ -203,16 +213,18 @@ impl BrokerHandle {
                 self.delay_unsubscribe(cx, reply_to, number);
             }
             SessionRequest::Unsubscribe(number) => {
-                self.with_state(cx, reply_to, |state, cx| state.unsubscribe(cx, reply_to, number));
+                self.with_state(cx, reply_to, |state, cx| {
+                    state.session_handler().unsubscribe(cx, reply_to, number)
+                });
             }
             SessionRequest::LimitSubscription { number, remaining } => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.limit_subscription(cx, reply_to, number, remaining)
+                    limit_subscription(&state.connections, cx, reply_to, number, remaining)
                 });
             }
             SessionRequest::Link(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.leaf_link_request(cx, reply_to, *request)
+                    state.session_handler().leaf_link_request(cx, reply_to, *request)
                 });
             }
         }
@@ -244,7 +256,7 @@ impl BrokerHandle {
     ) {
         match request {
             ServiceRequest::Coordinator(command) => self.with_state(cx, reply_to, |state, cx| {
-                let available = state.available_memory(cx, reply_to.conn);
+                let available = state.admission().available_memory(cx, reply_to.conn);
                 state.coordinators.set_available_memory(available);
                 state.coordinators.on_command(cx, &mut state.timers, reply_to, command);
             }),
@@ -272,7 +284,9 @@ impl BrokerHandle {
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::Broadcast(event) => self.on_broadcast_event(cx, event),
-            EventKind::ResumeOrdered(conn) => broker.lock().release_in_order(cx, conn),
+            EventKind::ResumeOrdered(conn) => {
+                broker.lock().delivery_handler().release_in_order(cx, conn)
+            }
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();
                 state.scheduler.on_stored(cx, &mut state.timers, at_ms);
@@ -281,16 +295,19 @@ impl BrokerHandle {
             EventKind::WillNotPostponed(will) => broker.lock().sessions.put_back_will(*will),
             EventKind::Scheduler(event) => self.on_scheduler_event(cx, event),
             EventKind::Subscribed { reply_to, retained } => {
-                broker.lock().confirm_subscription(cx, reply_to, retained)
+                broker.lock().session_handler().confirm_subscription(cx, reply_to, retained)
             }
             EventKind::Confirmed { reply_to, reply, retained } => {
-                broker.lock().confirm(cx, reply_to, reply, retained)
+                broker.lock().confirmation_handler().confirm(cx, reply_to, reply, retained)
             }
             // A stream or a view can have begun to capture the subjects of direct routes.
             EventKind::Reply {
                 reply_to,
                 reply: reply @ (Reply::Declared(_) | Reply::Streams(_)),
-            } => broker.lock().reply_after_revocations(cx, reply_to, reply, None),
+            } => broker
+                .lock()
+                .confirmation_handler()
+                .reply_after_revocations(cx, reply_to, reply, None),
             EventKind::Reply { reply_to, reply } => cx.reply(reply_to, reply),
             EventKind::LeaveBarrier { conn, request_id, hops } => {
                 cx.reply_after_barrier(conn, request_id, hops)
@@ -302,7 +319,7 @@ impl BrokerHandle {
                 broker.lock().rollback_create(cx, &create, error)
             }
             EventKind::CursorsPersisted(flush, error) => {
-                broker.lock().on_flushed(cx, *flush, error.as_ref())
+                broker.lock().cursor_handler().on_flushed(cx, *flush, error.as_ref())
             }
             EventKind::ResumeTimers => {
                 broker.lock().timers.set_paused(false);
@@ -311,17 +328,19 @@ impl BrokerHandle {
             EventKind::Cleanup(_) => broker.lock().continue_cleanup(cx),
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
-            EventKind::Queue(event) => broker.lock().on_queue_event(cx, event),
-            EventKind::Session(event) => broker.lock().on_session_event(cx, event),
+            EventKind::Queue(event) => broker.lock().queue_handler().on_queue_event(cx, event),
+            EventKind::Session(event) => {
+                broker.lock().session_handler().on_session_event(cx, event)
+            }
             EventKind::Consumer(event) => self.on_consumer_event(cx, event),
             EventKind::Retained(RetainedEvent::Deliver(conn)) => {
-                broker.lock().resume_retained(cx, conn)
+                broker.lock().confirmation_handler().resume_retained(cx, conn)
             }
             EventKind::Coordinator(CoordinatorEvent::Written(write)) => {
                 self.on_coordinator_write(cx, write);
             }
             EventKind::Coordinator(CoordinatorEvent::End(end, is_ready)) => {
-                broker.lock().end_transaction(cx, end, is_ready);
+                broker.lock().transaction_handler().end_transaction(cx, end, is_ready);
             }
             EventKind::Archive(event) => self.on_archive_event(cx, event),
             EventKind::Relay(event) => self.on_relay_event(cx, event),
@@ -342,7 +361,7 @@ impl BrokerHandle {
             }
         }
         self.announce_interest(cx);
-        self.catch_up(cx);
+        self.read_handler().catch_up(cx);
         self.publish_dead_letters(cx);
     }
 
@@ -358,7 +377,7 @@ impl BrokerHandle {
         self.finish_unsubscribe(&mut cx, conn);
         self.close_direct_route(&mut cx, conn);
         let mut state = broker.lock();
-        if state.has_will(conn) {
+        if has_will(&state.connections, &state.sessions, conn) {
             // The will keeps its place among the client's messages, as after a detach request.
             drop(state);
             self.detach_in_order(&mut cx, ReplyTo::silent(conn), DetachSession::default());
@@ -374,7 +393,7 @@ impl BrokerHandle {
     pub(crate) fn run_deferred(&mut self, cx: &mut RequestContext<'_>) {
         self.announce_interest(cx);
         self.publish_wills(cx);
-        self.catch_up(cx);
+        self.read_handler().catch_up(cx);
         self.publish_dead_letters(cx);
     }
 
@@ -393,13 +412,13 @@ impl BrokerHandle {
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         let tail_readers = {
             let mut state = broker.lock();
-            state.set_paused(&mut cx, conn, paused);
+            state.delivery_handler().set_paused(&mut cx, conn, paused);
             state.tail_readers.of_connection(conn)
         };
         for key in tail_readers {
-            self.poll_tail_reader(&mut cx, key);
+            self.read_handler().poll_tail_reader(&mut cx, key);
         }
-        self.catch_up(&mut cx);
+        self.read_handler().catch_up(&mut cx);
         self.publish_dead_letters(&mut cx);
     }
 
@@ -452,16 +471,20 @@ impl BrokerHandle {
                 cx.shared.post(cx.worker, EventKind::ResumeTimers);
             }
             match due {
-                TimerEvent::Stream(StreamTimer::Fetch(fetch)) => self.on_fetch_timeout(cx, fetch),
+                TimerEvent::Stream(StreamTimer::Fetch(fetch)) => {
+                    self.read_handler().on_fetch_timeout(cx, fetch)
+                }
                 TimerEvent::Stream(StreamTimer::Expire(log)) => {
-                    broker.lock().on_expiry_timer(cx, log)
+                    broker.lock().stream_handler().on_expiry_timer(cx, log)
                 }
                 TimerEvent::Stream(StreamTimer::Compact) => self.compaction_step(cx),
                 TimerEvent::Deadline(DeadlineTimer::Due) => broker.lock().fire_due_deadlines(cx),
                 TimerEvent::Deadline(DeadlineTimer::Unstored(deadline)) => {
                     broker.lock().fire_deadline(cx, deadline)
                 }
-                TimerEvent::Queue(QueueTimer::Queue(id)) => broker.lock().on_queue_timer(cx, id),
+                TimerEvent::Queue(QueueTimer::Queue(id)) => {
+                    broker.lock().queue_handler().on_queue_timer(cx, id)
+                }
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
@@ -472,8 +495,8 @@ impl BrokerHandle {
                 }
                 TimerEvent::Scheduler(_) => self.on_scheduler_timer(cx),
                 TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
-                TimerEvent::Flush => broker.lock().flush(cx),
-                TimerEvent::SweepSessions => broker.lock().sweep_sessions(cx),
+                TimerEvent::Flush => broker.lock().cursor_handler().flush(cx),
+                TimerEvent::SweepSessions => broker.lock().session_handler().sweep_sessions(cx),
                 TimerEvent::Sweep => {
                     broker.lock().sweep(cx);
                     if HAS_SHARDS && cx.shared.shards.shard_channels.is_cluster() {
@@ -496,21 +519,23 @@ impl BrokerHandle {
 
     fn on_stream_event(&mut self, cx: &mut RequestContext<'_>, event: StreamEvent) {
         match event {
-            StreamEvent::Promoted(stream) => self.broker.lock().redirect_tail_readers(cx, &stream),
+            StreamEvent::Promoted(stream) => {
+                self.broker.lock().stream_handler().redirect_tail_readers(cx, &stream)
+            }
             StreamEvent::PartitionsCreated(reply_to, new) => {
-                self.broker.lock().on_partitions_created(cx, reply_to, *new)
+                self.broker.lock().stream_handler().on_partitions_created(cx, reply_to, *new)
             }
             StreamEvent::SubjectsListed(reply_to, subjects) => {
-                self.broker.lock().on_subjects_listed(cx, reply_to, subjects)
+                self.broker.lock().stream_handler().on_subjects_listed(cx, reply_to, subjects)
             }
             StreamEvent::SubjectsFound(reply_to, found) => {
-                self.broker.lock().on_subjects_found(cx, reply_to, *found)
+                self.broker.lock().stream_handler().on_subjects_found(cx, reply_to, *found)
             }
             StreamEvent::ChangelogAppended { log, last, bytes } => {
-                self.broker.lock().on_committed(cx, log, last);
-                self.wake_readers(cx, log, bytes);
+                self.broker.lock().delivery_handler().on_committed(cx, log, last);
+                self.read_handler().wake_readers(cx, log, bytes);
             }
-            StreamEvent::PollTailReader(key) => self.poll_tail_reader(cx, key),
+            StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_reader(cx, key),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)
             }
@@ -518,10 +543,18 @@ impl BrokerHandle {
                 let state = &mut *self.broker.lock();
                 state.compactor.on_written(cx, &mut state.timers, log, written);
             }
-            StreamEvent::ResumeOffsetLookup(lookup) => self.resume_offset_lookup(cx, lookup),
-            StreamEvent::OffsetLookupLoaded(id, step) => self.on_lookup_loaded(cx, id, *step),
-            StreamEvent::FetchLoaded(id, result) => self.on_fetch_loaded(cx, id, result),
-            StreamEvent::TailLoaded(key, read) => self.on_tail_loaded(cx, key, *read),
+            StreamEvent::ResumeOffsetLookup(lookup) => {
+                self.read_handler().resume_offset_lookup(cx, lookup)
+            }
+            StreamEvent::OffsetLookupLoaded(id, step) => {
+                self.read_handler().on_lookup_loaded(cx, id, *step)
+            }
+            StreamEvent::FetchLoaded(id, result) => {
+                self.read_handler().on_fetch_loaded(cx, id, result)
+            }
+            StreamEvent::TailLoaded(key, read) => {
+                self.read_handler().on_tail_loaded(cx, key, *read)
+            }
             StreamEvent::RereadLoaded(reply_to, messages) => {
                 self.finish_reread(cx, reply_to, &messages)
             }
@@ -531,7 +564,7 @@ impl BrokerHandle {
             }
             StreamEvent::ExpirySelected(pass) => self.on_expiry_selected(cx, pass),
             StreamEvent::ExpiryDeleted(pass, is_deleted) => {
-                self.broker.lock().finish_expiry(cx, *pass, is_deleted)
+                self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted)
             }
             StreamEvent::Measure(measurement) => self.continue_measurement(cx, measurement),
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
@@ -541,7 +574,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl StreamHandler<'_> {
     fn stream_request(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -559,7 +592,9 @@ impl BrokerState {
             }
         }
     }
+}
 
+impl TopologyHandler<'_> {
     fn queue_request(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -570,10 +605,12 @@ impl BrokerState {
         match request {
             QueueRequest::Declare(declare) => self.declare(cx, reply_to, declare),
             QueueRequest::Delete(delete) => self.delete(cx, reply_to, delete),
-            QueueRequest::Bind(binding) => self.bind(cx, reply_to, binding),
-            QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
+            QueueRequest::Bind(binding) => self.queue_handler().bind(cx, reply_to, binding),
+            QueueRequest::Unbind(binding) => {
+                self.queue_handler().unbind_request(cx, reply_to, binding)
+            }
             QueueRequest::Describe(name) => {
-                let reply = self.describe_queue(cx, conn, &name);
+                let reply = self.queue_handler().describe_queue(cx, conn, &name);
                 cx.reply(reply_to, reply);
             }
             QueueRequest::DescribeExchange(name) => {
@@ -587,47 +624,55 @@ impl BrokerState {
             }
             QueueRequest::Purge(name) => {
                 let reply = match self.queues.usable(conn, &name) {
-                    Ok(_) if self.is_stream_queue(&name) => Reply::Error(RequestError::Reserved),
-                    Ok(id) => Reply::Purged(self.queues.purge(cx, &mut self.timers, id)),
+                    Ok(_) if is_stream_queue(self.catalog, &name) => {
+                        Reply::Error(RequestError::Reserved)
+                    }
+                    Ok(id) => Reply::Purged(self.queues.purge(cx, self.timers, id)),
                     Err(error) => Reply::Error(error),
                 };
                 cx.reply(reply_to, reply);
             }
             QueueRequest::Consume(consume) => {
-                match self.admit(cx, Lifetime::Connection, CONSUMER_BYTES) {
-                    Ok(()) => self.consume(cx, reply_to, consume),
+                match self.admission().admit(cx, Lifetime::Connection, CONSUMER_BYTES) {
+                    Ok(()) => self.queue_handler().consume(cx, reply_to, consume),
                     Err(error) => cx.reject(reply_to, error),
                 }
             }
-            QueueRequest::Cancel(number) => self.cancel_request(cx, reply_to, number),
+            QueueRequest::Cancel(number) => {
+                self.queue_handler().cancel_request(cx, reply_to, number)
+            }
             QueueRequest::SetPrefetch { prefetch_id, size } => {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
-            QueueRequest::Pull(pull) => self.pull(cx, reply_to, &pull),
+            QueueRequest::Pull(pull) => self.queue_handler().pull(cx, reply_to, &pull),
         }
     }
+}
 
+impl QueueHandler<'_> {
     fn on_queue_event(&mut self, cx: &mut RequestContext<'_>, event: QueueEvent) {
         match event {
             QueueEvent::Dispatch(id) => {
-                self.queues.continue_dispatch(cx, &mut self.timers, &self.connections, id)
+                self.queues.continue_dispatch(cx, self.timers, self.connections, id)
             }
             QueueEvent::WakeWorker(worker) => cx.shared.post(worker, QueueEvent::DeliverAssigned),
-            QueueEvent::DeliverAssigned => self.queues.on_woken(cx, &mut self.timers),
+            QueueEvent::DeliverAssigned => self.queues.on_woken(cx, self.timers),
             QueueEvent::Loaded(id, loaded) => {
-                if self.queues.on_loaded(cx, &mut self.timers, id, &loaded) {
+                if self.queues.on_loaded(cx, self.timers, id, &loaded) {
                     self.resume_pulls(cx, id);
-                    self.queues.after_requeue(cx, &mut self.timers, &self.connections, id);
+                    self.queues.after_requeue(cx, self.timers, self.connections, id);
                 }
             }
             QueueEvent::ResumePulls(id) => self.resume_pulls(cx, id),
             QueueEvent::DeadLettersLoaded(loaded) => {
-                self.queues.on_dead_letters_loaded(cx, &mut self.timers, &loaded)
+                self.queues.on_dead_letters_loaded(cx, self.timers, &loaded)
             }
             QueueEvent::PublishDeadLetters => cx.deferred.dead_letters = true,
         }
     }
+}
 
+impl SessionHandler<'_> {
     fn on_session_event(&mut self, cx: &mut RequestContext<'_>, event: SessionEvent) {
         match event {
             SessionEvent::Stored { reply_to, attached, session } => {
@@ -642,14 +687,14 @@ impl BrokerState {
             }
             SessionEvent::CatchUpLoaded(read) => self.on_catch_up_loaded(cx, *read),
             SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
-            SessionEvent::Resume(id) => self.sessions.on_resume(cx, &self.connections, id),
+            SessionEvent::Resume(id) => self.sessions.on_resume(cx, self.connections, id),
             SessionEvent::Flush { session, log, worker } => {
                 cx.sink.flush();
                 cx.shared.post(worker, SessionEvent::Flushed { session, log });
             }
             SessionEvent::Flushed { session, log } => {
                 self.sessions.on_worker_flushed(session, log);
-                self.sessions.resume(cx, &self.connections, session);
+                self.sessions.resume(cx, self.connections, session);
             }
         }
     }

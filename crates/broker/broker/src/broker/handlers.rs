@@ -1,8 +1,8 @@
 //! Handlers coordinate components. They have no state of their own.
 //!
-//! A method of `BrokerState` runs under the state lock and calls several components. A method of
-//! `BrokerHandle` runs on one worker, takes the lock as briefly as it can, and reads storage
-//! without holding it.
+//! The types of [`super::borrow`] borrow the components that their methods need. A method of
+//! `BrokerState` concerns all components. A method of `BrokerHandle` uses the state of one worker,
+//! and takes the state lock as briefly as it can.
 //!
 //! The handlers are grouped by the subject of their requests: [`publish`], [`stream`], [`queue`],
 //! [`session`], [`consumer`], [`access`] and [`sharding`]. The other modules serve all groups.

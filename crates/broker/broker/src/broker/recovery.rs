@@ -12,6 +12,7 @@ use storage::{Engine, LogId, Op, WriteMode};
 use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::DefaultStream;
 use super::state::BrokerState;
+use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
@@ -104,13 +105,13 @@ impl BrokerState {
         })?;
         orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
-        let remote_transactions = self.restore_relays(cx, &mut orphans)?;
+        let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphans)?;
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&**engine, ops.to_vec())?;
         }
         // A crash can separate the change of a policy from that of the retention.
         for queue in limited_streams {
-            let ops = self.apply_stream_limits(cx, &queue.name, queue.options());
+            let ops = self.stream_handler().apply_stream_limits(cx, &queue.name, queue.options());
             if !ops.is_empty() {
                 write_blocking(&**engine, ops)?;
             }
@@ -121,8 +122,8 @@ impl BrokerState {
         shared.retained.restore()?;
         self.coordinators.attach(&shared.node);
         self.coordinators.restore(&**engine);
-        self.restore_remote_transactions(&remote_transactions);
-        self.restore_transactions(cx);
+        self.transaction_handler().restore_remote_transactions(&remote_transactions);
+        self.transaction_handler().restore_transactions(cx);
         if let Some(next) = engine.get(table::NODE, PRODUCER_KEY) {
             let next = next[..].try_into().map_err(|_| OpenError::Row(table::NODE))?;
             self.producers = ProducerIds::from(i64::from_be_bytes(next));
@@ -158,7 +159,7 @@ impl BrokerState {
         }
         self.measure_memory();
         while self.sessions.sweep() {}
-        self.account_memory(&cx);
+        self.admission().account_memory(&cx);
         shared.resources.measure_index(&*shared.engine);
         Ok(())
     }
@@ -175,7 +176,7 @@ impl BrokerState {
         let mut sink = NullSink;
         let mut cx = RequestContext::new(now, &mut sink, shared, 0);
         for name in unused {
-            self.remove_queue(&mut cx, &name);
+            self.queue_handler().remove_queue(&mut cx, &name);
         }
     }
 
@@ -235,11 +236,12 @@ impl BrokerState {
                     return Err(fail(reason.to_owned()));
                 }
                 store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
-                Self::register_capture(cx, &stream);
+                register_capture(cx, &stream);
                 self.consumers.configure_stream(cx, &mut self.timers, &stream);
             }
         } else {
-            self.create_stream(cx, declaration, &mut ops)
+            self.stream_handler()
+                .create_stream(cx, declaration, &mut ops)
                 .map_err(|reason| fail(reason.to_string()))?;
         }
         if ops.is_empty() { Ok(()) } else { write_blocking(&*cx.shared.engine, ops) }
@@ -259,7 +261,7 @@ impl BrokerState {
         }
         let bindings: Vec<_> = self.catalog.bindings().cloned().collect();
         for binding in bindings {
-            self.route_binding(router, &binding);
+            self.queue_handler().route_binding(router, &binding);
         }
     }
 

@@ -10,18 +10,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_api::{ConnId, SecureRandom};
+use broker_api::SecureRandom;
 use catalog::Catalog;
-use storage::{LogId, Op};
 
 use crate::auth::creators::Creators;
 use crate::cleanup::CleanupQueue;
 use crate::connections::ConnectionStates;
 use crate::consumers::SharedConsumers;
 use crate::context::durable_timers::DurableTimers;
-use crate::context::ids::SessionId;
-use crate::context::random::next_random;
-use crate::context::tables::catalog_ops;
 use crate::context::timers::Timers;
 use crate::coordinators::Coordinators;
 use crate::event::{EventKind, TimerEvent};
@@ -156,30 +152,5 @@ impl BrokerState {
             memory_usage: MemoryUsage::default(),
             blocked_reason: None,
         }
-    }
-
-    /// Returns a random number from the generator that the I/O layer seeded.
-    pub(crate) fn random(&mut self) -> u64 {
-        next_random(&mut self.random)
-    }
-
-    /// Returns a random 128-bit id.
-    pub(crate) fn random_id(&mut self) -> [u8; 16] {
-        let mut id = [0; 16];
-        id[..8].copy_from_slice(&self.random().to_be_bytes());
-        id[8..].copy_from_slice(&self.random().to_be_bytes());
-        id
-    }
-
-    /// Allocates a log id, and adds the operation that stores the id counter.
-    pub(crate) fn allocate_log(&mut self, ops: &mut Vec<Op>) -> LogId {
-        let (log, change) = self.catalog.allocate_log_id();
-        ops.extend(catalog_ops([change]));
-        LogId(log)
-    }
-
-    /// Returns the session that a connection is attached to.
-    pub(crate) fn session_of(&self, conn: ConnId) -> Option<SessionId> {
-        self.connections.get(conn)?.session()
     }
 }

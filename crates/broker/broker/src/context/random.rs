@@ -8,3 +8,11 @@ pub(crate) fn next_random(state: &mut u64) -> u64 {
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
+
+/// Returns a random 128-bit id.
+pub(crate) fn random_id(state: &mut u64) -> [u8; 16] {
+    let mut id = [0; 16];
+    id[..8].copy_from_slice(&next_random(state).to_be_bytes());
+    id[8..].copy_from_slice(&next_random(state).to_be_bytes());
+    id
+}

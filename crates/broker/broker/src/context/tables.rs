@@ -219,3 +219,10 @@ pub(crate) fn change_error(error: impl Into<OpenError>) -> ChangeError {
         false => ChangeError::Storage(error.to_string()),
     }
 }
+
+/// Allocates a log id, and adds the operation that stores the id counter.
+pub(crate) fn allocate_log(catalog: &mut catalog::Catalog, ops: &mut Vec<Op>) -> storage::LogId {
+    let (log, change) = catalog.allocate_log_id();
+    ops.extend(catalog_ops([change]));
+    storage::LogId(log)
+}

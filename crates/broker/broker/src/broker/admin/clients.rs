@@ -45,7 +45,7 @@ impl Broker {
             let principal = self.shared.authorizer.principal(*conn);
             let named =
                 principal.as_ref().map(|found| &found.client[..]).filter(|name| !name.is_empty());
-            let session = || state.sessions.name_of(state.session_of(*conn)?);
+            let session = || state.sessions.name_of(state.connections.session_of(*conn)?);
             ClientInfo {
                 user: principal
                     .as_ref()
@@ -96,7 +96,7 @@ impl Broker {
         };
         let mut all: Vec<_> = held.iter().map(status).collect();
         // Durable subscriptions are listed with the session instead.
-        let session = state.session_of(conn);
+        let session = state.connections.session_of(conn);
         let consumers = state.queues.consumers_of(conn);
         all.extend(consumers.filter_map(|(number, queue)| {
             let queue = &state.queues.get(queue)?.declaration.name;
@@ -227,7 +227,7 @@ impl BrokerHandle {
     ) -> bool {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let found = broker.lock().delete_session(&mut cx, SessionId(session));
+        let found = broker.lock().session_handler().delete_session(&mut cx, SessionId(session));
         self.run_deferred(&mut cx);
         found
     }
@@ -242,7 +242,11 @@ impl BrokerHandle {
     ) -> bool {
         let broker = self.broker.clone();
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let found = broker.lock().delete_subscription(&mut cx, SessionId(session), number);
+        let found = broker.lock().session_handler().delete_subscription(
+            &mut cx,
+            SessionId(session),
+            number,
+        );
         self.run_deferred(&mut cx);
         found
     }

@@ -9,6 +9,7 @@ use storage::{SubmitError, WriteBatch, WriteMode};
 
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::apply_policies::set_effective_exchange;
 use crate::context::Context;
 use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
@@ -95,8 +96,9 @@ impl Broker {
                 }
             }
             let mut state = self.lock();
-            let changes =
-                slice.iter().flat_map(|(id, queue)| state.set_effective_queue(cx, *id, queue));
+            let changes = slice.iter().flat_map(|(id, queue)| {
+                state.topology_handler().set_effective_queue(cx, *id, queue)
+            });
             let (ops, sender) = (changes.collect::<Vec<_>>(), sender.clone());
             if !ops.is_empty() {
                 // The lock keeps this write in order with later changes of the catalog.
@@ -123,7 +125,7 @@ impl Broker {
             for declared in &slice {
                 let effective = new.exchange(protocols, declared);
                 if effective != old.exchange(protocols, declared) {
-                    self.lock().set_effective_exchange(cx, declared, &effective);
+                    set_effective_exchange(&self.lock().catalog, cx, declared, &effective);
                 }
             }
         }

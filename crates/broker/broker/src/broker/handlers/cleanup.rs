@@ -3,6 +3,7 @@
 use broker_api::{BindTarget, Binding};
 use storage::{Op, WriteMode};
 
+use crate::broker::borrow::{QueueHandler, SessionHandler};
 use crate::broker::state::BrokerState;
 use crate::cleanup::CleanupTask;
 use crate::connections::ActiveSubscription;
@@ -24,27 +25,57 @@ impl BrokerState {
             && let Some(task) = self.cleanup.pop()
         {
             match task {
-                CleanupTask::Unroute(all) => self.unroute_in_steps(cx, all),
+                CleanupTask::Unroute(all) => self.session_handler().unroute_in_steps(cx, all),
                 CleanupTask::EndSubscriptions(id, all) => {
                     let mut ops = Vec::new();
-                    self.end_subscriptions(cx, id, all, &mut ops);
+                    self.session_handler().end_subscriptions(cx, id, all, &mut ops);
                     cx.submit_detached(ops, WriteMode::Async);
                 }
-                CleanupTask::ConsumerLeft(id) => self.on_consumer_left(cx, id),
-                CleanupTask::RemoveQueue(id) => self.remove_queue_by_id(cx, id),
-                CleanupTask::Delete(reply_to, delete) => self.delete(cx, reply_to, delete),
+                CleanupTask::ConsumerLeft(id) => self.queue_handler().on_consumer_left(cx, id),
+                CleanupTask::RemoveQueue(id) => self.queue_handler().remove_queue_by_id(cx, id),
+                CleanupTask::Delete(reply_to, delete) => {
+                    self.topology_handler().delete(cx, reply_to, delete)
+                }
             }
         }
         self.cleanup.end_event(cx);
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
     }
+}
 
+impl QueueHandler<'_> {
     pub(crate) fn remove_queue_by_id(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         if let Some(name) = self.queues.get(id).map(|queue| queue.declaration.name.clone()) {
             self.remove_queue(cx, &name);
         }
     }
 
+    /// Removes one page of the bindings of a queue or exchange that is being deleted, if it has too
+    /// many to remove with it. Returns `true` if the caller must try again in a later iteration.
+    pub(crate) fn shed_bindings(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        resource: &BindTarget,
+    ) -> bool {
+        let (mut page, mut steps, mut has_more): (Vec<Binding>, _, _) = (Vec::new(), 0, false);
+        for binding in self.bindings_of(resource) {
+            has_more = steps >= BINDING_STEPS;
+            if has_more {
+                break;
+            }
+            steps += 1 + binding.identity.len() / STEP_BYTES;
+            page.push(binding.clone());
+        }
+        cx.work.spend(steps);
+        if has_more {
+            let ops = self.unbind(cx, &page);
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+        has_more
+    }
+}
+
+impl SessionHandler<'_> {
     /// Removes the subscriptions of a closed connection from the router.
     pub(crate) fn unroute_connection(
         &mut self,
@@ -86,29 +117,5 @@ impl BrokerState {
         if !all.is_empty() {
             self.cleanup.push(cx, CleanupTask::EndSubscriptions(id, all));
         }
-    }
-
-    /// Removes one page of the bindings of a queue or exchange that is being deleted, if it has too
-    /// many to remove with it. Returns `true` if the caller must try again in a later iteration.
-    pub(crate) fn shed_bindings(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        resource: &BindTarget,
-    ) -> bool {
-        let (mut page, mut steps, mut has_more): (Vec<Binding>, _, _) = (Vec::new(), 0, false);
-        for binding in self.bindings_of(resource) {
-            has_more = steps >= BINDING_STEPS;
-            if has_more {
-                break;
-            }
-            steps += 1 + binding.identity.len() / STEP_BYTES;
-            page.push(binding.clone());
-        }
-        cx.work.spend(steps);
-        if has_more {
-            let ops = self.unbind(cx, &page);
-            cx.submit_detached(ops, WriteMode::Async);
-        }
-        has_more
     }
 }

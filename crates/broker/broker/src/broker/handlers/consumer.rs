@@ -5,14 +5,15 @@ use broker_api::{
     AdvisoryKind, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
     ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
 };
+use catalog::Catalog;
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
-use super::access::admission::{Lifetime, ROW_BYTES};
+use super::access::admission::{Lifetime, ROW_BYTES, account_request};
 use crate::auth::permissions::describe_permission;
 use crate::auth::principal::Principal;
+use crate::broker::borrow::ConsumerHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::consumers::acquire::Acquisition;
 use crate::consumers::consumer::consumer_memory;
 use crate::consumers::lifecycle::{Description, PendingPut};
@@ -21,6 +22,7 @@ use crate::consumers::reader::{READ_BYTES, ReadOutput, ReadPlan, Storage, Subjec
 use crate::consumers::receivers::{ReceiverLookup, check_consumer, check_inbox, is_temporary};
 use crate::consumers::{ConsumerEvent, SharedConsumers, StreamRules};
 use crate::context::ids::ConsumerId;
+use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
 use crate::context::timers::Timers;
@@ -81,8 +83,9 @@ impl BrokerHandle {
     ) {
         let (next, advisories) = {
             let state = &mut *self.broker.lock();
-            let next = state.consumer_request(cx, reply_to, request);
-            state.announce_push_subjects(cx);
+            let mut handler = state.consumer_handler();
+            let next = handler.consumer_request(cx, reply_to, request);
+            handler.announce_push_subjects(cx);
             (next, state.consumers.take_advisories())
         };
         self.publish_advisories(cx, advisories);
@@ -128,7 +131,8 @@ impl BrokerHandle {
     pub(crate) fn on_consumer_event(&mut self, cx: &mut RequestContext<'_>, event: ConsumerEvent) {
         let (broker, shared) = (self.broker.clone(), cx.shared);
         let mut state = broker.lock();
-        let ConsumerParts { consumers, timers, secrets, lookup } = state.consumer_parts(shared);
+        let mut handler = state.consumer_handler();
+        let ConsumerParts { consumers, timers, secrets, lookup } = handler.consumer_parts(shared);
         let (mut round, mut scan, mut next) = (None, None, NextRead::None);
         match event {
             ConsumerEvent::Round(id) => {
@@ -181,13 +185,14 @@ impl BrokerHandle {
             ConsumerEvent::Started(put, read) => {
                 let reply_to = put.reply_to;
                 let start = read.map_err(|error| read_error(&error));
-                if let Err(error) = start.and_then(|start| state.put_consumer(cx, put, Some(start)))
+                if let Err(error) =
+                    start.and_then(|start| handler.put_consumer(cx, put, Some(start)))
                 {
                     cx.reject(reply_to, error);
                 }
             }
         }
-        state.account_memory(cx);
+        state.admission().account_memory(cx);
         let advisories = state.consumers.take_advisories();
         drop(state);
         self.publish_advisories(cx, advisories);
@@ -208,7 +213,7 @@ impl BrokerHandle {
         advisories: Vec<ConsumerAdvisory>,
     ) {
         for advisory in advisories {
-            let id = self.broker.lock().random_id();
+            let id = random_id(&mut self.broker.lock().random);
             let (protocols, unix_ms) = (&cx.shared.protocols.0, cx.now.unix_ms);
             let events = protocols
                 .iter()
@@ -220,7 +225,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl ConsumerHandler<'_> {
     /// Makes the routers mirror the subscriptions to new push subjects on this shard (ADR 90).
     pub(super) fn announce_push_subjects(&mut self, cx: &RequestContext<'_>) {
         let (subjects, shards) = (self.consumers.take_push_subjects(), &cx.shared.shards);
@@ -252,20 +257,20 @@ impl BrokerState {
                 RequestError::PermissionDenied
             },
         )?;
-        let missing = |state: &Self| match state.consumer_log(&name) {
+        let missing = |state: &Self| match consumer_log(state.catalog, &name) {
             Some(_) => ConsumerError::NotFound.into(),
             None => RequestError::NotFound,
         };
         match (operation, id) {
             (ConsumerOperation::Put(config, mode), _) => {
-                let log = self.consumer_log(&name).ok_or(RequestError::NotFound)?;
+                let log = consumer_log(self.catalog, &name).ok_or(RequestError::NotFound)?;
                 let mut put =
                     PendingPut { reply_to, name, log, config: *config, mode, creator: client };
                 put.prepare()?;
                 return self.put_consumer(cx, Box::new(put), None);
             }
             (ConsumerOperation::List { skip, limit, exact }, _) => {
-                self.consumer_log(&name).ok_or(RequestError::NotFound)?;
+                consumer_log(self.catalog, &name).ok_or(RequestError::NotFound)?;
                 return Ok(self.list_consumers(cx, reply_to, &name, skip, limit, exact));
             }
             (_, None) => return Err(missing(self)),
@@ -282,10 +287,11 @@ impl BrokerState {
                 return Err(missing(self));
             }
             (ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_), Some(id)) => {
-                let (before, mut ops) = (self.state_memory(cx), Vec::new());
+                let (before, mut ops) = (self.admission().memory.total(cx), Vec::new());
                 self.consumers.announce(id, AdvisoryKind::Deleted);
-                self.consumers.remove(cx, &mut self.timers, id, &mut ops);
-                self.account_request(cx, conn, before);
+                self.consumers.remove(cx, self.timers, id, &mut ops);
+                let after = self.admission().memory;
+                account_request(self.connections, cx, conn, before, after);
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
             }
             (ConsumerOperation::Pause(paused_until_ms), Some(id)) => {
@@ -299,17 +305,17 @@ impl BrokerState {
                 let is_first =
                     !self.consumers.has_pulls(id) && pull.to.subject.as_bytes().len() < 256;
                 if !is_first {
-                    self.admit(cx, Lifetime::Shared, pull_memory(&pull))?;
+                    self.admission().admit(cx, Lifetime::Shared, pull_memory(&pull))?;
                 }
                 let ConsumerParts { consumers, lookup, .. } = self.consumer_parts(shared);
                 consumers.pull(cx, &lookup, id, pull)?;
                 cx.reply(reply_to, Reply::Done);
             }
             (ConsumerOperation::Acknowledge(ack), Some(id)) => {
-                self.consumers.acknowledge(cx, &mut self.timers, reply_to, id, ack);
+                self.consumers.acknowledge(cx, self.timers, reply_to, id, ack);
             }
             (ConsumerOperation::Reset(offset), Some(id)) => {
-                self.consumers.reset(cx, &mut self.timers, reply_to, id, offset)?;
+                self.consumers.reset(cx, self.timers, reply_to, id, offset)?;
             }
             (ConsumerOperation::Acquire(request), Some(id)) => {
                 let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
@@ -319,15 +325,19 @@ impl BrokerState {
                 self.consumers.await_available(cx, reply_to, id, wait_ms)?
             }
             (ConsumerOperation::SettleRanges(outcomes), Some(id)) => {
-                self.consumers.settle_ranges(cx, &mut self.timers, reply_to, id, &outcomes)?;
+                self.consumers.settle_ranges(cx, self.timers, reply_to, id, &outcomes)?;
             }
             (ConsumerOperation::Export, Some(id)) => {
                 let state = self.consumers.export(id)?;
                 cx.reply(reply_to, Reply::ConsumerState(Box::new(state)));
             }
             (ConsumerOperation::Import(state), Some(id)) => {
-                self.admit(cx, Lifetime::Shared, crate::consumers::transfer::state_memory(&state))?;
-                self.consumers.import(cx, &mut self.timers, reply_to, id, &state)?;
+                self.admission().admit(
+                    cx,
+                    Lifetime::Shared,
+                    crate::consumers::transfer::state_memory(&state),
+                )?;
+                self.consumers.import(cx, self.timers, reply_to, id, &state)?;
             }
             (ConsumerOperation::AnswerFlowControl(request), Some(id)) => {
                 self.consumers.answer_flow_control(cx, id, request);
@@ -339,12 +349,6 @@ impl BrokerState {
             }
         }
         Ok(NextRead::None)
-    }
-
-    /// Returns the log of the partition that a consumer name refers to.
-    fn consumer_log(&self, name: &ConsumerName) -> Option<LogId> {
-        let stream = self.catalog.stream(&name.stream).filter(|stream| stream.name != SPOOL)?;
-        stream.logs.get(name.partition as usize).map(|log| LogId(*log))
     }
 
     /// Creates or updates a consumer. A new one needs `start`, the result of the returned read.
@@ -377,9 +381,9 @@ impl BrokerState {
         if is_same != Some(true) {
             cx.requester = Some(conn);
             let snapshot = start.as_ref().map_or(0, ReadOutput::memory);
-            self.admit(cx, Lifetime::Shared, own + rows + snapshot)?;
+            self.admission().admit(cx, Lifetime::Shared, own + rows + snapshot)?;
         }
-        let before = self.state_memory(cx);
+        let before = self.admission().memory.total(cx);
         match (id, start) {
             (Some(id), _) => self.consumers.update(cx, id, *put),
             (None, Some(start)) => self.consumers.create(cx, *put, start, rules),
@@ -387,7 +391,8 @@ impl BrokerState {
         }
         // After a read on another thread, the connection may have closed.
         if self.connections.get(conn).is_some() || cx.permissions.is_some() {
-            self.account_request(cx, conn, before);
+            let after = self.admission().memory;
+            account_request(self.connections, cx, conn, before, after);
         }
         Ok(NextRead::None)
     }
@@ -443,7 +448,7 @@ impl BrokerState {
         let Some(permissions) = cx.permissions.as_deref() else { return Ok(existing.unzip().0) };
         let is_creator = existing.is_none_or(|(id, _)| self.consumers.is_creator(id, client));
         let check = |action, config| {
-            check_consumer(&self.catalog, permissions, action, name, config, is_creator)
+            check_consumer(self.catalog, permissions, action, name, config, is_creator)
         };
         match (operation, existing) {
             (ConsumerOperation::Put(config, _), _) => {
@@ -455,7 +460,7 @@ impl BrokerState {
             }
             // A listing leaves out the consumers that the client cannot describe.
             (ConsumerOperation::List { .. }, _) | (_, None) => {
-                if !cx.can_access_stream(&self.catalog, Action::Describe, &name.stream) {
+                if !cx.can_access_stream(self.catalog, Action::Describe, &name.stream) {
                     let required = (Action::Describe, ResourceKind::Stream, &name.stream[..]);
                     return Err(describe_permission(required));
                 }
@@ -498,18 +503,19 @@ impl BrokerState {
     ) -> Result<(), String> {
         let required = (Action::Describe, ResourceKind::Group, &name.name[..]);
         let can_describe_stream =
-            || can_access_stream(&self.catalog, permissions, Action::Describe, &name.stream);
+            || can_access_stream(self.catalog, permissions, Action::Describe, &name.stream);
         match permissions.decide(required.0, required.1, required.2) {
             Decision::Denied => Err(describe_permission(required)),
             Decision::Allowed if can_describe_stream() => Ok(()),
-            Decision::Allowed | Decision::NoMatch => check_consumer(
-                &self.catalog,
-                permissions,
-                Action::Consume,
-                name,
-                config,
-                is_creator,
-            ),
+            Decision::Allowed | Decision::NoMatch => {
+                check_consumer(self.catalog, permissions, Action::Consume, name, config, is_creator)
+            }
         }
     }
+}
+
+/// Returns the log of the partition that a consumer name refers to.
+fn consumer_log(catalog: &Catalog, name: &ConsumerName) -> Option<LogId> {
+    let stream = catalog.stream(&name.stream).filter(|stream| stream.name != SPOOL)?;
+    stream.logs.get(name.partition as usize).map(|log| LogId(*log))
 }

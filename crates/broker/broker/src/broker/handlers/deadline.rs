@@ -25,7 +25,7 @@ impl BrokerState {
     /// Fires one timer.
     pub(crate) fn fire_deadline(&mut self, cx: &mut RequestContext<'_>, deadline: Deadline) {
         match deadline.kind {
-            DeadlineKind::SessionEnd => self.on_session_expiry(cx, deadline),
+            DeadlineKind::SessionEnd => self.session_handler().on_session_expiry(cx, deadline),
             DeadlineKind::Will => self.sessions.on_will_due(deadline),
         }
     }

@@ -90,7 +90,7 @@ impl BrokerHandle {
             }
         }
         let waiting = id_archive.take_waiting(lookup.conn, lookup.id);
-        state.account_memory(cx);
+        state.admission().account_memory(cx);
         drop(state);
         self.has_searched_archive = is_current;
         for (reply_to, request) in waiting {
@@ -131,7 +131,7 @@ impl BrokerState {
         self.coordinators.change_transactional_ids(cx, &mut self.timers, |ids, out| {
             archived.iter().for_each(|idle| ids.evict(now, idle, out));
         });
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
         self.id_archive.end_step(archived);
         self.archive_idle_ids(cx);
     }

@@ -7,7 +7,9 @@ use model::budget::MemoryClass;
 use storage::{EngineStats, Op, ReadError, SubmitError, WriteMode};
 
 use crate::auth::AuthEvent;
+use crate::broker::borrow::{CursorHandler, SessionHandler};
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::stream::api::full_streams;
 use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
@@ -78,7 +80,10 @@ impl BrokerState {
         let limit = cx.shared.authorizer.tenant_quota().stored_bytes;
         // Only the home knows the sizes of all partitions.
         let (over_quota, full_streams) = if cx.shared.shards.is_home() {
-            (limit.is_some_and(|limit| self.stored_bytes(cx) >= limit), self.full_streams(cx))
+            (
+                limit.is_some_and(|limit| self.stored_bytes(cx) >= limit),
+                full_streams(&self.catalog, cx),
+            )
         } else {
             let quotas = cx.shared.shards.reports().quotas.clone();
             (quotas.tenant, quotas.streams.into_iter().collect())
@@ -144,7 +149,7 @@ impl BrokerState {
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes);
         budget.set(MemoryClass::TailCache, metric("tail_cache_bytes") + metric("tier_cache_bytes"));
         budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
         cx.shared.resources.measure_index(cx.engine());
         let shards = &cx.shared.shards;
         let shard_channels = if shards.tenant() == 0 { shards.shard_channels.memory() } else { 0 };
@@ -158,7 +163,7 @@ impl BrokerState {
     /// Recomputes the memory estimates of queues and connections.
     pub(crate) fn measure_memory(&mut self) {
         self.queues.measure_memory();
-        self.sweep_exclusive();
+        self.session_handler().sweep_exclusive();
         self.memory_usage.unacked = self.queues.measure_clients();
     }
 
@@ -173,7 +178,7 @@ impl BrokerState {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
         for name in self.retention.expire(cx, &self.catalog) {
-            self.start_expiry(cx, &name);
+            self.stream_handler().start_expiry(cx, &name);
         }
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {
             let remove = |key| Op::Remove { table: table::RETAINED, key };
@@ -188,10 +193,10 @@ impl BrokerState {
         self.sessions.retry_catch_up(cx);
         self.sessions.expire_claims(cx);
         self.consumers.sweep(cx);
-        self.announce_push_subjects(cx);
-        self.retry_transactions(cx);
+        self.consumer_handler().announce_push_subjects(cx);
+        self.transaction_handler().retry_transactions(cx);
         self.archive_idle_ids(cx);
-        self.sweep_relays(cx);
+        self.relay_handler().sweep_relays(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;
@@ -210,11 +215,13 @@ impl BrokerState {
         self.measure_memory();
         self.log_rejections(cx);
         if !self.sessions.is_sweeping() {
-            self.sweep_sessions(cx);
+            self.session_handler().sweep_sessions(cx);
         }
-        self.flush(cx);
+        self.cursor_handler().flush(cx);
     }
+}
 
+impl SessionHandler<'_> {
     /// Runs one step of the sweep over the sessions, and schedules the next one.
     pub(crate) fn sweep_sessions(&mut self, cx: &RequestContext<'_>) {
         if self.sessions.sweep() {
@@ -225,13 +232,15 @@ impl BrokerState {
             self.timers.flush_soon(cx);
         }
     }
+}
 
+impl CursorHandler<'_> {
     /// Writes the buffered cursors and settlements. If a crash loses them, messages are only
     /// redelivered.
     pub(crate) fn flush(&mut self, cx: &RequestContext<'_>) {
         self.timers.on_flush();
         let mut ops = self.queues.take_changes();
-        self.sessions.take_cursors(&self.commits, &mut ops);
+        self.sessions.take_cursors(self.commits, &mut ops);
         if self.sessions.has_dirty_cursors() {
             self.timers.flush_soon(cx);
         }

@@ -123,11 +123,19 @@ impl BrokerHandle {
             self.republish_published(cx, &pending);
             let delivered = if pending.delivered {
                 if let Some(appended) = pending.appended() {
-                    self.broker.lock().on_committed(cx, pending.log, appended.last);
-                    self.wake_readers(cx, pending.log, pending.message.record.size());
+                    self.broker.lock().delivery_handler().on_committed(
+                        cx,
+                        pending.log,
+                        appended.last,
+                    );
+                    self.read_handler().wake_readers(
+                        cx,
+                        pending.log,
+                        pending.message.record.size(),
+                    );
                 }
                 match pending.reorder_slot {
-                    Some(_) => self.broker.lock().enqueue(cx, pending),
+                    Some(_) => self.broker.lock().delivery_handler().enqueue(cx, pending),
                     None => Some(pending),
                 }
             } else {

@@ -20,25 +20,28 @@ use storage::{Op, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
 use crate::auth::creators::RouteKey;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::{DeliveryHandler, QueueHandler, TopologyHandler};
+use crate::broker::handlers::queue::stream_queue::with_stream_length;
 use crate::cleanup::{CleanupTask, RESOURCE_STEPS};
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::catalog_ops;
+use crate::context::tables::{allocate_log, catalog_ops};
 use crate::limits::owners::OwnedKind;
+use crate::publish::pending::PendingPublish;
+use crate::publish::reorder::ReorderBuffers;
 use crate::queues::clients::WINDOW_BYTES;
 use crate::queues::dispatch::{PushResult, QueueTargets, start_queue_ttl};
 use crate::queues::entry::QueueEntry;
-use crate::queues::{OFFSETS_PER_OP, declared_memory};
+use crate::queues::{OFFSETS_PER_OP, Queues, declared_memory};
 use crate::request_context::RequestContext;
 use crate::routing::groups::{is_deleted_when_unused, is_shared_queue};
 use crate::routing::target::hash;
 use crate::sessions::Sessions;
 
-impl BrokerState {
+impl QueueHandler<'_> {
     /// Handles `QueueRequest::Cancel`. A client that waits for the reply still accepts deliveries, so it
     /// first gets the messages that have left the queue for its consumer (ADR 96).
     pub(crate) fn cancel_request(
@@ -49,7 +52,7 @@ impl BrokerState {
     ) {
         let conn = reply_to.conn;
         let Some(request_id) = reply_to.request_id else { return self.cancel(cx, conn, number) };
-        self.queues.deliver_assigned(cx, &mut self.timers);
+        self.queues.deliver_assigned(cx, self.timers);
         if !self.queues.has_consumer(conn, number) {
             // Another worker has deleted the queue, and may still hold its last deliveries.
             return cx.reply_after_barrier(conn, request_id, 0);
@@ -75,7 +78,7 @@ impl BrokerState {
         let name = queue.declaration.name.clone();
         let unused = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
         if !unused && !queue.should_auto_delete() {
-            self.queues.mark_used(cx, &mut self.timers, id);
+            self.queues.mark_used(cx, self.timers, id);
         } else if cx.work.spend(RESOURCE_STEPS) {
             self.remove_queue(cx, &name);
         } else {
@@ -85,69 +88,14 @@ impl BrokerState {
 
     /// Removes the consumers of a connection and requeues its unacknowledged messages.
     pub(crate) fn remove_consumers(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
-        let queues = self.queues.requeue_connection(cx, &mut self.timers, conn);
+        let queues = self.queues.requeue_connection(cx, self.timers, conn);
         for queue in &queues {
             self.queues.drop_consumers(*queue, |consumer, _| consumer == conn);
             self.on_consumer_left(cx, *queue);
         }
         self.remove_exclusive_queues(cx, conn);
         for queue in queues {
-            self.queues.after_requeue(cx, &mut self.timers, &self.connections, queue);
-        }
-    }
-
-    pub(crate) fn declare_queue(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        mut declaration: QueueDeclaration,
-    ) {
-        let conn = reply_to.conn;
-        if let Some(id) = self.queues.id(&declaration.name) {
-            let reply = match self.queues.usable(conn, &declaration.name) {
-                Err(error) => Reply::Error(error),
-                Ok(_) => self.queues.redeclare(cx, &mut self.timers, id, &declaration),
-            };
-            return cx.reply(reply_to, self.with_stream_length(cx, reply));
-        }
-        if is_reserved_name(&declaration.name) {
-            return cx.reject(reply_to, RequestError::Reserved);
-        }
-        if let Err(error) = self.check_queue_limits(cx, &declaration, true) {
-            return cx.reject(reply_to, error);
-        }
-        detach_queue(&mut declaration);
-        let (mut ops, is_stream) = (Vec::new(), declaration.options().is_stream);
-        let effective = self.policies.queue(&cx.shared.protocols.0, &declaration);
-        if is_stream
-            && let Err(error) = self.attach_stream(cx, &declaration, effective.options(), &mut ops)
-        {
-            return cx.reject(reply_to, error);
-        }
-        let id = self.create_queue(cx, declaration.clone(), Some(conn), &mut ops);
-        self.owners.record(
-            &cx.shared.authorizer,
-            cx.requester,
-            OwnedKind::Queue,
-            &declaration.name,
-            id.is_durable(),
-            &mut ops,
-        );
-        if declaration.options().dead_letter.is_some() || is_stream {
-            let key = RouteKey::dead_letters(&declaration.name);
-            let durable = id.is_durable();
-            let creator = self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
-            self.queues.set_creator(id, creator);
-        }
-        self.queues.set_effective(cx, &mut self.timers, id, effective.options);
-        if declaration.exclusive {
-            self.connections.register(conn);
-        }
-        let status = self.queues.get(id).expect("the queue was just created").status();
-        let reply = self.with_stream_length(cx, Reply::Declared(Declared::Queue(status)));
-        match is_stream {
-            true => cx.reply_after_catalog_change(ops, reply_to, reply),
-            false => cx.reply_when_stored(reply_to, ops, reply),
+            self.queues.after_requeue(cx, self.timers, self.connections, queue);
         }
     }
 
@@ -159,8 +107,8 @@ impl BrokerState {
         name: &Bytes,
     ) -> Reply {
         let Some(inbox) = inbox_named(name) else {
-            let reply = self.queues.describe(cx, &mut self.timers, conn, name);
-            return self.with_stream_length(cx, reply);
+            let reply = self.queues.describe(cx, self.timers, conn, name);
+            return with_stream_length(self.catalog, cx, reply);
         };
         if cx.shared.fresh_route(&Exchange::SHARED, &inbox).receivers() == 0 {
             return Reply::Error(RequestError::NotFound);
@@ -186,7 +134,7 @@ impl BrokerState {
     ) -> Result<(), RequestError> {
         let lifetime = if declaration.exclusive { Lifetime::Connection } else { Lifetime::Shared };
         let rows = 2 * (ROW_BYTES + declaration.name.len()) + declaration.arguments.len();
-        self.admit(cx, lifetime, declared_memory(declaration) + rows)?;
+        self.admission().admit(cx, lifetime, declared_memory(declaration) + rows)?;
         if counted {
             self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Queue)
         } else {
@@ -205,7 +153,7 @@ impl BrokerState {
     ) -> QueueId {
         let durable = declaration.durable && !declaration.exclusive;
         let id = if durable {
-            let log = self.allocate_log(ops);
+            let log = allocate_log(self.catalog, ops);
             ops.push(Op::CreateLog { log, mode: WriteMode::Durable, first: 0 });
             let mut changes = Vec::new();
             let row = QueueRow { declaration: declaration.clone(), log: log.0 };
@@ -216,14 +164,7 @@ impl BrokerState {
             self.queues.take_transient()
         };
         let owner = if declaration.exclusive { conn } else { None };
-        self.queues.add(
-            cx,
-            &mut self.timers,
-            id,
-            declaration,
-            owner,
-            &cx.shared.shared_subscriptions,
-        );
+        self.queues.add(cx, self.timers, id, declaration, owner, &cx.shared.shared_subscriptions);
         id
     }
 
@@ -275,19 +216,14 @@ impl BrokerState {
         if id.is_durable() && count > OFFSETS_PER_OP {
             // Settle a large queue in several writes first, so that one large write does not delay
             // others.
-            self.queues.purge(cx, &mut self.timers, id);
-            self.flush(cx);
+            self.queues.purge(cx, self.timers, id);
+            self.cursor_handler().flush(cx);
         }
         // No cached route may lead to the queue by the time its consumers learn that it is gone.
         cx.shared.router.invalidate();
-        self.queues.delete(cx, &mut self.timers, id);
+        self.queues.delete(cx, self.timers, id);
         self.queues.wake_pulls(cx, id);
         (count as u64, ops)
-    }
-
-    /// Returns the hash of a connection's client id, if it has a session.
-    pub(crate) fn client_hash(&self, conn: ConnId) -> Option<u64> {
-        client_hash(&self.connections, &self.sessions, conn)
     }
 
     /// Handles a queue's timer.
@@ -309,9 +245,9 @@ impl BrokerState {
                 }
                 return;
             }
-            self.queues.mark_used(cx, &mut self.timers, id);
+            self.queues.mark_used(cx, self.timers, id);
         }
-        self.queues.after_requeue(cx, &mut self.timers, &self.connections, id);
+        self.queues.after_requeue(cx, self.timers, self.connections, id);
     }
 
     pub(crate) fn consume(
@@ -320,31 +256,12 @@ impl BrokerState {
         reply_to: ReplyTo,
         consume: Consume,
     ) {
-        self.queues.add_consumer(cx, &mut self.timers, &self.connections, reply_to, consume);
+        self.queues.add_consumer(cx, self.timers, self.connections, reply_to, consume);
         self.register_queue_client(reply_to.conn);
     }
 
-    pub(crate) fn set_prefetch(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        window: u32,
-        size: u32,
-    ) {
-        let conn = reply_to.conn;
-        if !self.queues.has_prefetch(conn, window)
-            && let Err(error) = self.admit(cx, Lifetime::Connection, WINDOW_BYTES)
-        {
-            return cx.reject(reply_to, error);
-        }
-        self.connections.register(conn);
-        self.queues.set_prefetch(conn, window, size);
-        self.resume_if_ready(cx, conn);
-        cx.reply(reply_to, Reply::Done);
-    }
-
     pub(crate) fn pull(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, pull: &Pull) {
-        self.queues.pull(cx, &mut self.timers, reply_to, pull);
+        self.queues.pull(cx, self.timers, reply_to, pull);
         self.register_queue_client(reply_to.conn);
     }
 
@@ -361,39 +278,86 @@ impl BrokerState {
             self.connections.register(conn);
         }
     }
+}
 
-    /// Returns the queues among `queues` that accept a message, and starts its TTL if it has one.
-    pub(crate) fn select_queues(
-        &self,
-        cx: &RequestContext<'_>,
-        queues: &[QueueId],
-        message: &mut Message,
-    ) -> Result<QueueTargets, RequestError> {
-        let budget = cx.shared.resources.budget();
-        let must_wait = message.publisher.is_some_and(|conn| self.reorder.must_wait(conn, budget));
-        let targets = self.queues.select_targets(queues, message)?;
-        if targets.has_ttl {
-            start_queue_ttl(cx, &mut message.record);
+impl TopologyHandler<'_> {
+    pub(crate) fn declare_queue(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        mut declaration: QueueDeclaration,
+    ) {
+        let conn = reply_to.conn;
+        if let Some(id) = self.queues.id(&declaration.name) {
+            let reply = match self.queues.usable(conn, &declaration.name) {
+                Err(error) => Reply::Error(error),
+                Ok(_) => self.queues.redeclare(cx, self.timers, id, &declaration),
+            };
+            return cx.reply(reply_to, with_stream_length(self.catalog, cx, reply));
         }
-        Ok(QueueTargets { must_wait, ..targets })
+        if is_reserved_name(&declaration.name) {
+            return cx.reject(reply_to, RequestError::Reserved);
+        }
+        if let Err(error) = self.queue_handler().check_queue_limits(cx, &declaration, true) {
+            return cx.reject(reply_to, error);
+        }
+        detach_queue(&mut declaration);
+        let (mut ops, is_stream) = (Vec::new(), declaration.options().is_stream);
+        let effective = self.policies.queue(&cx.shared.protocols.0, &declaration);
+        if is_stream
+            && let Err(error) =
+                self.stream_handler().attach_stream(cx, &declaration, effective.options(), &mut ops)
+        {
+            return cx.reject(reply_to, error);
+        }
+        let id = self.queue_handler().create_queue(cx, declaration.clone(), Some(conn), &mut ops);
+        self.owners.record(
+            &cx.shared.authorizer,
+            cx.requester,
+            OwnedKind::Queue,
+            &declaration.name,
+            id.is_durable(),
+            &mut ops,
+        );
+        if declaration.options().dead_letter.is_some() || is_stream {
+            let key = RouteKey::dead_letters(&declaration.name);
+            let durable = id.is_durable();
+            let creator = self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
+            self.queues.set_creator(id, creator);
+        }
+        self.queues.set_effective(cx, self.timers, id, effective.options);
+        if declaration.exclusive {
+            self.connections.register(conn);
+        }
+        let status = self.queues.get(id).expect("the queue was just created").status();
+        let reply = with_stream_length(self.catalog, cx, Reply::Declared(Declared::Queue(status)));
+        match is_stream {
+            true => cx.reply_after_catalog_change(ops, reply_to, reply),
+            false => cx.reply_when_stored(reply_to, ops, reply),
+        }
     }
 
-    /// Like [`Self::select_queues`]. With `can_spill`, the queues that are short of memory store the
-    /// message, unless the disk is full.
-    pub(crate) fn select_or_spill(
-        &self,
-        cx: &RequestContext<'_>,
-        queues: &[QueueId],
-        message: &mut Message,
-        can_spill: bool,
-    ) -> Result<QueueTargets, RequestError> {
-        let mut targets = self.select_queues(cx, queues, message)?;
-        if can_spill && cx.shared.resources.storage_error().is_none() {
-            self.queues.spill(&mut targets);
+    pub(crate) fn set_prefetch(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        window: u32,
+        size: u32,
+    ) {
+        let conn = reply_to.conn;
+        if !self.queues.has_prefetch(conn, window)
+            && let Err(error) = self.admission().admit(cx, Lifetime::Connection, WINDOW_BYTES)
+        {
+            return cx.reject(reply_to, error);
         }
-        Ok(targets)
+        self.connections.register(conn);
+        self.queues.set_prefetch(conn, window, size);
+        self.delivery_handler().resume_if_ready(cx, conn);
+        cx.reply(reply_to, Reply::Done);
     }
+}
 
+impl DeliveryHandler<'_> {
     /// Appends an entry to a queue, and dispatches it if a consumer is ready.
     pub(crate) fn push(
         &mut self,
@@ -401,9 +365,43 @@ impl BrokerState {
         id: QueueId,
         entry: QueueEntry,
     ) -> PushResult {
-        let client = |conn| client_hash(&self.connections, &self.sessions, conn);
-        self.queues.push(cx, &mut self.timers, &self.connections, id, entry, client)
+        let client = |conn| client_hash(self.connections, self.sessions, conn);
+        self.queues.push(cx, self.timers, self.connections, id, entry, client)
     }
+}
+
+/// Returns the queues among `routed` that accept a message, and starts its TTL if it has one.
+pub(crate) fn select_queues(
+    queues: &Queues,
+    reorder: &ReorderBuffers<Box<PendingPublish>>,
+    cx: &RequestContext<'_>,
+    routed: &[QueueId],
+    message: &mut Message,
+) -> Result<QueueTargets, RequestError> {
+    let budget = cx.shared.resources.budget();
+    let must_wait = message.publisher.is_some_and(|conn| reorder.must_wait(conn, budget));
+    let targets = queues.select_targets(routed, message)?;
+    if targets.has_ttl {
+        start_queue_ttl(cx, &mut message.record);
+    }
+    Ok(QueueTargets { must_wait, ..targets })
+}
+
+/// Like [`select_queues`]. With `can_spill`, the queues that are short of memory store the
+/// message, unless the disk is full.
+pub(crate) fn select_or_spill(
+    queues: &Queues,
+    reorder: &ReorderBuffers<Box<PendingPublish>>,
+    cx: &RequestContext<'_>,
+    routed: &[QueueId],
+    message: &mut Message,
+    can_spill: bool,
+) -> Result<QueueTargets, RequestError> {
+    let mut targets = select_queues(queues, reorder, cx, routed, message)?;
+    if can_spill && cx.shared.resources.storage_error().is_none() {
+        queues.spill(&mut targets);
+    }
+    Ok(targets)
 }
 
 /// Returns `true` if a client cannot create a queue with this name. The queues of shared
@@ -420,6 +418,10 @@ pub(super) fn inbox_named(name: &[u8]) -> Option<Subject> {
 }
 
 /// Returns the hash of a connection's client id, if it has a session.
-fn client_hash(connections: &ConnectionStates, sessions: &Sessions, conn: ConnId) -> Option<u64> {
+pub(crate) fn client_hash(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    conn: ConnId,
+) -> Option<u64> {
     sessions.name_of(connections.get(conn)?.session()?).map(hash)
 }

@@ -41,15 +41,16 @@ impl BrokerState {
     ) {
         let mut ops = Vec::new();
         if let Some(number) = create.subscription
-            && let Some(removed) = self.take_subscription(cx, create.reply_to.conn, number)
+            && let Some(removed) =
+                self.session_handler().take_subscription(cx, create.reply_to.conn, number)
         {
-            self.unroute(cx, &removed.routes);
+            self.session_handler().unroute(cx, &removed.routes);
         }
         for log in &create.logs {
             if let Some(queue) = self.queues.get(QueueId(log.0)) {
                 let name = queue.declaration.name.clone();
-                self.revert_to_live_group(cx, &name);
-                ops.extend(self.take_queue(cx, &name).1);
+                self.session_handler().revert_to_live_group(cx, &name);
+                ops.extend(self.queue_handler().take_queue(cx, &name).1);
             }
             let stream = self.catalog.streams().find(|stream| stream.logs.contains(&log.0));
             // A new stream also has a write of its own. If that succeeded, other clients may have
@@ -57,7 +58,7 @@ impl BrokerState {
             let is_stored = cx.shared.engine.bounds(*log).is_some();
             if let Some(stream) = stream.filter(|_| !is_stored).cloned() {
                 let view = view_key(&stream.name);
-                self.take_stream(cx, &StreamOrView::Stream(stream), &mut ops);
+                self.stream_handler().take_stream(cx, &StreamOrView::Stream(stream), &mut ops);
                 // The view that the stream replaced still has its row, so restore it.
                 if let Some(row) = cx.shared.engine.get(table::CATALOG, &view) {
                     self.catalog.restore(&view, row).expect("the row was decoded before");

@@ -20,12 +20,13 @@ use storage::{LogId, Op, ReadError, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
 use crate::auth::permissions::can_consume;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::{ReadHandler, SessionHandler};
+use crate::broker::handlers::publish::reject::drop_blocked;
 use crate::connections::ActiveSubscription;
 use crate::context::durable_timers::Deadline;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
+use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, session_key, table, write_error};
 use crate::context::{Context, EventContext};
@@ -46,14 +47,14 @@ const ITERATION_BYTES: usize = 1 << 20;
 /// Maximum number of reads of one session per event-loop iteration.
 const ITERATION_READS: usize = 256;
 
-impl BrokerState {
+impl SessionHandler<'_> {
     pub(crate) fn put_session_state(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         put: &PutSessionState,
     ) {
-        let Some(id) = self.session_of(reply_to.conn) else {
+        let Some(id) = self.connections.session_of(reply_to.conn) else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         // A write that removes a row or settles a delivery can free memory, so it is not rejected.
@@ -70,7 +71,7 @@ impl BrokerState {
         // delivery, even if another such write is in flight. Otherwise a crash between the two
         // writes would deliver the message again as a new one.
         if put.rows.iter().any(|(_, value)| value.is_none()) {
-            self.sessions.take_cursors_of(id, &self.commits, &mut ops);
+            self.sessions.take_cursors_of(id, self.commits, &mut ops);
         }
         let cursors = self.sessions.get(id).map(|session| &session.cursors);
         let of_queue =
@@ -135,8 +136,10 @@ impl BrokerState {
         let bytes = session_memory(attach.name.len());
         let admitted = match (was_durable, attach.expiry.is_durable()) {
             (Some(true), _) | (Some(false), false) => Ok(()),
-            (None | Some(false), true) => self.admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES),
-            (None, false) => self.admit(cx, Lifetime::Connection, bytes),
+            (None | Some(false), true) => {
+                self.admission().admit(cx, Lifetime::Shared, 2 * bytes + ROW_BYTES)
+            }
+            (None, false) => self.admission().admit(cx, Lifetime::Connection, bytes),
         };
         let admitted = admitted.and_then(|()| self.admit_will(cx, conn, &mut attach.will));
         if let Err(error) = admitted.and_then(|()| self.sessions.check_replay(&attach)) {
@@ -192,7 +195,7 @@ impl BrokerState {
         let can_claim = attach.claim.is_some()
             && cx.shared.resources.storage_error().is_none()
             && (resumed.is_none() || attach.expiry.is_durable());
-        let number = can_claim.then(|| self.random() | 1);
+        let number = can_claim.then(|| next_random(self.random) | 1);
         let claim = self.sessions.claim(cx, id, attach.claim, number, &mut ops);
         if let Some(will) = attach.will {
             self.store_will(cx, id, conn, &attach.name, *will, &mut ops);
@@ -311,8 +314,8 @@ impl BrokerState {
             });
         }
 
-        self.queues.redeliver_held(cx, &mut self.timers, conn, id);
-        self.sessions.resume(cx, &self.connections, id);
+        self.queues.redeliver_held(cx, self.timers, conn, id);
+        self.sessions.resume(cx, self.connections, id);
     }
 
     pub(crate) fn detach_session(
@@ -325,14 +328,14 @@ impl BrokerState {
         let Some(id) = self.connections.get_mut(conn).and_then(|c| c.detach()) else {
             return cx.reply(reply_to, Reply::Done);
         };
-        self.admit_detach(cx, &mut detach);
+        self.admission().admit_detach(cx, &mut detach);
         self.queues.hold_for_session(conn, id, &detach.keep);
-        self.remove_consumers(cx, conn);
+        self.queue_handler().remove_consumers(cx, conn);
         // The client sends blocked publishes again on its next connection.
-        self.drop_blocked(cx, conn);
+        drop_blocked(self.blocked, cx, conn);
         let handover =
             detach.handover.map(|handover| Box::new((cx.shared.authorizer.epoch(), handover)));
-        if !self.sessions.detach(&self.commits, id, conn, handover, detach.expiry) {
+        if !self.sessions.detach(self.commits, id, conn, handover, detach.expiry) {
             return;
         }
         let will_removal = self.release_will(cx, id, conn, detach.discard_will);
@@ -388,7 +391,7 @@ impl BrokerState {
         id: SessionId,
         ops: &mut Vec<Op>,
     ) -> Option<SessionId> {
-        self.queues.ack_held(cx, &mut self.timers, id, ops);
+        self.queues.ack_held(cx, self.timers, id, ops);
         let mut session = self.sessions.end_generation(id, ops)?;
         self.end_subscriptions(cx, id, session.subscriptions.take_all(), ops);
         if !session.is_persisted() {
@@ -422,7 +425,7 @@ impl BrokerState {
             self.leave_share(cx, &queue);
             return None;
         }
-        self.pins.keep_in_flight_pinned(&self.sessions, id);
+        self.pins.keep_in_flight_pinned(self.sessions, id);
         let (exchange, filter) = (subscription.exchange.clone(), subscription.filter.clone());
         Some(ActiveSubscription {
             number,
@@ -458,7 +461,7 @@ impl BrokerState {
         let owner = session.owner;
         let Some(ended) = self.sessions.remove_subscription(id, number) else { return false };
         if let Some(owner) = owner {
-            self.cancel(cx, owner, number);
+            self.queue_handler().cancel(cx, owner, number);
             cx.shared.authorizer.release_inbox(owner, number);
         }
         let route = self.drop_durable(cx, id, number, &ended);
@@ -492,17 +495,17 @@ impl BrokerState {
         let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
         self.sessions.apply_catch_up(
             cx,
-            &self.connections,
+            self.connections,
             authorizer,
             router,
-            &self.commits,
+            self.commits,
             plan,
             batch,
         )
     }
 }
 
-impl BrokerHandle {
+impl ReadHandler<'_> {
     /// Runs the catch-up reads that were deferred until the broker lock is released.
     pub(crate) fn catch_up(&self, cx: &mut RequestContext<'_>) {
         for id in std::mem::take(&mut cx.deferred.lagging_sessions) {
@@ -532,7 +535,7 @@ impl BrokerHandle {
                 Err(_) => continue,
             };
             bytes += batch.bytes;
-            more |= self.broker.lock().apply_catch_up(cx, plan, batch);
+            more |= self.broker.lock().session_handler().apply_catch_up(cx, plan, batch);
         }
         true
     }

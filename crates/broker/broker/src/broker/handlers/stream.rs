@@ -21,8 +21,8 @@ use broker_api::{
     Retention, StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use bytes::Bytes;
-use catalog::PredecessorLog;
 use catalog::memory::{options_memory, stream_memory, view_memory};
+use catalog::{Catalog, PredecessorLog};
 use catalog::{Stream, StreamRow, View};
 use hashbrown::HashSet;
 use model::filter::Filter;
@@ -37,12 +37,18 @@ use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::sharding::catalog_copy::tombstone;
 use crate::auth::permissions::describe_permission;
+use crate::broker::borrow::{StreamHandler, TopologyHandler};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::publish::record_rules::complete_retention;
+use crate::broker::handlers::queue::stream_queue::is_stream_queue;
+use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
+use crate::broker::handlers::stream::alter::check_removal;
+use crate::broker::handlers::stream::fetch::partition_source;
 use crate::cleanup::RESOURCE_STEPS;
 use crate::context::ids::SessionId;
+use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
+use crate::context::tables::{DEFAULT_STREAM, SPOOL, allocate_log, catalog_ops};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
@@ -82,7 +88,7 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         purge: PurgeStream,
     ) {
-        let source = self.broker.lock().source_to_purge(cx.shared, &purge);
+        let source = source_to_purge(&self.broker.lock().catalog, cx.shared, &purge);
         let selector = purge.selector;
         match source {
             Ok(source) => cx.load_for(reply_to, 0, move |engine, _| {
@@ -98,26 +104,12 @@ impl BrokerHandle {
     /// Submits the next page, or finishes the purge.
     pub(crate) fn continue_purge(&mut self, cx: &mut RequestContext<'_>, purge: PendingPurge) {
         if let Some(PurgedStream { reply_to, stream }) = purge.advance(cx) {
-            self.broker.lock().remove_stream(cx, reply_to, &stream);
+            self.broker.lock().topology_handler().remove_stream(cx, reply_to, &stream);
         }
     }
 }
 
-impl BrokerState {
-    /// Resolves the partition to purge.
-    fn source_to_purge(
-        &self,
-        shared: &SharedState,
-        purge: &PurgeStream,
-    ) -> Result<PartitionSource, RequestError> {
-        if find_filter_view(&self.catalog, &purge.stream).is_some() {
-            return Err(NO_OWN_RECORDS);
-        }
-        let found = find_stream(&self.catalog, &purge.stream).ok_or(RequestError::NotFound)?;
-        self.check_removal(shared, &found, &purge.selector)?;
-        self.partition_source(shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
-    }
-
+impl StreamHandler<'_> {
     pub(crate) fn describe_streams(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -143,11 +135,9 @@ impl BrokerState {
         let mut ops = Vec::new();
         let statuses = match streams {
             None if create && self.list_subjects(cx, reply_to) => return,
-            None => all_streams(&self.catalog, &cx.shared.shards)
+            None => all_streams(self.catalog, &cx.shared.shards)
                 .into_iter()
-                .filter(|status| {
-                    cx.can_access_stream(&self.catalog, Action::Describe, &status.name)
-                })
+                .filter(|status| cx.can_access_stream(self.catalog, Action::Describe, &status.name))
                 .collect(),
             Some(streams) if streams.len() > DESCRIBE_MAX => {
                 return cx.reject(reply_to, RequestError::Limit("streams per request"));
@@ -159,7 +149,7 @@ impl BrokerState {
                     Err(error) => {
                         if error == RequestError::PermissionDenied {
                             let name =
-                                stream_name(&self.catalog, &stream).map_or(&b""[..], |name| name);
+                                stream_name(self.catalog, &stream).map_or(&b""[..], |name| name);
                             cx.deny(
                                 reply_to.conn,
                                 describe_permission((Action::Describe, ResourceKind::Stream, name)),
@@ -175,7 +165,7 @@ impl BrokerState {
         let reply = Reply::Streams(statuses);
         if ops.is_empty() {
             // The lookup of a view starts to capture its subject.
-            self.reply_after_revocations(cx, reply_to, reply, None);
+            self.confirmation_handler().reply_after_revocations(cx, reply_to, reply, None);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }
@@ -191,9 +181,9 @@ impl BrokerState {
         remote: &HashSet<Subject>,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
-        let name = stream_name(&self.catalog, stream);
+        let name = stream_name(self.catalog, stream);
         let allowed =
-            |action| name.is_none_or(|name| cx.can_access_stream(&self.catalog, action, name));
+            |action| name.is_none_or(|name| cx.can_access_stream(self.catalog, action, name));
         if !allowed(Action::Describe) && !allowed(Action::Create) {
             return Err(RequestError::PermissionDenied);
         }
@@ -209,14 +199,14 @@ impl BrokerState {
         remote: &HashSet<Subject>,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
-        if let Some(view) = find_filter_view(&self.catalog, stream) {
+        if let Some(view) = find_filter_view(self.catalog, stream) {
             return match view.logs.is_empty() {
                 true => Err(RequestError::Limit("partitions per view; create the view again")),
                 false => Ok(StreamOrView::Stream(view.clone())),
             };
         }
         // A listed view gets a row when a client asks for it, and keeps its id.
-        let listed = match find_stream(&self.catalog, stream) {
+        let listed = match find_stream(self.catalog, stream) {
             Some(StreamOrView::View(view)) if self.catalog.is_listed(&view.name) => Some(view),
             Some(found) => {
                 if let StreamOrView::View(view) = &found {
@@ -232,7 +222,9 @@ impl BrokerState {
             (None, StreamRef::Id(_)) => return Err(RequestError::NotFound),
         };
         if self.coordinators.is_changelog(name) {
-            return Ok(StreamOrView::Stream(self.create_changelog(cx, name, ops)));
+            return Ok(StreamOrView::Stream(
+                self.transaction_handler().create_changelog(cx, name, ops),
+            ));
         }
         if name == SPOOL {
             return Err(RequestError::InvalidName);
@@ -253,10 +245,10 @@ impl BrokerState {
         // it.
         let spread = target.is_some_and(|target| target.single_subject && target.logs.len() > 1);
         if !spread && (holds || (captured && create)) {
-            self.admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
+            self.admission().admit(cx, Lifetime::Shared, 2 * view_memory(name, &subject))?;
             let view = View {
                 name: Bytes::copy_from_slice(name),
-                id: listed.as_ref().map_or_else(|| self.random_id(), |view| view.id),
+                id: listed.as_ref().map_or_else(|| random_id(self.random), |view| view.id),
                 subject: subject.clone(),
                 log: log.0,
             };
@@ -344,7 +336,7 @@ impl BrokerState {
             return Err(RequestError::Reserved);
         }
         let mut retention = declaration.retention.clone();
-        self.complete_retention(&mut retention)?;
+        complete_retention(self.coordinators, &mut retention)?;
         check_subject_limit(&declaration.retention, &declaration.options)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
@@ -357,17 +349,17 @@ impl BrokerState {
         let metadata = Bytes::copy_from_slice(&declaration.options.metadata);
         let mut options = StreamOptions { metadata, ..declaration.options.clone() };
         let creator = || encoded_requester(cx);
-        sources::resolve(&self.catalog, &declaration.name, None, &mut options, creator)?;
+        sources::resolve(self.catalog, &declaration.name, None, &mut options, creator)?;
         // The metadata is in the catalog and in its row.
         let bytes = stream_memory(&filters, partitions) + 2 * options_memory(&options);
         let rules = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
-        self.admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
+        self.admission().admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
         let (mut logs, mut create_ops) = (Vec::new(), Vec::new());
         for _ in 0..self.partitions(cx, declaration) {
-            let log = self.allocate_log(&mut create_ops);
+            let log = allocate_log(self.catalog, &mut create_ops);
             create_ops.push(Op::CreateLog {
                 log,
                 mode: durability_of(declaration.durability),
@@ -377,7 +369,7 @@ impl BrokerState {
         }
         let mut stream = Stream {
             name: Bytes::copy_from_slice(&declaration.name),
-            id: self.random_id(),
+            id: random_id(self.random),
             filters,
             logs,
             internal: false,
@@ -390,7 +382,7 @@ impl BrokerState {
             shards: Vec::new(),
         };
         stream.shards = cx.shared.shards.place(&stream);
-        store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut create_ops);
+        store_stream(self.catalog, &cx.shared.shards, &stream, &mut create_ops);
         let old = &StreamOptions::default();
         self.record_rule_creators(cx, &stream.name, old, &stream.options, &mut create_ops);
         self.owners.record(
@@ -429,11 +421,11 @@ impl BrokerState {
 
     /// Makes all components use the current definition of a stream.
     pub(super) fn activate_stream(&mut self, cx: &RequestContext<'_>, stream: &Stream) {
-        Self::register_capture(cx, stream);
-        self.consumers.configure_stream(cx, &mut self.timers, stream);
+        register_capture(cx, stream);
+        self.consumers.configure_stream(cx, self.timers, stream);
         self.start_expiry(cx, &stream.name);
         if HAS_SHARDS && !stream.shards.is_empty() {
-            self.on_spread_stream_stored(cx, stream);
+            self.relay_handler().on_spread_stream_stored(cx, stream);
         }
     }
 
@@ -480,10 +472,10 @@ impl BrokerState {
         reply_to: ReplyTo,
         stream: &StreamRef,
     ) {
-        if let Some(view) = find_filter_view(&self.catalog, stream) {
+        if let Some(view) = find_filter_view(self.catalog, stream) {
             return self.delete_view(cx, reply_to, &view.name.clone());
         }
-        match find_stream(&self.catalog, stream) {
+        match find_stream(self.catalog, stream) {
             None => cx.reject(reply_to, RequestError::NotFound),
             Some(StreamOrView::Stream(s)) if s.internal => {
                 cx.reject(reply_to, RequestError::Reserved)
@@ -492,7 +484,7 @@ impl BrokerState {
                 // Deleting a view purges its records.
                 if let StreamOrView::View(_) = found
                     && let Err(error) =
-                        self.check_removal(cx.shared, &found, &PurgeSelector::Below(None))
+                        check_removal(self.catalog, cx.shared, &found, &PurgeSelector::Below(None))
                 {
                     return cx.reject(reply_to, error);
                 }
@@ -504,51 +496,13 @@ impl BrokerState {
                 );
                 let step = StreamEvent::Purge(Box::new(job));
                 if let StreamOrView::Stream(stream) = &found {
-                    self.drain_relays(cx, reply_to.conn, &stream.logs);
+                    self.relay_handler().drain_relays(cx, reply_to.conn, &stream.logs);
                 }
-                if let Some(step) = self.wait_for_relays(cx, reply_to, step.into()) {
+                if let Some(step) = wait_for_relays(self.confirmations, cx, reply_to, step.into()) {
                     cx.post(cx.worker, step);
                 }
             }
         }
-    }
-
-    /// Finishes the deletion of a stream or view after its records in other logs were purged.
-    pub(crate) fn remove_stream(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        stream: &StreamRef,
-    ) {
-        let Some(found) = find_stream(&self.catalog, stream) else {
-            return cx.reject(reply_to, RequestError::NotFound);
-        };
-        if self.is_stream_queue(found.name()) {
-            self.remove_queue(cx, found.name());
-        }
-        let mut ops = Vec::new();
-        let mut names = Vec::new();
-        match &found {
-            StreamOrView::Stream(stream) if !stream.shards.is_empty() => {
-                ops.extend(tombstone(&StreamRow::Stream(stream.clone())));
-            }
-            StreamOrView::View(view) if !cx.is_local(LogId(view.log)) => {
-                ops.extend(tombstone(&StreamRow::View(view.clone())));
-            }
-            StreamOrView::Stream(_) | StreamOrView::View(_) => {}
-        }
-        if let StreamOrView::Stream(stream) = &found {
-            // Also delete the views that predate the stream, because their readers have offsets in
-            // its logs.
-            let views: Vec<View> =
-                self.catalog.views_within(&stream.filters).into_iter().cloned().collect();
-            for view in views {
-                names.extend(self.take_stream(cx, &StreamOrView::View(view), &mut ops));
-            }
-        }
-        names.extend(self.take_stream(cx, &found, &mut ops));
-        self.coordinators.on_streams_deleted(cx, &mut self.timers, &names, &mut ops);
-        cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }
 
     /// Removes a stream or view and all state on its logs. Returns the deleted names.
@@ -582,7 +536,7 @@ impl BrokerState {
             for log in &stream.logs {
                 self.sessions.forget_log(LogId(*log));
             }
-            self.consumers.remove_stream(cx, &mut self.timers, stream, ops);
+            self.consumers.remove_stream(cx, self.timers, stream, ops);
             self.tail_readers.end_on_logs(cx, &stream.logs);
             // A host has only the logs of its own partitions.
             let exists = |log: &LogId| cx.shared.shards.is_home() || cx.is_local(*log);
@@ -594,10 +548,10 @@ impl BrokerState {
                 self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
                 self.compactor.forget_log(LogId(*log));
                 self.pins.forget_log(LogId(*log));
-                self.expiry.forget_log(&mut self.timers, LogId(*log));
+                self.expiry.forget_log(self.timers, LogId(*log));
             }
             if HAS_SHARDS && !stream.shards.is_empty() {
-                self.on_spread_stream_removed(cx, stream, ops);
+                self.relay_handler().on_spread_stream_removed(cx, stream, ops);
                 cx.shared.shards.remove_stream(stream);
             }
         }
@@ -611,8 +565,8 @@ impl BrokerState {
         reply_to: ReplyTo,
         mut alter: Alter,
     ) {
-        let old = match find_stream(&self.catalog, &alter.stream) {
-            None if find_filter_view(&self.catalog, &alter.stream).is_some() => {
+        let old = match find_stream(self.catalog, &alter.stream) {
+            None if find_filter_view(self.catalog, &alter.stream).is_some() => {
                 return cx.reject(reply_to, NO_OWN_SETTINGS);
             }
             None => return cx.reject(reply_to, RequestError::NotFound),
@@ -625,7 +579,7 @@ impl BrokerState {
             }
             Some(StreamOrView::Stream(stream)) => stream,
         };
-        if let Err(error) = self.complete_retention(&mut alter.retention) {
+        if let Err(error) = complete_retention(self.coordinators, &mut alter.retention) {
             return cx.reject(reply_to, error);
         }
         alter.retention.rules = alter.retention.rules.or_else(|| old.retention.rules.clone());
@@ -640,7 +594,7 @@ impl BrokerState {
         };
         let mut ops = Vec::new();
         if !alter.dry_run {
-            store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
+            store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
             self.record_rule_creators(cx, &stream.name, &old.options, &stream.options, &mut ops);
             self.open_added_cursors(cx, &old, &stream, &mut ops);
             self.activate_stream(cx, &stream);
@@ -666,22 +620,80 @@ impl BrokerState {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }
     }
+}
 
-    /// Registers the current definition of a stream in the router, so that it captures its
-    /// subjects.
-    pub(crate) fn register_capture(cx: &RequestContext<'_>, stream: &Stream) {
-        if !stream.internal
-            && let Some(first) = stream.logs.first()
-        {
-            if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(stream)) {
-                cx.shared.reauthorize(affected);
-            }
-            let target = target_stream_of(stream);
-            cx.shared.router.update(|router| {
-                router.clear_capture(*first);
-                router.set_capture(*first, target);
-            });
+impl TopologyHandler<'_> {
+    /// Finishes the deletion of a stream or view after its records in other logs were purged.
+    pub(crate) fn remove_stream(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        stream: &StreamRef,
+    ) {
+        let Some(found) = find_stream(self.catalog, stream) else {
+            return cx.reject(reply_to, RequestError::NotFound);
+        };
+        if is_stream_queue(self.catalog, found.name()) {
+            self.queue_handler().remove_queue(cx, found.name());
         }
+        let mut ops = Vec::new();
+        let mut names = Vec::new();
+        match &found {
+            StreamOrView::Stream(stream) if !stream.shards.is_empty() => {
+                ops.extend(tombstone(&StreamRow::Stream(stream.clone())));
+            }
+            StreamOrView::View(view) if !cx.is_local(LogId(view.log)) => {
+                ops.extend(tombstone(&StreamRow::View(view.clone())));
+            }
+            StreamOrView::Stream(_) | StreamOrView::View(_) => {}
+        }
+        if let StreamOrView::Stream(stream) = &found {
+            // Also delete the views that predate the stream, because their readers have offsets in
+            // its logs.
+            let views: Vec<View> =
+                self.catalog.views_within(&stream.filters).into_iter().cloned().collect();
+            for view in views {
+                names.extend(self.stream_handler().take_stream(
+                    cx,
+                    &StreamOrView::View(view),
+                    &mut ops,
+                ));
+            }
+        }
+        names.extend(self.stream_handler().take_stream(cx, &found, &mut ops));
+        self.coordinators.on_streams_deleted(cx, self.timers, &names, &mut ops);
+        cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
+    }
+}
+
+/// Resolves the partition to purge.
+fn source_to_purge(
+    catalog: &Catalog,
+    shared: &SharedState,
+    purge: &PurgeStream,
+) -> Result<PartitionSource, RequestError> {
+    if find_filter_view(catalog, &purge.stream).is_some() {
+        return Err(NO_OWN_RECORDS);
+    }
+    let found = find_stream(catalog, &purge.stream).ok_or(RequestError::NotFound)?;
+    check_removal(catalog, shared, &found, &purge.selector)?;
+    partition_source(catalog, shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
+}
+
+/// Registers the current definition of a stream in the router, so that it captures its
+/// subjects.
+pub(crate) fn register_capture(cx: &RequestContext<'_>, stream: &Stream) {
+    if !stream.internal
+        && let Some(first) = stream.logs.first()
+    {
+        if let Some(affected) = cx.shared.authorizer.add_streams(std::iter::once(stream)) {
+            cx.shared.reauthorize(affected);
+        }
+        let target = target_stream_of(stream);
+        cx.shared.router.update(|router| {
+            router.clear_capture(*first);
+            router.set_capture(*first, target);
+        });
     }
 }
 

@@ -105,7 +105,9 @@ impl TenantDispatcher {
             }
             ShardRequest::EndRead(read) => {
                 let tenant = self.tenant_of(conn);
-                self.in_tenant(now, tenant, sink, |handle, cx| handle.end_read(cx, conn, read));
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.read_handler().end_read(cx, conn, read)
+                });
             }
             ShardRequest::Direct(request) => {
                 let tenant = self.tenant_of(conn);

@@ -9,8 +9,10 @@ use model::filter::Filter;
 use model::record::Exchange;
 use storage::LogId;
 
+use crate::broker::borrow::{Admission, SessionHandler, StateMemory};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::limits::memory::{self, Priority};
@@ -45,51 +47,65 @@ pub(crate) enum Lifetime {
     Shared,
 }
 
+/// Attributes a change of the long-lived memory during a request to its connection.
+pub(crate) fn account_request(
+    connections: &mut ConnectionStates,
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    before_bytes: usize,
+    after: StateMemory,
+) {
+    let after_bytes = after.total(cx);
+    if after_bytes != before_bytes {
+        connections.attribute(conn, before_bytes, after_bytes);
+        after.charge(cx);
+    }
+}
+
+impl StateMemory {
+    /// Returns the long-lived memory of the components and the router in bytes.
+    pub(crate) fn total(self, cx: &RequestContext<'_>) -> usize {
+        cx.shared.router.memory() + self.routing + self.cursors
+    }
+
+    fn charge(self, cx: &RequestContext<'_>) {
+        let routing = cx.shared.router.memory() + self.routing;
+        cx.budget().set_long_lived(MemoryClass::Routing, routing as u64);
+        cx.budget().set_long_lived(MemoryClass::Cursors, self.cursors as u64);
+    }
+}
+
 impl BrokerState {
-    /// Returns the long-lived memory of the classes `Routing` and `Cursors` in bytes.
-    fn class_memory(&self, cx: &RequestContext<'_>) -> (usize, usize) {
-        let routing = cx.shared.router.memory()
-            + self.catalog.memory()
-            + self.connections.memory()
-            + self.exclusive.memory()
-            + self.creators.memory()
-            + self.queues.state_memory();
-        let cursors = self.sessions.memory()
-            + self.consumers.memory()
-            + self.coordinators.memory()
-            + self.id_archive.memory()
-            + self.fetches.memory()
-            + self.relays.memory()
-            + self.tail_readers.memory();
-        (routing, cursors)
+    /// Logs the requests that were rejected and the state that was discarded since the last call.
+    pub(crate) fn log_rejections(&mut self, cx: &RequestContext<'_>) {
+        let counters = &cx.shared.counters;
+        let total = counters.state_requests_rejected.load(Ordering::Relaxed)
+            + counters.session_states_discarded.load(Ordering::Relaxed);
+        let count = total - std::mem::replace(&mut self.memory_usage.logged_rejections, total);
+        if count > 0 {
+            tracing::warn!(
+                count,
+                tenant = &*cx.shared.tenant,
+                long_lived_bytes = cx.budget().long_lived_usage(),
+                quota_bytes = cx.budget().quota(),
+                "rejected new subscriptions, sessions, queues, wills or other state: they need too \
+                 much memory or matching work; delete unused ones, or raise memory.budget or the \
+                 tenant's memory_bytes"
+            );
+        }
     }
+}
 
-    /// Returns the long-lived memory of the components in bytes.
-    pub(crate) fn state_memory(&self, cx: &RequestContext<'_>) -> usize {
-        let (routing, cursors) = self.class_memory(cx);
-        routing + cursors
-    }
-
+impl Admission<'_> {
     /// Charges the long-lived memory of the components to the tenant's account.
     pub(crate) fn account_memory(&self, cx: &RequestContext<'_>) {
-        let (routing, cursors) = self.class_memory(cx);
-        cx.budget().set_long_lived(MemoryClass::Routing, routing as u64);
-        cx.budget().set_long_lived(MemoryClass::Cursors, cursors as u64);
-    }
-
-    /// Attributes the change of memory during a request, which began at `before` bytes, to its
-    /// connection.
-    pub(crate) fn account_request(&mut self, cx: &RequestContext<'_>, conn: ConnId, before: usize) {
-        let after = self.state_memory(cx);
-        if after != before {
-            self.connections.attribute(conn, before, after);
-            self.account_memory(cx);
-        }
+        self.memory.charge(cx);
     }
 
     /// Returns the priority of a connection that asks for `bytes` more.
     fn priority(&self, conn: ConnId, bytes: usize) -> Priority {
-        let durable = self.session_of(conn).map_or(0, |id| self.sessions.subscriptions(id));
+        let durable =
+            self.connections.session_of(conn).map_or(0, |id| self.sessions.subscriptions(id));
         if self.connections.added_bytes(conn) + bytes > BULK_BYTES || durable > BULK_SUBSCRIPTIONS {
             Priority::Bulk
         } else {
@@ -109,7 +125,7 @@ impl BrokerState {
         let is_guaranteed = lifetime == Lifetime::Connection
             && self.connections.added_bytes(conn) + bytes <= GUARANTEED_BYTES;
         // A durable session can store a row for the state of its connection.
-        let session = self.session_of(conn).and_then(|id| self.sessions.get(id));
+        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         let priority = match (is_guaranteed, session.is_some_and(|s| s.expiry.is_durable())) {
             (true, false) => return Ok(()),
             (true, true) => Priority::Essential,
@@ -158,6 +174,23 @@ impl BrokerState {
         Err(RequestError::Limit("wildcard patterns and bindings that one message can match"))
     }
 
+    /// Returns `true` if there is memory for `bytes` of a session's state whose request cannot be
+    /// rejected.
+    pub(crate) fn can_keep(&self, cx: &RequestContext<'_>, bytes: usize) -> bool {
+        let priority = if bytes > GUARANTEED_BYTES { Priority::Bulk } else { Priority::Essential };
+        self.check_memory(cx, priority, bytes).is_ok()
+    }
+
+    /// Discards the handover of a detaching connection if there is no memory to keep it.
+    pub(crate) fn admit_detach(&self, cx: &RequestContext<'_>, detach: &mut DetachSession) {
+        // The admission of a session covers a small handover.
+        let is_too_large = |bytes: usize| bytes > 2 * ROW_BYTES && !self.can_keep(cx, bytes);
+        let discarded = detach.handover.take_if(|handover| is_too_large(handover.memory()));
+        add(&cx.shared.counters.session_states_discarded, usize::from(discarded.is_some()));
+    }
+}
+
+impl SessionHandler<'_> {
     /// Checks that a new subscription keeps the number of a connection's subscriptions that match
     /// one subject within its limit. `count` is the number of its subscriptions.
     pub(crate) fn admit_overlap(
@@ -172,7 +205,7 @@ impl BrokerState {
         }
         if self.connections.overlap(conn).is_none() {
             let live = self.connections.get(conn).into_iter().flat_map(|c| c.subscriptions());
-            let session = self.session_of(conn).and_then(|id| self.sessions.get(id));
+            let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
             let durable = session.into_iter().flat_map(|session| session.subscriptions.values());
             let durable = durable.filter(|s| s.group.is_none()).map(|s| &s.filter);
             let mut cost = MatchCost::default();
@@ -190,40 +223,6 @@ impl BrokerState {
         }
         add(&cx.shared.counters.state_requests_rejected, 1);
         Err(RequestError::Limit("subscriptions of a connection that can match one subject"))
-    }
-
-    /// Returns `true` if there is memory for `bytes` of a session's state whose request cannot be
-    /// rejected.
-    pub(crate) fn can_keep(&self, cx: &RequestContext<'_>, bytes: usize) -> bool {
-        let priority = if bytes > GUARANTEED_BYTES { Priority::Bulk } else { Priority::Essential };
-        self.check_memory(cx, priority, bytes).is_ok()
-    }
-
-    /// Discards the handover of a detaching connection if there is no memory to keep it.
-    pub(crate) fn admit_detach(&self, cx: &RequestContext<'_>, detach: &mut DetachSession) {
-        // The admission of a session covers a small handover.
-        let is_too_large = |bytes: usize| bytes > 2 * ROW_BYTES && !self.can_keep(cx, bytes);
-        let discarded = detach.handover.take_if(|handover| is_too_large(handover.memory()));
-        add(&cx.shared.counters.session_states_discarded, usize::from(discarded.is_some()));
-    }
-
-    /// Logs the requests that were rejected and the state that was discarded since the last call.
-    pub(crate) fn log_rejections(&mut self, cx: &RequestContext<'_>) {
-        let counters = &cx.shared.counters;
-        let total = counters.state_requests_rejected.load(Ordering::Relaxed)
-            + counters.session_states_discarded.load(Ordering::Relaxed);
-        let count = total - std::mem::replace(&mut self.memory_usage.logged_rejections, total);
-        if count > 0 {
-            tracing::warn!(
-                count,
-                tenant = &*cx.shared.tenant,
-                long_lived_bytes = cx.budget().long_lived_usage(),
-                quota_bytes = cx.budget().quota(),
-                "rejected new subscriptions, sessions, queues, wills or other state: they need too \
-                 much memory or matching work; delete unused ones, or raise memory.budget or the \
-                 tenant's memory_bytes"
-            );
-        }
     }
 }
 

@@ -19,6 +19,7 @@ use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
     PermissionChecks, RequiredPermission, describe_permission, is_inbox, resource_of, symbols,
 };
+use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::records::check_publish_address;
 use crate::broker::handlers::queue::inbox_named;
@@ -62,10 +63,16 @@ impl BrokerHandle {
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
             Request::Write(request) => self.check_write_request(cx, conn, &permissions, request),
-            Request::Read(request) => self.check_read_request(&permissions, request),
-            Request::Stream(request) => self.check_stream_request(&permissions, request),
+            Request::Read(request) => {
+                self.permission_handler().check_read_request(&permissions, request)
+            }
+            Request::Stream(request) => {
+                self.permission_handler().check_stream_request(&permissions, request)
+            }
             Request::Session(request) => check_session_request(cx, conn, &permissions, request),
-            Request::Queue(request) => self.check_queue_request(cx, &permissions, request),
+            Request::Queue(request) => {
+                self.permission_handler().check_queue_request(cx, &permissions, request)
+            }
             Request::Access(request) => check_access_request(&permissions, request),
             Request::Service(ServiceRequest::Coordinator(command)) => {
                 check_command(cx, conn, &permissions, command)
@@ -100,21 +107,97 @@ impl BrokerHandle {
             WriteRequest::PublishAtomic(atomic) => self.check_atomic(cx, conn, permissions, atomic),
             WriteRequest::Append(append) => (append.transaction.iter())
                 .try_for_each(|transaction| check_transactional_id(permissions, &transaction.id))
-                .and_then(|()| self.check_stream(permissions, Action::Publish, &append.stream))
+                .and_then(|()| {
+                    self.permission_handler().check_stream(
+                        permissions,
+                        Action::Publish,
+                        &append.stream,
+                    )
+                })
                 .and_then(|()| self.check_append_denies(cx, permissions, &append.stream)),
             WriteRequest::Records(write) => self.check_write(cx, conn, permissions, write),
-            WriteRequest::ReadCheckpoint(read) => {
-                self.check_stream(permissions, Action::Publish, &read.partition.stream)
-            }
+            WriteRequest::ReadCheckpoint(read) => self.permission_handler().check_stream(
+                permissions,
+                Action::Publish,
+                &read.partition.stream,
+            ),
             WriteRequest::FindPartition(find) => check_publish_address(permissions, &find.to),
             WriteRequest::Purge(purge) => {
-                self.check_stream(permissions, Action::Purge, &purge.stream)
+                self.permission_handler().check_stream(permissions, Action::Purge, &purge.stream)
             }
             // The server generates these messages.
             WriteRequest::PublishSystem(_) => Ok(()),
         }
     }
 
+    /// Checks a publish. A reply alias is resolved first, so that it cannot bypass the permissions
+    /// of the address behind it.
+    fn check_publish(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+        publish: &Publish,
+    ) -> Result<(), String> {
+        let target = cx.shared.aliases.resolve(&publish.to);
+        let address = target.as_ref().map_or(&publish.to, |target| &target.address);
+        if let Some((kind, name)) = resource_of(address) {
+            // The requester's own inbox or queue needs no grant, because only the responder knows it.
+            let is_own = |requester| {
+                is_inbox(address)
+                    || self.permission_handler().is_exclusive_queue_of(requester, address)
+            };
+            let of_requester = target.as_ref().map_or(Decision::NoMatch, |target| {
+                requester_permissions(cx, target).decide(Action::Publish, kind, name)
+            });
+            let allowed = match (permissions.decide(Action::Publish, kind, name), of_requester) {
+                (Decision::Denied, _) => false,
+                (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
+                | (Decision::NoMatch, Decision::Allowed) => true,
+                (Decision::Allowed, Decision::Denied)
+                | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
+                    is_own(target.as_ref().and_then(|target| target.requester))
+                }
+            };
+            if !allowed {
+                return Err(describe_permission((Action::Publish, kind, name)));
+            }
+        }
+        for extra in publish.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
+            check_publish_address(permissions, extra)?;
+        }
+        self.check_publish_denies(cx, Some(conn), permissions, address, publish)?;
+        if let Some(write) = &publish.stream_write {
+            self.check_schedule(cx, permissions, write.schedule.as_ref())?;
+        }
+        cx.reply_target = target;
+        Ok(())
+    }
+
+    fn check_atomic(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+        atomic: &broker_api::AtomicPublish,
+    ) -> Result<(), String> {
+        // A request with more messages is rejected anyway.
+        for publish in atomic.publishes.iter().take(broker_api::WRITE_RECORDS_MAX) {
+            self.check_publish(cx, conn, permissions, publish)?;
+        }
+        for (publish, names) in atomic.publishes.iter().zip(&atomic.queues) {
+            // The message reaches these queues even if their bindings are gone.
+            if let Some(names) = names.as_ref().filter(|_| denies::restricts_routes(permissions)) {
+                let queues = self.with_found_queues(&[], names);
+                self.permission_handler().check_queue_denies(permissions, &publish.to, &queues)?;
+            }
+        }
+        cx.reply_target = None;
+        Ok(())
+    }
+}
+
+impl PermissionHandler<'_> {
     fn check_read_request(
         &self,
         permissions: &Permissions,
@@ -222,70 +305,6 @@ impl BrokerHandle {
         check_bind(permissions, binding)?;
         let Some(name) = declared_name(&binding.source) else { return Ok(()) };
         denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
-    }
-
-    /// Checks a publish. A reply alias is resolved first, so that it cannot bypass the permissions
-    /// of the address behind it.
-    fn check_publish(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        permissions: &Permissions,
-        publish: &Publish,
-    ) -> Result<(), String> {
-        let target = cx.shared.aliases.resolve(&publish.to);
-        let address = target.as_ref().map_or(&publish.to, |target| &target.address);
-        if let Some((kind, name)) = resource_of(address) {
-            // The requester's own inbox or queue needs no grant, because only the responder knows it.
-            let is_own =
-                |requester| is_inbox(address) || self.is_exclusive_queue_of(requester, address);
-            let of_requester = target.as_ref().map_or(Decision::NoMatch, |target| {
-                requester_permissions(cx, target).decide(Action::Publish, kind, name)
-            });
-            let allowed = match (permissions.decide(Action::Publish, kind, name), of_requester) {
-                (Decision::Denied, _) => false,
-                (Decision::Allowed, Decision::Allowed | Decision::NoMatch)
-                | (Decision::NoMatch, Decision::Allowed) => true,
-                (Decision::Allowed, Decision::Denied)
-                | (Decision::NoMatch, Decision::Denied | Decision::NoMatch) => {
-                    is_own(target.as_ref().and_then(|target| target.requester))
-                }
-            };
-            if !allowed {
-                return Err(describe_permission((Action::Publish, kind, name)));
-            }
-        }
-        for extra in publish.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
-            check_publish_address(permissions, extra)?;
-        }
-        self.check_publish_denies(cx, Some(conn), permissions, address, publish)?;
-        if let Some(write) = &publish.stream_write {
-            self.check_schedule(cx, permissions, write.schedule.as_ref())?;
-        }
-        cx.reply_target = target;
-        Ok(())
-    }
-
-    fn check_atomic(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        permissions: &Permissions,
-        atomic: &broker_api::AtomicPublish,
-    ) -> Result<(), String> {
-        // A request with more messages is rejected anyway.
-        for publish in atomic.publishes.iter().take(broker_api::WRITE_RECORDS_MAX) {
-            self.check_publish(cx, conn, permissions, publish)?;
-        }
-        for (publish, names) in atomic.publishes.iter().zip(&atomic.queues) {
-            // The message reaches these queues even if their bindings are gone.
-            if let Some(names) = names.as_ref().filter(|_| denies::restricts_routes(permissions)) {
-                let queues = self.with_found_queues(&[], names);
-                self.check_queue_denies(permissions, &publish.to, &queues)?;
-            }
-        }
-        cx.reply_target = None;
-        Ok(())
     }
 
     /// Checks the consumption of a queue.

@@ -9,6 +9,7 @@ use security::{Action, Permissions, ResourceKind};
 use crate::auth::creators::Creator;
 use crate::auth::denies;
 use crate::auth::permissions::is_inbox;
+use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::resolve_header_bindings;
 use crate::broker::handlers::queue::dead_letter::routing_headers_of;
@@ -36,7 +37,7 @@ impl BrokerHandle {
         // Otherwise a responder would publish to the denied address for the requester.
         if let Some(reply_to) = publish.record.properties.as_ref().and_then(|p| p.reply_to.as_ref())
             && !is_inbox(reply_to)
-            && !self.is_exclusive_queue_of(publisher, reply_to)
+            && !self.permission_handler().is_exclusive_queue_of(publisher, reply_to)
         {
             denies::check_address(permissions, Action::Publish, reply_to)?;
             denies::check_routing_key(permissions, reply_to)?;
@@ -87,13 +88,6 @@ impl BrokerHandle {
             .is_ok()
     }
 
-    /// Returns `true` if an address is an exclusive queue of the connection.
-    pub(crate) fn is_exclusive_queue_of(&self, conn: Option<ConnId>, address: &Address) -> bool {
-        let Address::Queue(name) = address else { return false };
-        let queues = &self.broker.lock().queues;
-        conn.is_some() && conn == queues.id(name).and_then(|id| queues.get(id)?.owner)
-    }
-
     /// Checks an address, and the exchanges and queues that are bound to it.
     pub(crate) fn check_route(
         &mut self,
@@ -140,7 +134,16 @@ impl BrokerHandle {
                     .try_for_each(|to| denies::check_routing_key_in(permissions, bound, to))?;
             }
         }
-        self.check_queue_denies(permissions, address, &queues)
+        self.permission_handler().check_queue_denies(permissions, address, &queues)
+    }
+}
+
+impl PermissionHandler<'_> {
+    /// Returns `true` if an address is an exclusive queue of the connection.
+    pub(crate) fn is_exclusive_queue_of(&self, conn: Option<ConnId>, address: &Address) -> bool {
+        let Address::Queue(name) = address else { return false };
+        let queues = &self.broker.lock().queues;
+        conn.is_some() && conn == queues.id(name).and_then(|id| queues.get(id)?.owner)
     }
 
     /// Checks the queues that a message to `address` reaches.

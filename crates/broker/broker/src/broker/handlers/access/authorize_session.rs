@@ -4,11 +4,11 @@ use broker_api::ConnId;
 use security::{Action, Identity, Permissions, ResourceKind};
 
 use crate::auth::permissions::describe_permission;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::SessionHandler;
 use crate::context::ids::SessionId;
 use crate::request_context::RequestContext;
 
-impl BrokerState {
+impl SessionHandler<'_> {
     /// Checks that a connection can take the client id of an existing session. The caller discards
     /// the session if it belongs to another user.
     pub(crate) fn check_takeover(

@@ -22,7 +22,10 @@ use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::{can_consume, describe_permission};
+use crate::broker::borrow::SessionHandler;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::stream::register_capture;
+use crate::broker::handlers::stream::rules::without_denied_rules;
 use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
@@ -55,7 +58,9 @@ impl BrokerHandle {
                 cx.sink.notice(*conn, Notice::Kicked);
             }
             let permissions = self.permissions.get(&shared.authorizer, *conn);
-            for number in broker.lock().end_denied_subscriptions(cx, *conn, &permissions) {
+            for number in
+                broker.lock().session_handler().end_denied_subscriptions(cx, *conn, &permissions)
+            {
                 cx.sink.notice(*conn, Notice::ConsumerCancelled(number));
             }
         }
@@ -67,7 +72,7 @@ impl BrokerHandle {
                 false => Err(describe_permission((Action::Consume, ResourceKind::Queue, &queue))),
             };
             if let Err(denied_action) = checked {
-                broker.lock().cancel(cx, conn, number);
+                broker.lock().queue_handler().cancel(cx, conn, number);
                 cx.sink.notice(conn, Notice::ConsumerCancelled(number));
                 cx.deny(conn, denied_action);
             }
@@ -134,21 +139,29 @@ impl BrokerState {
             true
         };
         let denied: Vec<Binding> = self.catalog.bindings().filter(is_denied).cloned().collect();
-        for ops in self.unbind(cx, &denied).chunks(SCAN_PAGE_ROWS) {
+        for ops in self.queue_handler().unbind(cx, &denied).chunks(SCAN_PAGE_ROWS) {
             cx.submit_detached(ops.to_vec(), WriteMode::Durable);
         }
-        for stream in self.without_denied_rules(cx) {
+        for stream in without_denied_rules(&self.catalog, &self.creators, cx) {
             let (old, mut ops) = (self.catalog.stream(&stream.name).cloned(), Vec::new());
             let old = old.map(|old| old.options).unwrap_or_default();
-            self.record_rule_creators(cx, &stream.name, &old, &stream.options, &mut ops);
+            self.stream_handler().record_rule_creators(
+                cx,
+                &stream.name,
+                &old,
+                &stream.options,
+                &mut ops,
+            );
             store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
-            Self::register_capture(cx, &stream);
+            register_capture(cx, &stream);
             // If the write fails, the next start removes the rule again.
             let kind = Some(CrossScopeWrite::Catalog);
             cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, |_| EventKind::Noop);
         }
     }
+}
 
+impl SessionHandler<'_> {
     /// Ends the live and durable subscriptions of a connection that a grant denies, and returns
     /// their numbers.
     fn end_denied_subscriptions(
@@ -173,7 +186,7 @@ impl BrokerState {
             };
             check(live.number, &live.filter, group);
         }
-        let session = self.session_of(conn).and_then(|id| self.sessions.get(id));
+        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
         for (number, durable) in session.iter().flat_map(|session| session.subscriptions.iter()) {
             check(*number, &durable.filter, durable.queue().as_ref());
         }

@@ -22,6 +22,7 @@ use super::persist::target_log;
 use super::reply::reject_publish;
 use super::route::{RouteOutcome, RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::publish::delayed::accept_delayed;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
@@ -150,7 +151,15 @@ impl BrokerHandle {
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth())?;
         for publish in delayed {
-            let (ops, at_ms) = state.accept_delayed(cx, conn, publish)?;
+            let (ops, at_ms) = accept_delayed(
+                &state.connections,
+                &state.sessions,
+                &state.scheduler,
+                &state.owners,
+                cx,
+                conn,
+                publish,
+            )?;
             plan.write.ops.extend(ops);
             pending.first_due_ms = pending.first_due_ms.into_iter().chain([at_ms]).min();
         }
@@ -295,14 +304,14 @@ impl BrokerHandle {
             state.scheduler.on_stored(cx, &mut state.timers, at_ms);
         }
         let deliveries = write.deliveries.into_iter().map(|(_, one, outcome)| (one, outcome));
-        state.settle_taken(cx, conn, deliveries);
+        state.delivery_handler().settle_taken(cx, conn, deliveries);
         let message = Message::new(Address::shared(Subject::NONE), Record::default(), None);
         let reply = PendingPublish {
             reply_to: Some(write.reply_to),
             atomic: Some(AtomicRole::Reply(Box::new(result))),
             ..PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new())
         };
-        state.complete_reorder_slot(cx, conn, slot, Some(Box::new(reply)));
+        state.delivery_handler().complete_reorder_slot(cx, conn, slot, Some(Box::new(reply)));
     }
 
     /// Returns the deliveries of a failed write to their connection, and blocks or rejects it.
@@ -318,13 +327,13 @@ impl BrokerHandle {
             let orphans: Vec<_> = (write.deliveries.into_iter())
                 .filter_map(|(tag, delivery, _)| state.queues.return_delivery(conn, tag, delivery))
                 .collect();
-            state.settle_taken(
+            state.delivery_handler().settle_taken(
                 cx,
                 conn,
                 orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue)),
             );
             if let Some((slot, _)) = write.reply {
-                state.complete_reorder_slot(cx, conn, slot, None);
+                state.delivery_handler().complete_reorder_slot(cx, conn, slot, None);
             }
         }
         let (reply_to, rejection) = (Some(write.reply_to), write_error(error));

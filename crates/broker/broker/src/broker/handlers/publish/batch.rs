@@ -215,8 +215,11 @@ impl BrokerHandle {
                 self.deliver_batched(cx, &mut state, lock, publish, log, offset, &mut delivered);
             }
             if let Some(last) = delivered.last {
-                state.unwrap_or_else(|| broker.lock()).on_committed(cx, log, last);
-                self.wake_readers(cx, log, delivered.bytes - RECORD_BYTES);
+                state
+                    .unwrap_or_else(|| broker.lock())
+                    .delivery_handler()
+                    .on_committed(cx, log, last);
+                self.read_handler().wake_readers(cx, log, delivered.bytes - RECORD_BYTES);
             }
             delivered.tickets.into_iter().for_each(|ticket| self.end_write(cx, ticket));
         }
@@ -251,7 +254,7 @@ impl BrokerHandle {
             && route.live.iter().any(|target| target.mode.follows_session)
         {
             // The message can wait behind a session's backlog, which must be readable up to it.
-            state.get_or_insert_with(&lock).on_committed(cx, log, last);
+            state.get_or_insert_with(&lock).delivery_handler().on_committed(cx, log, last);
         }
         if !route.live.is_empty() || !route.groups.is_empty() {
             // A live delivery can take the lock itself.
@@ -260,7 +263,7 @@ impl BrokerHandle {
         self.deliver_live(cx, &message, &route, stored);
         if !route.sessions.is_empty() {
             let state = state.get_or_insert_with(&lock);
-            state.deliver_to_sessions(cx, &message, &route, stored, session);
+            state.delivery_handler().deliver_to_sessions(cx, &message, &route, stored, session);
             // A session that is catching up has skipped the record, and must now read it.
             state.commits.advance(log, offset);
         }

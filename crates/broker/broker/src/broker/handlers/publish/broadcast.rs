@@ -18,7 +18,8 @@ use model::subject::Subject;
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::publish::deliver::position_of;
+use crate::connections::ConnectionStates;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
@@ -30,7 +31,7 @@ use crate::routing::large::Subscriber;
 use crate::routing::router::{
     GroupMember, LiveMode, LiveTarget, Route, RouteTarget, count_receivers, matched,
 };
-use crate::sessions::SessionEvent;
+use crate::sessions::{SessionEvent, Sessions};
 
 /// The number of a publisher's undelivered messages at which its requests are suspended while
 /// broadcasts are in progress.
@@ -114,13 +115,17 @@ impl BrokerHandle {
     ) {
         let (routes, members) = self.routes_with_members(cx, pending, route);
         let mut state = self.broker.lock();
-        let position = state.position_of(cx, &pending.message, stored);
+        let position = position_of(&state.commits, cx, &pending.message, stored);
         state.commits.hold(position.log, position.offset);
         if let Some((log, offset)) = stored {
             state.commits.advance(log, offset);
         }
         let must_wait = routes.iter().any(|route| route.large.is_some())
-            || self.broadcasts.must_wait(&state.subscribers_of(&routes));
+            || self.broadcasts.must_wait(&subscribers_of(
+                &state.connections,
+                &state.sessions,
+                &routes,
+            ));
         drop(state);
         let mut queued = QueuedMessage {
             message: pending.message.clone(),
@@ -270,7 +275,9 @@ impl BrokerHandle {
         let Some(subject) = message.subject() else { return };
         cx.shared.authorizer.filter_route(subject, slice);
         if slice.epoch != cx.shared.router.epoch() {
-            self.broker.lock().retain_subscribed(subject, slice);
+            self.broker.inspect(|state| {
+                retain_subscribed(&state.connections, &state.sessions, subject, slice)
+            });
         }
     }
 
@@ -330,40 +337,45 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
-    /// Returns the listed subscribers of routes. A connection and its session are one client, so
-    /// each brings the other.
-    fn subscribers_of(&self, routes: &[Arc<Route>]) -> Vec<Subscriber> {
-        let mut all = Vec::new();
-        for route in routes {
-            all.extend(route.subscribers());
-            let sessions = route.live.iter().filter_map(|target| self.session_of(target.conn));
-            all.extend(sessions.map(Subscriber::Session));
-            let owners = route.sessions.iter().filter_map(|(id, _)| self.sessions.owner(*id));
-            all.extend(owners.map(Subscriber::from));
-        }
-        all
+/// Returns the listed subscribers of routes. A connection and its session are one client, so
+/// each brings the other.
+fn subscribers_of(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    routes: &[Arc<Route>],
+) -> Vec<Subscriber> {
+    let mut all = Vec::new();
+    for route in routes {
+        all.extend(route.subscribers());
+        let attached = route.live.iter().filter_map(|target| connections.session_of(target.conn));
+        all.extend(attached.map(Subscriber::Session));
+        let owners = route.sessions.iter().filter_map(|(id, _)| sessions.owner(*id));
+        all.extend(owners.map(Subscriber::from));
     }
+    all
+}
 
-    /// Removes the subscriptions that have ended. A new one can have the same number.
-    fn retain_subscribed(&self, subject: &Subject, slice: &mut Route) {
-        let is_match =
-            |filter: Option<&Filter>| filter.is_some_and(|filter| filter.matches(subject));
-        slice.live.retain_mut(|target| {
-            let Some(state) = self.connections.get(target.conn) else { return false };
-            let is_kept = |number| is_match(state.filter_of(number));
-            target.own.take_if(|own| !retain_numbers(own, is_kept));
-            retain_numbers(&mut target.matched, is_kept)
-        });
-        slice.sessions.retain_mut(|(id, numbers)| {
-            let Some(session) = self.sessions.get(*id) else { return false };
-            let filter_of = |number| {
-                session.subscriptions.get(&number).map(|subscription| &subscription.filter)
-            };
-            // Nothing is sent to an offline session.
-            session.owner.is_none() || retain_numbers(numbers, |number| is_match(filter_of(number)))
-        });
-    }
+/// Removes the subscriptions that have ended. A new one can have the same number.
+fn retain_subscribed(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    subject: &Subject,
+    slice: &mut Route,
+) {
+    let is_match = |filter: Option<&Filter>| filter.is_some_and(|filter| filter.matches(subject));
+    slice.live.retain_mut(|target| {
+        let Some(state) = connections.get(target.conn) else { return false };
+        let is_kept = |number| is_match(state.filter_of(number));
+        target.own.take_if(|own| !retain_numbers(own, is_kept));
+        retain_numbers(&mut target.matched, is_kept)
+    });
+    slice.sessions.retain_mut(|(id, numbers)| {
+        let Some(session) = sessions.get(*id) else { return false };
+        let filter_of =
+            |number| session.subscriptions.get(&number).map(|subscription| &subscription.filter);
+        // Nothing is sent to an offline session.
+        session.owner.is_none() || retain_numbers(numbers, |number| is_match(filter_of(number)))
+    });
 }
 
 fn target_of(member: &GroupMember) -> LiveTarget {

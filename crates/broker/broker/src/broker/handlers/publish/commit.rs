@@ -7,8 +7,8 @@ use storage::{LogId, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
 use super::republish::CommittedRecord;
+use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::message::detached;
 use crate::context::metrics::add;
@@ -99,11 +99,11 @@ impl BrokerHandle {
                 None
             }
             LogCommit::Released(log, below) => {
-                self.broker.lock().finish_release(cx, log, below);
+                self.broker.lock().transaction_handler().finish_release(cx, log, below);
                 None
             }
             LogCommit::Relayed(ack) => {
-                self.broker.lock().finish_step(cx, ack);
+                self.broker.lock().relay_handler().finish_step(cx, ack);
                 None
             }
             LogCommit::Append(pending) => {
@@ -188,22 +188,28 @@ impl BrokerHandle {
                 self.republish(cx, stream, &subject, &message.record, position);
             }
             if !pending.route.queues.is_empty() {
-                self.broker.lock().enqueue_record(cx, pending, index, view.offset, &message);
+                self.broker.lock().delivery_handler().enqueue_record(
+                    cx,
+                    pending,
+                    index,
+                    view.offset,
+                    &message,
+                );
             }
         }
         let last = pending.appended()?.last - batch.records.len() as u64;
         if is_stored {
-            self.broker.lock().on_committed(cx, pending.log, last);
+            self.broker.lock().delivery_handler().on_committed(cx, pending.log, last);
         }
         if batch.records.len() > 0 {
             return Some(batch);
         }
-        self.wake_readers(cx, pending.log, pending.batch.len());
+        self.read_handler().wake_readers(cx, pending.log, pending.batch.len());
         None
     }
 }
 
-impl BrokerState {
+impl DeliveryHandler<'_> {
     /// Adds the record at `index` of a batch to the queues that are bound to its subject.
     fn enqueue_record(
         &mut self,
@@ -231,7 +237,7 @@ impl BrokerState {
                 // The queue was full when the batch was written.
                 let options = self.queues.get(*queue).map(|queue| queue.declaration.options());
                 if options.is_some_and(|options| options.overflow == Overflow::RejectPublishDlx) {
-                    self.queues.dead_letter_rejected(cx, &mut self.timers, *queue, transient());
+                    self.queues.dead_letter_rejected(cx, self.timers, *queue, transient());
                 } else {
                     add(&cx.counters().queue_length_dropped, 1);
                 }

@@ -46,7 +46,7 @@ impl BrokerHandle {
         pending: Box<PendingPublish>,
     ) {
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
+            self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
         }
         if let Some((_, queued)) = pending.queued_record() {
             settle_duplicate(cx, &pending.durable, queued);

@@ -6,16 +6,19 @@ use storage::{Op, WriteMode};
 
 use super::due::{drop_due, is_storage_failure};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::queue::client_hash;
+use crate::connections::ConnectionStates;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table, write_error};
 use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
+use crate::limits::owners::ResourceOwners;
 use crate::request_context::RequestContext;
 use crate::routing::target::connection_hash;
-use crate::scheduler::DueSource;
 use crate::scheduler::message::DelayedMessage;
+use crate::scheduler::{DueSource, Scheduler};
+use crate::sessions::Sessions;
 use crate::will::{DueWill, remove_will_op};
 
 impl BrokerHandle {
@@ -27,7 +30,19 @@ impl BrokerHandle {
         publish: Publish,
     ) {
         let checked = self.check_delayed(cx, &publish);
-        match checked.and_then(|()| self.broker.lock().accept_delayed(cx, reply_to.conn, publish)) {
+        match checked.and_then(|()| {
+            self.broker.inspect(|state| {
+                accept_delayed(
+                    &state.connections,
+                    &state.sessions,
+                    &state.scheduler,
+                    &state.owners,
+                    cx,
+                    reply_to.conn,
+                    publish,
+                )
+            })
+        }) {
             Err(error) => cx.reject(reply_to, error),
             Ok((ops, at_ms)) => {
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
@@ -61,7 +76,12 @@ impl BrokerHandle {
         let DueWill { publish, principal, row, client } = will;
         let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
         let message = DelayedMessage { publish, principal, at_ms, is_will: true };
-        let ops = self.broker.lock().delay_ops(cx, &message, client.map(|client| client.hash));
+        let ops = delay_ops(
+            &self.broker.lock().scheduler,
+            cx,
+            &message,
+            client.map(|client| client.hash),
+        );
         let will = DueWill { publish: message.publish, principal: message.principal, row, client };
         match ops {
             Ok(mut ops) => {
@@ -79,60 +99,62 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
-    /// Returns the operations that store a client's delayed message and its session state, and the
-    /// due time.
-    pub(super) fn accept_delayed(
-        &self,
-        cx: &RequestContext<'_>,
-        conn: ConnId,
-        mut publish: Publish,
-    ) -> Result<(Vec<Op>, i64), RequestError> {
-        self.check_quotas(cx, &publish.to)?;
-        let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
-        let receipt = publish.session_state.take();
-        let principal = cx.shared.authorizer.principal(conn);
-        let message = DelayedMessage { publish, principal, at_ms, is_will: false };
-        let publisher = self.client_hash(conn).unwrap_or_else(|| connection_hash(conn));
-        let mut ops = self.delay_ops(cx, &message, Some(publisher))?;
-        if let Some((key, value)) = receipt {
-            let session = self.session_of(conn).ok_or(RequestError::NotFound)?;
-            let (table, key) = (table::SESSION_STATE, session_key(session, &key));
-            ops.push(Op::Put { table, key, value });
-        }
-        Ok((ops, at_ms))
+/// Returns the operations that store a client's delayed message and its session state, and the
+/// due time.
+pub(super) fn accept_delayed(
+    connections: &ConnectionStates,
+    sessions: &Sessions,
+    scheduler: &Scheduler,
+    owners: &ResourceOwners,
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    mut publish: Publish,
+) -> Result<(Vec<Op>, i64), RequestError> {
+    check_quotas(owners, cx, &publish.to)?;
+    let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
+    let receipt = publish.session_state.take();
+    let principal = cx.shared.authorizer.principal(conn);
+    let message = DelayedMessage { publish, principal, at_ms, is_will: false };
+    let publisher =
+        client_hash(connections, sessions, conn).unwrap_or_else(|| connection_hash(conn));
+    let mut ops = delay_ops(scheduler, cx, &message, Some(publisher))?;
+    if let Some((key, value)) = receipt {
+        let session = connections.session_of(conn).ok_or(RequestError::NotFound)?;
+        let (table, key) = (table::SESSION_STATE, session_key(session, &key));
+        ops.push(Op::Put { table, key, value });
     }
+    Ok((ops, at_ms))
+}
 
-    /// Returns the operations that add a message to the scheduler, if there is space for it.
-    fn delay_ops(
-        &self,
-        cx: &RequestContext<'_>,
-        message: &DelayedMessage,
-        publisher: Option<u64>,
-    ) -> Result<Vec<Op>, RequestError> {
-        if let Some(error) = cx.shared.resources.storage_error() {
-            return Err(error);
-        }
-        self.scheduler.insert_ops(cx, message, publisher)
+/// Returns the operations that add a message to the scheduler, if there is space for it.
+fn delay_ops(
+    scheduler: &Scheduler,
+    cx: &RequestContext<'_>,
+    message: &DelayedMessage,
+    publisher: Option<u64>,
+) -> Result<Vec<Op>, RequestError> {
+    if let Some(error) = cx.shared.resources.storage_error() {
+        return Err(error);
     }
+    scheduler.insert_ops(cx, message, publisher)
+}
 
-    /// Checks the storage quotas for a message that is published later. They are checked on
-    /// acceptance, because at the due time no client can be told of an error, and messages waiting
-    /// for quota would accumulate without limit.
-    pub(crate) fn check_quotas(
-        &self,
-        cx: &RequestContext<'_>,
-        to: &Address,
-    ) -> Result<(), RequestError> {
-        if cx.shared.resources.is_over_quota() {
-            return Err(RequestError::ResourceExhausted);
-        }
-        let target = match to {
-            Address::Subject(exchange, subject) if exchange.is_shared() => {
-                cx.shared.router.target_stream(subject)
-            }
-            Address::Subject(..) | Address::Queue(_) => None,
-        };
-        target.map_or(Ok(()), |target| self.owners.check_bytes(&target.name))
+/// Checks the storage quotas for a message that is published later. They are checked on
+/// acceptance, because at the due time no client can be told of an error, and messages waiting
+/// for quota would accumulate without limit.
+pub(crate) fn check_quotas(
+    owners: &ResourceOwners,
+    cx: &RequestContext<'_>,
+    to: &Address,
+) -> Result<(), RequestError> {
+    if cx.shared.resources.is_over_quota() {
+        return Err(RequestError::ResourceExhausted);
     }
+    let target = match to {
+        Address::Subject(exchange, subject) if exchange.is_shared() => {
+            cx.shared.router.target_stream(subject)
+        }
+        Address::Subject(..) | Address::Queue(_) => None,
+    };
+    target.map_or(Ok(()), |target| owners.check_bytes(&target.name))
 }

@@ -6,7 +6,9 @@ use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message};
 use model::record::Address;
 use storage::LogId;
 
+use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::client_hash;
 use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
 use crate::context::random::next_random;
@@ -15,6 +17,7 @@ use crate::request_context::RequestContext;
 use crate::routing::balance::BalanceStrategy;
 use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route, count_receivers};
 use crate::sessions::waiting::LogPosition;
+use crate::streams::commits::CommitOffsets;
 
 impl BrokerHandle {
     /// Delivers a message to all receivers at the moment it becomes visible. Returns `None` if it
@@ -28,13 +31,13 @@ impl BrokerHandle {
         let (log, last) = (pending.log, pending.appended().map(|appended| appended.last));
         let bytes = pending.message.record.size();
         let mut state = self.deliver_to_subscribers(cx, &pending, None);
-        let pending = state.enqueue(cx, pending);
+        let pending = state.delivery_handler().enqueue(cx, pending);
         if let Some(last) = last {
-            state.on_committed(cx, log, last);
+            state.delivery_handler().on_committed(cx, log, last);
         }
         drop(state);
         if last.is_some() {
-            self.wake_readers(cx, log, bytes);
+            self.read_handler().wake_readers(cx, log, bytes);
         }
         pending
     }
@@ -59,7 +62,13 @@ impl BrokerHandle {
         }
         let mut state = self.broker.lock();
         for route in std::iter::once(&route).chain(&pending.chained_routes) {
-            state.deliver_to_sessions(cx, message, route, stored, pending.session);
+            state.delivery_handler().deliver_to_sessions(
+                cx,
+                message,
+                route,
+                stored,
+                pending.session,
+            );
         }
         state
     }
@@ -129,7 +138,8 @@ impl BrokerHandle {
         let mut matched = self.deliver_live(cx, message, route, stored);
         if !route.sessions.is_empty() {
             let state = &mut *self.broker.lock();
-            matched += state.deliver_to_sessions(cx, message, route, stored, None);
+            matched +=
+                state.delivery_handler().deliver_to_sessions(cx, message, route, stored, None);
             if let Some((log, offset)) = stored {
                 // A session that is catching up has skipped the record, and must now read it.
                 state.commits.advance(log, offset);
@@ -185,7 +195,10 @@ impl BrokerHandle {
             let settled = persistent && mode.manual_ack;
             let delivery = Delivery { settled, ..live_delivery(message, numbers) };
             if mode.follows_session {
-                self.broker.lock().deliver_behind_session(cx, *conn, delivery, position);
+                self.broker
+                    .lock()
+                    .delivery_handler()
+                    .deliver_behind_session(cx, *conn, delivery, position);
             } else {
                 cx.sink.deliver(*conn, delivery);
             }
@@ -214,7 +227,9 @@ impl BrokerHandle {
             BalanceStrategy::RoundRobin
         };
         let random = next_random(&mut (nth as u64));
-        let key = strategy.key(random, message, |conn| self.broker.lock().client_hash(conn));
+        let key = strategy.key(random, message, |conn| {
+            self.broker.inspect(|state| client_hash(&state.connections, &state.sessions, conn))
+        });
         let paused = &cx.shared.paused;
         let member = cx.shared.member_limits.choose(|is_below_limit| {
             let choose = |include_paused: bool| {
@@ -236,7 +251,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl DeliveryHandler<'_> {
     /// Delivers a message to the durable sessions of a route, and returns their number. `from` is
     /// the session that published it.
     pub(super) fn deliver_to_sessions(
@@ -250,9 +265,9 @@ impl BrokerState {
         if route.sessions.is_empty() {
             return 0;
         }
-        let position = self.position_of(cx, message, stored);
-        self.sessions.require_catch_up(cx, &self.commits, route, position);
-        self.sessions.deliver(cx, &self.connections, message, route, position, from)
+        let position = position_of(self.commits, cx, message, stored);
+        self.sessions.require_catch_up(cx, self.commits, route, position);
+        self.sessions.deliver(cx, self.connections, message, route, position, from)
     }
 
     /// Delivers to a non-durable subscription, after the backlog of the connection's session.
@@ -263,25 +278,12 @@ impl BrokerState {
         delivery: Delivery,
         position: Option<LogPosition>,
     ) {
-        let Some(id) = self.session_of(conn) else { return cx.sink.deliver(conn, delivery) };
-        let position = position.unwrap_or_else(|| self.position_of(cx, &delivery.message, None));
+        let Some(id) = self.connections.session_of(conn) else {
+            return cx.sink.deliver(conn, delivery);
+        };
+        let position =
+            position.unwrap_or_else(|| position_of(self.commits, cx, &delivery.message, None));
         self.sessions.deliver_behind(cx, id, conn, position, delivery);
-    }
-
-    /// Returns the position of a message. An unstored one follows the default stream's records.
-    pub(super) fn position_of(
-        &self,
-        cx: &RequestContext<'_>,
-        message: &Message,
-        stored: Option<(LogId, u64)>,
-    ) -> LogPosition {
-        if let Some((log, offset)) = stored {
-            return LogPosition { log, offset, is_stored: true };
-        }
-        let default = &cx.shared.default_stream;
-        let log =
-            message.subject().map_or(default.logs[0], |subject| default.log(subject, None, None));
-        LogPosition { log, offset: self.commits.end(log), is_stored: false }
     }
 
     /// Records that the commits of a log were handled up to offset `last`.
@@ -291,6 +293,21 @@ impl BrokerState {
             self.timers.flush_soon(cx);
         }
     }
+}
+
+/// Returns the position of a message. An unstored one follows the default stream's records.
+pub(super) fn position_of(
+    commits: &CommitOffsets,
+    cx: &RequestContext<'_>,
+    message: &Message,
+    stored: Option<(LogId, u64)>,
+) -> LogPosition {
+    if let Some((log, offset)) = stored {
+        return LogPosition { log, offset, is_stored: true };
+    }
+    let default = &cx.shared.default_stream;
+    let log = message.subject().map_or(default.logs[0], |subject| default.log(subject, None, None));
+    LogPosition { log, offset: commits.end(log), is_stored: false }
 }
 
 /// Chooses an eligible member behind a link, with a probability in proportion to its weight.

@@ -10,6 +10,7 @@ use broker_api::{AttachSession, ConnId, DetachSession, Message};
 use model::record::Address;
 
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::session::will::has_will;
 use crate::broker::state::BrokerState;
 use crate::context::EventContext;
 use crate::context::message::detached;
@@ -188,11 +189,11 @@ impl BrokerHandle {
     ) {
         let mut state = self.broker.lock();
         if !state.sessions.has_scheduled_will(&attach.name) {
-            return state.attach_session(cx, reply_to, attach);
+            return state.session_handler().attach_session(cx, reply_to, attach);
         }
         let name: Box<[u8]> = Box::from(&attach.name[..]);
         state.sessions.begin_drain(&name);
-        state.attach_session(cx, reply_to, attach);
+        state.session_handler().attach_session(cx, reply_to, attach);
         state.sessions.defer_wills(&name);
         drop(state);
         self.order.add_successor(reply_to.conn, name);
@@ -210,14 +211,15 @@ impl BrokerHandle {
         let conn = reply_to.conn;
         cx.sink.flush();
         let mut state = self.broker.lock();
-        let has_will = !detach.discard_will && state.has_will(conn);
-        let session = state.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
+        let has_will = !detach.discard_will && has_will(&state.connections, &state.sessions, conn);
+        let session =
+            state.connections.session_of(conn).filter(|_| has_will || self.order.is_pending(conn));
         let Some(name) = session.and_then(|id| state.sessions.name_of(id)).map(Box::<[u8]>::from)
         else {
-            return state.detach_session(cx, reply_to, detach);
+            return state.session_handler().detach_session(cx, reply_to, detach);
         };
         state.sessions.begin_drain(&name);
-        state.detach_session(cx, reply_to, detach);
+        state.session_handler().detach_session(cx, reply_to, detach);
         state.sessions.defer_wills(&name);
         drop(state);
         self.order.add_successor(conn, name);

@@ -20,6 +20,7 @@ use super::reply::{reject_publish, reply_to_publisher};
 use super::route::{RoutedPublish, shared_route};
 use crate::auth::permissions::{describe_permission, resource_of};
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -83,7 +84,7 @@ impl BrokerHandle {
             report_queue_drops: options.report_queue_drops,
             ..PendingPublish::unstored(message, route, Vec::new())
         };
-        self.broker.lock().fill_queues(cx, &mut pending);
+        self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
         reply_to_publisher(cx, &pending, pending.request_id());
     }
 
@@ -209,7 +210,7 @@ impl BrokerHandle {
             drop(self.deliver_or_hold(cx, &pending));
         } else if pending.delivered || !has_write {
             let mut state = self.deliver_or_hold(cx, &pending);
-            let Some(delivered) = state.enqueue(cx, pending) else { return };
+            let Some(delivered) = state.delivery_handler().enqueue(cx, pending) else { return };
             pending = delivered;
         }
         if !reply_waits || !has_write {
@@ -250,13 +251,15 @@ impl BrokerHandle {
 
     /// Returns the session of a publisher.
     pub(super) fn session_of(&self, conn: Option<ConnId>) -> Option<SessionId> {
-        conn.and_then(|conn| self.broker.lock().session_of(conn))
+        conn.and_then(|conn| self.broker.lock().connections.session_of(conn))
     }
 
     /// Returns a hash that identifies a publisher. For a client with a session it is stable across
     /// reconnects.
     pub(crate) fn publisher_hash(&self, conn: ConnId) -> u64 {
-        self.broker.lock().client_hash(conn).unwrap_or_else(|| connection_hash(conn))
+        self.broker
+            .inspect(|state| client_hash(&state.connections, &state.sessions, conn))
+            .unwrap_or_else(|| connection_hash(conn))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_api::{Append, ConnId, Durability, RecordRules, Reply, RequestError, StreamDeclaration};
 use bytes::Bytes;
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use model::limits::SizeLimit;
 use model::subject::Subject;
@@ -16,13 +16,15 @@ use storage::{LogId, batch};
 use super::builder::{BatchPlacement, REFERENCES_MAX, WriteBuilder};
 use super::reply::{STREAM_SIZE_SETTING, too_large};
 use super::transaction::TransactionTarget;
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::broker::handlers::stream::filter_view::addressed_records;
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
+use crate::limits::owners::ResourceOwners;
 use crate::publish::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
@@ -109,7 +111,9 @@ impl BrokerHandle {
         }
         // The partition is resolved first, because decompression is expensive and a batch for an
         // unknown stream id has not been authorized.
-        let existing = self.broker.lock().partition_to_write(cx, &append)?;
+        let existing = self
+            .broker
+            .inspect(|state| partition_to_write(&state.catalog, &state.owners, cx, &append))?;
         if let Resolved::FilterView(filter) = &existing {
             if append.transaction.is_some() {
                 return Err(RequestError::InvalidRecord("a transaction cannot write to a view"));
@@ -163,7 +167,7 @@ impl BrokerHandle {
         let partition = match existing {
             Resolved::Partition(partition) => partition,
             Resolved::Promotable(_) | Resolved::FilterView(_) => {
-                self.broker.lock().promote_to_write(cx, conn, append)?
+                self.broker.lock().stream_handler().promote_to_write(cx, conn, append)?
             }
         };
         if partition.requires_key && checked.keyless > 0 {
@@ -211,7 +215,13 @@ impl BrokerHandle {
         if let Some(producer) = transactional {
             // Queues get the records of a transaction when it has committed.
             let mut state = self.broker.lock();
-            return state.append_transactional(cx, transaction, &producer, pending, placement);
+            return state.transaction_handler().append_transactional(
+                cx,
+                transaction,
+                &producer,
+                pending,
+                placement,
+            );
         }
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::QueueReferences), LOG_DEFAULT_MODE);
         let pending = PendingAppend { durable, ..pending };
@@ -220,47 +230,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
-    /// Resolves the log of the partition that a batch is written to.
-    fn partition_to_write(
-        &self,
-        cx: &RequestContext<'_>,
-        append: &Append,
-    ) -> Result<Resolved, RequestError> {
-        if let Some(view) = find_filter_view(&self.catalog, &append.stream) {
-            let filter = view.filters.first().cloned();
-            return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
-        }
-        match find_stream(&self.catalog, &append.stream).ok_or(RequestError::NotFound)? {
-            StreamOrView::Stream(stream)
-                if stream.internal || security::is_service_stream(&stream.name) =>
-            {
-                Err(RequestError::PermissionDenied)
-            }
-            StreamOrView::Stream(stream) => {
-                self.partition_of(&stream, append.partition).map(Resolved::Partition)
-            }
-            StreamOrView::View(_) if append.partition != 0 => Err(RequestError::NotFound),
-            StreamOrView::View(view) => {
-                let capturing = cx.shared.router.target_stream(&view.subject);
-                // A promotion would move the subject to another partition of its named views.
-                let mut named = self.catalog.filter_views().flat_map(|view| &view.filters);
-                let target = match &capturing {
-                    Some(capturing) => &**capturing,
-                    None if named.any(|filter| filter.matches(&view.subject)) => {
-                        &cx.shared.default_stream
-                    }
-                    None => return Ok(Resolved::Promotable(view.name)),
-                };
-                let log = target.log(&view.subject, None, None);
-                let stream = self.catalog.stream(&target.name).ok_or(RequestError::NotFound)?;
-                self.owners.check_bytes(&stream.name)?;
-                let partition = PartitionTarget::new(log, view.subject, stream)?;
-                Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
-            }
-        }
-    }
-
+impl StreamHandler<'_> {
     /// Promotes a view of the default stream to a stream, unless another producer already has, and
     /// returns its partition.
     ///
@@ -272,7 +242,7 @@ impl BrokerState {
         conn: ConnId,
         append: &Append,
     ) -> Result<PartitionTarget, RequestError> {
-        let name = match self.partition_to_write(cx, append)? {
+        let name = match partition_to_write(self.catalog, self.owners, cx, append)? {
             Resolved::Partition(partition) => return Ok(partition),
             Resolved::Promotable(name) => name,
             Resolved::FilterView(_) => return Err(RequestError::NotFound),
@@ -296,25 +266,64 @@ impl BrokerState {
         let mut ops = Vec::new();
         let stream = self.create_stream(cx, &declaration, &mut ops)?;
         cx.reply_after_catalog_change(ops, ReplyTo::silent(conn), Reply::Done);
-        self.partition_of(&stream, append.partition)
+        writable_partition(self.catalog, self.owners, &stream, append.partition)
     }
+}
 
-    fn partition_of(
-        &self,
-        stream: &Stream,
-        partition: u32,
-    ) -> Result<PartitionTarget, RequestError> {
-        let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
-        let subject =
-            subject_of_stream(&stream.name, Some(stream)).ok_or(RequestError::InvalidName)?;
-        self.owners.check_bytes(&stream.name)?;
-        if stream.options.no_capture && !self.is_stream_queue(&stream.name) {
-            return Err(RequestError::InvalidRecord(
-                "the stream only holds copies of other streams",
-            ));
-        }
-        PartitionTarget::new(LogId(*log), subject, stream)
+/// Resolves the log of the partition that a batch is written to.
+fn partition_to_write(
+    catalog: &Catalog,
+    owners: &ResourceOwners,
+    cx: &RequestContext<'_>,
+    append: &Append,
+) -> Result<Resolved, RequestError> {
+    if let Some(view) = find_filter_view(catalog, &append.stream) {
+        let filter = view.filters.first().cloned();
+        return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
     }
+    match find_stream(catalog, &append.stream).ok_or(RequestError::NotFound)? {
+        StreamOrView::Stream(stream)
+            if stream.internal || security::is_service_stream(&stream.name) =>
+        {
+            Err(RequestError::PermissionDenied)
+        }
+        StreamOrView::Stream(stream) => {
+            writable_partition(catalog, owners, &stream, append.partition).map(Resolved::Partition)
+        }
+        StreamOrView::View(_) if append.partition != 0 => Err(RequestError::NotFound),
+        StreamOrView::View(view) => {
+            let capturing = cx.shared.router.target_stream(&view.subject);
+            // A promotion would move the subject to another partition of its named views.
+            let mut named = catalog.filter_views().flat_map(|view| &view.filters);
+            let target = match &capturing {
+                Some(capturing) => &**capturing,
+                None if named.any(|filter| filter.matches(&view.subject)) => {
+                    &cx.shared.default_stream
+                }
+                None => return Ok(Resolved::Promotable(view.name)),
+            };
+            let log = target.log(&view.subject, None, None);
+            let stream = catalog.stream(&target.name).ok_or(RequestError::NotFound)?;
+            owners.check_bytes(&stream.name)?;
+            let partition = PartitionTarget::new(log, view.subject, stream)?;
+            Ok(Resolved::Partition(PartitionTarget { is_view: true, ..partition }))
+        }
+    }
+}
+
+fn writable_partition(
+    catalog: &Catalog,
+    owners: &ResourceOwners,
+    stream: &Stream,
+    partition: u32,
+) -> Result<PartitionTarget, RequestError> {
+    let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
+    let subject = subject_of_stream(&stream.name, Some(stream)).ok_or(RequestError::InvalidName)?;
+    owners.check_bytes(&stream.name)?;
+    if stream.options.no_capture && !is_stream_queue(catalog, &stream.name) {
+        return Err(RequestError::InvalidRecord("the stream only holds copies of other streams"));
+    }
+    PartitionTarget::new(LogId(*log), subject, stream)
 }
 
 /// Returns the limits for a client's batch. They also bound the memory that every later reader of

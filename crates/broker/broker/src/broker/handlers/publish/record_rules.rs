@@ -16,8 +16,9 @@ use storage::compression::Codec;
 
 use super::reply::{STREAM_SIZE_SETTING, too_large};
 use crate::auth::permissions::describe_permission;
+use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::coordinators::Coordinators;
 use crate::request_context::RequestContext;
 use crate::routing::target::TargetStream;
 use crate::streams::registry::stream_name;
@@ -27,18 +28,19 @@ const SCHEMA_NAME_BYTES_MAX: usize = 255;
 const NO_REGISTRY: RequestError =
     RequestError::InvalidRecord("this build of the server has no schema registry");
 
-impl BrokerState {
-    /// Adds the defaults that a stream inherits to its settings, and validates them.
-    pub(crate) fn complete_retention(&self, retention: &mut Retention) -> Result<(), RequestError> {
-        self.coordinators.apply_stream_defaults(retention);
-        if let Some(schema) = retention.rules.as_ref().and_then(|rules| rules.schema.as_ref()) {
-            self.coordinators.schemas().ok_or(NO_REGISTRY)?;
-            if !(1..=SCHEMA_NAME_BYTES_MAX).contains(&schema.len()) {
-                return Err(RequestError::InvalidRecord("a schema subject has 1 to 255 bytes"));
-            }
+/// Adds the defaults that a stream inherits to its settings, and validates them.
+pub(crate) fn complete_retention(
+    coordinators: &Coordinators,
+    retention: &mut Retention,
+) -> Result<(), RequestError> {
+    coordinators.apply_stream_defaults(retention);
+    if let Some(schema) = retention.rules.as_ref().and_then(|rules| rules.schema.as_ref()) {
+        coordinators.schemas().ok_or(NO_REGISTRY)?;
+        if !(1..=SCHEMA_NAME_BYTES_MAX).contains(&schema.len()) {
+            return Err(RequestError::InvalidRecord("a schema subject has 1 to 255 bytes"));
         }
-        if retention.is_valid() { Ok(()) } else { Err(RequestError::InvalidNumber) }
     }
+    if retention.is_valid() { Ok(()) } else { Err(RequestError::InvalidNumber) }
 }
 
 impl BrokerHandle {
@@ -105,6 +107,29 @@ impl BrokerHandle {
         Ok(bytes)
     }
 
+    fn check_payloads(
+        &self,
+        cx: &RequestContext<'_>,
+        schema: &str,
+        payloads: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), RequestError> {
+        static THROTTLE: LogThrottle = LogThrottle::new(10);
+        let registry = self.schemas().ok_or(NO_REGISTRY)?;
+        let checked =
+            payloads.into_iter().try_for_each(|payload| registry.validate(schema, &payload));
+        checked.map_err(|reason| {
+            if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+                tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
+            }
+            RequestError::InvalidRecord(match registry.has_schema(schema) {
+                true => "the payload does not conform to the stream's schema",
+                false => "the stream requires a schema that is not registered",
+            })
+        })
+    }
+}
+
+impl PermissionHandler<'_> {
     /// Checks that a client can describe a schema that it newly requires on a stream, because the
     /// stream's rejections reveal it.
     pub(crate) fn check_required_schema(
@@ -127,27 +152,6 @@ impl BrokerHandle {
             true => Ok(()),
             false => Err(describe_permission((action, kind, name))),
         }
-    }
-
-    fn check_payloads(
-        &self,
-        cx: &RequestContext<'_>,
-        schema: &str,
-        payloads: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(), RequestError> {
-        static THROTTLE: LogThrottle = LogThrottle::new(10);
-        let registry = self.schemas().ok_or(NO_REGISTRY)?;
-        let checked =
-            payloads.into_iter().try_for_each(|payload| registry.validate(schema, &payload));
-        checked.map_err(|reason| {
-            if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-                tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
-            }
-            RequestError::InvalidRecord(match registry.has_schema(schema) {
-                true => "the payload does not conform to the stream's schema",
-                false => "the stream requires a schema that is not registered",
-            })
-        })
     }
 }
 

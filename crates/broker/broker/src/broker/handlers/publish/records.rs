@@ -11,7 +11,7 @@ use broker_api::{
     Written, WrittenRecord,
 };
 use bytes::Bytes;
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::record::{Address, Record};
 use security::{Action, Permissions};
@@ -25,9 +25,10 @@ use super::republish::CommittedRecord;
 use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::auth::denies;
 use crate::auth::permissions::{describe_permission, resource_of};
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::queue::select_queues;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -64,28 +65,7 @@ struct Destination {
     stream: Arc<TargetStream>,
 }
 
-impl BrokerState {
-    fn partition_log(&self, target: &PartitionRef) -> Result<(&Stream, LogId), RequestError> {
-        let name = stream_name(&self.catalog, &target.stream).filter(|name| *name != SPOOL);
-        let stream = name.and_then(|name| self.catalog.stream(name));
-        let stream = stream.ok_or(RequestError::NotFound)?;
-        let log = stream.logs.get(target.partition as usize).ok_or(RequestError::NotFound)?;
-        Ok((stream, LogId(*log)))
-    }
-
-    fn destination(&self, target: &PartitionRef) -> Result<Destination, RequestError> {
-        let (stream, log) = self.partition_log(target)?;
-        let partition = TargetPartition {
-            name: stream.name.clone(),
-            id: stream.id,
-            partition: target.partition,
-            partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
-            is_default: stream.internal,
-            options: None,
-        };
-        Ok(Destination { log, partition, stream: Arc::new(target_stream_of(stream)) })
-    }
-
+impl StreamHandler<'_> {
     /// Reserves a checkpoint, if there is memory for it.
     fn begin_checkpoint(
         &mut self,
@@ -95,13 +75,41 @@ impl BrokerState {
     ) -> Result<CheckpointWrite, RequestError> {
         let write = self.checkpoints.begin_write(cx.engine(), log, checkpoint)?;
         if write.growth > 0
-            && let Err(error) = self.admit(cx, Lifetime::Shared, ROW_BYTES + write.growth)
+            && let Err(error) =
+                self.admission().admit(cx, Lifetime::Shared, ROW_BYTES + write.growth)
         {
             self.checkpoints.end_write(&write);
             return Err(error);
         }
         Ok(write)
     }
+}
+
+fn partition_log<'a>(
+    catalog: &'a Catalog,
+    target: &PartitionRef,
+) -> Result<(&'a Stream, LogId), RequestError> {
+    let name = stream_name(catalog, &target.stream).filter(|name| *name != SPOOL);
+    let stream = name.and_then(|name| catalog.stream(name));
+    let stream = stream.ok_or(RequestError::NotFound)?;
+    let log = stream.logs.get(target.partition as usize).ok_or(RequestError::NotFound)?;
+    Ok((stream, LogId(*log)))
+}
+
+fn write_destination(
+    catalog: &Catalog,
+    target: &PartitionRef,
+) -> Result<Destination, RequestError> {
+    let (stream, log) = partition_log(catalog, target)?;
+    let partition = TargetPartition {
+        name: stream.name.clone(),
+        id: stream.id,
+        partition: target.partition,
+        partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
+        is_default: stream.internal,
+        options: None,
+    };
+    Ok(Destination { log, partition, stream: Arc::new(target_stream_of(stream)) })
 }
 
 impl BrokerHandle {
@@ -118,14 +126,18 @@ impl BrokerHandle {
         self.check_written_schedules(cx, permissions, records)?;
         match &write.target {
             WriteTarget::Copy { partition, .. } => {
-                self.check_stream(permissions, Action::Publish, &partition.stream)?;
+                self.permission_handler().check_stream(
+                    permissions,
+                    Action::Publish,
+                    &partition.stream,
+                )?;
                 let check =
                     |new: &NewRecord| denies::check_address(permissions, Action::Publish, &new.to);
                 records.iter().try_for_each(check)
             }
-            WriteTarget::Publish(Some(partition)) if records.is_empty() => {
-                self.check_stream(permissions, Action::Publish, &partition.stream)
-            }
+            WriteTarget::Publish(Some(partition)) if records.is_empty() => self
+                .permission_handler()
+                .check_stream(permissions, Action::Publish, &partition.stream),
             WriteTarget::Publish(_) => records.iter().try_for_each(|new| {
                 check_publish_address(permissions, &new.to)?;
                 if !denies::restricts_routes(permissions) {
@@ -143,7 +155,7 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         read: &ReadCheckpoint,
     ) {
-        let log = self.broker.lock().partition_log(&read.partition).map(|(_, log)| log);
+        let log = partition_log(&self.broker.lock().catalog, &read.partition).map(|(_, log)| log);
         let log = match log {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
@@ -204,7 +216,7 @@ impl BrokerHandle {
             .find(|(_, partition_log)| **partition_log == log)
             .map_or(0, |(at, _)| at);
         let stream = broker_api::StreamRef::Name(stream.name.clone());
-        self.broker.lock().destination(&PartitionRef { stream, partition })
+        write_destination(&self.broker.lock().catalog, &PartitionRef { stream, partition })
     }
 
     /// Executes a write. `retries` is the number of times that it was submitted before.
@@ -236,7 +248,7 @@ impl BrokerHandle {
         let WriteRecords { target, records, checkpoint } = write;
         let to = match (&target, records.first()) {
             (WriteTarget::Copy { partition, .. } | WriteTarget::Publish(Some(partition)), _) => {
-                self.broker.lock().destination(partition)?
+                write_destination(&self.broker.lock().catalog, partition)?
             }
             (WriteTarget::Publish(None), Some(first)) => {
                 let record = Record { key: first.record.key.clone(), ..Record::default() };
@@ -269,9 +281,9 @@ impl BrokerHandle {
                 cx.sink.count_routed(conn, count, 0);
             }
         }
-        let reserved = checkpoint
-            .as_ref()
-            .map(|checkpoint| self.broker.lock().begin_checkpoint(cx, to.log, checkpoint));
+        let reserved = checkpoint.as_ref().map(|checkpoint| {
+            self.broker.lock().stream_handler().begin_checkpoint(cx, to.log, checkpoint)
+        });
         let reserved = reserved.transpose()?;
         if let Some((row, checkpoint)) = reserved.as_ref().zip(checkpoint.as_ref()) {
             write.ops.extend(row.ops(cx.engine(), checkpoint));
@@ -308,7 +320,9 @@ impl BrokerHandle {
         let (queues, chained_routes) = resolve_header_bindings(&route, &[], Some(&message.record));
         let targets = match queues.is_empty() {
             true => QueueTargets::default(),
-            false => self.broker.lock().select_queues(cx, &queues, &mut message)?,
+            false => self.broker.inspect(|state| {
+                select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
+            })?,
         };
         if targets.rejected {
             return Err(RequestError::Limit("messages per queue"));
@@ -413,8 +427,8 @@ impl BrokerHandle {
         let log = copied.log;
         let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
         if let Some((_, last)) = stored.clone().next_back() {
-            self.broker.lock().on_committed(cx, log, last.base);
-            self.wake_readers(cx, log, copied.bytes);
+            self.broker.lock().delivery_handler().on_committed(cx, log, last.base);
+            self.read_handler().wake_readers(cx, log, copied.bytes);
         }
         for (message, appended) in stored {
             let Some(subject) = message.subject() else { continue };

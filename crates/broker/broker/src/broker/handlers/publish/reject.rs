@@ -9,13 +9,12 @@ use super::persist::target_log;
 use super::reply::reject_publish;
 use super::route::{RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::{add, set};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::limits::LimitEvent;
-use crate::limits::blocked::{BYTES_MAX, SHARE};
+use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
@@ -23,15 +22,13 @@ use crate::request_context::RequestContext;
 /// Maximum number of publishes retried per event-loop iteration.
 const BURST: usize = 256;
 
-impl BrokerState {
-    /// Drops the blocked publishes of a closed connection. They were not acknowledged, so the
-    /// client sends them again if it needs the guarantee.
-    pub(crate) fn drop_blocked(&mut self, cx: &RequestContext<'_>, conn: ConnId) {
-        let dropped = self.blocked.remove_connection(conn);
-        if dropped > 0 {
-            add(&cx.shared.counters.publishes_rejected, dropped);
-            set(&cx.shared.counters.publishes_blocked, self.blocked.len());
-        }
+/// Drops the blocked publishes of a closed connection. They were not acknowledged, so the
+/// client sends them again if it needs the guarantee.
+pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'_>, conn: ConnId) {
+    let dropped = blocked.remove_connection(conn);
+    if dropped > 0 {
+        add(&cx.shared.counters.publishes_rejected, dropped);
+        set(&cx.shared.counters.publishes_blocked, blocked.len());
     }
 }
 
@@ -216,7 +213,7 @@ impl BrokerHandle {
             }
         }
         if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
+            self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
         }
     }
 

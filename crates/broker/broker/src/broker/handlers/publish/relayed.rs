@@ -14,6 +14,7 @@ use storage::batch;
 use super::builder::{BatchPlacement, Placement, WriteBuilder};
 use super::route::{RoutedPublish, resolve_header_bindings, shared_route};
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::select_queues;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::fan_out::LogCommit;
@@ -113,7 +114,9 @@ impl BrokerHandle {
             }
             let mut targets = match queues.is_empty() {
                 true => QueueTargets::default(),
-                false => self.broker.lock().select_queues(cx, &queues, &mut message)?,
+                false => self.broker.inspect(|state| {
+                    select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
+                })?,
             };
             targets.accepted.retain(|target| plan.is_stored || !target.queue.is_durable());
             detach(&mut message);

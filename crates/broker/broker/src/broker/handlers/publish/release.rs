@@ -10,8 +10,8 @@ use storage::{LogId, ReadError, WriteMode};
 
 use super::builder::WriteBuilder;
 use super::commit::receivers;
+use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
 use crate::publish::fan_out::LogCommit;
@@ -23,7 +23,7 @@ use crate::streams::StreamEvent;
 use crate::streams::transactions::{ReleaseStep, STEP_BYTES, cursor_op, read_step};
 
 impl BrokerHandle {
-    /// Begins a step that [`BrokerState::schedule_release`] has scheduled.
+    /// Begins a step that [`TransactionHandler::schedule_release`] has scheduled.
     pub(crate) fn release(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
         let (subject, mut offsets) = match self.broker.lock().transactions.logs.get(&log) {
             Some(withheld) => (withheld.subject.clone(), withheld.offsets.clone()),
@@ -50,7 +50,7 @@ impl BrokerHandle {
         step: Option<ReleaseStep>,
     ) {
         let Some(ReleaseStep { batches, first, mut next }) = step else {
-            return self.broker.lock().suspend_release(log);
+            return self.broker.lock().transaction_handler().suspend_release(log);
         };
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Release), WriteMode::Durable);
         for batch in batches {
@@ -84,7 +84,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TransactionHandler<'_> {
     /// Schedules the next step of a log's release, or stops withholding if no record is left.
     pub(super) fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
         let withheld = self.transactions.logs.get_mut(&log);

@@ -3,7 +3,7 @@
 use broker_api::ConnId;
 
 use super::reply::reply_to_publisher;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::DeliveryHandler;
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::event::EventKind;
@@ -16,7 +16,7 @@ use crate::routing::router::count_receivers;
 /// Maximum number of reordered messages that enter their queues per event-loop iteration.
 const REORDER_RELEASE_MAX: usize = 256;
 
-impl BrokerState {
+impl DeliveryHandler<'_> {
     /// Puts a message into its queues. Returns `None` if it goes through the reorder buffer
     /// instead.
     pub(super) fn enqueue(
@@ -104,7 +104,7 @@ impl BrokerState {
         for queue in &pending.dead_lettered {
             self.queues.dead_letter_rejected(
                 cx,
-                &mut self.timers,
+                self.timers,
                 *queue,
                 QueueEntry::transient(message.clone(), 0),
             );

@@ -14,6 +14,7 @@ use super::reply::reject_publish;
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::queue::select_or_spill;
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::message::{detach, detached_address, remove_reply_address, replies_to_inbox};
@@ -127,7 +128,16 @@ impl BrokerHandle {
                 // A stored message waits for its commit, which must not delay subscribers.
                 let can_spill = !message.record.is_persistent()
                     && count_receivers(&route, &chained_routes, 0) == 0;
-                self.broker.lock().select_or_spill(cx, &queues, &mut message, can_spill)
+                self.broker.inspect(|state| {
+                    select_or_spill(
+                        &state.queues,
+                        &state.reorder,
+                        cx,
+                        &queues,
+                        &mut message,
+                        can_spill,
+                    )
+                })
             }
         };
         let targets = match targets {

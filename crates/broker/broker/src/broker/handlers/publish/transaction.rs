@@ -13,8 +13,8 @@ use catalog::Stream;
 use storage::{BatchKind, LogId, Op, Producer, ProducerStatus, SubmitError, WriteMode, batch};
 
 use super::builder::{BatchPlacement, WriteBuilder};
+use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
@@ -43,28 +43,32 @@ impl BrokerHandle {
             pending.appended().filter(|appended| !appended.duplicate).map(|appended| appended.last);
         let mut state = self.broker.lock();
         if let Some(last) = stored {
-            state.on_committed(cx, pending.log, last);
+            state.delivery_handler().on_committed(cx, pending.log, last);
         }
         if let AppendRole::Marker(producer_id) = pending.role {
             let is_done = matches!(pending.result, Ok(_) | Err(SubmitError::NoLog(_)));
-            state.on_marker_written(cx, producer_id, is_done.then_some(pending.log));
+            state.transaction_handler().on_marker_written(
+                cx,
+                producer_id,
+                is_done.then_some(pending.log),
+            );
         } else if let Some(withheld) = state.transactions.logs.get_mut(&pending.log) {
             withheld.in_flight -= 1;
             withheld.has_cursor |= pending.result.is_ok();
             withheld.offsets.end = withheld.offsets.end.max(stored.map_or(0, |last| last + 1));
         }
-        state.schedule_release(cx, pending.log);
+        state.transaction_handler().schedule_release(cx, pending.log);
         drop(state);
         if stored.is_some() {
             // A marker can make any number of bytes readable.
             let bytes =
                 if pending.role == AppendRole::Withheld { pending.batch.len() } else { 1 << 30 };
-            self.wake_readers(cx, pending.log, bytes);
+            self.read_handler().wake_readers(cx, pending.log, bytes);
         }
     }
 }
 
-impl BrokerState {
+impl TransactionHandler<'_> {
     /// Submits a transactional batch, if its coordinator admits it.
     pub(super) fn append_transactional(
         &mut self,
@@ -117,11 +121,11 @@ impl BrokerState {
         let invalid = |reason| Reply::Error(RequestError::InvalidRecord(reason));
         let (transaction, stream, partition) =
             target.ok_or_else(|| invalid("a transactional batch needs a transactional id"))?;
-        let stream = stream_name(&self.catalog, &stream).and_then(|name| self.catalog.stream(name));
+        let stream = stream_name(self.catalog, &stream).and_then(|name| self.catalog.stream(name));
         let name = &stream.filter(|stream| supports_transactions(stream)).ok_or_else(|| invalid(
             "transactions need a stream without a subject transform, a limit on the number of records, discard=new or retention by consumption"
         ))?.name.clone();
-        let available = self.available_memory(cx, reply_to.conn);
+        let available = self.admission().available_memory(cx, reply_to.conn);
         self.coordinators.set_available_memory(available);
         let part = TransactionPart {
             producer_id: producer.id,
@@ -129,7 +133,7 @@ impl BrokerState {
             stream: name,
             partition,
         };
-        self.coordinators.admit_batch(cx, &mut self.timers, &transaction, part)
+        self.coordinators.admit_batch(cx, self.timers, &transaction, part)
     }
 
     /// Keeps the records of a log from its sessions, from the start of `offsets` on.
@@ -186,7 +190,7 @@ impl BrokerState {
                 },
                 1,
             );
-            return self.coordinators.on_transaction_ended(cx, &mut self.timers, &end);
+            return self.coordinators.on_transaction_ended(cx, self.timers, &end);
         };
         let (id, epoch) = (end.producer_id, end.epoch);
         let kind = if end.is_commit { BatchKind::Commit } else { BatchKind::Abort };
@@ -217,7 +221,7 @@ impl BrokerState {
         producer_id: i64,
         done: Option<LogId>,
     ) {
-        let transactions = &mut self.transactions;
+        let transactions = &mut *self.transactions;
         let Some(logs) = transactions.producers.get_mut(&producer_id) else { return };
         if let Some(log) = done {
             logs.remove(&log);
@@ -276,7 +280,7 @@ impl BrokerState {
                 }
             }
         }
-        self.coordinators.start(cx.now.instant, &mut self.timers);
+        self.coordinators.start(cx.now.instant, self.timers);
     }
 }
 

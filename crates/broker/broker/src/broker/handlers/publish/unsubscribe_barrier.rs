@@ -10,6 +10,7 @@ use broker_api::ConnId;
 
 use super::broadcast::charge;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::access::admission::account_request;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
 use crate::event::BroadcastEvent;
@@ -49,9 +50,10 @@ impl BrokerHandle {
     fn execute_delayed_unsubscribe(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         let Some((reply_to, number)) = self.unsubscribing.remove(&conn) else { return };
         let mut state = self.broker.lock();
-        let before = state.state_memory(cx);
-        state.unsubscribe(cx, reply_to, number);
-        state.account_request(cx, conn, before);
+        let before = state.admission().memory.total(cx);
+        state.session_handler().unsubscribe(cx, reply_to, number);
+        let after = state.admission().memory;
+        account_request(&mut state.connections, cx, conn, before, after);
         drop(state);
         cx.sink.suspend_requests(conn, self.suspended.contains(&conn));
     }
@@ -99,7 +101,8 @@ impl BrokerHandle {
             return false;
         }
         let mut subscribers = vec![Subscriber::from(conn)];
-        subscribers.extend(self.broker.lock().session_of(conn).map(Subscriber::Session));
+        subscribers
+            .extend(self.broker.lock().connections.session_of(conn).map(Subscriber::Session));
         self.broadcasts.has_receiver(&subscribers, None)
     }
 }

@@ -179,7 +179,9 @@ impl BrokerHandle {
             (WriteEffect::Release { log, next }, Ok(_)) => {
                 self.on_log_commits(cx, records.chain([LogCommit::Released(log, next)]))
             }
-            (WriteEffect::Release { log, .. }, Err(_)) => self.broker.lock().suspend_release(log),
+            (WriteEffect::Release { log, .. }, Err(_)) => {
+                self.broker.lock().transaction_handler().suspend_release(log)
+            }
             (WriteEffect::Relay(step), result) => {
                 // The acknowledgement follows the deliveries, so a slow fan-out slows the sender.
                 let ack = self.on_step_stored(cx, &step, result);
@@ -192,7 +194,7 @@ impl BrokerHandle {
     fn abandon(&mut self, cx: &mut RequestContext<'_>, mut records: Vec<PendingRecord>) {
         for publish in records.iter_mut().filter_map(|record| record.commit.as_publish()) {
             if let Some((conn, slot)) = publish.conn().zip(publish.reorder_slot) {
-                self.broker.lock().complete_reorder_slot(cx, conn, slot, None);
+                self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
             }
             if let Some(ticket) = publish.ticket {
                 self.end_write(cx, ticket);

@@ -20,6 +20,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::{
     RoutedPublish, resolve_header_bindings, shared_route,
 };
+use crate::broker::handlers::queue::select_queues;
 use crate::context::EventContext;
 use crate::context::message::detach;
 use crate::context::metrics::add;
@@ -108,7 +109,7 @@ impl BrokerHandle {
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
                 });
             }
-            state.select_queues(cx, &queues, &mut copy)
+            select_queues(&state.queues, &state.reorder, cx, &queues, &mut copy)
         };
         let Ok(targets) = targets else {
             let state = &mut *self.broker.lock();

@@ -2,14 +2,15 @@
 
 use broker_api::{ConnId, Reply, RequestError, Settle, Settlement};
 
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::DeliveryHandler;
 use crate::context::Context;
 use crate::context::ids::QueueId;
+use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::queues::clients::UnackedDelivery;
 use crate::request_context::RequestContext;
 
-impl BrokerState {
+impl DeliveryHandler<'_> {
     /// Settles deliveries of queues and the attached session.
     pub(crate) fn settle(
         &mut self,
@@ -25,13 +26,13 @@ impl BrokerState {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
                     touched.push(unacked.queue);
-                    self.queues.settle_one(cx, &mut self.timers, unacked, settle.outcome);
+                    self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
                 None => session_tags.push(tag),
             }
         }
         if !session_tags.is_empty() {
-            let (session, outcome) = (self.session_of(conn), settle.outcome);
+            let (session, outcome) = (self.connections.session_of(conn), settle.outcome);
             let Self { sessions, timers, connections, commits, .. } = self;
             unknown |= !session.is_some_and(|id| {
                 let all = sessions.settle(cx, timers, commits, id, &session_tags, outcome);
@@ -58,7 +59,7 @@ impl BrokerState {
         for (delivery, outcome) in deliveries {
             touched.push(delivery.queue);
             has_requeued |= outcome != Settlement::Ack;
-            self.queues.settle_one(cx, &mut self.timers, delivery, outcome);
+            self.queues.settle_one(cx, self.timers, delivery, outcome);
         }
         self.after_settle(cx, conn, touched, has_requeued);
     }
@@ -75,7 +76,7 @@ impl BrokerState {
             touched.sort_unstable();
             touched.dedup();
             for queue in std::mem::take(&mut touched) {
-                self.queues.after_requeue(cx, &mut self.timers, &self.connections, queue);
+                self.queues.after_requeue(cx, self.timers, self.connections, queue);
             }
         }
         // Freed prefetch capacity can be used by any queue that this connection consumes.
@@ -85,11 +86,11 @@ impl BrokerState {
         if touched.len() > 1 {
             // The queues may share one prefetch window, which the first would fill. Start at a
             // random one.
-            let first = self.random() % touched.len() as u64;
+            let first = next_random(self.random) % touched.len() as u64;
             touched.rotate_left(usize::try_from(first).unwrap_or(0));
         }
         for queue in touched {
-            self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
+            self.queues.dispatch(cx, self.timers, self.connections, queue);
         }
     }
 }

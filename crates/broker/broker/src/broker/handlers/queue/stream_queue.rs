@@ -12,7 +12,7 @@ use broker_api::{
     StreamRef,
 };
 use bytes::Bytes;
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
 use model::render;
@@ -20,9 +20,10 @@ use model::subject::Subject;
 use security::{Action, Permissions};
 use storage::{LogId, Op};
 
+use crate::broker::borrow::{PermissionHandler, StreamHandler};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::RoutedPublish;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::stream::register_capture;
 use crate::context::message::detach;
 use crate::publish::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
@@ -33,12 +34,7 @@ use crate::routing::router::Route;
 use crate::routing::target::{is_queue_stream, subject_of_stream, target_stream_of};
 use crate::streams::registry::store_stream;
 
-impl BrokerState {
-    /// Returns `true` if the named queue is a stream queue.
-    pub(crate) fn is_stream_queue(&self, name: &[u8]) -> bool {
-        self.catalog.queue(name).is_some_and(|queue| queue.declaration.options().is_stream)
-    }
-
+impl StreamHandler<'_> {
     /// Creates the stream of a new stream queue, with the `effective` limits. An existing stream
     /// gets only the limits that the queue declares, because no others were authorized.
     pub(super) fn attach_stream(
@@ -118,37 +114,46 @@ impl BrokerState {
             return ops;
         }
         let stream = Stream { retention, ..old.clone() };
-        store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
-        Self::register_capture(cx, &stream);
-        self.consumers.configure_stream(cx, &mut self.timers, &stream);
+        store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
+        register_capture(cx, &stream);
+        self.consumers.configure_stream(cx, self.timers, &stream);
         self.start_expiry(cx, &stream.name);
         ops
     }
+}
 
-    /// Adds the records of the stream to the status of a stream queue. Other replies are unchanged.
-    pub(super) fn with_stream_length(&self, cx: &RequestContext<'_>, mut reply: Reply) -> Reply {
-        if let Reply::Queue(status) | Reply::Declared(Declared::Queue(status)) = &mut reply
-            && status.declaration.options().is_stream
-        {
-            status.ready += self.stream_length(cx, &status.declaration.name);
-        }
-        reply
-    }
+/// Returns `true` if the named queue is a stream queue.
+pub(crate) fn is_stream_queue(catalog: &Catalog, name: &[u8]) -> bool {
+    catalog.queue(name).is_some_and(|queue| queue.declaration.options().is_stream)
+}
 
-    /// Returns the number of records in the named stream.
-    pub(super) fn stream_length(&self, cx: &RequestContext<'_>, name: &[u8]) -> u64 {
-        let logs = self.catalog.stream(name).into_iter().flat_map(|stream| &stream.logs);
-        logs.filter_map(|log| cx.shared.shards.bounds(&*cx.shared.engine, LogId(*log)))
-            .map(|bounds| bounds.records)
-            .sum()
+/// Adds the records of the stream to the status of a stream queue. Other replies are unchanged.
+pub(super) fn with_stream_length(
+    catalog: &Catalog,
+    cx: &RequestContext<'_>,
+    mut reply: Reply,
+) -> Reply {
+    if let Reply::Queue(status) | Reply::Declared(Declared::Queue(status)) = &mut reply
+        && status.declaration.options().is_stream
+    {
+        status.ready += stream_length(catalog, cx, &status.declaration.name);
     }
+    reply
+}
+
+/// Returns the number of records in the named stream.
+pub(super) fn stream_length(catalog: &Catalog, cx: &RequestContext<'_>, name: &[u8]) -> u64 {
+    let logs = catalog.stream(name).into_iter().flat_map(|stream| &stream.logs);
+    logs.filter_map(|log| cx.shared.shards.bounds(&*cx.shared.engine, LogId(*log)))
+        .map(|bounds| bounds.records)
+        .sum()
 }
 
 fn has_limits(options: &QueueOptions) -> bool {
     options.max_age_ms.is_some() || options.max_bytes.is_some()
 }
 
-impl BrokerHandle {
+impl PermissionHandler<'_> {
     /// Checks that the creator of a stream queue can write to its stream, and can create or alter
     /// the stream if the declaration does so.
     pub(crate) fn check_declare_stream_queue(
@@ -156,7 +161,7 @@ impl BrokerHandle {
         permissions: &Permissions,
         queue: &QueueDeclaration,
     ) -> Result<(), String> {
-        if !queue.options().is_stream || self.broker.lock().is_stream_queue(&queue.name) {
+        if !queue.options().is_stream || is_stream_queue(&self.broker.lock().catalog, &queue.name) {
             return Ok(());
         }
         let exists = self.broker.lock().catalog.stream(&queue.name).is_some();
@@ -176,12 +181,14 @@ impl BrokerHandle {
         action: Action,
         name: &Bytes,
     ) -> Result<(), String> {
-        if !self.broker.lock().is_stream_queue(name) {
+        if !is_stream_queue(&self.broker.lock().catalog, name) {
             return Ok(());
         }
         self.check_stream(permissions, action, &StreamRef::Name(name.clone()))
     }
+}
 
+impl BrokerHandle {
     /// Returns the route of a batch that is appended to a log under a subject. It is empty for the
     /// stream of a stream queue.
     pub(crate) fn append_route(

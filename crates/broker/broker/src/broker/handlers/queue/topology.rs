@@ -9,8 +9,10 @@ use catalog::memory::{binding_memory, detach_binding, detach_exchange, exchange_
 use storage::Op;
 
 use crate::auth::creators::RouteKey;
+use crate::broker::borrow::{QueueHandler, TopologyHandler};
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::queue::stream_queue::{is_stream_queue, stream_length};
+use crate::broker::handlers::sharding::relay::demand::confirm_binding;
 use crate::cleanup::CleanupTask;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
@@ -24,7 +26,7 @@ use crate::routing::router::{
     EXCHANGE_STEPS, QUEUE_STEPS, RouteTarget, SubjectRouter, index_memory,
 };
 
-impl BrokerState {
+impl TopologyHandler<'_> {
     pub(crate) fn declare(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -32,11 +34,82 @@ impl BrokerState {
         declare: Declare,
     ) {
         match declare {
-            Declare::Exchange(exchange) => self.declare_exchange(cx, reply_to, exchange),
+            Declare::Exchange(exchange) => {
+                self.queue_handler().declare_exchange(cx, reply_to, exchange)
+            }
             Declare::Queue(queue) => self.declare_queue(cx, reply_to, queue),
         }
     }
 
+    pub(crate) fn delete(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        delete: Delete,
+    ) {
+        let conn = reply_to.conn;
+        match delete {
+            Delete::Exchange { name, if_unused } => {
+                let Some(exchange) = self.catalog.exchange(&name) else {
+                    return cx.reject(reply_to, RequestError::NotFound);
+                };
+                if exchange.builtin {
+                    return cx.reject(reply_to, RequestError::Reserved);
+                }
+                let source = exchange_named(&name);
+                if if_unused && self.catalog.bindings_from(source).next().is_some() {
+                    return cx.reject(reply_to, RequestError::InUse);
+                }
+                if self.queue_handler().shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
+                    let rest = Delete::Exchange { name, if_unused: false };
+                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+                }
+                let mut changes = Vec::new();
+                let bindings = self.queue_handler().take_exchange(cx, &name, &mut changes);
+                let mut ops = catalog_ops(changes);
+                ops.extend(self.queue_handler().unbind(cx, &bindings));
+                cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
+            }
+            Delete::Queue { name, if_unused, if_empty } => {
+                let id = match self.queues.usable(conn, &name) {
+                    Ok(id) => id,
+                    Err(error) => return cx.reject(reply_to, error),
+                };
+                let queue = self.queues.get(id).expect("usable");
+                if if_unused && queue.consumers() > 0 {
+                    return cx.reject(reply_to, RequestError::InUse);
+                }
+                let has_records = || {
+                    is_stream_queue(self.catalog, &name)
+                        && stream_length(self.catalog, cx, &name) > 0
+                };
+                if if_empty && (!queue.is_empty() || has_records()) {
+                    return cx.reject(reply_to, RequestError::NotEmpty);
+                }
+                if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {
+                    // The queue is deleted with its stream.
+                    return self.stream_handler().delete_stream(
+                        cx,
+                        reply_to,
+                        &StreamRef::Name(name),
+                    );
+                }
+                if self.queue_handler().shed_bindings(cx, &BindTarget::Queue(name.clone())) {
+                    let rest = Delete::Queue { name, if_unused: false, if_empty: false };
+                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+                }
+                let (count, ops) = self.queue_handler().take_queue(cx, &name);
+                cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));
+            }
+            Delete::ExclusiveQueues => {
+                self.queue_handler().remove_exclusive_queues(cx, conn);
+                cx.reply(reply_to, Reply::Deleted(0));
+            }
+        }
+    }
+}
+
+impl QueueHandler<'_> {
     fn declare_exchange(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -46,7 +119,7 @@ impl BrokerState {
         let existing = self.catalog.exchange(&exchange.name).cloned();
         let is_new = existing.is_none();
         let bytes = 2 * exchange_memory(&exchange) + ROW_BYTES;
-        if is_new && let Err(error) = self.admit(cx, Lifetime::Shared, bytes) {
+        if is_new && let Err(error) = self.admission().admit(cx, Lifetime::Shared, bytes) {
             return cx.reject(reply_to, error);
         }
         detach_exchange(&mut exchange);
@@ -74,9 +147,9 @@ impl BrokerState {
         let Some(options) = &exchange.options else { return Ok(()) };
         let id = exchange_named(&exchange.name);
         for binding in implicit_bindings(&id, options) {
-            self.admit(cx, Lifetime::Shared, index_memory(&binding.filter))?;
+            self.admission().admit(cx, Lifetime::Shared, index_memory(&binding.filter))?;
             let entry = CostEntry::routed(&binding.filter, EXCHANGE_STEPS);
-            self.admit_route(cx, &binding.source, entry, Some(&binding.target))?;
+            self.admission().admit_route(cx, &binding.source, entry, Some(&binding.target))?;
         }
         cx.shared.router.update(|router| router.set_exchange_options(&id, options));
         Ok(())
@@ -117,12 +190,12 @@ impl BrokerState {
         let (key, durable) = (RouteKey::binding(&binding), binding.durable);
         let (source, filter) = (binding.source.clone(), binding.filter.clone());
         let is_new = self.add_binding(cx, binding, &mut changes);
-        self.start_relays(cx, reply_to.conn, &source, &filter);
+        self.relay_handler().start_relays(cx, reply_to.conn, &source, &filter);
         let mut ops = missing_rows(cx, is_new, changes);
         if is_new || !ops.is_empty() {
             self.creators.record(&cx.shared.authorizer, reply_to.conn, key, durable, &mut ops);
         }
-        self.confirm_binding(cx, reply_to, ops);
+        confirm_binding(self.confirmations, cx, reply_to, ops);
     }
 
     /// Removes a binding for a client, unless its queue is exclusive to another connection.
@@ -160,10 +233,14 @@ impl BrokerState {
         };
         // The key and the value of a row both contain the identity.
         let row = ROW_BYTES + 2 * binding.identity.len() + binding.filter.memory();
-        self.admit(cx, lifetime, binding_memory(binding) + index_memory(&binding.filter) + row)?;
+        self.admission().admit(
+            cx,
+            lifetime,
+            binding_memory(binding) + index_memory(&binding.filter) + row,
+        )?;
         let steps = steps + binding.headers.as_ref().map_or(0, condition_steps);
         let entry = CostEntry::routed(&binding.filter, steps);
-        self.admit_route(cx, &binding.source, entry, next_hop.as_ref())
+        self.admission().admit_route(cx, &binding.source, entry, next_hop.as_ref())
     }
 
     /// Returns the bindings to a queue or an exchange, followed by those from the exchange.
@@ -251,67 +328,6 @@ impl BrokerState {
         let (id, options) = (exchange_named(name), ExchangeOptions::default());
         cx.shared.router.update(|router| router.set_exchange_options(&id, &options));
         self.bindings_of(&BindTarget::Exchange(Bytes::copy_from_slice(name))).cloned().collect()
-    }
-
-    pub(crate) fn delete(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        delete: Delete,
-    ) {
-        let conn = reply_to.conn;
-        match delete {
-            Delete::Exchange { name, if_unused } => {
-                let Some(exchange) = self.catalog.exchange(&name) else {
-                    return cx.reject(reply_to, RequestError::NotFound);
-                };
-                if exchange.builtin {
-                    return cx.reject(reply_to, RequestError::Reserved);
-                }
-                let source = exchange_named(&name);
-                if if_unused && self.catalog.bindings_from(source).next().is_some() {
-                    return cx.reject(reply_to, RequestError::InUse);
-                }
-                if self.shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
-                    let rest = Delete::Exchange { name, if_unused: false };
-                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
-                }
-                let mut changes = Vec::new();
-                let bindings = self.take_exchange(cx, &name, &mut changes);
-                let mut ops = catalog_ops(changes);
-                ops.extend(self.unbind(cx, &bindings));
-                cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
-            }
-            Delete::Queue { name, if_unused, if_empty } => {
-                let id = match self.queues.usable(conn, &name) {
-                    Ok(id) => id,
-                    Err(error) => return cx.reject(reply_to, error),
-                };
-                let queue = self.queues.get(id).expect("usable");
-                if if_unused && queue.consumers() > 0 {
-                    return cx.reject(reply_to, RequestError::InUse);
-                }
-                let has_records =
-                    || self.is_stream_queue(&name) && self.stream_length(cx, &name) > 0;
-                if if_empty && (!queue.is_empty() || has_records()) {
-                    return cx.reject(reply_to, RequestError::NotEmpty);
-                }
-                if self.is_stream_queue(&name) && self.catalog.stream(&name).is_some() {
-                    // The queue is deleted with its stream.
-                    return self.delete_stream(cx, reply_to, &StreamRef::Name(name));
-                }
-                if self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
-                    let rest = Delete::Queue { name, if_unused: false, if_empty: false };
-                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
-                }
-                let (count, ops) = self.take_queue(cx, &name);
-                cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));
-            }
-            Delete::ExclusiveQueues => {
-                self.remove_exclusive_queues(cx, conn);
-                cx.reply(reply_to, Reply::Deleted(0));
-            }
-        }
     }
 }
 

@@ -2,6 +2,9 @@
 
 use broker_api::{ConnId, DetachSession};
 
+use crate::broker::borrow::DeliveryHandler;
+use crate::broker::handlers::publish::reject::drop_blocked;
+use crate::broker::handlers::session::leaf_link::close_link;
 use crate::broker::state::BrokerState;
 use crate::context::ids::QueueId;
 use crate::request_context::RequestContext;
@@ -12,15 +15,15 @@ impl BrokerState {
     /// Removes all state of a closed connection.
     pub(crate) fn on_disconnect(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         // Detach the session first, so that it keeps the deliveries that must not be requeued.
-        self.detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
-        self.close_link(cx, conn);
-        self.remove_consumers(cx, conn);
+        self.session_handler().detach_session(cx, ReplyTo::silent(conn), DetachSession::default());
+        close_link(cx, conn);
+        self.queue_handler().remove_consumers(cx, conn);
         self.consumers.on_connection_ready(cx, conn);
         self.coordinators.on_disconnect(cx, &mut self.timers, conn);
         self.id_archive.remove_connection(conn);
         self.fetches.remove_connection(conn, &mut self.timers);
         self.tail_readers.remove_connection(conn);
-        self.drop_blocked(cx, conn);
+        drop_blocked(&mut self.blocked, cx, conn);
         self.confirmations.remove_connection(conn);
         if let Some(claiming) = self.connections.get(conn).and_then(|c| c.pending_session()) {
             self.sessions.remove_waiting(claiming, conn);
@@ -31,10 +34,12 @@ impl BrokerState {
         if state.is_paused() {
             cx.shared.paused.set(conn, false);
         }
-        self.unroute_connection(cx, state.into_subscriptions());
-        self.account_memory(cx);
+        self.session_handler().unroute_connection(cx, state.into_subscriptions());
+        self.admission().account_memory(cx);
     }
+}
 
+impl DeliveryHandler<'_> {
     pub(crate) fn set_paused(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, paused: bool) {
         let Some(state) = self.connections.get_mut(conn) else { return };
         state.set_paused(paused);
@@ -45,12 +50,12 @@ impl BrokerState {
         let session = state.session();
         let queues: Vec<QueueId> = self.queues.consumers_of(conn).map(|(_, queue)| queue).collect();
         for queue in queues {
-            self.queues.dispatch(cx, &mut self.timers, &self.connections, queue);
+            self.queues.dispatch(cx, self.timers, self.connections, queue);
         }
         self.consumers.on_connection_ready(cx, conn);
         self.retained.schedule(cx, conn);
         if let Some(session) = session {
-            self.sessions.resume(cx, &self.connections, session);
+            self.sessions.resume(cx, self.connections, session);
         }
     }
 

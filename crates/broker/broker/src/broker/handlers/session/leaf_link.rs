@@ -10,10 +10,10 @@ use security::{Action, Permissions, ResourceKind};
 
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::symbols;
+use crate::broker::borrow::SessionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::access::authorize::check_subscribe_request;
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
@@ -28,25 +28,13 @@ impl BrokerHandle {
     #[inline]
     pub(crate) fn announce_interest(&self, cx: &mut RequestContext<'_>) {
         if cx.shared.router.has_interest_changes() {
-            self.broker.lock().announce_interest(cx);
+            announce_interest(cx);
         }
         crate::broker::handlers::sharding::direct_route::announce_revocations(cx);
     }
 }
 
-impl BrokerState {
-    /// Tells the links of changed interest. The state lock ensures that a subscription is announced
-    /// by its own worker, and so before the next message of its client.
-    pub(crate) fn announce_interest(&self, cx: &mut RequestContext<'_>) {
-        if !cx.shared.router.has_interest_changes() {
-            return;
-        }
-        let changes = cx.shared.router.with_interest(|table| table.take_changes());
-        for (conn, changes) in changes.unwrap_or_default() {
-            cx.sink.notice(conn, Notice::Interest(Box::new(changes)));
-        }
-    }
-
+impl SessionHandler<'_> {
     /// Executes a request of a link.
     pub(crate) fn leaf_link_request(
         &mut self,
@@ -62,7 +50,7 @@ impl BrokerState {
             LeafLinkRequest::Flush => Ok(Reply::Done),
         };
         match result {
-            Ok(reply) => self.reply_after_relays(cx, reply_to, reply),
+            Ok(reply) => self.confirmation_handler().reply_after_relays(cx, reply_to, reply),
             Err(error) => cx.reject(reply_to, error),
         }
     }
@@ -85,30 +73,23 @@ impl BrokerState {
         if has_subscriptions || router.read().interest().is_some_and(|table| table.contains(conn)) {
             return Err(RequestError::Exists);
         }
-        self.admit(cx, Lifetime::Connection, open.name.len())?;
+        self.admission().admit(cx, Lifetime::Connection, open.name.len())?;
         let user = authorizer.user(conn).unwrap_or_default();
         let stale = router.read().interest().and_then(|table| table.find(&user, &open.name));
         if let Some(stale) = stale {
             // Its connection may be dead, so it must get no more messages from now on.
-            self.close_link(cx, stale);
+            close_link(cx, stale);
             let state = self.connections.get_mut(stale);
             let subscriptions = state.map(|state| state.take_subscriptions()).unwrap_or_default();
             self.unroute_connection(cx, subscriptions);
             cx.sink.notice(stale, Notice::SessionTakenOver);
         }
-        self.announce_interest(cx);
+        announce_interest(cx);
         self.connections.register(conn);
         let permissions = authorizer.permissions(conn);
         let mut opened = router.open_link(conn, user, permissions, open, may_publish);
         opened.tenant = cx.shared.tenant.to_string();
         Ok(Reply::LinkOpened(Box::new(opened)))
-    }
-
-    /// Ends the announcements to a connection, if it is a link.
-    pub(crate) fn close_link(&self, cx: &RequestContext<'_>, conn: ConnId) {
-        if cx.shared.router.is_link(conn) {
-            cx.shared.router.with_interest(|table| table.close(conn));
-        }
     }
 
     fn subscribe_link(
@@ -151,8 +132,27 @@ impl BrokerState {
         let replaced = self.take_subscription(cx, conn, number).unwrap_or_default();
         self.connections.update_overlap(conn, |cost| cost.add(CostEntry::counted(filter)));
         self.subscribe_weighted(cx, conn, weight.max(1), &subscribe, filter, &replaced.routes);
-        self.start_relays(cx, conn, exchange, filter);
+        self.relay_handler().start_relays(cx, conn, exchange, filter);
         Ok(Reply::Subscribed)
+    }
+}
+
+/// Tells the links of changed interest. The state lock ensures that a subscription is announced
+/// by its own worker, and so before the next message of its client.
+pub(crate) fn announce_interest(cx: &mut RequestContext<'_>) {
+    if !cx.shared.router.has_interest_changes() {
+        return;
+    }
+    let changes = cx.shared.router.with_interest(|table| table.take_changes());
+    for (conn, changes) in changes.unwrap_or_default() {
+        cx.sink.notice(conn, Notice::Interest(Box::new(changes)));
+    }
+}
+
+/// Ends the announcements to a connection, if it is a link.
+pub(crate) fn close_link(cx: &RequestContext<'_>, conn: ConnId) {
+    if cx.shared.router.is_link(conn) {
+        cx.shared.router.with_interest(|table| table.close(conn));
     }
 }
 

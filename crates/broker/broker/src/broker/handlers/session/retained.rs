@@ -5,8 +5,8 @@ use std::sync::Arc;
 use broker_api::{ConnId, Message};
 use model::record::Address;
 
+use crate::broker::borrow::ConfirmationHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::request_context::RequestContext;
 use crate::retained::delivery::RetainedDelivery;
 use crate::retained::store::WITHOUT_ROW;
@@ -23,7 +23,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl ConfirmationHandler<'_> {
     /// Starts delivering retained messages to a subscription, after the connection's other pending
     /// deliveries.
     pub(crate) fn deliver_retained(

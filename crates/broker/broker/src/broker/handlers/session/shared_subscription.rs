@@ -9,7 +9,7 @@ use model::filter::Filter;
 use model::record::Exchange;
 use storage::Op;
 
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::SessionHandler;
 use crate::context::tables::catalog_ops;
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
@@ -19,7 +19,7 @@ use crate::routing::groups::{
 
 use crate::context::sink::ReplyTo;
 
-impl BrokerState {
+impl SessionHandler<'_> {
     /// Returns the name of the queue that a subscription consumes from, if it needs one.
     pub(crate) fn queue_for(&self, subscribe: &Subscribe, filter: &Filter) -> Option<Bytes> {
         let group = subscribe.group.as_ref()?;
@@ -65,9 +65,9 @@ impl BrokerState {
             durable: true,
             weight: 1,
         };
-        self.check_queue_limits(cx, &declaration, is_permanent)?;
-        self.admit_binding(cx, &binding)?;
-        self.create_queue(cx, declaration, None, ops);
+        self.queue_handler().check_queue_limits(cx, &declaration, is_permanent)?;
+        self.queue_handler().admit_binding(cx, &binding)?;
+        self.queue_handler().create_queue(cx, declaration, None, ops);
         if is_permanent {
             self.owners.record(
                 &cx.shared.authorizer,
@@ -79,7 +79,7 @@ impl BrokerState {
             );
         }
         let mut changes = Vec::new();
-        self.add_binding(cx, binding, &mut changes);
+        self.queue_handler().add_binding(cx, binding, &mut changes);
         ops.extend(catalog_ops(changes));
         // Existing live members become consumers of the queue.
 
@@ -102,8 +102,11 @@ impl BrokerState {
         number: u32,
         queue: Bytes,
     ) {
-        let window =
-            self.session_of(conn).and_then(|id| self.sessions.get(id)).map_or(1, |s| s.window());
+        let window = self
+            .connections
+            .session_of(conn)
+            .and_then(|id| self.sessions.get(id))
+            .map_or(1, |s| s.window());
         self.connections.register(conn);
         self.queues.ensure_prefetch(conn, SHARE_WINDOW, window);
         let consume = Consume {
@@ -114,7 +117,7 @@ impl BrokerState {
             priority: 0,
             prefetch_ids: vec![SHARE_WINDOW],
         };
-        self.consume(cx, ReplyTo::silent(conn), consume);
+        self.queue_handler().consume(cx, ReplyTo::silent(conn), consume);
     }
 
     /// Turns the members of a shared subscription back into live members after its queue could not
@@ -123,7 +126,7 @@ impl BrokerState {
         let queue = self.queues.id(name).filter(|_| is_deleted_when_unused(name));
         let Some((queue, filter)) = queue.zip(shared_queue_filter(name)) else { return };
         for (conn, number) in self.queues.members_of(queue) {
-            self.cancel(cx, conn, number);
+            self.queue_handler().cancel(cx, conn, number);
             let subscribe = Subscribe {
                 number,
                 exchange: Exchange::SHARED,
@@ -145,7 +148,7 @@ impl BrokerState {
         if self.groups.remove_durable(queue)
             && let Some(id) = self.queues.id(queue)
         {
-            self.on_consumer_left(cx, id);
+            self.queue_handler().on_consumer_left(cx, id);
         }
     }
 }

@@ -6,8 +6,9 @@ use model::filter::Filter;
 use model::record::Exchange;
 use storage::{LogId, Op, WriteMode};
 
+use crate::broker::borrow::SessionHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
 use crate::connections::{ActiveSubscription, ConnectionStates};
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
@@ -42,7 +43,7 @@ pub(crate) struct ReplacedSubscription {
     durable: Option<StoredSubscription>,
 }
 
-impl BrokerState {
+impl SessionHandler<'_> {
     /// Reserves a filter for a subscription. Returns `false` if another subscription has it.
     fn reserve_exclusive(
         &mut self,
@@ -76,7 +77,7 @@ impl BrokerState {
         let quota = cx.shared.authorizer.quota(conn).subscriptions;
         let limit = quota.and_then(|quota| quota.try_into().ok()).unwrap_or(limit);
         let state = self.connections.get(conn);
-        let owned = self.session_of(conn);
+        let owned = self.connections.session_of(conn);
         let count = state.map_or(0, |state| state.subscriptions().len())
             + owned.map_or(0, |id| self.sessions.subscriptions(id));
         if is_new && count >= limit {
@@ -107,14 +108,18 @@ impl BrokerState {
             // Each log can need a new cursor, and the subscription and the cursors have rows.
             let own = subscription_memory(filter, group.as_ref(), options_blob.len(), logs);
             let cursors = logs * (CURSOR_BYTES + ROW_BYTES);
-            self.admit(cx, Lifetime::Shared, routed + 2 * own + cursors)?;
+            self.admission().admit(cx, Lifetime::Shared, routed + 2 * own + cursors)?;
         } else {
             let key = group.as_ref().map(|group| group_key(group, filter).len());
-            self.admit(cx, Lifetime::Connection, routed + live_subscription_memory(filter, key))?;
+            self.admission().admit(
+                cx,
+                Lifetime::Connection,
+                routed + live_subscription_memory(filter, key),
+            )?;
         }
         // The limits for a queue are checked when it is created.
         if queue.is_none() {
-            self.admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
+            self.admission().admit_route(cx, exchange, CostEntry::routed(filter, 0), None)?;
             self.admit_overlap(cx, conn, count, filter)?;
         }
         Ok(())
@@ -127,7 +132,7 @@ impl BrokerState {
         subscribe: Subscribe,
     ) {
         let conn = reply_to.conn;
-        let owned = self.session_of(conn);
+        let owned = self.connections.session_of(conn);
         let number = subscribe.number;
         let durable_owner = owned.filter(|id| self.sessions.has_subscription(*id, number));
         let is_new = durable_owner.is_none()
@@ -186,7 +191,7 @@ impl BrokerState {
                 0
             }
         };
-        self.start_relays(cx, conn, &exchange, &filter);
+        self.relay_handler().start_relays(cx, conn, &exchange, &filter);
         let retained = wants_retained.then(|| {
             Box::new(RetainedDelivery { conn, number, exchange, filter, mark, after: None })
         });
@@ -209,9 +214,19 @@ impl BrokerState {
         reply_to: ReplyTo,
         retained: Option<Box<RetainedDelivery>>,
     ) {
-        let due = self.wait_for_relays(cx, reply_to, EventKind::Subscribed { reply_to, retained });
+        let due = wait_for_relays(
+            self.confirmations,
+            cx,
+            reply_to,
+            EventKind::Subscribed { reply_to, retained },
+        );
         let Some(EventKind::Subscribed { retained, .. }) = due else { return };
-        self.reply_after_revocations(cx, reply_to, Reply::Subscribed, retained);
+        self.confirmation_handler().reply_after_revocations(
+            cx,
+            reply_to,
+            Reply::Subscribed,
+            retained,
+        );
     }
 
     pub(crate) fn subscribe_live(
@@ -239,8 +254,10 @@ impl BrokerState {
         self.leave_groups(cx, replaced);
         let target = match &subscribe.group {
             None => {
-                let follows_session =
-                    self.session_of(conn).is_some_and(|id| self.sessions.subscriptions(id) > 0);
+                let follows_session = self
+                    .connections
+                    .session_of(conn)
+                    .is_some_and(|id| self.sessions.subscriptions(id) > 0);
                 let mode = LiveMode { manual_ack: subscribe.manual_ack, follows_session };
                 RouteTarget::Live { conn, number, no_local, mode }
             }
@@ -310,7 +327,7 @@ impl BrokerState {
             ops.push(Op::Put { table: table::SUBSCRIPTIONS, key, value });
         }
         let is_shared = subscription.group.is_some();
-        self.sessions.add_subscription(&self.commits, id, number, subscription, is_new, ops);
+        self.sessions.add_subscription(self.commits, id, number, subscription, is_new, ops);
         if self.sessions.subscriptions(id) == 1
             && let Some(owner) = self.sessions.get(id).and_then(|session| session.owner)
             && let Some(connection) = self.connections.get_mut(owner)
@@ -373,10 +390,11 @@ impl BrokerState {
         let active = self.connections.get_mut(conn).and_then(|c| c.remove_subscription(number));
         let consumes = self.queues.has_consumer(conn, number);
         if consumes {
-            self.cancel(cx, conn, number);
+            self.queue_handler().cancel(cx, conn, number);
         }
 
         let durable = self
+            .connections
             .session_of(conn)
             .and_then(|id| Some((id, self.sessions.remove_subscription(id, number)?)));
         let found = active.is_some() || consumes || durable.is_some();
@@ -404,7 +422,8 @@ impl BrokerState {
         cx.shared.authorizer.release_inbox(conn, number);
         if let Some(removed_ones) = &removed_ones {
             self.unroute(cx, &removed_ones.routes);
-            let session = self.session_of(conn).filter(|_| removed_ones.durable.is_some());
+            let session =
+                self.connections.session_of(conn).filter(|_| removed_ones.durable.is_some());
             ops.extend(session.map(|id| remove_subscription_op(id, number)));
         }
         let is_member =
@@ -415,38 +434,23 @@ impl BrokerState {
         match request_id {
             Some(request_id) if left && ops.is_empty() => {
                 let barrier = EventKind::LeaveBarrier { conn, request_id, hops: 0 };
-                if self.wait_for_revocations(cx, conn, barrier).is_some() {
+                if self.confirmation_handler().wait_for_revocations(cx, conn, barrier).is_some() {
                     cx.reply_after_barrier(conn, request_id, 0);
                 }
             }
             Some(_) if removed_ones.is_some() && ops.is_empty() => {
-                self.reply_after_revocations(cx, reply_to, Reply::Done, None);
+                self.confirmation_handler().reply_after_revocations(
+                    cx,
+                    reply_to,
+                    Reply::Done,
+                    None,
+                );
             }
             _ if removed_ones.is_some() || was_tailing => {
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
             }
             _ => cx.reject(reply_to, RequestError::NotFound),
         }
-    }
-
-    /// Limits the number of further messages for a live member of a group.
-    pub(crate) fn limit_subscription(
-        &self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        number: u32,
-        remaining: u64,
-    ) {
-        let active = self.connections.get(reply_to.conn).and_then(|c| c.subscription(number));
-        if let Some(ActiveSubscription { exchange, filter, target, .. }) = active
-            && let RouteTarget::Member { member, .. } = target
-        {
-            cx.shared.member_limits.set(*member, remaining);
-            if cx.shared.router.has_direct_routes() {
-                cx.shared.router.with_direct(|routes| routes.on_change(exchange, filter));
-            }
-        }
-        cx.reply(reply_to, Reply::Done);
     }
 
     /// Removes subscriptions from the router.
@@ -468,6 +472,26 @@ impl BrokerState {
             }
         }
     }
+}
+
+/// Limits the number of further messages for a live member of a group.
+pub(crate) fn limit_subscription(
+    connections: &ConnectionStates,
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    number: u32,
+    remaining: u64,
+) {
+    let active = connections.get(reply_to.conn).and_then(|c| c.subscription(number));
+    if let Some(ActiveSubscription { exchange, filter, target, .. }) = active
+        && let RouteTarget::Member { member, .. } = target
+    {
+        cx.shared.member_limits.set(*member, remaining);
+        if cx.shared.router.has_direct_routes() {
+            cx.shared.router.with_direct(|routes| routes.on_change(exchange, filter));
+        }
+    }
+    cx.reply(reply_to, Reply::Done);
 }
 
 /// Returns `true` if the subscription that reserved an exclusive filter still exists.

@@ -8,16 +8,19 @@ use security::Action;
 use storage::Op;
 
 use crate::auth::permissions::{describe_permission, resource_of};
+use crate::broker::borrow::SessionHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::publish::delayed::check_quotas;
+use crate::connections::ConnectionStates;
 use crate::context::ids::SessionId;
 use crate::context::message::detach_publish;
 use crate::context::metrics::add;
 use crate::request_context::RequestContext;
 use crate::scheduler::message::DelayedMessage;
+use crate::sessions::Sessions;
 use crate::will::{SessionWill, WillState, remove_will_op};
 
-impl BrokerState {
+impl SessionHandler<'_> {
     /// Checks the will of an attach request. It is dropped if the scope of the client's credential
     /// does not allow it, because later checks see only the permissions of the user.
     pub(super) fn admit_will(
@@ -36,7 +39,7 @@ impl BrokerState {
             *slot = None;
             return Ok(());
         }
-        self.admit(cx, Lifetime::Connection, will_bytes(&will.publish))?;
+        self.admission().admit(cx, Lifetime::Connection, will_bytes(&will.publish))?;
         detach_publish(&mut will.publish);
         Ok(())
     }
@@ -56,7 +59,7 @@ impl BrokerState {
     ) {
         let broker_api::Will { delay_ms, publish } = will;
         let can_store = cx.shared.resources.storage_error().is_none()
-            && self.can_keep(cx, will_bytes(&publish) + name.len());
+            && self.admission().can_keep(cx, will_bytes(&publish) + name.len());
         if !can_store {
             log_unstored(cx, name);
         }
@@ -72,7 +75,7 @@ impl BrokerState {
         };
         ops.extend(will.put_op(id, name, &cx.shared.authorizer));
         self.sessions.replace_will(id, Some(Box::new(will)));
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
     }
 
     /// Schedules or discards the will of a connection that has detached. Returns the removal of its
@@ -93,7 +96,7 @@ impl BrokerState {
         let delay_ms = session.cap_will_delay(will.delay_ms()?);
         let Publish { to, record, .. } = &will.will.publish;
         let is_stored = record.retain || record.guarantee > DeliveryGuarantee::AtMostOnce;
-        let is_over_quota = is_stored && self.check_quotas(cx, to).is_err();
+        let is_over_quota = is_stored && check_quotas(self.owners, cx, to).is_err();
         let mut removal = None;
         if delay_ms == 0 {
             // Without its row, the will is subject to the quotas and is not retried.
@@ -101,7 +104,7 @@ impl BrokerState {
         } else if is_over_quota {
             add(&cx.shared.counters.publishes_rejected, 1);
             return will.row.map(remove_will_op);
-        } else if self.can_keep(cx, will_bytes(&will.will.publish)) {
+        } else if self.admission().can_keep(cx, will_bytes(&will.will.publish)) {
             will.row.get_or_insert_with(|| self.sessions.allocate_id());
         } else {
             add(&cx.shared.counters.session_states_discarded, 1);
@@ -116,11 +119,11 @@ impl BrokerState {
         }
         removal
     }
+}
 
-    /// Returns `true` if a connection is attached to a session and has a will.
-    pub(crate) fn has_will(&self, conn: ConnId) -> bool {
-        self.session_of(conn).is_some_and(|id| self.sessions.has_connected_will(id))
-    }
+/// Returns `true` if a connection is attached to a session and has a will.
+pub(crate) fn has_will(connections: &ConnectionStates, sessions: &Sessions, conn: ConnId) -> bool {
+    connections.session_of(conn).is_some_and(|id| sessions.has_connected_will(id))
 }
 
 /// Estimates the memory of a will and its row in bytes.

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use catalog::{Stream, StreamRow};
 use storage::{LogId, Op, WriteBatch, WriteMode};
 
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
 use crate::context::write_scope::CrossScopeWrite;
@@ -63,7 +63,10 @@ impl BrokerHandle {
         for (tables, version) in deletions.into_iter().chain([(others, version)]) {
             // A write that puts a row cannot overtake earlier ones, which its version confirms too.
             let mut ops = vec![Op::UseReserve, row_op(table::NODE, b"catalog_copy", Some(b"1"))];
-            if !tables.into_iter().all(|rows| state.copy_rows(cx, rows, &mut ops, &mut stored)) {
+            if !tables
+                .into_iter()
+                .all(|rows| state.stream_handler().copy_rows(cx, rows, &mut ops, &mut stored))
+            {
                 tracing::error!(
                     shard = %shard_channel.peer,
                     "failed to decode the catalog of another shard; run the same version on all nodes"
@@ -78,11 +81,11 @@ impl BrokerHandle {
         }
         for name in stored {
             if let Some(stream) = state.catalog.stream(&name).cloned() {
-                state.activate_stream(cx, &stream);
-                state.announce_partitions(cx, &stream.logs);
+                state.stream_handler().activate_stream(cx, &stream);
+                state.stream_handler().announce_partitions(cx, &stream.logs);
             }
         }
-        state.account_memory(cx);
+        state.admission().account_memory(cx);
     }
 
     /// Sends changed schemas to the hosts, and replies when they have applied them.
@@ -127,7 +130,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl StreamHandler<'_> {
     /// Applies the rows of one table. Returns `false` if a row cannot be decoded. `stored` receives the
     /// names of new and changed streams, which must be activated after their write is submitted.
     fn copy_rows(
@@ -181,7 +184,7 @@ impl BrokerState {
         row: Option<StreamRow>,
         ops: &mut Vec<Op>,
     ) -> Option<Bytes> {
-        let old = StreamRow::find(&self.catalog, key);
+        let old = StreamRow::find(self.catalog, key);
         // A host has internal streams of its own.
         if matches!(&old, Some(StreamRow::Stream(stream)) if stream.internal) {
             return None;
@@ -197,7 +200,7 @@ impl BrokerState {
             return None;
         }
         if old.is_none_or(|old| old.id() != row.id())
-            && let Some(other) = StreamRow::named(&self.catalog, row.name())
+            && let Some(other) = StreamRow::named(self.catalog, row.name())
         {
             self.remove_entry(cx, other, ops);
         }
@@ -254,7 +257,7 @@ impl BrokerState {
     /// Deletes what this host stores of a deleted stream or view. A repetition has no effect.
     fn delete_records(&mut self, cx: &mut RequestContext<'_>, row: StreamRow, ops: &mut Vec<Op>) {
         let current =
-            StreamRow::find(&self.catalog, &row.key()).filter(|current| current.id() == row.id());
+            StreamRow::find(self.catalog, &row.key()).filter(|current| current.id() == row.id());
         match (current, row) {
             (Some(StreamRow::Stream(stream)), _) => {
                 self.take_stream(cx, &StreamOrView::Stream(stream), ops);

@@ -14,9 +14,9 @@ use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
 use crate::auth::authorizer::AffectedConnections;
+use crate::broker::borrow::ConfirmationHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::records::check_publish_address;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
@@ -171,7 +171,7 @@ impl BrokerHandle {
         let conns: Vec<_> = receivers.by_conn.keys().copied().collect();
         let limits @ (max_message_bytes, max_headers) = message_limits(cx);
         cx.shared.router.with_direct(|routes| routes.set_grant(publisher, &conns, limits));
-        self.broker.lock().account_memory(cx);
+        self.broker.lock().admission().account_memory(cx);
         let grant = DirectGrant {
             receivers: u16::try_from(conns.len()).unwrap_or(u16::MAX),
             targets,
@@ -228,7 +228,7 @@ impl BrokerHandle {
         while let Some((_, worker, event)) = state.after_revocations.pop_front_if(is_due) {
             cx.post(worker, event);
         }
-        state.account_memory(cx);
+        state.admission().account_memory(cx);
     }
 
     /// Revokes the routes of this worker's publishers if the permissions of any connection have
@@ -240,7 +240,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl ConfirmationHandler<'_> {
     /// Sends a reply, and then retained messages, once the revoked direct routes are closed. Every
     /// later message then takes the change into account that the request has made.
     pub(crate) fn reply_after_revocations(

@@ -7,6 +7,7 @@ use broker_api::{
     AccessRequest, AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId,
     Spread, StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
 };
+use catalog::Catalog;
 use model::record::{Address, Record};
 use storage::LogId;
 
@@ -14,7 +15,6 @@ use crate::auth::denies;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize::reject_denied;
 use crate::broker::handlers::publish::persist::{can_be_stored, partition_of};
-use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::request_context::RequestContext;
@@ -115,17 +115,20 @@ impl BrokerHandle {
                 let is_append = matches!(request, Request::Write(WriteRequest::Append(_)));
                 match is_append && find_filter_view(&state.catalog, &stream).is_some() {
                     true => own,
-                    false => state.shard_of(cx, &stream, partition),
+                    false => shard_of_partition(&mut state.catalog, cx, &stream, partition),
                 }
             }
             Destination::Address(to, key) => self.shard_of_record(cx, to, key, None),
             Destination::Several(Spread::Read(read)) => {
                 let mut state = self.broker.lock();
-                let all = read.items.iter().map(|it| state.shard_of(cx, &it.stream, it.partition));
+                let all = read
+                    .items
+                    .iter()
+                    .map(|it| shard_of_partition(&mut state.catalog, cx, &it.stream, it.partition));
                 first_other(all, own)
             }
             Destination::Several(Spread::Tail(tail)) => {
-                self.broker.lock().shard_of_tail(cx, conn, tail)
+                shard_of_tail(&mut self.broker.lock().catalog, cx, conn, tail)
             }
             Destination::Login
             | Destination::Receiver
@@ -184,59 +187,71 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
-    /// Returns the shard of a partition. The home answers for one that does not exist.
-    fn shard_of(&mut self, cx: &RequestContext<'_>, stream: &StreamRef, partition: u32) -> ShardId {
-        let shards = &cx.shared.shards;
-        let Some(name) = stream_name(&self.catalog, stream) else { return shards.home() };
-        if let Some(stream) = self.catalog.stream(name).or_else(|| self.catalog.filter_view(name)) {
-            let log = stream.logs.get(partition as usize);
-            return log.map_or(shards.home(), |log| shards.shard_of(LogId(*log)));
-        }
-        let Some(view) = self.catalog.view(name).filter(|_| partition == 0).cloned() else {
-            return shards.home();
-        };
-        let log = PartitionSource::of_view(&cx.shared.router, view.clone()).log();
-        if shards.is_relay_log(log) && self.catalog.is_listed(name) {
-            // A listed view has no row, so the other shard does not know it yet.
-            let mut changes = Vec::new();
-            self.catalog.add_view(catalog::View { log: log.0, ..view }, &mut changes);
-            cx.reply_after_catalog_change(catalog_ops(changes), ReplyTo::NOBODY, Reply::Done);
-        }
-        shards.shard_of(log)
+/// Returns the shard of a partition. The home answers for one that does not exist.
+fn shard_of_partition(
+    catalog: &mut Catalog,
+    cx: &RequestContext<'_>,
+    stream: &StreamRef,
+    partition: u32,
+) -> ShardId {
+    let shards = &cx.shared.shards;
+    let Some(name) = stream_name(catalog, stream) else { return shards.home() };
+    if let Some(stream) = catalog.stream(name).or_else(|| catalog.filter_view(name)) {
+        let log = stream.logs.get(partition as usize);
+        return log.map_or(shards.home(), |log| shards.shard_of(LogId(*log)));
     }
+    let Some(view) = catalog.view(name).filter(|_| partition == 0).cloned() else {
+        return shards.home();
+    };
+    let log = PartitionSource::of_view(&cx.shared.router, view.clone()).log();
+    if shards.is_relay_log(log) && catalog.is_listed(name) {
+        // A listed view has no row, so the other shard does not know it yet.
+        let mut changes = Vec::new();
+        catalog.add_view(catalog::View { log: log.0, ..view }, &mut changes);
+        cx.reply_after_catalog_change(catalog_ops(changes), ReplyTo::NOBODY, Reply::Done);
+    }
+    shards.shard_of(log)
+}
 
-    /// Returns the shard of a tail request. A router asks each shard for the start offsets of its own
-    /// partitions, whereas a client inside the server needs those of all.
-    fn shard_of_tail(&mut self, cx: &RequestContext<'_>, conn: ConnId, tail: &Tail) -> ShardId {
-        let (own, stream) = (cx.shared.shards.own(), &tail.stream);
-        match &tail.from {
-            StartPosition::Offsets(all) => {
-                first_other(all.iter().map(|at| self.shard_of(cx, stream, at.partition)), own)
-            }
-            StartPosition::Offset(Some(partition), _) => self.shard_of(cx, stream, *partition),
-            StartPosition::Offset(None, _)
-            | StartPosition::First
-            | StartPosition::Last
-            | StartPosition::Next
-            | StartPosition::Time(_) => {
-                let count = self.partition_count(stream).max(1);
-                let all: Vec<_> = (0..count).map(|at| self.shard_of(cx, stream, at)).collect();
-                match all.contains(&own) && !cx.shared.is_in_process(conn) {
-                    true => own,
-                    false => first_other(all.into_iter(), own),
-                }
+/// Returns the shard of a tail request. A router asks each shard for the start offsets of its own
+/// partitions, whereas a client inside the server needs those of all.
+fn shard_of_tail(
+    catalog: &mut Catalog,
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    tail: &Tail,
+) -> ShardId {
+    let (own, stream) = (cx.shared.shards.own(), &tail.stream);
+    match &tail.from {
+        StartPosition::Offsets(all) => first_other(
+            all.iter().map(|at| shard_of_partition(catalog, cx, stream, at.partition)),
+            own,
+        ),
+        StartPosition::Offset(Some(partition), _) => {
+            shard_of_partition(catalog, cx, stream, *partition)
+        }
+        StartPosition::Offset(None, _)
+        | StartPosition::First
+        | StartPosition::Last
+        | StartPosition::Next
+        | StartPosition::Time(_) => {
+            let count = partition_count(catalog, stream).max(1);
+            let all: Vec<_> =
+                (0..count).map(|at| shard_of_partition(catalog, cx, stream, at)).collect();
+            match all.contains(&own) && !cx.shared.is_in_process(conn) {
+                true => own,
+                false => first_other(all.into_iter(), own),
             }
         }
     }
+}
 
-    /// Returns the number of partitions of a stream or view, or 0 if it does not exist.
-    pub(crate) fn partition_count(&self, stream: &StreamRef) -> u32 {
-        let Some(name) = stream_name(&self.catalog, stream) else { return 0 };
-        match self.catalog.stream(name).or_else(|| self.catalog.filter_view(name)) {
-            Some(stream) => u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
-            None => self.catalog.view(name).is_some().into(),
-        }
+/// Returns the number of partitions of a stream or view, or 0 if it does not exist.
+pub(crate) fn partition_count(catalog: &Catalog, stream: &StreamRef) -> u32 {
+    let Some(name) = stream_name(catalog, stream) else { return 0 };
+    match catalog.stream(name).or_else(|| catalog.filter_view(name)) {
+        Some(stream) => u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
+        None => catalog.view(name).is_some().into(),
     }
 }
 

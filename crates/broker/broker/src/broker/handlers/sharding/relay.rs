@@ -3,7 +3,7 @@
 //! [`send`] and [`receive`] move records in both directions, [`demand`] starts and stops the
 //! direction to the home, and [`transactions`] carries transactional batches and markers.
 
-mod demand;
+pub(crate) mod demand;
 mod lifecycle;
 mod receive;
 mod send;
@@ -13,6 +13,7 @@ use broker_api::{Now, Reply};
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::sharding::relay::transactions::append_for_home;
 use crate::context::EventContext;
 use crate::context::sink::{ConnectionSink, ReplyTo};
 use crate::event::EventKind;
@@ -31,8 +32,8 @@ impl BrokerHandle {
         if cx.shared.shards.is_home() {
             let state = &mut *self.broker.lock();
             let logs = state.relays.logs_of(channel.peer);
-            state.resume_relays(cx, channel, &logs);
-            state.retry_transactions(cx);
+            state.relay_handler().resume_relays(cx, channel, &logs);
+            state.transaction_handler().retry_transactions(cx);
         }
     }
 
@@ -50,7 +51,7 @@ impl BrokerHandle {
             (end.is_draining, end.drain_end) = (false, None);
             send::report_progress(cx, log, end, false);
         }
-        state.fail_remote_appends(cx, channel);
+        state.transaction_handler().fail_remote_appends(cx, channel);
     }
 
     /// Sends the steps that have waited for a congested channel.
@@ -69,7 +70,7 @@ impl BrokerHandle {
     pub(crate) fn pass_barrier(&mut self, now: Now, to: ReplyTo, sink: &mut dyn ConnectionSink) {
         self.submit_batch(sink);
         let cx = &mut RequestContext::new(now, sink, &self.broker.shared, self.worker);
-        self.broker.lock().reply_after_relays(cx, to, Reply::Done);
+        self.broker.lock().confirmation_handler().reply_after_relays(cx, to, Reply::Done);
     }
 
     pub(crate) fn on_relay_message(
@@ -79,21 +80,34 @@ impl BrokerHandle {
         message: RelayMessage,
     ) {
         match message {
-            RelayMessage::Step(step) => self.broker.lock().on_step(cx, channel, step),
-            RelayMessage::Ack(ack) => self.on_step_acknowledged(cx, channel, ack),
+            RelayMessage::Step(step) => {
+                self.broker.lock().relay_handler().on_step(cx, channel, step)
+            }
+            RelayMessage::Ack(ack) => self.read_handler().on_step_acknowledged(cx, channel, ack),
             RelayMessage::Ready { logs } => {
                 let logs: Vec<_> = logs.into_iter().map(LogId).collect();
-                self.broker.lock().resume_relays(cx, channel, &logs);
+                self.broker.lock().relay_handler().resume_relays(cx, channel, &logs);
             }
-            RelayMessage::Start { log, position, skips_backlog } => {
-                self.broker.lock().start_sending(cx, channel, LogId(log), position, skips_backlog)
+            RelayMessage::Start { log, position, skips_backlog } => self
+                .broker
+                .lock()
+                .relay_handler()
+                .start_sending(cx, channel, LogId(log), position, skips_backlog),
+            RelayMessage::Started { log } => {
+                self.broker.lock().relay_handler().on_started(cx, LogId(log))
             }
-            RelayMessage::Started { log } => self.broker.lock().on_started(cx, LogId(log)),
-            RelayMessage::Stop { logs } => self.broker.lock().stop_sending(cx, &logs),
-            RelayMessage::Drain { log } => self.broker.lock().begin_drain(cx, LogId(log)),
-            RelayMessage::Drained { log } => self.broker.lock().on_drained(cx, LogId(log)),
+            RelayMessage::Stop { logs } => {
+                self.broker.lock().relay_handler().stop_sending(cx, &logs)
+            }
+            RelayMessage::Drain { log } => {
+                self.broker.lock().relay_handler().begin_drain(cx, LogId(log))
+            }
+            RelayMessage::Drained { log } => {
+                self.broker.lock().relay_handler().on_drained(cx, LogId(log))
+            }
             RelayMessage::Append { id, log, subject, batch, is_commit } => {
-                self.broker.lock().append_for_home(
+                append_for_home(
+                    &self.broker.lock().relays,
                     cx,
                     channel,
                     id,
@@ -104,7 +118,7 @@ impl BrokerHandle {
                 );
             }
             RelayMessage::Appended { id, reply } => {
-                self.broker.lock().on_remote_appended(cx, id, *reply)
+                self.broker.lock().transaction_handler().on_remote_appended(cx, id, *reply)
             }
         }
     }
@@ -112,23 +126,31 @@ impl BrokerHandle {
     pub(crate) fn on_relay_event(&mut self, cx: &mut RequestContext<'_>, event: RelayEvent) {
         match event {
             _ if !HAS_SHARDS => {}
-            RelayEvent::Send(log) => self.send_step(cx, log),
-            RelayEvent::Loaded(log, channel, step) => {
-                self.broker.lock().on_step_read(cx, log, channel, step.map(|step| *step))
-            }
+            RelayEvent::Send(log) => self.read_handler().send_step(cx, log),
+            RelayEvent::Loaded(log, channel, step) => self
+                .broker
+                .lock()
+                .relay_handler()
+                .on_step_read(cx, log, channel, step.map(|step| *step)),
             RelayEvent::Receive(channel, step) => self.receive_step(cx, channel, *step),
             RelayEvent::FloorWritten { log, starts, is_stored } => {
-                self.broker.lock().on_floor_written(cx, log, starts, is_stored)
+                self.broker.lock().relay_handler().on_floor_written(cx, log, starts, is_stored)
             }
-            RelayEvent::Bound(reply_to) => {
-                self.broker.lock().reply_after_relays(cx, reply_to, Reply::Done)
-            }
-            RelayEvent::TransactionStored(log, producer_id, error) => {
-                self.broker.lock().on_transaction_stored(cx, (log, producer_id), error)
-            }
-            RelayEvent::NotSent(append, error) => {
-                self.broker.lock().finish_remote_append(cx, &append, Reply::Error(error))
-            }
+            RelayEvent::Bound(reply_to) => self
+                .broker
+                .lock()
+                .confirmation_handler()
+                .reply_after_relays(cx, reply_to, Reply::Done),
+            RelayEvent::TransactionStored(log, producer_id, error) => self
+                .broker
+                .lock()
+                .transaction_handler()
+                .on_transaction_stored(cx, (log, producer_id), error),
+            RelayEvent::NotSent(append, error) => self
+                .broker
+                .lock()
+                .transaction_handler()
+                .finish_remote_append(cx, &append, Reply::Error(error)),
             RelayEvent::Appended(append) => self.on_appended_for_home(cx, &append),
         }
     }

@@ -9,11 +9,11 @@ use catalog::Stream;
 use catalog::memory::stream_memory;
 use storage::{LogId, Op, WriteMode};
 
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::{catalog_ops, write_error};
+use crate::context::tables::{allocate_log, catalog_ops, write_error};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::request_context::RequestContext;
 use crate::sessions::memory::CURSOR_BYTES;
@@ -26,7 +26,7 @@ use crate::streams::{NewPartitions, StreamEvent};
 const CURSORS_MAX: usize = 10_000;
 const PERMANENT: RequestError = RequestError::Stream(StreamViolation::PermanentPartitions);
 
-impl BrokerState {
+impl StreamHandler<'_> {
     pub(crate) fn add_partitions(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -40,7 +40,7 @@ impl BrokerState {
         };
         let (before, mut ops) = (stream.logs.len(), Vec::new());
         for _ in before..add.total as usize {
-            let log = self.allocate_log(&mut ops);
+            let log = allocate_log(self.catalog, &mut ops);
             ops.push(Op::CreateLog { log, mode: durability_of(stream.durability), first: 0 });
             stream.logs.push(log.0);
         }
@@ -65,9 +65,9 @@ impl BrokerState {
         cx: &RequestContext<'_>,
         add: &AddPartitions,
     ) -> Result<Stream, RequestError> {
-        let stream = match find_stream(&self.catalog, &add.stream) {
+        let stream = match find_stream(self.catalog, &add.stream) {
             Some(StreamOrView::Stream(stream)) => stream,
-            None if find_filter_view(&self.catalog, &add.stream).is_none() => {
+            None if find_filter_view(self.catalog, &add.stream).is_none() => {
                 return Err(RequestError::NotFound);
             }
             Some(StreamOrView::View(_)) | None => return Err(PERMANENT),
@@ -88,7 +88,7 @@ impl BrokerState {
         }
         let sessions = self.sessions_overlapping(cx, &stream.filters).len();
         let cursors = sessions * added * (CURSOR_BYTES + ROW_BYTES);
-        self.admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursors)?;
+        self.admission().admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursors)?;
         Ok(stream)
     }
 
@@ -116,12 +116,12 @@ impl BrokerState {
         self.sessions.open_cursors(&added, &sessions, 0, CURSORS_MAX, &mut ops);
         stream.logs.extend(added.logs);
         stream.shards = shards;
-        store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
+        store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
         self.announce_partitions(cx, &stream.logs);
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
     }
 }
 

@@ -2,12 +2,12 @@
 //! that protect its records.
 
 use broker_api::{Alter, PurgeSelector, RequestError, Retention, StreamOptions, StreamViolation};
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use storage::{LogId, Op};
 
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::request_context::RequestContext;
 use crate::routing::router::index_memory;
@@ -25,7 +25,7 @@ const FORMER_FILTERS_MAX: usize = 4_096;
 /// written by the next flush.
 const CURSORS_MAX: usize = 10_000;
 
-impl BrokerState {
+impl StreamHandler<'_> {
     /// Returns the stream that results from a change, without applying it.
     pub(super) fn altered(
         &self,
@@ -54,7 +54,7 @@ impl BrokerState {
             }
             let metadata = bytes::Bytes::copy_from_slice(&options.metadata);
             let mut options = StreamOptions { first_offset, metadata, ..options.clone() };
-            sources::resolve(&self.catalog, &old.name, Some(&*old.options), &mut options, || {
+            sources::resolve(self.catalog, &old.name, Some(&*old.options), &mut options, || {
                 encoded_requester(cx)
             })?;
             new.options = options.into();
@@ -115,7 +115,7 @@ impl BrokerState {
         let cursors = self.sessions_overlapping(cx, &added).len() * (CURSOR_BYTES + ROW_BYTES);
         let growth = new.memory().saturating_sub(old.memory()) + routes + cursors;
         if growth > 0 {
-            self.admit(cx, Lifetime::Shared, growth)?;
+            self.admission().admit(cx, Lifetime::Shared, growth)?;
         }
         Ok(new)
     }
@@ -134,37 +134,35 @@ impl BrokerState {
             self.sessions.open_cursors(new, &sessions, end, CURSORS_MAX, ops);
         }
     }
+}
 
-    /// Checks that the stream that holds the records of a stream or view allows their removal.
-    pub(super) fn check_removal(
-        &self,
-        shared: &SharedState,
-        found: &StreamOrView,
-        selector: &PurgeSelector,
-    ) -> Result<(), RequestError> {
-        let violation = |stream: &Stream| {
-            let is_delete = matches!(selector, PurgeSelector::Offsets(_));
-            match &*stream.options {
-                options if options.sealed => Some(StreamViolation::Sealed),
-                options if is_delete => {
-                    options.deny_delete.then_some(StreamViolation::DeleteDenied)
-                }
-                options => options.deny_purge.then_some(StreamViolation::PurgeDenied),
-            }
-        };
-        let violation = match found {
-            StreamOrView::Stream(stream) => violation(stream),
-            StreamOrView::View(view) => {
-                let target =
-                    shared.router.target_stream(&view.subject).map(|stream| stream.name.clone());
-                let holds = |stream: &&Stream| {
-                    stream.logs.contains(&view.log) || target.as_ref() == Some(&stream.name)
-                };
-                self.catalog.streams().filter(holds).find_map(violation)
-            }
-        };
-        violation.map_or(Ok(()), |violation| Err(RequestError::Stream(violation)))
-    }
+/// Checks that the stream that holds the records of a stream or view allows their removal.
+pub(super) fn check_removal(
+    catalog: &Catalog,
+    shared: &SharedState,
+    found: &StreamOrView,
+    selector: &PurgeSelector,
+) -> Result<(), RequestError> {
+    let violation = |stream: &Stream| {
+        let is_delete = matches!(selector, PurgeSelector::Offsets(_));
+        match &*stream.options {
+            options if options.sealed => Some(StreamViolation::Sealed),
+            options if is_delete => options.deny_delete.then_some(StreamViolation::DeleteDenied),
+            options => options.deny_purge.then_some(StreamViolation::PurgeDenied),
+        }
+    };
+    let violation = match found {
+        StreamOrView::Stream(stream) => violation(stream),
+        StreamOrView::View(view) => {
+            let target =
+                shared.router.target_stream(&view.subject).map(|stream| stream.name.clone());
+            let holds = |stream: &&Stream| {
+                stream.logs.contains(&view.log) || target.as_ref() == Some(&stream.name)
+            };
+            catalog.streams().filter(holds).find_map(violation)
+        }
+    };
+    violation.map_or(Ok(()), |violation| Err(RequestError::Stream(violation)))
 }
 
 /// Returns the identity of the requester in the form that is stored.

@@ -6,7 +6,7 @@ use broker_api::{
     ApiAccount, ApiCall, Durability, NewRecord, Notice, Reply, RequestError, ScheduleSubjects,
 };
 use bytes::Bytes;
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::filter::Filter;
 use model::record::Address;
@@ -15,8 +15,8 @@ use security::{Action, Permissions, ResourceKind};
 
 use crate::auth::denies;
 use crate::auth::permissions::{can_receive, describe_permission};
+use crate::broker::borrow::{ReadHandler, StreamHandler};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::Context;
 use crate::context::message::detached_address;
 use crate::context::metrics::add;
@@ -24,7 +24,7 @@ use crate::context::sink::ReplyTo;
 use crate::limits::resources::stored_bytes;
 use crate::request_context::RequestContext;
 
-impl BrokerHandle {
+impl ReadHandler<'_> {
     /// Authorizes and executes a step of a call.
     pub(crate) fn api_call(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, call: ApiCall) {
         let (to, get) = match call {
@@ -52,7 +52,7 @@ impl BrokerHandle {
             return cx.reject(reply_to, RequestError::Reserved);
         }
         let Some(get) = get else { return cx.reply(reply_to, Reply::Done) };
-        match self.check_get(&permissions, &get) {
+        match self.permission_handler().check_get(&permissions, &get) {
             Ok(()) => self.get_records(cx, reply_to, get),
             Err(denied) => {
                 cx.deny(conn, denied);
@@ -60,7 +60,9 @@ impl BrokerHandle {
             }
         }
     }
+}
 
+impl BrokerHandle {
     /// Checks the schedules among records that a client writes together. They can be copies, which
     /// no session has parsed.
     pub(crate) fn check_written_schedules(
@@ -114,40 +116,40 @@ impl BrokerHandle {
 /// The number of streams that a tenant can have unless a limit is configured.
 const DEFAULT_STREAMS: u64 = 100_000;
 
-impl BrokerState {
-    fn client_streams(&self) -> impl Iterator<Item = &Stream> {
-        self.catalog.streams().filter(|stream| !stream.internal)
-    }
-
+impl StreamHandler<'_> {
     /// Checks that the tenant can have one more stream.
     pub(super) fn check_stream_count(&self, cx: &RequestContext<'_>) -> Result<(), RequestError> {
         let is_reached = |limit: u64| {
             self.catalog.stream_count() as u64 >= limit
-                && self.client_streams().count() as u64 >= limit
+                && client_streams(self.catalog).count() as u64 >= limit
         };
         match is_reached(cx.shared.node.get().stream_limits.streams.unwrap_or(DEFAULT_STREAMS)) {
             true => Err(RequestError::Limit("streams per tenant")),
             false => Ok(()),
         }
     }
+}
 
-    /// Returns the streams that must reject records, because the tenant has reached the size limit
-    /// for their kind of storage.
-    pub(crate) fn full_streams(&self, cx: &RequestContext<'_>) -> HashSet<Bytes> {
-        let limits = &cx.shared.node.get().stream_limits;
-        let mut full = HashSet::new();
-        for (is_memory, limit) in [(true, limits.memory_bytes), (false, limits.disk_bytes)] {
-            let streams = || {
-                self.client_streams()
-                    .filter(move |stream| (stream.durability == Durability::Memory) == is_memory)
-            };
-            let used = || streams().map(|stream| stored_bytes(cx, stream)).sum::<u64>();
-            if limit.is_some_and(|limit| used() >= limit) {
-                full.extend(streams().map(|stream| stream.name.clone()));
-            }
+fn client_streams(catalog: &Catalog) -> impl Iterator<Item = &Stream> {
+    catalog.streams().filter(|stream| !stream.internal)
+}
+
+/// Returns the streams that must reject records, because the tenant has reached the size limit
+/// for their kind of storage.
+pub(crate) fn full_streams(catalog: &Catalog, cx: &RequestContext<'_>) -> HashSet<Bytes> {
+    let limits = &cx.shared.node.get().stream_limits;
+    let mut full = HashSet::new();
+    for (is_memory, limit) in [(true, limits.memory_bytes), (false, limits.disk_bytes)] {
+        let streams = || {
+            client_streams(catalog)
+                .filter(move |stream| (stream.durability == Durability::Memory) == is_memory)
+        };
+        let used = || streams().map(|stream| stored_bytes(cx, stream)).sum::<u64>();
+        if limit.is_some_and(|limit| used() >= limit) {
+            full.extend(streams().map(|stream| stream.name.clone()));
         }
-        full
     }
+    full
 }
 
 /// Returns the calls and limits of the tenant.

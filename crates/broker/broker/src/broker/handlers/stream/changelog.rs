@@ -11,9 +11,12 @@ use catalog::Stream;
 use model::render;
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
+use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
+use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
+use crate::context::tables::allocate_log;
 use crate::coordinators::{CompletedWrite, key_value_tail};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
@@ -40,7 +43,7 @@ impl BrokerHandle {
             && !event.records.is_empty()
         {
             let conn = event.replies.first().map(|(to, _)| to.conn);
-            state.append_changes(cx, conn, name.as_bytes(), &event.records);
+            state.transaction_handler().append_changes(cx, conn, name.as_bytes(), &event.records);
         }
         drop(state);
         if !schemas.is_empty() && cx.shared.shards.has_spread_streams() {
@@ -52,7 +55,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl TransactionHandler<'_> {
     /// Adds the stream of a changelog to the catalog, and the operations that create it to `ops`.
     pub(super) fn create_changelog(
         &mut self,
@@ -60,11 +63,11 @@ impl BrokerState {
         name: &[u8],
         ops: &mut Vec<Op>,
     ) -> Stream {
-        let log = self.allocate_log(ops);
+        let log = allocate_log(self.catalog, ops);
         ops.push(Op::CreateLog { log, mode: WriteMode::Async, first: 0 });
         let stream = Stream {
             name: Bytes::copy_from_slice(name),
-            id: self.random_id(),
+            id: random_id(self.random),
             filters: Vec::new(),
             logs: vec![log.0],
             internal: true,
@@ -76,7 +79,7 @@ impl BrokerState {
             former_filters: Vec::new(),
             shards: Vec::new(),
         };
-        store_stream(&mut self.catalog, &cx.shared.shards, &stream, ops);
+        store_stream(self.catalog, &cx.shared.shards, &stream, ops);
         stream
     }
 

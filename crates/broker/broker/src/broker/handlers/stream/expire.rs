@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use storage::{LogId, Op, WriteMode, ranges};
 
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
@@ -12,7 +12,7 @@ use crate::streams::StreamEvent;
 use crate::streams::expiry::{ExpiryPass, PASS_BYTES, wall_ms};
 use crate::streams::measurement::Measurement;
 
-impl BrokerState {
+impl StreamHandler<'_> {
     /// Starts a pass for each log of a stream that has new or due records, and sets the timers of
     /// the others.
     pub(crate) fn start_expiry(&mut self, cx: &RequestContext<'_>, name: &Bytes) {
@@ -29,7 +29,7 @@ impl BrokerState {
     fn start_pass(&mut self, cx: &RequestContext<'_>, name: &Bytes, log: LogId) {
         let stream = self.catalog.stream(name).filter(|stream| stream.logs.contains(&log.0));
         let stream = stream.filter(|_| cx.shared.shards.is_local(log));
-        let pass = stream.and_then(|stream| self.expiry.start(cx, &mut self.timers, stream, log));
+        let pass = stream.and_then(|stream| self.expiry.start(cx, self.timers, stream, log));
         let Some(mut pass) = pass else { return };
         let (unix_ms, protocols) = (wall_ms(cx), cx.shared.protocols.0.clone());
         cx.load(PASS_BYTES, move |engine, cache| {
@@ -46,7 +46,7 @@ impl BrokerState {
         is_deleted: bool,
     ) {
         let next = (pass.has_more && is_deleted).then(|| (pass.stream_name().clone(), pass.log));
-        self.expiry.finish(cx, &mut self.timers, pass, is_deleted);
+        self.expiry.finish(cx, self.timers, pass, is_deleted);
         if let Some((name, log)) = next {
             self.start_pass(cx, &name, log);
         }
@@ -90,7 +90,7 @@ impl BrokerHandle {
             ops.push(Op::Advance { log, end: 0, is_exact: false });
         }
         if ops.is_empty() {
-            return self.broker.lock().finish_expiry(cx, *pass, true);
+            return self.broker.lock().stream_handler().finish_expiry(cx, *pass, true);
         }
         cx.submit(ops, WriteMode::Async, cx.worker, move |result| {
             StreamEvent::ExpiryDeleted(pass, result.is_ok())

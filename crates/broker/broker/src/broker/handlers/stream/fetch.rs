@@ -7,6 +7,7 @@ use broker_api::{
     ConnId, Isolation, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId, StreamRef,
 };
 use bytes::Bytes;
+use catalog::Catalog;
 use security::{Action, ResourceKind};
 use storage::batch::BatchHeader;
 use storage::{Engine, LogId, ReadError, batch};
@@ -14,6 +15,7 @@ use storage::{Engine, LogId, ReadError, batch};
 use super::renew_capture_lease;
 use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
+use crate::broker::borrow::ReadHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::state::BrokerState;
@@ -50,7 +52,7 @@ impl Broker {
         stream: &StreamRef,
         partition: u32,
     ) -> Option<PartitionReader> {
-        let source = self.lock().partition_source(&self.shared, stream, partition)?;
+        let source = partition_source(&self.lock().catalog, &self.shared, stream, partition)?;
         Some(PartitionReader::new(self.shared.engine.clone(), self.shared.batches.clone(), source))
     }
 }
@@ -60,7 +62,7 @@ impl BrokerHandle {
     /// the access with a [`broker_api::ReadRequest::Batches`].
     pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
         let shared = &self.broker.shared;
-        let source = self.broker.lock().resolve_partition(shared, stream, partition)?;
+        let source = resolve_partition(&self.broker.lock().catalog, shared, stream, partition)?;
         let reader = PartitionReader::new(shared.engine.clone(), shared.batches.clone(), source);
         Some(match shared.shards.is_local(reader.log()) {
             true => reader,
@@ -72,8 +74,10 @@ impl BrokerHandle {
     pub fn stream_name(&self, stream: &StreamRef) -> Option<Bytes> {
         stream_name(&self.broker.lock().catalog, stream).cloned()
     }
+}
 
-    pub(crate) fn read(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, read: Read) {
+impl ReadHandler<'_> {
+    pub(crate) fn read(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, read: Read) {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         if read.items.len() > ITEMS_MAX {
@@ -86,16 +90,16 @@ impl BrokerHandle {
             }
         }
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
-        let first = read_partitions(&self.broker, &items, max_bytes);
+        let first = read_partitions(self.broker, &items, max_bytes);
         if !first.needs_load && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
-            return cx.reply(reply_to, read_reply(&self.broker, first));
+            return cx.reply(reply_to, read_reply(self.broker, first));
         }
         let mut guard = self.broker.lock();
         // Without memory to wait, the fetch returns what there is and the client asks again.
-        if guard.admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
+        if guard.admission().admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
             drop(guard);
             if !first.needs_load {
-                return cx.reply(reply_to, read_reply(&self.broker, first));
+                return cx.reply(reply_to, read_reply(self.broker, first));
             }
             let (broker, bytes) = (self.broker.clone(), reply_bytes(&items, max_bytes));
             return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
@@ -135,7 +139,7 @@ impl BrokerHandle {
 
     /// Wakes the fetches, tail readers and shared consumers of a log after a commit of `bytes`
     /// bytes.
-    pub(crate) fn wake_readers(&mut self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
+    pub(crate) fn wake_readers(&self, cx: &mut RequestContext<'_>, log: LogId, bytes: usize) {
         let WokenReaders { fetches, tail_readers, has_consumers, awaits_deadline } =
             cx.shared.partitions.on_commit(log, bytes + RECORD_BYTES);
         if has_consumers {
@@ -157,14 +161,14 @@ impl BrokerHandle {
         }
     }
 
-    fn try_complete_fetch(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    fn try_complete_fetch(&self, cx: &mut RequestContext<'_>, id: u64) {
         loop {
             let (items, max_bytes) = {
                 let mut state = self.broker.lock();
                 let Some(fetch) = state.fetches.begin_attempt(id) else { return };
                 (fetch.items.clone(), fetch.max_bytes)
             };
-            let result = read_partitions(&self.broker, &items, max_bytes);
+            let result = read_partitions(self.broker, &items, max_bytes);
             if result.needs_load {
                 return self.load_fetch(cx, id);
             }
@@ -190,7 +194,7 @@ impl BrokerHandle {
         }
         let Some(fetch) = fetches.take(id, timers) else { return false };
         drop(state);
-        cx.sink.reply(fetch.conn, fetch.request_id, read_reply(&self.broker, result));
+        cx.sink.reply(fetch.conn, fetch.request_id, read_reply(self.broker, result));
         false
     }
 
@@ -214,7 +218,7 @@ impl BrokerHandle {
 
     /// Continues a delayed fetch with the result of its load.
     pub(crate) fn on_fetch_loaded(
-        &mut self,
+        &self,
         cx: &mut RequestContext<'_>,
         id: u64,
         result: FetchResult,
@@ -223,36 +227,6 @@ impl BrokerHandle {
         if self.finish_fetch_attempt(cx, id, result) {
             self.try_complete_fetch(cx, id);
         }
-    }
-
-    /// Completes the delayed fetches that have lost the permission for one of their partitions.
-    pub(crate) fn reauthorize_fetches(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        is_affected: impl Fn(ConnId) -> bool,
-    ) {
-        let broker = self.broker.clone();
-        let waiting: Vec<(u64, ConnId)> = {
-            let state = broker.lock();
-            state.fetches.connections().filter(|(_, conn)| is_affected(*conn)).collect()
-        };
-        for (id, conn) in waiting {
-            cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
-            let mut state = broker.lock();
-            let Some(fetch) = state.fetches.get(id) else { continue };
-            let allowed = |item: &ReadItem| state.can_read(cx, item);
-            if fetch.items.iter().all(|(item, _)| allowed(item)) {
-                continue;
-            }
-            let BrokerState { fetches, timers, .. } = &mut *state;
-            let Some(fetch) = fetches.take(id, timers) else { continue };
-            drop(state);
-            let items = fetch.items.into_iter().map(|(item, _)| item).collect();
-            let items = self.sources(cx, conn, items);
-            let result = read_partitions(&broker, &items, fetch.max_bytes);
-            cx.sink.reply(conn, fetch.request_id, read_reply(&self.broker, result));
-        }
-        cx.permissions = None;
     }
 
     /// Authorizes and resolves each requested partition. Denials are recorded in the audit log.
@@ -265,9 +239,8 @@ impl BrokerHandle {
         let state = self.broker.lock();
         let mut sources = Vec::with_capacity(items.len());
         for item in items {
-            let source = match state.can_read(cx, &item) {
-                true => state
-                    .partition_source(cx.shared, &item.stream, item.partition)
+            let source = match can_read_stream(&state.catalog, cx, &item) {
+                true => partition_source(&state.catalog, cx.shared, &item.stream, item.partition)
                     .ok_or(RequestError::NotFound),
                 false => {
                     let name =
@@ -285,7 +258,7 @@ impl BrokerHandle {
     }
 
     /// Completes the delayed fetch for a request now, if it still waits.
-    pub(crate) fn end_read(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, id: RequestId) {
+    pub(crate) fn end_read(&self, cx: &mut RequestContext<'_>, conn: ConnId, id: RequestId) {
         let found = self.broker.lock().fetches.find(conn, id);
         if let Some(id) = found {
             self.on_fetch_timeout(cx, id);
@@ -293,64 +266,91 @@ impl BrokerHandle {
     }
 
     /// Completes a delayed fetch whose maximum wait has elapsed.
-    pub(crate) fn on_fetch_timeout(&mut self, cx: &mut RequestContext<'_>, id: u64) {
+    pub(crate) fn on_fetch_timeout(&self, cx: &mut RequestContext<'_>, id: u64) {
         self.broker.lock().fetches.expire(id);
         self.try_complete_fetch(cx, id);
     }
 }
 
-impl BrokerState {
-    /// Returns `true` if the requester can read a partition. An unknown stream id passes, and is
-    /// then reported as not found.
-    fn can_read(&self, cx: &RequestContext<'_>, item: &ReadItem) -> bool {
-        let name = stream_name(&self.catalog, &item.stream);
-        name.is_none_or(|name| cx.can_access_stream(&self.catalog, Action::Consume, name))
-    }
-
-    /// Resolves a partition that this kernel stores. A relay log has other offsets, so it is never read.
-    pub(crate) fn partition_source(
-        &self,
-        shared: &SharedState,
-        stream: &StreamRef,
-        partition: u32,
-    ) -> Option<PartitionSource> {
-        let source = self.resolve_partition(shared, stream, partition);
-        source.filter(|source| shared.shards.is_local(source.log()))
-    }
-
-    fn resolve_partition(
-        &self,
-        shared: &SharedState,
-        stream: &StreamRef,
-        partition: u32,
-    ) -> Option<PartitionSource> {
-        if let Some(view) = find_filter_view(&self.catalog, stream) {
-            let log = LogId(*view.logs.get(partition as usize)?);
-            return Some(PartitionSource::Filtered(log, view.filters.first()?.clone()));
+impl BrokerHandle {
+    /// Completes the delayed fetches that have lost the permission for one of their partitions.
+    pub(crate) fn reauthorize_fetches(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        is_affected: impl Fn(ConnId) -> bool,
+    ) {
+        let broker = self.broker.clone();
+        let waiting: Vec<(u64, ConnId)> = {
+            let state = broker.lock();
+            state.fetches.connections().filter(|(_, conn)| is_affected(*conn)).collect()
+        };
+        for (id, conn) in waiting {
+            cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
+            let mut state = broker.lock();
+            let Some(fetch) = state.fetches.get(id) else { continue };
+            let allowed = |item: &ReadItem| can_read_stream(&state.catalog, cx, item);
+            if fetch.items.iter().all(|(item, _)| allowed(item)) {
+                continue;
+            }
+            let BrokerState { fetches, timers, .. } = &mut *state;
+            let Some(fetch) = fetches.take(id, timers) else { continue };
+            drop(state);
+            let items = fetch.items.into_iter().map(|(item, _)| item).collect();
+            let items = self.read_handler().sources(cx, conn, items);
+            let result = read_partitions(&broker, &items, fetch.max_bytes);
+            cx.sink.reply(conn, fetch.request_id, read_reply(&self.broker, result));
         }
-        Some(match find_stream(&self.catalog, stream)? {
-            StreamOrView::View(view) if partition == 0 => {
-                PartitionSource::of_view(&shared.router, view)
-            }
-            StreamOrView::View(_) => return None,
-            StreamOrView::Stream(stream) => {
-                let log = LogId(*stream.logs.get(partition as usize)?);
-                let older =
-                    stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
-                match older
-                    .filter(|older| !predecessor_expired(&shared.loader, &stream, log, older))
-                {
-                    Some((older, subject)) => PartitionSource::Promoted {
-                        log,
-                        old: LogId(older.log),
-                        until: older.end_offset,
-                        subject,
-                    },
-                    None => PartitionSource::Log(log),
-                }
-            }
-        })
+        cx.permissions = None;
     }
+}
+
+/// Returns `true` if the requester can read a partition. An unknown stream id passes, and is
+/// then reported as not found.
+fn can_read_stream(catalog: &Catalog, cx: &RequestContext<'_>, item: &ReadItem) -> bool {
+    let name = stream_name(catalog, &item.stream);
+    name.is_none_or(|name| cx.can_access_stream(catalog, Action::Consume, name))
+}
+
+/// Resolves a partition that this kernel stores. A relay log has other offsets, so it is never read.
+pub(crate) fn partition_source(
+    catalog: &Catalog,
+    shared: &SharedState,
+    stream: &StreamRef,
+    partition: u32,
+) -> Option<PartitionSource> {
+    let source = resolve_partition(catalog, shared, stream, partition);
+    source.filter(|source| shared.shards.is_local(source.log()))
+}
+
+fn resolve_partition(
+    catalog: &Catalog,
+    shared: &SharedState,
+    stream: &StreamRef,
+    partition: u32,
+) -> Option<PartitionSource> {
+    if let Some(view) = find_filter_view(catalog, stream) {
+        let log = LogId(*view.logs.get(partition as usize)?);
+        return Some(PartitionSource::Filtered(log, view.filters.first()?.clone()));
+    }
+    Some(match find_stream(catalog, stream)? {
+        StreamOrView::View(view) if partition == 0 => {
+            PartitionSource::of_view(&shared.router, view)
+        }
+        StreamOrView::View(_) => return None,
+        StreamOrView::Stream(stream) => {
+            let log = LogId(*stream.logs.get(partition as usize)?);
+            let older = stream.predecessor.filter(|_| partition == 0).zip(stream.single_subject());
+            match older.filter(|older| !predecessor_expired(&shared.loader, &stream, log, older)) {
+                Some((older, subject)) => PartitionSource::Promoted {
+                    log,
+                    old: LogId(older.log),
+                    until: older.end_offset,
+                    subject,
+                },
+                None => PartitionSource::Log(log),
+            }
+        }
+    })
 }
 
 /// Builds the reply of a fetch and counts its records.

@@ -16,12 +16,13 @@ use model::subject::Subject;
 use storage::Op;
 use storage::batch::{self, BatchHeader};
 
+use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::handlers::publish::record_rules::check_producer_rules;
 use crate::broker::handlers::publish::reply::{STREAM_SIZE_SETTING, too_large};
-use crate::broker::state::BrokerState;
 use crate::context::Context;
+use crate::context::random::random_id;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::catalog_ops;
 use crate::request_context::RequestContext;
@@ -39,7 +40,7 @@ pub(super) const NO_OWN_RECORDS: RequestError = RequestError::InvalidRecord(
 /// The attribute bit of a batch that belongs to a transaction.
 const TRANSACTIONAL: i16 = 0x10;
 
-impl BrokerState {
+impl StreamHandler<'_> {
     pub(crate) fn declare_view(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -100,7 +101,7 @@ impl BrokerState {
         let routes = index_memory(&filter);
         let view = Stream {
             name: Bytes::copy_from_slice(name),
-            id: self.random_id(),
+            id: random_id(self.random),
             filters: vec![filter],
             logs,
             internal: false,
@@ -112,7 +113,7 @@ impl BrokerState {
             former_filters: Vec::new(),
             shards: Vec::new(),
         };
-        self.admit(cx, Lifetime::Shared, 2 * view.memory() + routes)?;
+        self.admission().admit(cx, Lifetime::Shared, 2 * view.memory() + routes)?;
         Ok(view)
     }
 
@@ -124,7 +125,7 @@ impl BrokerState {
         name: &Bytes,
     ) {
         let (mut ops, names) = (self.take_filter_view(cx, name), std::slice::from_ref(name));
-        self.coordinators.on_streams_deleted(cx, &mut self.timers, names, &mut ops);
+        self.coordinators.on_streams_deleted(cx, self.timers, names, &mut ops);
         cx.reply_after_catalog_change(ops, reply_to, Reply::Deleted(0));
     }
 
@@ -156,7 +157,7 @@ impl BrokerState {
                 .and_then(|view| view.filters.first().cloned()),
         };
         if let Some(filter) = filter {
-            status.retention.max_age_ms = max_age_of_view(&self.catalog, &filter);
+            status.retention.max_age_ms = max_age_of_view(self.catalog, &filter);
         }
         status
     }

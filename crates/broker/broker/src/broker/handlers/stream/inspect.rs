@@ -7,14 +7,14 @@ use broker_api::{
     RequestError, StreamDeclaration, StreamDetail, StreamDetails, StreamPage, StreamRef,
     StreamSelector, StreamViolation,
 };
-use catalog::Stream;
+use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use security::{Action, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
 use crate::auth::permissions::can_receive;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::{PermissionHandler, ReadHandler};
+use crate::consumers::SharedConsumers;
 use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
@@ -29,7 +29,7 @@ const PAGE_PARTITIONS_MAX: usize = 1_024;
 /// The size of the metadata and filters after which a page ends, in bytes.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-impl BrokerHandle {
+impl PermissionHandler<'_> {
     /// Checks the permissions of an inspection. A page omits the streams that are not allowed.
     pub(crate) fn check_inspect(
         &self,
@@ -81,7 +81,9 @@ impl BrokerHandle {
             if is_granted { self.check_tail(permissions, &get.stream, filter) } else { Err(denied) }
         })
     }
+}
 
+impl ReadHandler<'_> {
     pub(crate) fn inspect_streams(
         &self,
         cx: &mut RequestContext<'_>,
@@ -89,16 +91,24 @@ impl BrokerHandle {
         InspectStreams { selector, mut detail }: InspectStreams,
     ) {
         let selected = match &selector {
-            StreamSelector::One(stream, partition) => {
-                self.broker.lock().select_partition(stream, *partition)
-            }
+            StreamSelector::One(stream, partition) => self.broker.inspect(|state| {
+                select_partition(&state.catalog, &state.consumers, stream, *partition)
+            }),
             StreamSelector::Page { overlapping, skip, limit } => {
                 if let StreamDetail::Contents { .. } = detail {
                     detail = StreamDetail::Contents { subjects: None, deleted: false };
                 }
                 let has_usage = detail == StreamDetail::Usage;
                 let state = self.broker.lock();
-                Ok(state.select_page(cx, overlapping.as_ref(), *skip, *limit, has_usage))
+                Ok(select_page(
+                    &state.catalog,
+                    &state.consumers,
+                    cx,
+                    overlapping.as_ref(),
+                    *skip,
+                    *limit,
+                    has_usage,
+                ))
             }
         };
         let mut selection = match selected {
@@ -155,12 +165,11 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         get: GetRecords,
     ) {
-        let log = self.broker.lock().find_partition(&get.stream, get.partition).and_then(
-            |(stream, log)| match get.direct && !stream.options.allow_direct {
+        let log = lookup_partition(&self.broker.lock().catalog, &get.stream, get.partition)
+            .and_then(|(stream, log)| match get.direct && !stream.options.allow_direct {
                 true => Err(RequestError::Stream(StreamViolation::DirectDenied)),
                 false => Ok(log),
-            },
-        );
+            });
         let log = match log {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
@@ -213,112 +222,112 @@ struct Selection {
     sized: Vec<(LogId, Durability)>,
 }
 
-impl BrokerState {
-    fn find_partition(
-        &self,
-        stream: &StreamRef,
-        partition: u32,
-    ) -> Result<(&Stream, LogId), RequestError> {
-        let name = stream_name(&self.catalog, stream).filter(|name| *name != SPOOL);
-        let stream =
-            name.and_then(|name| self.catalog.stream(name)).ok_or(RequestError::NotFound)?;
-        let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
-        Ok((stream, LogId(*log)))
-    }
+fn lookup_partition<'a>(
+    catalog: &'a Catalog,
+    stream: &StreamRef,
+    partition: u32,
+) -> Result<(&'a Stream, LogId), RequestError> {
+    let name = stream_name(catalog, stream).filter(|name| *name != SPOOL);
+    let stream = name.and_then(|name| catalog.stream(name)).ok_or(RequestError::NotFound)?;
+    let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
+    Ok((stream, LogId(*log)))
+}
 
-    fn select_partition(
-        &self,
-        stream: &StreamRef,
-        partition: u32,
-    ) -> Result<Selection, RequestError> {
-        let (stream, log) = self.find_partition(stream, partition)?;
-        let partitions = vec![self.details(stream, partition, log)];
-        let page = StreamPage { total: 1, partitions, ..StreamPage::default() };
-        Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })
-    }
+fn select_partition(
+    catalog: &Catalog,
+    consumers: &SharedConsumers,
+    stream: &StreamRef,
+    partition: u32,
+) -> Result<Selection, RequestError> {
+    let (stream, log) = lookup_partition(catalog, stream, partition)?;
+    let partitions = vec![stream_details(consumers, stream, partition, log)];
+    let page = StreamPage { total: 1, partitions, ..StreamPage::default() };
+    Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })
+}
 
-    fn select_page(
-        &self,
-        cx: &RequestContext<'_>,
-        overlapping: Option<&Filter>,
-        skip: u64,
-        limit: u32,
-        has_usage: bool,
-    ) -> Selection {
-        let streams = match overlapping {
-            Some(filter) => self.catalog.streams_overlapping(filter),
-            None => self.catalog.streams().collect(),
-        };
-        let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
-        let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
-        let (mut selection, mut bytes) = (Selection::default(), 0);
-        if has_usage {
-            selection.page.usage.account = super::api::api_account(cx);
+fn select_page(
+    catalog: &Catalog,
+    consumers: &SharedConsumers,
+    cx: &RequestContext<'_>,
+    overlapping: Option<&Filter>,
+    skip: u64,
+    limit: u32,
+    has_usage: bool,
+) -> Selection {
+    let streams = match overlapping {
+        Some(filter) => catalog.streams_overlapping(filter),
+        None => catalog.streams().collect(),
+    };
+    let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
+    let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
+    let (mut selection, mut bytes) = (Selection::default(), 0);
+    if has_usage {
+        selection.page.usage.account = super::api::api_account(cx);
+    }
+    for stream in streams {
+        if stream.internal || !cx.can_access_stream(catalog, Action::Describe, &stream.name) {
+            continue;
         }
-        for stream in streams {
-            if stream.internal
-                || !cx.can_access_stream(&self.catalog, Action::Describe, &stream.name)
-            {
-                continue;
-            }
-            for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
-                let page = &mut selection.page;
-                if page.total >= skip && page.partitions.len() < limit && bytes < bytes_max {
-                    bytes += stream.options.metadata.len();
-                    bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
-                    let mut details = self.details(stream, partition, log);
-                    if !cx.is_local(log) {
-                        details.contents = reported_contents(cx, log);
-                    }
-                    page.partitions.push(details);
-                    selection.logs.push(cx.is_local(log).then_some(log));
+        for (partition, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
+            let page = &mut selection.page;
+            if page.total >= skip && page.partitions.len() < limit && bytes < bytes_max {
+                bytes += stream.options.metadata.len();
+                bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
+                let mut details = stream_details(consumers, stream, partition, log);
+                if !cx.is_local(log) {
+                    details.contents = reported_contents(cx, log);
                 }
-                page.total += 1;
-                if has_usage {
-                    page.usage.consumers += self.consumer_count(log);
-                    let reserved = match stream.durability {
-                        Durability::Memory => &mut page.usage.reserved_memory_bytes,
-                        Durability::Async | Durability::Durable => {
-                            &mut page.usage.reserved_disk_bytes
-                        }
-                    };
-                    *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
-                    if cx.is_local(log) {
-                        selection.sized.push((log, stream.durability));
-                    } else if cx.requester.is_some_and(|conn| cx.shared.is_in_process(conn)) {
-                        // For other clients, the router adds the usage of each shard.
-                        let PartitionContents { bytes, consumers, .. } = reported_contents(cx, log);
-                        page.usage.consumers += consumers;
-                        match stream.durability == Durability::Memory {
-                            true => page.usage.memory_bytes += bytes,
-                            false => page.usage.disk_bytes += bytes,
-                        }
+                page.partitions.push(details);
+                selection.logs.push(cx.is_local(log).then_some(log));
+            }
+            page.total += 1;
+            if has_usage {
+                page.usage.consumers += consumer_count(consumers, log);
+                let reserved = match stream.durability {
+                    Durability::Memory => &mut page.usage.reserved_memory_bytes,
+                    Durability::Async | Durability::Durable => &mut page.usage.reserved_disk_bytes,
+                };
+                *reserved = reserved.saturating_add(stream.retention.max_bytes.unwrap_or(0));
+                if cx.is_local(log) {
+                    selection.sized.push((log, stream.durability));
+                } else if cx.requester.is_some_and(|conn| cx.shared.is_in_process(conn)) {
+                    // For other clients, the router adds the usage of each shard.
+                    let PartitionContents { bytes, consumers, .. } = reported_contents(cx, log);
+                    page.usage.consumers += consumers;
+                    match stream.durability == Durability::Memory {
+                        true => page.usage.memory_bytes += bytes,
+                        false => page.usage.disk_bytes += bytes,
                     }
                 }
             }
         }
-        selection
     }
+    selection
+}
 
-    fn details(&self, stream: &Stream, partition: u32, log: LogId) -> StreamDetails {
-        let declaration = StreamDeclaration {
-            name: stream.name.clone(),
-            filters: stream.filters.clone(),
-            partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
-            retention: stream.retention.clone(),
-            durability: stream.durability,
-            options: broker_api::StreamOptions::clone(&stream.options),
-            dry_run: false,
-        };
-        let contents = PartitionContents {
-            consumers: self.consumer_count(log),
-            ..PartitionContents::default()
-        };
-        StreamDetails { declaration, created_ms: stream.created_ms, partition, contents }
-    }
+fn stream_details(
+    consumers: &SharedConsumers,
+    stream: &Stream,
+    partition: u32,
+    log: LogId,
+) -> StreamDetails {
+    let declaration = StreamDeclaration {
+        name: stream.name.clone(),
+        filters: stream.filters.clone(),
+        partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
+        retention: stream.retention.clone(),
+        durability: stream.durability,
+        options: broker_api::StreamOptions::clone(&stream.options),
+        dry_run: false,
+    };
+    let contents = PartitionContents {
+        consumers: consumer_count(consumers, log),
+        ..PartitionContents::default()
+    };
+    StreamDetails { declaration, created_ms: stream.created_ms, partition, contents }
+}
 
-    /// Returns the number of shared consumers of a log.
-    fn consumer_count(&self, log: LogId) -> u64 {
-        self.consumers.count(log) as u64
-    }
+/// Returns the number of shared consumers of a log.
+fn consumer_count(consumers: &SharedConsumers, log: LogId) -> u64 {
+    consumers.count(log) as u64
 }

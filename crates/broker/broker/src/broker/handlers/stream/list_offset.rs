@@ -5,7 +5,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use broker_api::{Position, Reply, RequestError, StreamRef};
 use storage::ReadError;
 
-use crate::broker::handle::BrokerHandle;
+use crate::broker::borrow::ReadHandler;
+use crate::broker::handlers::stream::fetch::partition_source;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
@@ -13,16 +14,18 @@ use crate::streams::StreamEvent;
 use crate::streams::offset_lookup::{LoadedStep, OffsetLookup, OffsetSearch, SearchStep};
 use crate::streams::source::read_error;
 
-impl BrokerHandle {
+impl ReadHandler<'_> {
     pub(crate) fn list_offset(
-        &mut self,
+        &self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         stream: &StreamRef,
         partition: u32,
         position: Position,
     ) {
-        let Some(source) = self.broker.lock().partition_source(cx.shared, stream, partition) else {
+        let Some(source) =
+            partition_source(&self.broker.lock().catalog, cx.shared, stream, partition)
+        else {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         let search = OffsetSearch::new(source, position);

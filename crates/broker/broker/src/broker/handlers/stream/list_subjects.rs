@@ -15,7 +15,7 @@ use model::subject::Subject;
 use security::Action;
 use storage::{Engine, LogId};
 
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::StreamHandler;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::context::{Context, EventContext};
@@ -35,7 +35,7 @@ const LOOKUPS_MAX: usize = 256;
 /// The estimated memory of a subject while it is being listed, in bytes.
 const SUBJECT_BYTES: usize = 128;
 
-impl BrokerState {
+impl StreamHandler<'_> {
     /// Starts to read the stored subjects. Returns `false` if the listing must do without.
     pub(super) fn list_subjects(&mut self, cx: &RequestContext<'_>, reply_to: ReplyTo) -> bool {
         let limit = cx.shared.node.get().topic_defaults.max_listed_subjects;
@@ -96,7 +96,7 @@ impl BrokerState {
         let locate = |stream: &StreamRef| {
             let StreamRef::Name(name) = stream else { return None };
             let is_wanted = !self.catalog.has_name(name)
-                && cx.can_access_stream(&self.catalog, Action::Describe, name);
+                && cx.can_access_stream(self.catalog, Action::Describe, name);
             let subject = is_wanted.then(|| render::stream_name::parse(name).ok())??.detached();
             let log = cx.shared.router.target_stream(&subject)?.log(&subject, None, None);
             (!subject.is_private() && !cx.is_local(log)).then_some((subject, log))
@@ -166,11 +166,11 @@ impl BrokerState {
         });
         let views = views.collect();
         self.catalog.set_listed_views(views);
-        self.account_memory(cx);
+        self.admission().account_memory(cx);
         let permissions = cx.shared.authorizer.permissions(reply_to.conn);
-        let mut all = all_streams(&self.catalog, &cx.shared.shards);
+        let mut all = all_streams(self.catalog, &cx.shared.shards);
         all.retain(|stream| {
-            can_access_stream(&self.catalog, &permissions, Action::Describe, &stream.name)
+            can_access_stream(self.catalog, &permissions, Action::Describe, &stream.name)
         });
         cx.reply(reply_to, Reply::Streams(all));
     }

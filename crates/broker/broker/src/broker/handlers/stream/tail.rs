@@ -6,12 +6,14 @@ use broker_api::{
     ConnId, PartitionOffset, Position, Reply, RequestError, StartPosition, StreamRef, Tail,
     TailBatch,
 };
+use catalog::Catalog;
 use model::filter::Filter;
 use storage::ReadError;
 
+use crate::broker::borrow::{ReadHandler, StreamHandler};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::Lifetime;
-use crate::broker::state::BrokerState;
+use crate::broker::handlers::sharding::moved::partition_count;
 use crate::context::message::detach_stream;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
@@ -26,7 +28,7 @@ use crate::streams::tail::{REPLY_BYTES, TailKey, TailRead, TailReader};
 /// The number of a connection's readers that is enough to exceed its guaranteed memory.
 const COUNTED_READERS: usize = 32;
 
-impl BrokerState {
+impl StreamHandler<'_> {
     /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
     /// then resolve to that stream.
     pub(crate) fn redirect_tail_readers(&mut self, cx: &mut RequestContext<'_>, stream: &[u8]) {
@@ -50,29 +52,31 @@ impl BrokerState {
             });
         }
     }
+}
 
-    /// Adds the other partitions for a reader that still has an offset from before the view was
-    /// promoted to a stream.
-    fn expand_promoted_positions(&self, stream: &StreamRef, positions: &mut Vec<PartitionOffset>) {
-        if let [PartitionOffset { partition: 0, offset }] = positions[..]
-            && let Some(stream) =
-                stream_name(&self.catalog, stream).and_then(|name| self.catalog.stream(name))
-            && let Some(older) = stream.predecessor
-            && offset < older.end_offset
-        {
-            let further = (1..).zip(stream.logs.iter().skip(1));
-            positions.extend(
-                further
-                    .map(|(partition, _)| PartitionOffset { partition, offset: older.end_offset }),
-            );
-        }
+/// Adds the other partitions for a reader that still has an offset from before the view was
+/// promoted to a stream.
+fn expand_promoted_positions(
+    catalog: &Catalog,
+    stream: &StreamRef,
+    positions: &mut Vec<PartitionOffset>,
+) {
+    if let [PartitionOffset { partition: 0, offset }] = positions[..]
+        && let Some(stream) = stream_name(catalog, stream).and_then(|name| catalog.stream(name))
+        && let Some(older) = stream.predecessor
+        && offset < older.end_offset
+    {
+        let further = (1..).zip(stream.logs.iter().skip(1));
+        positions.extend(
+            further.map(|(partition, _)| PartitionOffset { partition, offset: older.end_offset }),
+        );
     }
 }
 
-impl BrokerHandle {
+impl ReadHandler<'_> {
     /// Handles a tail request: resolves a start position to offsets, or waits for messages at the
     /// given offsets.
-    pub(crate) fn tail(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
+    pub(crate) fn tail(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, tail: Tail) {
         let ReplyTo { conn, request_id } = reply_to;
         let Some(request_id) = request_id else { return };
         let Tail { number, mut stream, filter, mut from, known_partitions } = tail;
@@ -81,11 +85,11 @@ impl BrokerHandle {
             let mut state = self.broker.lock();
             state.tail_readers.end(cx, key, Reply::Done);
             if let StartPosition::Offsets(positions) = &mut from {
-                state.expand_promoted_positions(&stream, positions);
+                expand_promoted_positions(&state.catalog, &stream, positions);
             }
         }
         let StartPosition::Offsets(positions) = from else {
-            let count = self.broker.lock().partition_count(&stream);
+            let count = partition_count(&self.broker.lock().catalog, &stream);
             let log_readers: Vec<Option<PartitionReader>> =
                 (0..count).map(|number| self.broker.local_reader(&stream, number)).collect();
             if let Some(reply) = start_reply(number, &log_readers, &filter, &from) {
@@ -115,14 +119,14 @@ impl BrokerHandle {
         };
         let mut state = self.broker.lock();
         if let Some(next_offsets) =
-            reader.with_added_partitions(state.partition_count(&reader.stream))
+            reader.with_added_partitions(partition_count(&state.catalog, &reader.stream))
         {
             let batch = TailBatch { number, messages: Vec::new(), next_offsets };
             return cx.reply(reply_to, Reply::TailBatch(batch));
         }
         // A reader ends with each reply, so the connection's other readers are counted here.
         let bytes = reader.memory() + state.tail_readers.memory_of(conn, COUNTED_READERS);
-        if let Err(error) = state.admit(cx, Lifetime::Connection, bytes) {
+        if let Err(error) = state.admission().admit(cx, Lifetime::Connection, bytes) {
             return cx.reject(reply_to, error);
         }
         // Create the connection's state, so that flow control is recorded for it.
@@ -135,7 +139,7 @@ impl BrokerHandle {
     }
 
     /// Replies to a tail reader if it has new messages and its connection is not paused.
-    pub(crate) fn poll_tail_reader(&mut self, cx: &mut RequestContext<'_>, key: TailKey) {
+    pub(crate) fn poll_tail_reader(&self, cx: &mut RequestContext<'_>, key: TailKey) {
         let (conn, _) = key;
         let reader = {
             let mut state = self.broker.lock();
@@ -164,12 +168,7 @@ impl BrokerHandle {
 
     /// Continues a tail reader with the result of its load. The result is discarded if permissions
     /// have changed since the load began.
-    pub(crate) fn on_tail_loaded(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        key: TailKey,
-        read: TailRead,
-    ) {
+    pub(crate) fn on_tail_loaded(&self, cx: &mut RequestContext<'_>, key: TailKey, read: TailRead) {
         let was_polled = self.broker.lock().tail_readers.end_load(key);
         let is_valid = read.epoch == cx.shared.authorizer.epoch();
         if is_valid {
@@ -208,7 +207,9 @@ impl BrokerHandle {
             }
         }
     }
+}
 
+impl BrokerHandle {
     /// Fails the tail readers that have lost their permission.
     pub(crate) fn reauthorize_tail_readers(
         &mut self,
@@ -223,7 +224,7 @@ impl BrokerHandle {
         for (key, reader) in waiting {
             let permissions = self.permissions.get(&cx.shared.authorizer, key.0);
             if let Err(denied_action) =
-                self.check_tail(&permissions, &reader.stream, &reader.filter)
+                self.permission_handler().check_tail(&permissions, &reader.stream, &reader.filter)
             {
                 cx.deny(key.0, denied_action);
                 let denied = Reply::Error(RequestError::PermissionDenied);

@@ -8,8 +8,8 @@ use storage::{LogId, Op, WriteMode};
 
 use super::schedule_send;
 use super::send::report_progress;
+use crate::broker::borrow::{ConfirmationHandler, RelayHandler};
 use crate::broker::handlers::sharding::direct_route::newest_revocation;
-use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -17,13 +17,13 @@ use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::routing::spread_demand::Demand;
-use crate::sharding::relay::confirmations::Confirmation;
+use crate::sharding::relay::confirmations::{Confirmation, Confirmations};
 use crate::sharding::relay::end::{RelayEnd, StartState};
 use crate::sharding::relay::rows::position_op;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::RelayMessage;
 
-impl BrokerState {
+impl RelayHandler<'_> {
     /// Starts the relays that a new subscription or binding needs. The connection's confirmations
     /// wait until they have started.
     pub(crate) fn start_relays(
@@ -62,48 +62,6 @@ impl BrokerState {
             }
         }
         starting
-    }
-
-    /// Confirms a binding after its rows are stored and its relays have started.
-    pub(crate) fn confirm_binding(&self, cx: &mut RequestContext<'_>, to: ReplyTo, ops: Vec<Op>) {
-        if !self.confirmations.is_waiting(to.conn) && newest_revocation(cx).is_none() {
-            return cx.reply_when_stored(to, ops, Reply::Done);
-        }
-        cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
-            Ok(_) => RelayEvent::Bound(to).into(),
-            Err(error) => {
-                EventKind::Reply { reply_to: to, reply: Reply::Error(write_error(&error)) }
-            }
-        });
-    }
-
-    /// Sends a reply after the relays that the connection's earlier requests need have started.
-    pub(crate) fn reply_after_relays(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        reply: Reply,
-    ) {
-        let next = self.wait_for_relays(cx, reply_to, EventKind::Reply { reply_to, reply });
-        if let Some(EventKind::Reply { reply, .. }) = next {
-            self.reply_after_revocations(cx, reply_to, reply, None);
-        }
-    }
-
-    /// Returns the event that completes a request, unless it must wait for relays. The connection's
-    /// worker then gets it later.
-    pub(crate) fn wait_for_relays(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        event: EventKind,
-    ) -> Option<EventKind> {
-        match self.confirmations.hold(reply_to, event) {
-            Confirmation::Due(event) => return Some(event),
-            Confirmation::Held => {}
-            Confirmation::Failed => cx.reject(reply_to, RequestError::UnknownOutcome),
-        }
-        None
     }
 
     /// Continues the requests whose relays have started, and fails those that have waited too long.
@@ -249,6 +207,54 @@ impl BrokerState {
             schedule_send(cx, log);
         }
     }
+}
+
+impl ConfirmationHandler<'_> {
+    /// Sends a reply after the relays that the connection's earlier requests need have started.
+    pub(crate) fn reply_after_relays(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        reply: Reply,
+    ) {
+        let next =
+            wait_for_relays(self.confirmations, cx, reply_to, EventKind::Reply { reply_to, reply });
+        if let Some(EventKind::Reply { reply, .. }) = next {
+            self.reply_after_revocations(cx, reply_to, reply, None);
+        }
+    }
+}
+
+/// Confirms a binding after its rows are stored and its relays have started.
+pub(crate) fn confirm_binding(
+    confirmations: &Confirmations<EventKind>,
+    cx: &mut RequestContext<'_>,
+    to: ReplyTo,
+    ops: Vec<Op>,
+) {
+    if !confirmations.is_waiting(to.conn) && newest_revocation(cx).is_none() {
+        return cx.reply_when_stored(to, ops, Reply::Done);
+    }
+    cx.submit(ops, WriteMode::Durable, cx.worker, move |result| match result {
+        Ok(_) => RelayEvent::Bound(to).into(),
+        Err(error) => EventKind::Reply { reply_to: to, reply: Reply::Error(write_error(&error)) },
+    });
+}
+
+/// Returns the event that completes a request, unless it must wait for relays. The connection's
+/// worker then gets it later.
+pub(crate) fn wait_for_relays(
+    confirmations: &mut Confirmations<EventKind>,
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    event: EventKind,
+) -> Option<EventKind> {
+    match confirmations.hold(reply_to, event) {
+        Confirmation::Due(event) => return Some(event),
+        Confirmation::Held => {}
+        Confirmation::Failed => cx.reject(reply_to, RequestError::UnknownOutcome),
+    }
+    None
 }
 
 /// Asks the partition of a relay log for its records, if it is reachable and was not asked yet.

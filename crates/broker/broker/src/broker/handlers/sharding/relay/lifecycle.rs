@@ -11,7 +11,7 @@ use storage::{Bounds, LogId, Op, WriteMode};
 use super::demand::store_floor;
 use super::schedule_send;
 use super::send::{PARTITION_FULL, post_replies, send};
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::RelayHandler;
 use crate::context::Context;
 use crate::context::metrics::set;
 use crate::context::tables::{OpenError, each_row, table};
@@ -28,7 +28,7 @@ use crate::sharding::shards::relay_message::{RelayMessage, RelayStep};
 const KEPT_AGE_MS: u64 = 60_000;
 const KEPT_BYTES: u64 = 64 << 20;
 
-impl BrokerState {
+impl RelayHandler<'_> {
     /// Creates or updates the ends of a spread stream's relays.
     pub(crate) fn on_spread_stream_stored(&mut self, cx: &RequestContext<'_>, stream: &Stream) {
         let shards = &cx.shared.shards;

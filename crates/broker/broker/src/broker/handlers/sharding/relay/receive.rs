@@ -5,9 +5,9 @@ use storage::{
     WriteMode,
 };
 
+use crate::broker::borrow::RelayHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::builder::WriteBuilder;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
@@ -21,7 +21,7 @@ use crate::sharding::relay::step::part_of;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::{RelayAck, RelayEntry, RelayMessage, RelayStep};
 
-impl BrokerState {
+impl RelayHandler<'_> {
     /// Passes a step to the worker of its log, after the previous step is finished.
     pub(super) fn on_step(
         &mut self,
@@ -79,7 +79,11 @@ impl BrokerHandle {
             .plan_relayed(cx, entries, received, demand, &mut pending, &mut write)
             .is_none()
         {
-            return self.broker.lock().finish_step(cx, (channel, refusal(log, false)));
+            return self
+                .broker
+                .lock()
+                .relay_handler()
+                .finish_step(cx, (channel, refusal(log, false)));
         }
         let PendingStep { position, count, .. } = *pending;
         write.effect = WriteEffect::Relay(pending);
@@ -129,11 +133,11 @@ impl BrokerHandle {
             Err(error) => refusal(log, matches!(error, SubmitError::Limit(_))),
         };
         if let Some(last) = last.filter(|_| !is_home) {
-            self.broker.lock().on_committed(cx, log, last);
-            self.wake_readers(cx, log, bytes);
+            self.broker.lock().delivery_handler().on_committed(cx, log, last);
+            self.read_handler().wake_readers(cx, log, bytes);
         }
         // Records of this end can have been committed during the write.
-        self.send_step(cx, log);
+        self.read_handler().send_step(cx, log);
         (channel, ack)
     }
 }

@@ -4,8 +4,7 @@ use broker_api::{Reply, RequestError};
 use storage::{LogId, ReadError};
 
 use super::schedule_send;
-use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
+use crate::broker::borrow::{ReadHandler, RelayHandler};
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
@@ -19,10 +18,12 @@ use crate::sharding::shards::relay_message::{RelayAck, RelayEntry, RelayMessage,
 /// The error of a publish to a partition that rejects new records, as on a single node.
 pub(super) const PARTITION_FULL: RequestError = RequestError::Limit("records per stream");
 
-impl BrokerHandle {
+impl ReadHandler<'_> {
     /// Sends the next step of a log, unless it has none or one is in progress.
     pub(crate) fn send_step(&self, cx: &RequestContext<'_>, log: LogId) {
-        let Some((channel, read)) = self.broker.lock().begin_step(cx, log) else { return };
+        let Some((channel, read)) = self.broker.lock().relay_handler().begin_step(cx, log) else {
+            return;
+        };
         match read.read(cx.engine(), cx.counters()) {
             Err(ReadError::NotResident) => {
                 let shared = cx.shared.clone();
@@ -31,7 +32,7 @@ impl BrokerHandle {
                     RelayEvent::Loaded(log, channel, step.map(Box::new))
                 });
             }
-            step => self.broker.lock().on_step_read(cx, log, channel, step.ok()),
+            step => self.broker.lock().relay_handler().on_step_read(cx, log, channel, step.ok()),
         }
     }
 
@@ -58,7 +59,7 @@ impl BrokerHandle {
     }
 }
 
-impl BrokerState {
+impl RelayHandler<'_> {
     fn begin_step(
         &mut self,
         cx: &RequestContext<'_>,

@@ -10,20 +10,21 @@ use model::subject::Subject;
 use storage::batch::BatchHeader;
 use storage::{Append, BatchKind, Body, Committed, LogId, Op, Producer, WriteMode};
 
+use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::state::BrokerState;
 use crate::context::metrics::add;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::publish::pending_relay::{HostedAppend, RelayEvent};
 use crate::request_context::RequestContext;
 use crate::routing::target::subject_of_stream;
+use crate::sharding::relay::Relays;
 use crate::sharding::relay::rows::transaction_op;
 use crate::sharding::relay::transactions::{NextAction, RemoteAppend};
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::relay_message::RelayMessage;
 
-impl BrokerState {
+impl TransactionHandler<'_> {
     /// Returns the error for a transactional batch to a relay log that cannot be sent now.
     pub(crate) fn remote_append_error(
         &self,
@@ -159,56 +160,56 @@ impl BrokerState {
             }
         }
     }
+}
 
-    /// On a partition, submits a batch or a marker that the home has sent under an id.
-    pub(super) fn append_for_home(
-        &self,
-        cx: &RequestContext<'_>,
-        channel: TenantChannel,
-        id: u64,
-        log: LogId,
-        subject: Subject,
-        bytes: Bytes,
-        is_commit: bool,
-    ) {
-        let reject = |error| {
-            let reply = Box::new(Reply::Error(error));
-            cx.shared.shards.send(channel, RelayMessage::Appended { id, reply });
-        };
-        let Some(end) = self.relays.ends.get(&log) else { return reject(RequestError::NotFound) };
-        let Ok(header) = BatchHeader::decode(&bytes) else { return reject(RequestError::Corrupt) };
-        let kind = match (header.is_control(), is_commit) {
-            (false, _) => BatchKind::Transactional,
-            (true, true) => BatchKind::Commit,
-            (true, false) => BatchKind::Abort,
-        };
-        if let Some(error) = cx.shared.resources.storage_error().filter(|_| !kind.is_marker()) {
-            return reject(error);
-        }
-        let mut pending = Box::new(HostedAppend {
-            channel,
-            id,
-            log,
-            bytes: if kind.is_marker() { 1 << 30 } else { bytes.len() },
-            count: if kind.is_marker() { 0 } else { header.count as usize },
-            append_time_ms: header.log_append_time().then_some(header.max_timestamp_ms),
-            result: Ok(Committed::default()),
-        });
-        let producer = Some(Producer {
-            id: header.producer_id,
-            epoch: header.producer_epoch,
-            first_sequence: header.base_sequence,
-            count: header.count.cast_signed(),
-            kind,
-        });
-        let body = Body::Batch { bytes, subject: subject.detached(), producer };
-        let rules = end.rules.clone().filter(|_| !kind.is_marker());
-        let append = Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules });
-        cx.submit(vec![append], WriteMode::Durable, cx.shared.worker_of(log), move |result| {
-            pending.result = result;
-            RelayEvent::Appended(pending)
-        });
+/// On a partition, submits a batch or a marker that the home has sent under an id.
+pub(super) fn append_for_home(
+    relays: &Relays,
+    cx: &RequestContext<'_>,
+    channel: TenantChannel,
+    id: u64,
+    log: LogId,
+    subject: Subject,
+    bytes: Bytes,
+    is_commit: bool,
+) {
+    let reject = |error| {
+        let reply = Box::new(Reply::Error(error));
+        cx.shared.shards.send(channel, RelayMessage::Appended { id, reply });
+    };
+    let Some(end) = relays.ends.get(&log) else { return reject(RequestError::NotFound) };
+    let Ok(header) = BatchHeader::decode(&bytes) else { return reject(RequestError::Corrupt) };
+    let kind = match (header.is_control(), is_commit) {
+        (false, _) => BatchKind::Transactional,
+        (true, true) => BatchKind::Commit,
+        (true, false) => BatchKind::Abort,
+    };
+    if let Some(error) = cx.shared.resources.storage_error().filter(|_| !kind.is_marker()) {
+        return reject(error);
     }
+    let mut pending = Box::new(HostedAppend {
+        channel,
+        id,
+        log,
+        bytes: if kind.is_marker() { 1 << 30 } else { bytes.len() },
+        count: if kind.is_marker() { 0 } else { header.count as usize },
+        append_time_ms: header.log_append_time().then_some(header.max_timestamp_ms),
+        result: Ok(Committed::default()),
+    });
+    let producer = Some(Producer {
+        id: header.producer_id,
+        epoch: header.producer_epoch,
+        first_sequence: header.base_sequence,
+        count: header.count.cast_signed(),
+        kind,
+    });
+    let body = Body::Batch { bytes, subject: subject.detached(), producer };
+    let rules = end.rules.clone().filter(|_| !kind.is_marker());
+    let append = Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules });
+    cx.submit(vec![append], WriteMode::Durable, cx.shared.worker_of(log), move |result| {
+        pending.result = result;
+        RelayEvent::Appended(pending)
+    });
 }
 
 impl BrokerHandle {
@@ -224,8 +225,8 @@ impl BrokerHandle {
         let appended = done.result.as_ref().ok().and_then(|committed| committed.appended.first());
         if let Some(stored) = appended.filter(|appended| !appended.duplicate) {
             add(&cx.counters().stored, done.count);
-            self.broker.lock().on_committed(cx, done.log, stored.last);
-            self.wake_readers(cx, done.log, done.bytes);
+            self.broker.lock().delivery_handler().on_committed(cx, done.log, stored.last);
+            self.read_handler().wake_readers(cx, done.log, done.bytes);
         }
     }
 }
