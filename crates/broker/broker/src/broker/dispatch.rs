@@ -97,9 +97,7 @@ impl BrokerHandle {
                 self.publish_dead_letters(cx);
             }
             Request::Write(request) => self.write_request(cx, reply_to, request),
-            Request::Read(ReadRequest::Batches(request)) => {
-                self.read_request(cx, reply_to, request)
-            }
+            Request::Read(request) => self.read_request(cx, reply_to, request),
             Request::Stream(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
                     state.stream_handler().stream_request(cx, reply_to, request)

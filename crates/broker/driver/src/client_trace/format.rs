@@ -78,7 +78,7 @@ pub(crate) fn request(request: &Request) -> String {
     match request {
         Request::Publish(request) => publish(request),
         Request::Write(request) => write_request(request),
-        Request::Read(ReadRequest::Batches(request)) => read_request(request),
+        Request::Read(request) => read_request(request),
         Request::Stream(request) => stream_request(request),
         Request::Session(request) => session_request(request),
         Request::Queue(request) => queue_request(request),

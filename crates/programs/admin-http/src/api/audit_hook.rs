@@ -8,7 +8,7 @@ use std::time::Duration;
 use broker::Actor;
 use broker_api::{
     BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation,
-    QueueRequest, ReadRequest, Request, ServiceRequest, StreamRef, StreamRequest, WriteRequest,
+    QueueRequest, Request, ServiceRequest, StreamRef, StreamRequest, WriteRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -122,7 +122,7 @@ pub(super) fn describe_request(request: &Request) -> Option<String> {
         // Messages and queries are not audited. Changes of users and roles create their own events.
         Request::Publish(_)
         | Request::Write(_)
-        | Request::Read(ReadRequest::Batches(_))
+        | Request::Read(_)
         | Request::Stream(StreamRequest::Describe { .. })
         | Request::Session(_)
         | Request::Queue(_)

@@ -145,7 +145,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
         Request::Consumer(_) => Reply::Error(sample_error(bits)),
         Request::Publish(_)
         | Request::Write(_)
-        | Request::Read(ReadRequest::Batches(_))
+        | Request::Read(_)
         | Request::Stream(_)
         | Request::Session(_)
         | Request::Queue(_)

@@ -63,7 +63,7 @@ impl BrokerHandle {
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
             Request::Write(request) => self.check_write_request(cx, conn, &permissions, request),
-            Request::Read(ReadRequest::Batches(request)) => {
+            Request::Read(request) => {
                 self.permission_handler().check_read_request(&permissions, request)
             }
             Request::Stream(request) => {
