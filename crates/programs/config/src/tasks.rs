@@ -60,7 +60,9 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
         table.forbid(&["max_keys", "key_expiry"], "without `window` or `on_change`")?;
     }
     let drop_late = choice(table, "late", &keys.late, &[("dead_letter", false), ("drop", true)])?;
+    let set = PipelineConfig::keys().iter().filter(|key| table.is_set(key.name));
     let definition = Definition {
+        source: set.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
         name: keys.name.clone(),
         tenant: keys.tenant.clone(),
         input: input(table, &keys.from, &keys.stream, &keys.start)?,

@@ -6,6 +6,8 @@ use service::task::{Input, SubjectTemplate};
 /// The settings of a pipeline. Expressions are CEL, and durations are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Definition {
+    /// These settings in TOML, from which another process can compile the same pipeline.
+    pub source: String,
     /// The name, which also identifies the checkpoint.
     pub name: String,
     /// The tenant; empty for the default tenant.

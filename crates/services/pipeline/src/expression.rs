@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
 
-use cel::common::ast::{EntryExpr, Expr};
+use cel::common::ast::{EntryExpr, Expr, operators};
 use cel::common::types::{
     CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
 };
@@ -22,6 +22,8 @@ use service::task::InputRecord;
 const SOURCE_BYTES_MAX: usize = 2048;
 /// Maximum size of a payload that is parsed, in bytes.
 const PAYLOAD_BYTES_MAX: usize = 256 << 10;
+/// Maximum product of the items of a macro and the size of the other values that it reads for each.
+const MACRO_WORK_MAX: usize = 500_000;
 /// The largest integer up to which a double represents every integer.
 const EXACT_INTEGER_MAX: u64 = 1 << 53;
 
@@ -45,6 +47,73 @@ pub(crate) type Variables = BTreeSet<&'static str>;
 pub(crate) struct Expression {
     source: String,
     program: Program,
+    /// The macros in the order of their evaluation.
+    macros: Vec<Macro>,
+}
+
+/// A macro such as `all` or `map` that reads parts of the record for each item. The interpreter
+/// cannot be interrupted, so the work is estimated first.
+#[derive(Debug)]
+struct Macro {
+    range: IdedExpr,
+    repeated: Vec<IdedExpr>,
+}
+
+impl Macro {
+    /// Adds the macros of an expression to `found`, inner ones first.
+    fn collect(node: &IdedExpr, found: &mut Vec<Self>) {
+        children(node).into_iter().for_each(|child| Self::collect(child, found));
+        let Expr::Comprehension(inner) = &node.expr else { return };
+        let (mut repeated, mut open) = (Vec::new(), vec![&inner.loop_step]);
+        while let Some(node) = open.pop() {
+            match path_root(node) {
+                Some(name) if VARIABLES.contains(&name) && name != inner.iter_var => {
+                    repeated.push(node.clone())
+                }
+                Some(_) | None => open.extend(children(node)),
+            }
+        }
+        if !repeated.is_empty() {
+            found.push(Self { range: inner.iter_range.clone(), repeated });
+        }
+    }
+
+    fn work(&self, scope: &Scope) -> usize {
+        let items = match Value::resolve(&self.range, &scope.0) {
+            Ok(Value::List(items)) => items.len(),
+            Ok(Value::Map(map)) => map.map.len(),
+            Ok(_) | Err(_) => 0,
+        };
+        let repeated = self.repeated.iter().filter_map(|path| Value::resolve(path, &scope.0).ok());
+        items.saturating_mul(repeated.map(|value| weight(&value)).sum())
+    }
+}
+
+/// Returns the variable at the start of a constant path, such as `value.limits[0]`.
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other expression is a path")]
+fn path_root(node: &IdedExpr) -> Option<&str> {
+    match &node.expr {
+        Expr::Ident(name) => Some(name),
+        Expr::Select(select) => path_root(&select.operand),
+        Expr::Call(call) if call.func_name == operators::INDEX => match &call.args[..] {
+            [operand, IdedExpr { expr: Expr::Literal(_), .. }] => path_root(operand),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Returns the number of values in a value. Long strings count several times.
+#[expect(clippy::wildcard_enum_match_arm, reason = "a record has no other large values")]
+fn weight(value: &Value) -> usize {
+    1 + match value {
+        Value::String(text) => text.len() / 32,
+        Value::List(items) => items.iter().map(weight).sum(),
+        Value::Map(map) => {
+            map.map.iter().map(|(key, value)| weight(&key.into()) + weight(value)).sum()
+        }
+        _ => 0,
+    }
 }
 
 impl Expression {
@@ -59,15 +128,21 @@ impl Expression {
         })?;
         collect_variables(program.expression(), &[], used)
             .map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
-        Ok(Self { source: source.to_owned(), program })
+        let mut macros = Vec::new();
+        Macro::collect(program.expression(), &mut macros);
+        Ok(Self { source: source.to_owned(), program, macros })
     }
 
     fn evaluate(&self, scope: &Scope) -> Result<Value, String> {
+        let execute = || {
+            if self.macros.iter().any(|one| one.work(scope) > MACRO_WORK_MAX) {
+                return Err(self.failed("a macro would read too many values; use shorter lists"));
+            }
+            self.program.execute(&scope.0).map_err(|error| self.failed(&error.to_string()))
+        };
         // A record that makes the interpreter panic must not stop the pipeline for good.
-        match catch_unwind(AssertUnwindSafe(|| self.program.execute(&scope.0))) {
-            Ok(result) => result.map_err(|error| self.failed(&error.to_string())),
-            Err(_) => Err(self.failed("internal error")),
-        }
+        catch_unwind(AssertUnwindSafe(execute))
+            .unwrap_or_else(|_| Err(self.failed("internal error")))
     }
 
     fn failed(&self, reason: &str) -> String {
@@ -100,15 +175,14 @@ impl Expression {
 ///
 /// Macros cannot be nested, because a publisher could otherwise cause quadratic work with long lists.
 fn collect_variables(node: &IdedExpr, bound: &[&str], used: &mut Variables) -> Result<(), String> {
-    let children: Vec<&IdedExpr> = match &node.expr {
-        Expr::Ident(name) if bound.contains(&name.as_str()) => Vec::new(),
+    match &node.expr {
+        Expr::Ident(name) if bound.contains(&name.as_str()) => {}
         Expr::Ident(name) => {
             if let Some(variable) = VARIABLES.iter().find(|variable| **variable == name.as_str()) {
                 used.insert(*variable);
             } else if name != "math" && !TYPE_NAMES.contains(&name.as_str()) {
                 return Err(format!("unknown variable {name}; use {}", VARIABLES.join(", ")));
             }
-            Vec::new()
         }
         Expr::Comprehension(_) if !bound.is_empty() => {
             return Err("macros such as all, exists and map cannot be nested".to_owned());
@@ -117,8 +191,22 @@ fn collect_variables(node: &IdedExpr, bound: &[&str], used: &mut Variables) -> R
             let mut bound = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
             bound.extend(inner.iter_var2.as_deref());
             collect_variables(&inner.loop_step, &bound, used)?;
-            vec![&inner.iter_range]
         }
+        Expr::Struct(_) => return Err("message types are not supported; use a map".to_owned()),
+        Expr::Call(_)
+        | Expr::Select(_)
+        | Expr::List(_)
+        | Expr::Map(_)
+        | Expr::Literal(_)
+        | Expr::Unspecified => {}
+    }
+    children(node).into_iter().try_for_each(|child| collect_variables(child, bound, used))
+}
+
+/// Returns the operands of an expression. Those of a macro do not include its body.
+fn children(node: &IdedExpr) -> Vec<&IdedExpr> {
+    match &node.expr {
+        Expr::Comprehension(inner) => vec![&inner.iter_range],
         Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
         Expr::Select(select) => vec![&*select.operand],
         Expr::List(list) => list.elements.iter().collect(),
@@ -129,10 +217,8 @@ fn collect_variables(node: &IdedExpr, bound: &[&str], used: &mut Variables) -> R
             });
             entries.collect()
         }
-        Expr::Struct(_) => return Err("message types are not supported; use a map".to_owned()),
-        Expr::Literal(_) | Expr::Unspecified => Vec::new(),
-    };
-    children.into_iter().try_for_each(|child| collect_variables(child, bound, used))
+        Expr::Ident(_) | Expr::Struct(_) | Expr::Literal(_) | Expr::Unspecified => Vec::new(),
+    }
 }
 
 /// The variables of one record.

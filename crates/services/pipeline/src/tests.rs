@@ -19,6 +19,7 @@ fn subject(text: &str) -> Subject {
 
 fn definition(from: &'static str, to: &str) -> Definition {
     Definition {
+        source: String::new(),
         name: "test".to_owned(),
         tenant: String::new(),
         input: Input {
@@ -222,6 +223,22 @@ fn restoring_the_state_after_every_record_changes_no_result() {
     };
     assert!(results(false).len() > 20);
     assert_eq!(results(true), results(false));
+}
+
+#[test]
+fn macro_cannot_repeat_large_values_for_each_item_of_a_long_list() {
+    let outcome = |source: &str, length: usize| {
+        let payload = json!({ "a": vec![1; length], "limit": 0 });
+        run(
+            Definition { filter: Some(source.to_owned()), ..plain() },
+            vec![record("a", 1, &payload)],
+        )
+    };
+    assert_eq!(outcome("value.a.all(x, x > value.limit && x >= value.a[0])", 2_000).0.len(), 1);
+    for source in ["value.a.all(x, x in value.a)", "value.a.map(x, value).all(x, true)"] {
+        assert_eq!(outcome(source, 20).0.len(), 1);
+        assert!(outcome(source, 2_000).1[0].contains("use shorter lists"), "{source}");
+    }
 }
 
 #[test]
