@@ -5,6 +5,7 @@ pub mod code_pages;
 pub mod logging;
 pub mod memory_pool;
 pub mod process;
+pub mod sandbox;
 pub mod systemd;
 
 /// The version of the server.

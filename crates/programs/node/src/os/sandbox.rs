@@ -1,0 +1,253 @@
+//! Runs work that cannot be interrupted in a child process with resource limits (ADR 106).
+//!
+//! The child is this program with the argument [`COMMAND`]. It reads one job as JSON, writes the
+//! result and exits. The sandbox limits resources only: the child has the privileges of the server.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use model::budget::MemoryBudget;
+use model::log_throttle::LogThrottle;
+use rustix::process::{
+    DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore, SemaphorePermit};
+
+use super::memory_pool::MemoryPool;
+
+/// The subcommand that a child process gets. Its argument is the kind of the job.
+pub const COMMAND: &str = "sandbox";
+
+/// The limits of one job.
+const CPU_SECONDS_MAX: u64 = 3;
+const MEMORY_BYTES_MAX: usize = 128 << 20;
+const STACK_BYTES_MAX: u64 = 8 << 20;
+const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum share of the memory budget that a job is charged, so that it cannot block publishers.
+const BUDGET_PERCENT: u64 = 5;
+/// The time within which a job ends after its request was dropped.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Limits the child processes of all kernels of the node.
+static PROCESSES: Semaphore = Semaphore::const_new(2);
+/// A lock for each user with a slot or a waiting request.
+static USERS: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
+static COMPLETED: AtomicU64 = AtomicU64::new(0);
+static CANCELED: AtomicU64 = AtomicU64::new(0);
+static FAILED: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the number of jobs for each result.
+pub fn job_counts() -> [(&'static str, u64); 3] {
+    [("completed", &COMPLETED), ("canceled", &CANCELED), ("failed", &FAILED)]
+        .map(|(result, count)| (result, count.load(Ordering::Relaxed)))
+}
+
+/// The reason why a job has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum SandboxError {
+    /// The job has used up its CPU time.
+    #[error("it needs more than {CPU_SECONDS_MAX} seconds of CPU time")]
+    CpuTime,
+    /// The process has ended without a result.
+    #[error("it needs more than {} MiB of memory, or made a parser fail", MEMORY_BYTES_MAX >> 20)]
+    Aborted,
+    /// The result is too large.
+    #[error("its result exceeds {} MiB", OUTPUT_BYTES_MAX >> 20)]
+    Output,
+    /// The [`SandboxSlot`] was dropped.
+    #[error("the client has left")]
+    Canceled,
+    /// The failure is not caused by the job.
+    #[error("cannot run a sandbox process: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Hands out the slots for child processes.
+#[derive(Debug)]
+pub struct Sandbox {
+    memory: Arc<MemoryPool>,
+    job_bytes: usize,
+}
+
+impl Sandbox {
+    /// Creates a sandbox, which has no process until a job runs.
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        let job_bytes = budget.share(BUDGET_PERCENT, MEMORY_BYTES_MAX);
+        Self { memory: MemoryPool::new(budget, 2 * BUDGET_PERCENT), job_bytes }
+    }
+
+    /// Waits for a slot. A user has one at most, so one user cannot delay the others.
+    pub async fn slot(&self, user: String) -> SandboxSlot {
+        let turn = {
+            let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+            users.retain(|_, turn| turn.strong_count() > 0);
+            let turn = users.get(&user).and_then(Weak::upgrade).unwrap_or_default();
+            users.insert(user.clone(), Arc::downgrade(&turn));
+            turn
+        };
+        let request = Arc::new(());
+        let runner = Arc::new(JobRunner {
+            _turn: turn.lock_owned().await,
+            _process: PROCESSES.acquire().await.ok(),
+            request: Arc::downgrade(&request),
+            user,
+            memory: self.memory.clone(),
+            job_bytes: self.job_bytes,
+        });
+        SandboxSlot { runner, _request: request }
+    }
+}
+
+/// The right of a request to run jobs, one at a time. Dropping it kills the running job.
+#[derive(Debug)]
+pub struct SandboxSlot {
+    runner: Arc<JobRunner>,
+    _request: Arc<()>,
+}
+
+impl SandboxSlot {
+    /// Returns the part of the slot that moves to a thread that can block.
+    pub fn runner(&self) -> Arc<JobRunner> {
+        self.runner.clone()
+    }
+}
+
+/// Runs the jobs of a [`SandboxSlot`]. The slot is taken until this is dropped too.
+#[derive(Debug)]
+pub struct JobRunner {
+    _turn: OwnedMutexGuard<()>,
+    _process: Option<SemaphorePermit<'static>>,
+    request: Weak<()>,
+    user: String,
+    memory: Arc<MemoryPool>,
+    job_bytes: usize,
+}
+
+impl JobRunner {
+    /// Runs a job in a new process, and blocks until that has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the job has no result.
+    pub fn run<T: DeserializeOwned>(
+        &self,
+        kind: &str,
+        job: &impl Serialize,
+    ) -> Result<T, SandboxError> {
+        static THROTTLE: LogThrottle = LogThrottle::new(10);
+        let _charge = self.memory.charge(self.job_bytes);
+        let result = self.run_process(kind, job);
+        let counter = match &result {
+            Ok(_) => &COMPLETED,
+            Err(SandboxError::Canceled) => &CANCELED,
+            Err(error) => {
+                if let Some(suppressed) = THROTTLE.admit(service::now_ms()) {
+                    tracing::warn!(
+                        suppressed,
+                        kind,
+                        user = self.user,
+                        "a sandbox job failed: {error}"
+                    );
+                }
+                &FAILED
+            }
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    fn run_process<T: DeserializeOwned>(
+        &self,
+        kind: &str,
+        job: &impl Serialize,
+    ) -> Result<T, SandboxError> {
+        let (socket, remote) = UnixStream::pair()?;
+        // This path leads to the running program even after an upgrade has replaced its file.
+        let mut child = Command::new("/proc/self/exe")
+            .arg0("robust-server")
+            .args([COMMAND, kind])
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
+            // Otherwise the allocator maps 1 GiB as writable before the limit is set.
+            .env("MIMALLOC_ARENA_EAGER_COMMIT", "0")
+            .stdin(OwnedFd::from(remote.try_clone()?))
+            .stdout(OwnedFd::from(remote))
+            .stderr(Stdio::null())
+            .spawn()?;
+        let output = self.exchange(&socket, job);
+        // This does not change the status of a process that has closed the socket by ending.
+        child.kill()?;
+        let status = child.wait()?;
+        match (output, status.signal().and_then(Signal::from_named_raw)) {
+            (_, Some(Signal::XCPU)) => Err(SandboxError::CpuTime),
+            (Err(error), Some(Signal::KILL)) => Err(error),
+            (output, _) if status.success() => {
+                Ok(serde_json::from_slice(&output?).map_err(io::Error::from)?)
+            }
+            // `serve` has failed.
+            _ if status.code() == Some(1) => {
+                Err(io::Error::other("it cannot set its limits").into())
+            }
+            _ => Err(SandboxError::Aborted),
+        }
+    }
+
+    fn exchange(&self, socket: &UnixStream, job: &impl Serialize) -> Result<Vec<u8>, SandboxError> {
+        let began = Instant::now();
+        socket.set_write_timeout(Some(TIMEOUT))?;
+        socket.set_read_timeout(Some(CANCEL_INTERVAL))?;
+        write_json(socket, job)?;
+        socket.shutdown(Shutdown::Write)?;
+        let (mut reader, mut output) = (socket.take(OUTPUT_BYTES_MAX), Vec::new());
+        while let Err(error) = reader.read_to_end(&mut output) {
+            if error.kind() != io::ErrorKind::WouldBlock {
+                return Err(error.into());
+            } else if self.request.strong_count() == 0 {
+                return Err(SandboxError::Canceled);
+            } else if began.elapsed() > TIMEOUT {
+                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+            }
+        }
+        if reader.limit() == 0 { Err(SandboxError::Output) } else { Ok(output) }
+    }
+}
+
+fn write_json(writer: impl io::Write, value: &impl Serialize) -> io::Result<()> {
+    let mut writer = BufWriter::new(writer);
+    serde_json::to_writer(&mut writer, value)?;
+    writer.flush()
+}
+
+/// Limits this process, and runs the job on its standard input.
+///
+/// # Errors
+///
+/// Fails if a limit cannot be set, or if the server has gone.
+pub fn serve<J: DeserializeOwned, T: Serialize>(run: impl FnOnce(J) -> T) -> io::Result<()> {
+    // If the machine runs out of memory, the kernel should end this process and not the server.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    let limits = [
+        (Resource::Cpu, CPU_SECONDS_MAX),
+        (Resource::Data, MEMORY_BYTES_MAX as u64),
+        (Resource::Stack, STACK_BYTES_MAX),
+    ];
+    for (resource, limit) in limits {
+        // At the soft limit of the CPU time, the kernel sends a signal that tells the cause.
+        let hard = getrlimit(resource).maximum.unwrap_or(u64::MAX).min(limit + 1);
+        setrlimit(resource, Rlimit { current: Some(limit.min(hard)), maximum: Some(hard) })?;
+    }
+    let job = serde_json::from_str(&io::read_to_string(io::stdin())?)?;
+    write_json(io::stdout(), &run(job))
+}
