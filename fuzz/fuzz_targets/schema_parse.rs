@@ -12,7 +12,7 @@ use broker_api::{
     ConnId, Coordinator, Effects, Now, Request, RequestId, Requester, ServiceRequest,
 };
 use libfuzzer_sys::fuzz_target;
-use schema_registry::{ApiRequest, Registry, RegistryCoordinator};
+use schema_registry::{AnalysisJob, ApiError, ApiRequest, Registry, RegistryCoordinator};
 
 fn split(data: &[u8]) -> Option<(&[u8], &[u8])> {
     let at = data.windows(2).position(|pair| pair == [0, 0])?;
@@ -28,7 +28,8 @@ fuzz_target!(|data: &[u8]| {
     let registry: &Registry = (&*schemas as &dyn Any).downcast_ref().expect("a registry");
     let post = |path, body: &str| {
         let request = ApiRequest { method: "POST", path, query: "", body: body.as_bytes() };
-        schema_registry::execute(&registry.snapshot(), request, &|_, _| true)
+        let analyze = |job: AnalysisJob| job.run_unconfined().map_err(ApiError::invalid_schema);
+        schema_registry::execute(&registry.snapshot(), request, &|_, _| true, &analyze)
     };
     for _ in 0..2 {
         let Some((text, after)) = split(rest) else { break };
@@ -46,5 +47,6 @@ fuzz_target!(|data: &[u8]| {
         post("/subjects/s", &body).expect("a registered schema is found");
     }
     let is_valid = schemas.validate("s", rest).is_ok();
-    assert!(is_valid || registry.decode(Some("s"), rest, |_| true).is_none());
+    let job = registry.decode_job(Some("s"), &[Some(rest.to_vec().into())], |_| true);
+    assert!(is_valid || job.is_none_or(|job| job.run_unconfined().is_empty()));
 });

@@ -1,5 +1,6 @@
 //! The context of one request, event or timer, and its implementation of the component interfaces.
 
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,6 +8,7 @@ use std::sync::atomic::Ordering;
 use broker_api::{ConnId, Message, Now, Reply, RequestId};
 use catalog::Catalog;
 use model::budget::MemoryAccount;
+use model::log_throttle::LogThrottle;
 use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
@@ -28,6 +30,9 @@ use crate::shared::SharedState;
 use crate::streams::measurement::Measurement;
 use crate::streams::registry::can_access_stream;
 
+/// The steps of schema checks after which a request cannot add another message.
+const SCHEMA_STEPS_MAX: usize = 8_000_000;
+
 /// The context of one request, event or timer, including the work that it defers.
 pub(crate) struct RequestContext<'a> {
     pub(crate) now: Now,
@@ -42,6 +47,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) reply_target: Option<ReplyTarget>,
     pub(crate) deferred: DeferredWork,
     pub(crate) work: WorkBudget,
+    /// The steps that checking payloads against schemas has taken.
+    pub(crate) schema_steps: Cell<usize>,
     _scope: NonBlocking,
 }
 
@@ -62,12 +69,27 @@ impl<'a> RequestContext<'a> {
             reply_target: None,
             deferred: DeferredWork::default(),
             work: WorkBudget::default(),
+            schema_steps: Cell::new(0),
             _scope: NonBlocking::enter(),
         }
     }
 }
 
 impl RequestContext<'_> {
+    /// Fails if the earlier messages of a batch or transaction have used up the work for schemas.
+    pub(crate) fn check_schema_steps(&self) -> Result<(), broker_api::RequestError> {
+        static THROTTLE: LogThrottle = LogThrottle::new(10);
+        const REASON: &str =
+            "checking the batch against its schema takes too long; send smaller batches";
+        if self.schema_steps.get() <= SCHEMA_STEPS_MAX {
+            return Ok(());
+        }
+        if let Some(suppressed) = THROTTLE.admit(self.now.unix_ms) {
+            tracing::warn!(suppressed, "rejected a batch: {REASON}");
+        }
+        Err(broker_api::RequestError::InvalidRecord(REASON))
+    }
+
     /// Returns the identity and address of a connection, for an administrative action.
     pub(crate) fn actor(&mut self, conn: ConnId) -> Actor {
         let address = self.shared.peers.address(conn);

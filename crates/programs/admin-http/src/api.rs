@@ -10,6 +10,7 @@
 //! pagination       pages of lists
 //! cursors          opaque cursors that hide scanned keys
 //! response_memory  limits the memory of large responses
+//! sandbox          the jobs that run in a child process with resource limits
 //! subject_scan     an ordered scan over stored and retained subjects
 //! monitoring       /varz, /connz, /jsz and /healthz; small builds omit them
 //! objects          uploads and downloads of objects; small builds omit them
@@ -54,6 +55,7 @@ mod openapi_disabled;
 mod pagination;
 mod response_memory;
 mod routes;
+mod sandbox;
 #[cfg(feature = "standard")]
 mod schemas;
 mod subject_scan;
@@ -82,6 +84,7 @@ pub(super) use response_memory::ResponseMemory;
 #[cfg(feature = "standard")]
 pub(super) use routes::connections::home::find as find_connections;
 use routes::resources;
+pub use sandbox::serve_sandbox_job;
 
 /// The prefix of all paths.
 const ROOT: &str = "/api/v1";

@@ -53,6 +53,7 @@ use tokio::runtime::Handle;
 
 #[cfg(feature = "standard")]
 pub use api::openapi;
+pub use api::serve_sandbox_job;
 #[cfg(feature = "standard")]
 pub use forwarded::KernelRuntime;
 #[cfg(feature = "standard")]
@@ -169,6 +170,7 @@ pub struct ServerStatus {
     requests: Arc<MemoryPool>,
     dropped: Arc<DroppedConnections>,
     other_shards: metrics::totals::OtherShards,
+    sandbox: node::os::sandbox::Sandbox,
     #[cfg(feature = "standard")]
     objects: metrics::ObjectCounters,
     #[cfg(feature = "standard")]
@@ -196,6 +198,7 @@ impl ServerStatus {
             requests: MemoryPool::new(budget, listener::REQUESTS_PERCENT),
             dropped: Arc::default(),
             other_shards: metrics::totals::OtherShards::new(started_ms),
+            sandbox: node::os::sandbox::Sandbox::new(budget),
             #[cfg(feature = "standard")]
             objects: metrics::ObjectCounters::default(),
             #[cfg(feature = "standard")]

@@ -144,6 +144,7 @@ impl Collector for ServerCollector {
             out.counter(name, help, value)?;
         }
         reached_limits(out)?;
+        sandbox_jobs(out)?;
         workers(out, node)?;
         memory(out, node)?;
         storage(out, node)?;
@@ -166,6 +167,13 @@ impl Collector for ServerCollector {
         status.management.encode(out)?;
         totals::encode(out, status, services)
     }
+}
+
+fn sandbox_jobs(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+    let help = "Jobs that parsed schemas or expressions in a child process.";
+    let mut family = out.counters("sandbox_jobs_total", help)?;
+    let mut counts = node::os::sandbox::job_counts().into_iter();
+    counts.try_for_each(|(result, count)| family.sample(&[("result", result)], count))
 }
 
 fn reached_limits(out: &mut MetricsEncoder<'_>) -> fmt::Result {

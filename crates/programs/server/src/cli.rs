@@ -68,6 +68,9 @@ enum Command {
     },
     /// Print the version.
     Version,
+    /// Run one job of the server within resource limits.
+    #[command(name = node::os::sandbox::COMMAND, hide = true)]
+    Sandbox { kind: String },
 }
 
 #[derive(Debug, Subcommand)]
@@ -167,6 +170,9 @@ pub fn run() -> ExitCode {
         Command::Config(ConfigCommand::Reference) => print(&config::reference(&sections)),
         Command::FieldMap { json: true } => print(&field_map_json()),
         Command::FieldMap { json: false } => print(&field_map_text()),
+        Command::Sandbox { kind } => {
+            admin_http::serve_sandbox_job(&kind).map_err(|error| error.to_string())
+        }
         Command::Version => print(&format!("robust-server {VERSION}\n")),
     };
     match outcome {

@@ -5,7 +5,8 @@ use security::Action;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::parsed::{Format, IMPORTS_MAX, Parsed, SCHEMA_BYTES_MAX};
+use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX};
+use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
 use crate::registry::write_request;
 use crate::state::{DEFAULT_LEVEL, Definition, Reference, Row, State, Subject, Version};
 
@@ -29,6 +30,9 @@ const MODES: [&str; 3] = ["READWRITE", "READONLY", "IMPORT"];
 
 /// Decides whether the caller can perform an action on a subject, or on all for the empty name.
 pub type Access<'a> = &'a dyn Fn(Action, &str) -> bool;
+
+/// Runs a job within limits. Only requests with the method `POST` call it.
+pub type Analyzer<'a> = &'a dyn Fn(AnalysisJob) -> std::result::Result<Analysis, ApiError>;
 
 /// An HTTP request.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +63,13 @@ pub struct ApiError {
     pub code: u32,
     /// The explanation.
     pub message: String,
+}
+
+impl ApiError {
+    /// Returns the error for a schema that is invalid or exceeds a limit.
+    pub fn invalid_schema(reason: impl std::fmt::Display) -> Self {
+        Self { code: 42201, message: format!("Invalid schema: {reason}") }
+    }
 }
 
 type Result<T> = std::result::Result<T, ApiError>;
@@ -101,16 +112,21 @@ struct SchemaBody {
     version: Option<i32>,
 }
 
-/// Executes a request. It can take as long as parsing the schemas of one subject.
+/// Executes a request.
 ///
 /// # Errors
 ///
 /// Returns the error response.
-pub fn execute(state: &State, request: ApiRequest<'_>, access: Access<'_>) -> Result<Outcome> {
+pub fn execute(
+    state: &State,
+    request: ApiRequest<'_>,
+    access: Access<'_>,
+    analyzer: Analyzer<'_>,
+) -> Result<Outcome> {
     let path: Vec<String> =
         request.path.split('/').filter(|segment| !segment.is_empty()).map(percent_decode).collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let api = Api { state, request, access };
+    let api = Api { state, request, access, analyzer };
     let deleted = api.flag("deleted");
     match (request.method, &path[..]) {
         ("GET", []) => respond(json!({})),
@@ -149,6 +165,7 @@ struct Api<'a> {
     state: &'a State,
     request: ApiRequest<'a>,
     access: Access<'a>,
+    analyzer: Analyzer<'a>,
 }
 
 impl<'a> Api<'a> {
@@ -220,12 +237,6 @@ impl<'a> Api<'a> {
             || error(40403, format!("Schema {id} not found")),
             |definition| Ok(&**definition),
         )
-    }
-
-    fn parsed<'d>(&self, definition: &'d Definition) -> Result<&'d Parsed> {
-        self.state
-            .parsed(definition)
-            .or_else(|reason| error(42201, format!("Invalid schema: {reason}")))
     }
 
     /// Describes a schema, with its subject and version if they are given.
@@ -314,13 +325,17 @@ impl<'a> Api<'a> {
             .collect()
     }
 
-    /// Parses the schema in the body. Also returns the id and version that the body asks for.
+    /// Returns the schema in the body, not yet analyzed, and the id and version that it asks for.
     fn given(&self) -> Result<(Definition, Option<u32>, Option<u32>)> {
+        let too_large = || ApiError::invalid_schema("the limits are 256 KiB and 64 references");
+        if self.request.body.len() > 2 * SCHEMA_BYTES_MAX {
+            return Err(too_large());
+        }
         let body: SchemaBody = serde_json::from_slice(self.request.body)
             .or_else(|cause| error(42201, format!("invalid request body: {cause}")))?;
         let given = body.references.unwrap_or_default();
-        if given.len() > IMPORTS_MAX || self.request.body.len() > 2 * SCHEMA_BYTES_MAX {
-            return error(42201, "Invalid schema: the limits are 256 KiB and 64 references");
+        if given.len() > IMPORTS_MAX {
+            return Err(too_large());
         }
         let mut references = Vec::new();
         for reference in given {
@@ -332,7 +347,7 @@ impl<'a> Api<'a> {
         }
         let (format, metadata, rule_set) =
             (body.schema_type.unwrap_or_default(), body.metadata, body.rule_set);
-        let mut definition = Definition {
+        let definition = Definition {
             format,
             text: body.schema,
             references,
@@ -340,9 +355,6 @@ impl<'a> Api<'a> {
             rule_set,
             ..Definition::default()
         };
-        let parsed = self.parsed(&definition)?;
-        (definition.canonical, definition.extra_bytes) =
-            (parsed.canonical(&definition.text), parsed.extra_bytes());
         let positive =
             |number: Option<i32>| number.filter(|number| *number > 0).map(i32::unsigned_abs);
         Ok((definition, positive(body.id), positive(body.version)))
@@ -362,7 +374,11 @@ impl<'a> Api<'a> {
 
     fn look_up(&self, name: &str) -> Result<Outcome> {
         let subject = self.subject(name, self.flag("deleted"))?;
-        match self.find(subject, &self.given()?.0, self.flag("deleted")) {
+        let mut definition = self.given()?.0;
+        if self.find(subject, &definition, self.flag("deleted")).is_none() {
+            self.analyze(name, &mut definition, &[])?;
+        }
+        match self.find(subject, &definition, self.flag("deleted")) {
             Some((version, id)) => respond(self.describe(id, Some((name, version)))?),
             None => error(40403, "Schema not found"),
         }
@@ -379,33 +395,47 @@ impl<'a> Api<'a> {
         set.unwrap_or(if is_mode { MODES[0] } else { DEFAULT_LEVEL })
     }
 
-    /// Returns why a schema is incompatible with one version, or with those that the level names.
-    fn incompatibility(
-        &self,
-        name: &str,
-        new: &Definition,
-        only: Option<(u32, u32)>,
-    ) -> Result<Option<String>> {
+    /// Returns the numbers and schema ids of the versions that the compatibility level names, among
+    /// all or `only` one.
+    fn compared(&self, name: &str, only: Option<(u32, u32)>) -> Vec<(u32, u32)> {
         let level = self.effective(false, name);
         let count =
             if level.ends_with("TRANSITIVE") { usize::MAX } else { usize::from(level != "NONE") };
         let all =
             self.state.subjects.get(name).into_iter().flat_map(|subject| subject.list(false).rev());
-        let versions: Vec<_> = only.map_or_else(|| all.collect(), |one| vec![one]);
-        for (version, id) in versions.into_iter().take(count) {
-            let (new, old) = (self.parsed(new)?, self.parsed(self.definition(id)?)?);
-            if !level.starts_with("FORWARD")
-                && let Err(reason) = new.can_read(old)
-            {
-                return Ok(Some(format!("it cannot read data of version {version}: {reason}")));
+        let mut versions: Vec<_> = only.map_or_else(|| all.collect(), |one| vec![one]);
+        versions.truncate(count);
+        versions
+    }
+
+    /// Completes a new definition, and returns why it is incompatible with one of `compared`.
+    fn analyze(
+        &self,
+        name: &str,
+        new: &mut Definition,
+        compared: &[(u32, u32)],
+    ) -> Result<Option<String>> {
+        let source = |definition: &Definition| {
+            self.state.source(definition).map_err(ApiError::invalid_schema)
+        };
+        let (mut versions, mut bytes) = (Vec::new(), 0);
+        for &(version, id) in compared {
+            let old = source(self.definition(id)?)?;
+            bytes += old.bytes();
+            if bytes > SOURCES_BYTES_MAX {
+                let advice = "delete old versions or use a level that is not transitive";
+                return error(
+                    42205,
+                    format!("the versions of subject {name} exceed 16 MiB; {advice}"),
+                );
             }
-            if !level.starts_with("BACKWARD")
-                && let Err(reason) = old.can_read(new)
-            {
-                return Ok(Some(format!("version {version} cannot read its data: {reason}")));
-            }
+            versions.push((version, old));
         }
-        Ok(None)
+        let level = self.effective(false, name).to_owned();
+        let analysis = (self.analyzer)(AnalysisJob { schema: source(new)?, level, versions })?;
+        new.canonical = analysis.canonical;
+        new.estimate_memory(analysis.validator_bytes);
+        Ok(analysis.incompatibility)
     }
 
     fn test(&self, name: &str, version: Option<&str>) -> Result<Outcome> {
@@ -415,7 +445,8 @@ impl<'a> Api<'a> {
             Some(Err(failed)) if failed.code == 40401 && version == Some("latest") => None,
             found => found.transpose()?,
         };
-        let messages = Vec::from_iter(self.incompatibility(name, &self.given()?.0, only)?);
+        let messages =
+            Vec::from_iter(self.analyze(name, &mut self.given()?.0, &self.compared(name, only))?);
         let mut body = json!({ "is_compatible": messages.is_empty() });
         if self.flag("verbose") {
             body["messages"] = messages.into();
@@ -458,11 +489,18 @@ impl<'a> Api<'a> {
 
     fn register(&self, name: &str) -> Result<Outcome> {
         let mut subject = self.editable(Action::Alter, name)?;
-        let (definition, wanted_id, wanted_version) = self.given()?;
-        let existing = self.find(&subject, &definition, false);
-        if let Some((_, id)) =
-            existing.filter(|(_, id)| wanted_id.is_none_or(|wanted| wanted == *id))
-        {
+        let (mut definition, wanted_id, wanted_version) = self.given()?;
+        let existing = |definition: &Definition| {
+            let found = self.find(&subject, definition, false).map(|(_, id)| id);
+            found.filter(|id| wanted_id.is_none_or(|wanted| wanted == *id))
+        };
+        // Serializers register the same text at every start, which needs no job.
+        let incompatibility = match (existing(&definition), wanted_id) {
+            (Some(_), _) => None,
+            (None, Some(_)) => self.analyze(name, &mut definition, &[])?,
+            (None, None) => self.analyze(name, &mut definition, &self.compared(name, None))?,
+        };
+        if let Some(id) = existing(&definition) {
             return respond(json!({ "id": id }));
         }
         self.check_writable(name)?;
@@ -472,7 +510,7 @@ impl<'a> Api<'a> {
         } else if is_import {
             // The ids are shared by all subjects.
             self.require(Action::Alter, "")?;
-        } else if let Some(reason) = self.incompatibility(name, &definition, None)? {
+        } else if let Some(reason) = incompatibility {
             let level = self.effective(false, name);
             return error(
                 409,

@@ -8,10 +8,12 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-use crate::parsed::{DECODED_BYTES_MAX, Steps, parse_json, read_zigzag};
+use crate::format::{DECODED_BYTES_MAX, Steps, parse_json, read_zigzag};
 
 /// Maximum number of records, enums and fixed types in a schema and its references.
 const NAMED_TYPES_MAX: usize = 500;
+/// The estimated memory of a type, a name or a symbol without its text.
+const STRING_BYTES: usize = 56;
 const PRIMITIVES: [&str; 8] =
     ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
 
@@ -47,6 +49,8 @@ enum Body {
 pub(crate) struct AvroSchema {
     root: Type,
     named: Vec<(Vec<String>, Body)>,
+    /// The estimated memory in bytes.
+    pub(crate) memory: usize,
 }
 
 #[derive(Default)]
@@ -144,19 +148,28 @@ fn remove_nested_defaults(value: &mut Value) {
 }
 
 impl AvroSchema {
+    /// Builds the types of a registered schema in linear time, without the library.
+    pub(crate) fn build(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        let (mut builder, mut root, mut memory) = (Builder::default(), Type::Union(Vec::new()), 0);
+        for text in imports.iter().map(|(_, text)| *text).chain([text]) {
+            root = builder.build(&parse_json(text)?, "")?;
+            // Each type, name and symbol has a string in the text.
+            memory += text.len() + STRING_BYTES * text.matches('"').count() / 2;
+        }
+        Ok(Self { root, named: builder.named, memory })
+    }
+
     pub(crate) fn parse(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
-        let (mut builder, mut fields, mut root) =
-            (Builder::default(), Vec::new(), Type::Union(Vec::new()));
+        let (schema, mut fields) = (Self::build(text, imports)?, Vec::new());
         for text in imports.iter().map(|(_, text)| *text).chain([text]) {
             let mut value = parse_json(text)?;
-            root = builder.build(&value, "")?;
             remove_nested_defaults(&mut value);
             fields.push(json!({ "name": format!("f{}", fields.len()), "type": value }));
         }
         // In one record, the references are defined before the schema that uses them.
         let all = json!({ "type": "record", "name": "RobustRegistryRoot", "fields": fields });
         apache_avro::Schema::parse_str(&all.to_string()).map_err(|error| error.to_string())?;
-        Ok(Self { root, named: builder.named })
+        Ok(schema)
     }
 
     /// Checks that the writer's schema resolves to this one ("Schema Resolution").
@@ -165,9 +178,13 @@ impl AvroSchema {
         Resolution { reader: self, writer, assumed, steps }.check(&self.root, &writer.root, 0)
     }
 
-    pub(crate) fn read(&self, input: &[u8], json: Option<&mut String>) -> Result<(), String> {
-        let mut reader =
-            Reader { schema: self, input, steps: Steps::for_payload(input.len()), json };
+    pub(crate) fn read(
+        &self,
+        input: &[u8],
+        steps: &mut Steps,
+        json: Option<&mut String>,
+    ) -> Result<(), String> {
+        let mut reader = Reader { schema: self, input, steps, json };
         reader.value(&self.root, 0)?;
         if reader.input.is_empty() { Ok(()) } else { Err("bytes follow the value".to_owned()) }
     }
@@ -265,7 +282,7 @@ impl Resolution<'_> {
 struct Reader<'a> {
     schema: &'a AvroSchema,
     input: &'a [u8],
-    steps: Steps,
+    steps: &'a mut Steps,
     json: Option<&'a mut String>,
 }
 
@@ -350,7 +367,7 @@ impl<'a> Reader<'a> {
         let schema = self.schema;
         match kind {
             Type::Primitive(name) => self.primitive(name),
-            Type::Decimal(_, underlying) => self.value(underlying, depth),
+            Type::Decimal(_, underlying) => self.value(underlying, depth + 1),
             Type::Array(item) => self.blocks(item, false, depth),
             Type::Map(item) => self.blocks(item, true, depth),
             Type::Union(all) => {
@@ -403,18 +420,25 @@ mod tests {
             r#"{"name":"a","type":"string"},{"name":"b","type":{"type":"array","items":"int"}}"#,
         );
         let mut json = String::new();
-        schema.read(b"\x02x\x04\x02\x03\x00", Some(&mut json)).unwrap();
+        schema.read(b"\x02x\x04\x02\x03\x00", &mut Steps::for_payload(0), Some(&mut json)).unwrap();
         assert_eq!(json, r#"{"a":"x","b":[1,-2]}"#);
-        assert!(schema.read(b"\x02x\x00\x00", None).is_err());
+        assert!(schema.read(b"\x02x\x00\x00", &mut Steps::for_payload(0), None).is_err());
     }
 
     #[test]
     fn avro_payload_cannot_recurse_or_repeat_without_bound() {
         let list = record(r#"{"name":"next","type":["null","R"]}"#);
-        assert!(list.read(&[2; 100_000], None).unwrap_err().contains("too deeply"));
+        assert!(
+            list.read(&[2; 100_000], &mut Steps::for_payload(0), None)
+                .unwrap_err()
+                .contains("too deeply")
+        );
         let nulls = AvroSchema::parse(r#"{"type":"array","items":"null"}"#, &[]).unwrap();
         assert!(
-            nulls.read(b"\xfe\xff\xff\xff\xff\xff\x7f\x00", None).unwrap_err().contains("complex")
+            nulls
+                .read(b"\xfe\xff\xff\xff\xff\xff\x7f\x00", &mut Steps::for_payload(0), None)
+                .unwrap_err()
+                .contains("complex")
         );
     }
 
@@ -426,6 +450,6 @@ mod tests {
         };
         assert_eq!(decimal(2).can_read(&decimal(2)), Ok(()));
         assert!(decimal(4).can_read(&decimal(2)).is_err());
-        assert_eq!(decimal(2).read(b"\x02\x02x", None), Ok(()));
+        assert_eq!(decimal(2).read(b"\x02\x02x", &mut Steps::for_payload(0), None), Ok(()));
     }
 }

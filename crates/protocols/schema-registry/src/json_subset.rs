@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use crate::format::Steps;
 use crate::json::JsonSchema;
-use crate::parsed::Steps;
 
 const LOWER_BOUNDS: [&str; 5] =
     ["minimum", "exclusiveMinimum", "minLength", "minItems", "minProperties"];

@@ -1,10 +1,14 @@
 //! A schema registry with the REST API of Confluent Schema Registry, without I/O (ADR 75).
 //!
 //! ```text
-//! pattern                             the cost of the regular expressions of a JSON schema
-//! protobuf_imports, protobuf_payload  built-in files, and the check of a payload
-//! avro, protobuf, json, json_subset   the formats: parsing, compatibility and payload checks
-//! parsed                              a schema of any format, and the limits of all formats
+//! format                              the formats and their limits
+//! pattern, json_value, json_format    the regular expressions, values and formats of JSON Schema
+//! json_rules, json_payload            the rules of a JSON schema, and the check of a payload
+//! protobuf_imports                    built-in files
+//! protobuf_types, protobuf_payload    the message types of a schema, and the check of a payload
+//! avro, protobuf, json, json_subset   parsing and compatibility
+//! validator                           checks payloads of any format, on a worker
+//! job                                 parses, compares and decodes, in a sandbox process
 //! state                               the schemas and subjects of a tenant, and their rows
 //! registry                            the coordinator that stores them, and payload validation
 //! api                                 the REST API, as a function of a request and a state
@@ -14,16 +18,24 @@
 
 mod api;
 mod avro;
+mod format;
+mod job;
 mod json;
+mod json_format;
+mod json_payload;
+mod json_rules;
 mod json_subset;
-mod parsed;
+mod json_value;
 mod pattern;
 mod protobuf;
 mod protobuf_imports;
 mod protobuf_payload;
+mod protobuf_types;
 mod registry;
 mod state;
+mod validator;
 
-pub use api::{Access, ApiError, ApiRequest, Outcome, execute};
+pub use api::{Access, Analyzer, ApiError, ApiRequest, Outcome, execute};
+pub use job::{Analysis, AnalysisJob, DecodeJob};
 pub use registry::{Registry, RegistryCoordinator, Statistics, WriteResult};
 pub use state::{State, SubjectSummary};

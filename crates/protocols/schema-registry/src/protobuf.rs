@@ -9,28 +9,20 @@ use prost_reflect::prost_types::FileDescriptorProto;
 use prost_reflect::{
     Cardinality, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
 };
-use protox::file::{File, FileResolver, GoogleFileResolver};
+use protox::file::File;
 
-use crate::parsed::{DECODED_BYTES_MAX, DEPTH_MAX, read_zigzag};
-use crate::{protobuf_imports, protobuf_payload};
+use crate::format::{DECODED_BYTES_MAX, DEPTH_MAX, Steps};
+use crate::protobuf_imports::Files;
+use crate::protobuf_payload;
+use crate::protobuf_types::{COMPILED_BYTES_MAX, MessageTypes, decode_file};
 
 /// The file name of the schema itself.
 const ROOT: &str = "schema.proto";
 
 #[derive(Debug)]
-pub(crate) struct ProtobufSchema(FileDescriptor);
-
-/// The only files that an import can name: the references and the built-in files.
-struct Files(BTreeMap<String, File>);
-
-impl FileResolver for Files {
-    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
-        match (self.0.get(name), protobuf_imports::source(name)) {
-            (Some(file), _) => Ok(file.clone()),
-            (None, Some(text)) => File::from_source(name, &text),
-            (None, None) => GoogleFileResolver::new().open_file(name),
-        }
-    }
+pub(crate) struct ProtobufSchema {
+    file: FileDescriptor,
+    pub(crate) types: MessageTypes,
 }
 
 /// Limits the nesting of brackets and of dotted names, because option values are parsed recursively.
@@ -68,9 +60,7 @@ fn check_nesting(text: &str) -> Result<(), String> {
 }
 
 fn parse_file(name: &str, text: &str) -> Result<File, String> {
-    let bytes = STANDARD.decode(text).ok().filter(|bytes| !bytes.is_empty());
-    let Some(mut file) = bytes.and_then(|bytes| FileDescriptorProto::decode(&bytes[..]).ok())
-    else {
+    let Some(mut file) = decode_file(text) else {
         check_nesting(text)?;
         return File::from_source(name, text).map_err(|error| error.to_string());
     };
@@ -80,6 +70,10 @@ fn parse_file(name: &str, text: &str) -> Result<File, String> {
     }
     (file.name, file.source_code_info) = (Some(name.to_owned()), None);
     Ok(File::from_file_descriptor_proto(file))
+}
+
+fn serialize(file: &FileDescriptorProto) -> String {
+    STANDARD.encode(FileDescriptorProto { source_code_info: None, ..file.clone() }.encode_to_vec())
 }
 
 /// Returns a name that is equal for types with the same encoding.
@@ -150,20 +144,27 @@ impl ProtobufSchema {
         }
         let mut compiler = protox::Compiler::with_file_resolver(Files(files));
         compiler.open_file(ROOT).map_err(|error| error.to_string())?;
-        let file = compiler.descriptor_pool().get_file_by_name(ROOT);
-        file.map(Self).ok_or_else(|| "the schema is empty".to_owned())
+        let pool = compiler.descriptor_pool();
+        let file = pool.get_file_by_name(ROOT).ok_or("the schema is empty")?;
+        let compiled = pool.file_descriptor_protos().map(|file| serialize(file).len());
+        if compiled.sum::<usize>() > COMPILED_BYTES_MAX {
+            return Err("the compiled schema exceeds 2 MiB with its references".to_owned());
+        }
+        let types = MessageTypes::new(file.file_descriptor_proto(), pool.file_descriptor_protos())?;
+        Ok(Self { file, types })
     }
 
     /// Returns the `FileDescriptorProto` in base64.
     pub(crate) fn serialized(&self) -> String {
-        let file = self.0.file_descriptor_proto().clone();
-        STANDARD.encode(FileDescriptorProto { source_code_info: None, ..file }.encode_to_vec())
+        serialize(self.file.file_descriptor_proto())
     }
 
     /// Checks that every message of the writer, including the imported ones, can be read.
     pub(crate) fn can_read(&self, writer: &Self) -> Result<(), String> {
-        for old in writer.0.parent_pool().all_messages().filter(|message| !message.is_map_entry()) {
-            match self.0.parent_pool().get_message_by_name(old.full_name()) {
+        for old in
+            writer.file.parent_pool().all_messages().filter(|message| !message.is_map_entry())
+        {
+            match self.file.parent_pool().get_message_by_name(old.full_name()) {
                 Some(new) => check_message(&new, &old)?,
                 None if old.parent_file().name() != ROOT => {}
                 None => return Err(format!("message {} was removed", old.full_name())),
@@ -172,34 +173,25 @@ impl ProtobufSchema {
         Ok(())
     }
 
-    /// Checks a message. A framed one starts with the indexes that select its type; any other is of
-    /// the first type.
-    pub(crate) fn read(
+    /// Checks a message, and returns its JSON form.
+    pub(crate) fn to_json(
         &self,
         mut payload: &[u8],
         is_framed: bool,
-        json: Option<&mut String>,
-    ) -> Result<(), String> {
-        let count = if is_framed { read_zigzag(&mut payload)? } else { 0 };
-        let mut message = self.0.messages().next().filter(|_| count == 0);
-        for level in 0..count {
-            let index = usize::try_from(read_zigzag(&mut payload)?).unwrap_or(usize::MAX);
-            message = match level {
-                0 => self.0.messages().nth(index),
-                _ => message.ok_or("a message index is out of range")?.child_messages().nth(index),
-            };
-        }
+        steps: &mut Steps,
+    ) -> Result<String, String> {
+        protobuf_payload::check(&self.types, payload, is_framed, steps)?;
+        let path = protobuf_payload::take_path(&mut payload, is_framed)?;
+        let message = self.file.messages().nth(path[0]).and_then(|top| {
+            path[1..].iter().try_fold(top, |outer, index| outer.child_messages().nth(*index))
+        });
         let message = message.ok_or("the schema has no such message type")?;
-        protobuf_payload::check(&message, payload)?;
-        if let Some(json) = json {
-            let decoded =
-                DynamicMessage::decode(message, payload).map_err(|error| error.to_string())?;
-            let mut buffer = std::io::Cursor::new(vec![0; DECODED_BYTES_MAX].into_boxed_slice());
-            serde_json::to_writer(&mut buffer, &decoded).map_err(|error| error.to_string())?;
-            let length = usize::try_from(buffer.position()).unwrap_or_default();
-            json.push_str(&String::from_utf8_lossy(&buffer.get_ref()[..length]));
-        }
-        Ok(())
+        let decoded =
+            DynamicMessage::decode(message, payload).map_err(|error| error.to_string())?;
+        let mut buffer = std::io::Cursor::new(vec![0; DECODED_BYTES_MAX].into_boxed_slice());
+        serde_json::to_writer(&mut buffer, &decoded).map_err(|error| error.to_string())?;
+        let length = usize::try_from(buffer.position()).unwrap_or_default();
+        Ok(String::from_utf8_lossy(&buffer.get_ref()[..length]).into_owned())
     }
 }
 
@@ -209,6 +201,25 @@ mod tests {
 
     fn parse(body: &str) -> Result<ProtobufSchema, String> {
         ProtobufSchema::parse(&format!("syntax = \"proto3\"; {body}"), &[])
+    }
+
+    /// Checks a payload as a worker does, and requires the library to decode it if it is valid.
+    fn read(schema: &ProtobufSchema, payload: &[u8], is_framed: bool) -> Result<(), String> {
+        let types = MessageTypes::decode(&schema.serialized(), &[]).unwrap();
+        let steps = &mut Steps::for_payload(payload.len());
+        protobuf_payload::check(&types, payload, is_framed, steps)?;
+        schema.to_json(payload, is_framed, steps).unwrap();
+        Ok(())
+    }
+
+    #[test]
+    fn protobuf_indexes_select_a_nested_type_with_relative_names() {
+        let text = "package p.q; enum E { Z = 0; } message A { required E e = 1; }
+            message B { message C { optional q.A a = 1; optional group G = 2 { optional A a = 1; } } }";
+        let schema = ProtobufSchema::parse(text, &[]).unwrap();
+        assert_eq!(read(&schema, b"\x04\x02\x00\x0a\x02\x08\x00\x13\x14", true), Ok(()));
+        assert!(read(&schema, b"\x04\x02\x00\x13\x0a\x00\x14", true).unwrap_err().contains("A.e"));
+        assert!(read(&schema, b"\x04\x02\x02", true).is_err());
     }
 
     #[test]
@@ -254,11 +265,7 @@ mod tests {
             b"\x2b\x08\x01\x2c",
         ];
         for payload in valid {
-            assert_eq!(
-                schema.read(payload, false, Some(&mut String::new())),
-                Ok(()),
-                "{payload:?}"
-            );
+            assert_eq!(read(&schema, payload, false), Ok(()), "{payload:?}");
         }
         let invalid: [&[u8]; 6] = [
             b"\x0a\x03\x12\x01\xff",
@@ -269,7 +276,7 @@ mod tests {
             &[0x2b; 999],
         ];
         for payload in invalid {
-            assert!(schema.read(payload, false, None).is_err(), "{payload:?}");
+            assert!(read(&schema, payload, false).is_err(), "{payload:?}");
         }
     }
 
@@ -277,9 +284,9 @@ mod tests {
     fn protobuf_required_field_must_be_present() {
         let text = "syntax = 'proto2'; message M { required int32 a = 1; optional M m = 2; }";
         let schema = ProtobufSchema::parse(text, &[]).unwrap();
-        assert_eq!(schema.read(b"\x08\x01", false, None), Ok(()));
+        assert_eq!(read(&schema, b"\x08\x01", false), Ok(()));
         for payload in [&b""[..], b"\x08\x01\x12\x00"] {
-            assert!(schema.read(payload, false, None).unwrap_err().contains("M.a is missing"));
+            assert!(read(&schema, payload, false).unwrap_err().contains("M.a is missing"));
         }
     }
 }

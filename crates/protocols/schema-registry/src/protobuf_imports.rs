@@ -1,5 +1,15 @@
 //! The `.proto` files that Confluent's serializers expect a registry to know, without their options.
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use prost_reflect::prost_types::FileDescriptorProto;
+use protox::file::{File, FileResolver, GoogleFileResolver};
+
+/// The files in `google/protobuf` that the library has.
+const WELL_KNOWN: &str = "any api compiler/plugin descriptor duration empty field_mask \
+                          source_context struct timestamp type wrappers";
+
 /// The declarations of each file, by its name without `.proto`. The package is the directory.
 const FILES: [(&str, &str); 21] = [
     (
@@ -96,8 +106,30 @@ const FILES: [(&str, &str); 21] = [
     ),
 ];
 
+/// All built-in files in compiled form.
+pub(crate) static COMPILED: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
+    let well_known = WELL_KNOWN.split(' ').map(|name| format!("google/protobuf/{name}.proto"));
+    let names = well_known.chain(FILES.map(|(path, _)| format!("{path}.proto")));
+    let mut compiler = protox::Compiler::with_file_resolver(Files(BTreeMap::new()));
+    compiler.include_imports(true);
+    compiler.open_files(names).expect("the built-in files are valid").file_descriptor_set().file
+});
+
+/// The only files that an import can name: the references and the built-in files.
+pub(crate) struct Files(pub(crate) BTreeMap<String, File>);
+
+impl FileResolver for Files {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        match (self.0.get(name), source(name)) {
+            (Some(file), _) => Ok(file.clone()),
+            (None, Some(text)) => File::from_source(name, &text),
+            (None, None) => GoogleFileResolver::new().open_file(name),
+        }
+    }
+}
+
 /// Returns the text of a built-in file.
-pub(crate) fn source(name: &str) -> Option<String> {
+fn source(name: &str) -> Option<String> {
     let (path, body) = FILES.iter().find(|(path, _)| name.strip_suffix(".proto") == Some(path))?;
     let package = path.rsplit_once('/')?.0.replace('/', ".");
     Some(format!("syntax = 'proto3'; package {package}; {body}"))
@@ -113,6 +145,8 @@ mod tests {
         let imports = FILES.map(|(path, _)| format!("import '{path}.proto';")).concat();
         let field = "google.type.Date day = 1 [(confluent.field_meta).doc = 'x'];";
         let text = format!("syntax = 'proto3'; {imports} message M {{ {field} }}");
-        ProtobufSchema::parse(&text, &[]).unwrap();
+        let canonical = ProtobufSchema::parse(&text, &[]).unwrap().serialized();
+        let types = crate::protobuf_types::MessageTypes::decode(&canonical, &[]).unwrap();
+        assert_eq!(Vec::from_iter(types.all.iter().map(|message| &*message.name)), ["M", "Date"]);
     }
 }

@@ -1,8 +1,9 @@
 //! Checks a Protobuf payload without building its message, which can be 200 times as large.
 
-use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor, Syntax};
+use prost_reflect::prost_types::field_descriptor_proto::Type;
 
-use crate::parsed::{Steps, read_varint};
+use crate::format::{DEPTH_MAX, Steps, read_varint, read_zigzag};
+use crate::protobuf_types::{Field, MessageType, MessageTypes};
 
 /// The wire types.
 const VARINT: u64 = 0;
@@ -12,25 +13,45 @@ const GROUP_START: u64 = 3;
 const GROUP_END: u64 = 4;
 const FIXED32: u64 = 5;
 
-/// Checks that `payload` is a message of this type with all its required fields.
-pub(crate) fn check(message: &MessageDescriptor, mut payload: &[u8]) -> Result<(), String> {
-    Walker(Steps::for_payload(payload.len())).fields(Some(message), &mut payload, None, 0)
+/// Checks that `payload` is a message with all its required fields.
+pub(crate) fn check(
+    types: &MessageTypes,
+    mut payload: &[u8],
+    is_framed: bool,
+    steps: &mut Steps,
+) -> Result<(), String> {
+    let mut message: Option<&MessageType> = None;
+    for index in take_path(&mut payload, is_framed)? {
+        let found = message.map_or(&types.top, |outer| &outer.nested).get(index);
+        message = Some(&types.all[*found.ok_or("the schema has no such message type")?]);
+    }
+    Walker { types, steps }.fields(message, &mut payload, None, 0)
 }
 
-fn wire_type(field: &FieldDescriptor) -> u64 {
-    match field.kind() {
-        _ if field.is_group() => GROUP_START,
-        Kind::Int32
-        | Kind::Int64
-        | Kind::Uint32
-        | Kind::Uint64
-        | Kind::Sint32
-        | Kind::Sint64
-        | Kind::Bool
-        | Kind::Enum(_) => VARINT,
-        Kind::Double | Kind::Fixed64 | Kind::Sfixed64 => FIXED64,
-        Kind::Float | Kind::Fixed32 | Kind::Sfixed32 => FIXED32,
-        Kind::String | Kind::Bytes | Kind::Message(_) => LENGTH,
+/// Takes the indexes that select the type of a framed message. The default is the first type.
+pub(crate) fn take_path(payload: &mut &[u8], is_framed: bool) -> Result<Vec<usize>, String> {
+    let mut take = || read_zigzag(payload).map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+    match if is_framed { take()? } else { 0 } {
+        0 => Ok(vec![0]),
+        count @ 1..=DEPTH_MAX => (0..count).map(|_| take()).collect(),
+        _ => Err("the number of message indexes is out of range".to_owned()),
+    }
+}
+
+fn wire_type(field: &Field) -> u64 {
+    match field.kind {
+        Type::Group => GROUP_START,
+        Type::Int32
+        | Type::Int64
+        | Type::Uint32
+        | Type::Uint64
+        | Type::Sint32
+        | Type::Sint64
+        | Type::Bool
+        | Type::Enum => VARINT,
+        Type::Double | Type::Fixed64 | Type::Sfixed64 => FIXED64,
+        Type::Float | Type::Fixed32 | Type::Sfixed32 => FIXED32,
+        Type::String | Type::Bytes | Type::Message => LENGTH,
     }
 }
 
@@ -46,24 +67,24 @@ fn take_value<'a>(input: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], Stri
     input.split_off(..length).ok_or_else(|| "the payload ends inside a value".to_owned())
 }
 
-struct Walker(Steps);
+struct Walker<'a> {
+    types: &'a MessageTypes,
+    steps: &'a mut Steps,
+}
 
-impl Walker {
+impl Walker<'_> {
     /// Reads fields up to the end of the input, or of the group with the number `group`.
     fn fields(
         &mut self,
-        message: Option<&MessageDescriptor>,
+        message: Option<&MessageType>,
         input: &mut &[u8],
         group: Option<u32>,
         depth: usize,
     ) -> Result<(), String> {
-        let proto2 = message.filter(|message| message.parent_file().syntax() == Syntax::Proto2);
-        self.0.take(1 + proto2.map_or(0, |message| message.fields().len() / 8), depth)?;
-        let declared = proto2.into_iter().flat_map(MessageDescriptor::fields);
-        let mut missing: Vec<_> =
-            declared.filter(|field| field.cardinality() == Cardinality::Required).collect();
+        let mut missing = message.map(|message| message.required.clone()).unwrap_or_default();
+        self.steps.take(1 + missing.len() / 8, depth)?;
         while !input.is_empty() || group.is_some() {
-            self.0.take(1 + missing.len() / 8, depth)?;
+            self.steps.take(1 + missing.len() / 8, depth)?;
             let key = read_varint(input)?;
             let number = u32::try_from(key).map(|key| key >> 3).unwrap_or(0);
             if number == 0 {
@@ -71,19 +92,21 @@ impl Walker {
             } else if key & 7 == GROUP_END && group == Some(number) {
                 break;
             }
-            missing.retain(|field| field.number() != number);
-            let field = message.and_then(|message| message.get_field(number));
-            self.field(field.as_ref(), number, key & 7, input, depth)?;
+            missing.retain(|required| *required != number);
+            let field = message.and_then(|message| message.field(number));
+            self.field(field, number, key & 7, input, depth)?;
         }
-        missing.first().map_or(Ok(()), |field| {
-            Err(format!("the required field {} is missing", field.full_name()))
+        let missing =
+            message.and_then(|message| Some((message, message.field(*missing.first()?)?)));
+        missing.map_or(Ok(()), |(message, field)| {
+            Err(format!("the required field {}.{} is missing", message.name, field.name))
         })
     }
 
     /// Reads the value of a field, which is `None` if the schema does not have it.
     fn field(
         &mut self,
-        field: Option<&FieldDescriptor>,
+        field: Option<&Field>,
         number: u32,
         found: u64,
         input: &mut &[u8],
@@ -93,24 +116,25 @@ impl Walker {
             && wire_type(field) != found
         {
             let element = wire_type(field);
-            if !field.is_list() || found != LENGTH || element == GROUP_START {
-                return Err(format!("field {} has the wrong wire type", field.full_name()));
+            if !field.is_repeated || found != LENGTH || element == GROUP_START {
+                return Err(format!("field {} has the wrong wire type", field.name));
             }
             let mut packed = take_value(input, LENGTH)?;
+            self.steps.take(packed.len() / 2, depth)?;
             while !packed.is_empty() {
                 take_value(&mut packed, element)?;
             }
             return Ok(());
         }
-        let kind = field.map(FieldDescriptor::kind);
-        let message = kind.as_ref().and_then(Kind::as_message);
+        let kind = field.map(|field| field.kind);
+        let message = field.and_then(|field| self.types.all.get(field.message?));
         if found == GROUP_START {
             return self.fields(message, input, Some(number), depth + 1);
         }
         let mut value = take_value(input, found)?;
         if message.is_some() {
             self.fields(message, &mut value, None, depth + 1)
-        } else if kind == Some(Kind::String) && std::str::from_utf8(value).is_err() {
+        } else if kind == Some(Type::String) && std::str::from_utf8(value).is_err() {
             Err("a string is not UTF-8".to_owned())
         } else {
             Ok(())

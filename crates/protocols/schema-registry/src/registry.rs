@@ -4,6 +4,7 @@
 //! snapshot. The coordinator stores them only if the snapshot is still current, and shows them only
 //! when they are durable.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
@@ -14,10 +15,14 @@ use broker_api::{
 };
 use bytes::Bytes;
 
-use crate::parsed::DECODED_BYTES_MAX;
+use crate::format::DECODED_BYTES_MAX;
+use crate::job::{DecodeJob, Payload, SOURCES_BYTES_MAX};
 use crate::state::{Row, State};
 
 const MODULE: &str = "schemas";
+const NO_SCHEMA: &str = "the subject has no schema";
+/// Maximum size of the payloads that one job decodes, in bytes.
+const JOB_PAYLOAD_BYTES_MAX: usize = 2 << 20;
 
 /// A handle to the current schemas of one tenant.
 #[derive(Debug, Default)]
@@ -63,22 +68,49 @@ impl Registry {
         change(Arc::make_mut(&mut self.state.write().unwrap_or_else(PoisonError::into_inner)));
     }
 
-    /// Returns a payload as JSON, if it is small and conforms to a schema of a subject for which
-    /// `can_read` is `true`. A payload without a schema id is read with the schema of `required`.
-    pub fn decode(
+    /// Returns the job that converts to JSON the small payloads whose schema belongs to a subject for
+    /// which `can_read` is `true`. A payload without a schema id is read with that of `required`.
+    pub fn decode_job(
         &self,
         required: Option<&str>,
-        payload: &[u8],
+        payloads: &[Option<Bytes>],
         can_read: impl Fn(&str) -> bool,
-    ) -> Option<String> {
-        let (state, mut json) = (self.snapshot(), String::new());
-        let named = split_frame(payload)
-            .and_then(|(id, _)| state.uses(id, true).find(|(subject, _)| can_read(subject)));
-        let subject =
-            named.map(|(subject, _)| subject).or(required.filter(|subject| can_read(subject)))?;
-        let is_read = payload.len() <= DECODED_BYTES_MAX
-            && read(&state, subject, payload, Some(&mut json)).is_ok();
-        is_read.then_some(json)
+    ) -> Option<DecodeJob> {
+        let (state, required) = (self.snapshot(), required.filter(|subject| can_read(subject)));
+        let (mut by_schema, mut room) = (BTreeMap::<_, Vec<_>>::new(), JOB_PAYLOAD_BYTES_MAX);
+        let mut subjects = BTreeMap::new();
+        for (index, payload) in payloads.iter().enumerate() {
+            let fits = |payload: &&[u8]| payload.len() <= DECODED_BYTES_MAX.min(room);
+            let Some(payload) = payload.as_deref().filter(fits) else { continue };
+            let known = split_frame(payload).filter(|(id, _)| state.schemas.contains_key(id));
+            let named = known.and_then(|(id, _)| {
+                let find =
+                    || state.uses(id, true).map(|(name, _)| name).find(|name| can_read(name));
+                *subjects.entry(id).or_insert_with(find)
+            });
+            if let Some((id, data)) =
+                named.or(required).and_then(|name| select(&state, name, payload))
+            {
+                room -= data.len();
+                by_schema.entry(id).or_default().push(Payload::new(
+                    index,
+                    data,
+                    data.len() < payload.len(),
+                ));
+            }
+        }
+        let mut bytes = 0;
+        let groups: Vec<_> = by_schema
+            .into_iter()
+            .filter_map(|(id, payloads)| {
+                Some((state.source(state.schemas.get(&id)?).ok()?, payloads))
+            })
+            .take_while(|(source, _)| {
+                bytes += source.bytes();
+                bytes <= SOURCES_BYTES_MAX
+            })
+            .collect();
+        (!groups.is_empty()).then_some(DecodeJob(groups))
     }
 }
 
@@ -88,25 +120,25 @@ fn split_frame(payload: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes(*id), data))
 }
 
-/// Reads a payload with the version of a subject that it names, or else with the latest one.
-fn read(
-    state: &State,
-    subject: &str,
-    payload: &[u8],
-    json: Option<&mut String>,
-) -> Result<(), String> {
-    let missing = || "the subject has no schema".to_owned();
-    let subject = state.subjects.get(subject).ok_or_else(missing)?;
+/// Returns the schema id of the version of a subject that a payload names, and the data after it.
+/// Any other payload is returned whole, with the id of the latest version.
+fn select<'a>(state: &State, subject: &str, payload: &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let subject = state.subjects.get(subject)?;
     let framed = split_frame(payload)
         .filter(|(id, _)| subject.list(true).any(|(_, schema_id)| schema_id == *id));
-    let latest = || subject.list(false).next_back().map(|(_, id)| (id, payload));
-    let (id, data) = framed.or_else(latest).ok_or_else(missing)?;
-    state.parsed(state.schemas.get(&id).ok_or_else(missing)?)?.read(data, framed.is_some(), json)
+    framed.or_else(|| subject.list(false).next_back().map(|(_, id)| (id, payload)))
+}
+
+fn check(state: &State, subject: &str, payload: &[u8]) -> Result<usize, String> {
+    let (id, data) = select(state, subject, payload).ok_or(NO_SCHEMA)?;
+    let search_steps = state.subjects.get(subject).map_or(0, |subject| subject.versions.len() / 4);
+    let definition = state.schemas.get(&id).ok_or(NO_SCHEMA)?;
+    Ok(search_steps + state.check(definition, data, data.len() < payload.len())?)
 }
 
 impl SchemaRegistry for Registry {
-    fn validate(&self, subject: &str, payload: &[u8]) -> Result<(), String> {
-        let result = read(&self.snapshot(), subject, payload, None);
+    fn validate(&self, subject: &str, payload: &[u8]) -> Result<usize, String> {
+        let result = check(&self.snapshot(), subject, payload);
         let counter = if result.is_ok() { &self.accepted } else { &self.rejected };
         counter.fetch_add(1, Ordering::Relaxed);
         result

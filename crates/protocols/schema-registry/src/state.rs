@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::parsed::{Format, IMPORTS_MAX, Parsed};
+use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX, Source, TOTAL_BYTES_MAX};
+use crate::validator::Validator;
 
 /// The estimated memory of a row's entries, and of its parsed form per byte of the row.
 const ROW_BYTES: usize = 1_024;
@@ -43,18 +44,28 @@ pub(crate) struct Definition {
     /// Confluent's data contract fields, which clients interpret.
     pub(crate) metadata: Value,
     pub(crate) rule_set: Value,
-    /// See [`Parsed::extra_bytes`].
+    /// The memory that does not follow from the length of the row, in bytes.
     #[serde(default)]
     pub(crate) extra_bytes: usize,
     #[serde(skip)]
-    pub(crate) parsed: OnceLock<Result<Parsed, String>>,
+    pub(crate) validator: OnceLock<Result<Validator, String>>,
 }
 
 impl Definition {
-    /// Returns `true` if both are the same schema.
+    /// Sets `extra_bytes`. A validator includes imports and automata, and each object of the data
+    /// contract has a B-tree node.
+    pub(crate) fn estimate_memory(&mut self, validator_bytes: usize) {
+        let objects = format!("{}{}", self.metadata, self.rule_set).matches('{').count();
+        let counted = (PARSED_FACTOR - 1) * (self.text.len() + self.canonical.len());
+        self.extra_bytes = validator_bytes.saturating_sub(counted) + objects * ROW_BYTES;
+    }
+
+    /// Returns `true` if both are the same schema. Before its analysis, a definition has no canonical
+    /// form and equals only those with the same text.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (self.format, &self.canonical, &self.references, &self.metadata, &self.rule_set)
-            == (other.format, &other.canonical, &other.references, &other.metadata, &other.rule_set)
+        (self.canonical == other.canonical || self.text == other.text)
+            && (self.format, &self.references, &self.metadata, &self.rule_set)
+                == (other.format, &other.references, &other.metadata, &other.rule_set)
     }
 }
 
@@ -169,21 +180,57 @@ impl State {
         })
     }
 
-    /// Returns the parsed form of a definition, which is kept after the first call.
-    pub(crate) fn parsed<'a>(&self, definition: &'a Definition) -> Result<&'a Parsed, String> {
-        let parse = || {
-            let mut imports = Vec::new();
-            self.collect_imports(definition, &mut imports, 0)?;
-            Parsed::new(definition.format, &definition.text, &imports)
-        };
-        definition.parsed.get_or_init(parse).as_ref().map_err(String::clone)
+    /// Returns a copy of the texts that a job needs to parse a definition.
+    pub(crate) fn source(&self, definition: &Definition) -> Result<Source, String> {
+        let mut imports = Vec::new();
+        self.collect_imports(definition, &mut imports, 0)?;
+        let bytes: usize =
+            imports.iter().map(|(name, import)| name.len() + import.text.len()).sum();
+        if definition.text.len() > SCHEMA_BYTES_MAX
+            || definition.text.len() + bytes > TOTAL_BYTES_MAX
+        {
+            return Err("the schema exceeds 256 KiB, or 1 MiB with its references".to_owned());
+        }
+        let imports = imports.iter().map(|&(name, import)| (name.to_owned(), import.text.clone()));
+        Ok(Source {
+            format: definition.format,
+            text: definition.text.clone(),
+            imports: imports.collect(),
+        })
     }
 
-    /// Adds the names and texts of all schemas that a definition needs, dependencies first.
+    /// Checks a payload, and returns the steps that it took. The first check builds the validator.
+    pub(crate) fn check(
+        &self,
+        definition: &Definition,
+        payload: &[u8],
+        is_framed: bool,
+    ) -> Result<usize, String> {
+        let mut build_steps = 0;
+        let validator = match definition.validator.get() {
+            Some(validator) => validator,
+            None => {
+                // This failure is not kept, because a data shard can receive an import later.
+                let mut imports = Vec::new();
+                self.collect_imports(definition, &mut imports, 0)?;
+                let imports =
+                    Vec::from_iter(imports.iter().map(|&(name, it)| (name, &*it.canonical)));
+                let build = || Validator::new(definition.format, &definition.canonical, &imports);
+                let validator = definition.validator.get_or_init(build);
+                build_steps = imports.iter().map(|(_, text)| text.len()).sum::<usize>()
+                    + definition.canonical.len()
+                    + validator.as_ref().map_or(0, Validator::memory) / 4;
+                validator
+            }
+        };
+        Ok(build_steps + validator.as_ref()?.check(payload, is_framed)?)
+    }
+
+    /// Adds all schemas that a definition needs with their names, dependencies first.
     fn collect_imports<'a>(
         &'a self,
         definition: &'a Definition,
-        imports: &mut Vec<(&'a str, &'a str)>,
+        imports: &mut Vec<(&'a str, &'a Definition)>,
         depth: usize,
     ) -> Result<(), String> {
         for (Reference { name, .. }, id) in &definition.references {
@@ -196,7 +243,7 @@ impl State {
                 let import =
                     import.ok_or_else(|| format!("reference {name:?} has another type"))?;
                 self.collect_imports(import, imports, depth + 1)?;
-                imports.push((name, &import.text));
+                imports.push((name, import));
             }
         }
         Ok(())

@@ -64,12 +64,13 @@ impl Compression {
 
 /// The schemas of a tenant. The broker calls this without holding its lock.
 pub trait SchemaRegistry: Any + Send + Sync {
-    /// Checks a payload against the schemas of a subject, with work in proportion to its size.
+    /// Checks a payload against the schemas of a subject, and returns the number of steps that it
+    /// took. That number has a limit, and a step takes some tens of nanoseconds at most.
     ///
     /// # Errors
     ///
     /// Returns the reason if the subject has no schema or the payload does not conform.
-    fn validate(&self, subject: &str, payload: &[u8]) -> Result<(), String>;
+    fn validate(&self, subject: &str, payload: &[u8]) -> Result<usize, String>;
 
     /// Returns `true` if a subject has a version that is not deleted.
     fn has_schema(&self, subject: &str) -> bool;

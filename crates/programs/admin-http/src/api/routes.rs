@@ -27,7 +27,7 @@ pub(super) mod mailboxes;
 mod messages;
 mod node;
 mod overview;
-mod pipelines;
+pub(super) mod pipelines;
 #[cfg(feature = "standard")]
 mod profile;
 mod queue_messages;

@@ -2,7 +2,7 @@
 //! (ADR 75).
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
@@ -11,18 +11,21 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use bytes::Bytes;
-use schema_registry::{ApiError, ApiRequest, Registry, WriteResult};
+use node::os::sandbox::{JobRunner, SandboxError};
+use schema_registry::{Analysis, AnalysisJob, ApiError, ApiRequest, Registry, WriteResult};
 use security::{Action, Decision, Permissions, ResourceKind};
 use tokio::sync::Semaphore;
 
-use super::{ApiContext, ApiResult, HttpError};
+use super::{ApiContext, ApiResult, HttpError, sandbox};
 use crate::ServerStatus;
 
 const PREFIX: &str = "/schema-registry";
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// The number of times that a change is computed while other changes come first.
 const ATTEMPTS_MAX: u64 = 50;
-/// Limits the threads that parse and compare schemas.
+/// The time for which a page of records waits for the sandbox, before it is sent undecoded.
+const DECODE_WAIT: Duration = Duration::from_secs(1);
+/// Limits the threads for requests without a schema. The sandbox limits the others.
 static WORKERS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
@@ -54,18 +57,47 @@ pub(super) fn allows(permissions: &Permissions, action: Action, subject: &str) -
     }
 }
 
-/// Returns a function that converts the payloads of a stream to JSON, if the caller can read their
-/// schemas. It can take as long as parsing a schema.
-pub(super) fn decoder(
+/// Converts the payloads of a stream to JSON, if the caller can read their schemas. It returns the
+/// position and the JSON form of each converted payload.
+pub(super) async fn decode(
     cx: &ApiContext,
     required: Option<String>,
-) -> impl Fn(&[u8]) -> Option<String> + use<> {
-    let opened = open(cx);
-    move |payload| {
-        let (registry, permissions) = opened.as_ref()?;
-        registry.decode(required.as_deref(), payload, |subject| {
-            allows(permissions, Action::Describe, subject)
-        })
+    payloads: Vec<Option<Bytes>>,
+) -> Option<Vec<(usize, String)>> {
+    let (registry, permissions) = open(cx)?;
+    let job = tokio::task::spawn_blocking(move || {
+        let can_read = |subject: &str| allows(&permissions, Action::Describe, subject);
+        registry.decode_job(required.as_deref(), &payloads, can_read)
+    });
+    let job = job.await.ok()??;
+    let slot = tokio::time::timeout(DECODE_WAIT, sandbox::slot(cx)).await.ok()?;
+    let runner = slot.runner();
+    tokio::task::spawn_blocking(move || runner.run(sandbox::DECODE_PAYLOADS, &job)).await.ok()?.ok()
+}
+
+/// Runs the jobs of one request.
+struct SandboxAnalyzer {
+    runner: Arc<JobRunner>,
+    /// A request that is executed again after a change to another subject has the same job.
+    last: Mutex<Option<(AnalysisJob, Analysis)>>,
+}
+
+impl SandboxAnalyzer {
+    fn analyze(&self, job: AnalysisJob) -> Result<Analysis, ApiError> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, analysis)) = last.as_ref().filter(|(known, _)| *known == job) {
+            return Ok(analysis.clone());
+        }
+        let result = self.runner.run::<Result<Analysis, String>>(sandbox::ANALYZE_SCHEMA, &job);
+        let result = result.map_err(|error| {
+            let failure =
+                sandbox::failure("the schema with the versions that it must match", &error);
+            match matches!(error, SandboxError::Io(_)) {
+                true => convert(failure),
+                false => ApiError::invalid_schema(failure.into_message()),
+            }
+        });
+        Ok(last.insert((job, result?.map_err(ApiError::invalid_schema)?)).1.clone())
     }
 }
 
@@ -124,17 +156,22 @@ pub(super) struct RegistryCall {
 /// Executes a request on a thread that can block, stores its change, and returns the response body.
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
     let internal = || convert(HttpError::unexpected_reply());
+    let slot = if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
+    let analyzer = slot
+        .as_ref()
+        .map(|slot| Arc::new(SandboxAnalyzer { runner: slot.runner(), last: Mutex::default() }));
     for attempt in 0..ATTEMPTS_MAX {
-        let permit = WORKERS.acquire().await.map_err(|_| internal())?;
+        let permit = if slot.is_none() { WORKERS.acquire().await.ok() } else { None };
+        let analyzer = analyzer.clone();
         let (registry, permissions) = open(cx).ok_or_else(internal)?;
         let RegistryCall { method, path, query, body } = call.clone();
         let outcome = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let request =
                 ApiRequest { method: method.as_str(), path: &path, query: &query, body: &body };
-            schema_registry::execute(&registry.snapshot(), request, &|action, subject| {
-                allows(&permissions, action, subject)
-            })
+            let access = |action, subject: &str| allows(&permissions, action, subject);
+            let analyze = |job| analyzer.as_ref().ok_or_else(internal)?.analyze(job);
+            schema_registry::execute(&registry.snapshot(), request, &access, &analyze)
         });
         let outcome = outcome.await.map_err(|_| internal())?;
         let outcome = outcome.inspect_err(|error| audit_denial(cx, error))?;

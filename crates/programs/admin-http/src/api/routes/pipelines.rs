@@ -12,6 +12,7 @@ use service::task::{InputRecord, TaskMonitor};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
+use crate::api::sandbox;
 use config::spelling;
 
 /// The area of `admin` grants.
@@ -106,25 +107,29 @@ async fn test(
     if records.len() > SAMPLES_MAX {
         return Err(HttpError::invalid(format!("a test can have at most {SAMPLES_MAX} records")));
     }
-    let running = definition.is_none().then(|| find(&cx, &name)).transpose()?;
-    let running = running.map(|pipeline| pipeline.plan.clone());
-    let permit = cx.page_permit().await;
-    let run = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        let plan = match running {
-            Some(plan) => plan,
-            None => config::parse_pipeline(&definition.unwrap_or_default())
-                .map_err(|error| HttpError::invalid(error.message))?,
-        };
-        let now_ms = service::now_ms();
-        let samples = (0..).zip(records).map(|(offset, sample)| to_record(offset, sample, now_ms));
-        let samples = samples.collect::<ApiResult<_>>()?;
-        pipeline::run_samples(&plan, samples, now_ms).map_err(HttpError::invalid)
-    });
-    run.await.map_err(|_| HttpError::unexpected_reply())?.map(Json)
+    let definition = match definition {
+        Some(text) => text,
+        None => find(&cx, &name)?.plan.definition().source.clone(),
+    };
+    let slot = sandbox::slot(&cx).await;
+    let (runner, job) = (slot.runner(), PipelineTest { definition: Some(definition), records });
+    let run = tokio::task::spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &job));
+    let result = run.await.map_err(|_| HttpError::unexpected_reply())?;
+    let result: Result<_, String> =
+        result.map_err(|error| sandbox::failure("the test of the pipeline", &error))?;
+    result.map(Json).map_err(HttpError::invalid)
 }
 
-fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> ApiResult<InputRecord> {
+/// Compiles and runs a client's expressions. Only a sandbox process calls this.
+pub(in crate::api) fn test_unconfined(test: PipelineTest) -> Result<PipelineTestResult, String> {
+    let plan = config::parse_pipeline(&test.definition.unwrap_or_default())
+        .map_err(|error| error.message)?;
+    let now_ms = service::now_ms();
+    let samples = (0..).zip(test.records).map(|(offset, sample)| to_record(offset, sample, now_ms));
+    Ok(pipeline::run_samples(&plan, samples.collect::<Result<_, _>>()?, now_ms)?)
+}
+
+fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> Result<InputRecord, String> {
     let header =
         |(name, value): (String, String)| Header { name: name.into(), value: Some(value.into()) };
     let record = Record {
@@ -134,6 +139,6 @@ fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> ApiResult<Inpu
         timestamp_ms: sample.timestamp_ms.unwrap_or(now_ms),
         ..Record::default()
     };
-    let subject = spelling::subject(&sample.subject).map_err(HttpError::invalid)?;
+    let subject = spelling::subject(&sample.subject)?;
     Ok(InputRecord { partition: 0, offset, subject, record })
 }

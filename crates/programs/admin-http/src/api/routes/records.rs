@@ -12,8 +12,6 @@ use crate::api::extract::PlainQuery;
 
 /// Number of records that are returned by default.
 const LAST: u32 = 10;
-/// The size of the decoded payloads after which those of a page are left as they are, in bytes.
-const DECODED_BYTES_MAX: usize = 1 << 20;
 /// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
 const WAIT_MAX: u64 = 18_000;
 
@@ -81,31 +79,41 @@ async fn list(
     let is_last = request.offset.is_none() && request.time.is_none();
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
-    #[cfg(feature = "standard")]
-    let decode = {
-        let stream = cx.with_handle(|handle, conn| handle.stream(conn, &name.clone().into()));
-        let required = stream.and_then(|stream| stream.retention.rules?.schema.clone());
-        crate::api::schemas::decoder(&cx, required)
-    };
-    #[cfg(not(feature = "standard"))]
-    let decode = |_: &[u8]| None::<String>;
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = if is_last { request.last.unwrap_or(LAST) } else { limit } as usize;
         let found = if is_last { reader.last(count) } else { reader.read(from, count) };
-        let mut room = DECODED_BYTES_MAX;
         let convert = |(offset, message): (u64, std::sync::Arc<broker_api::Message>)| {
-            let decoded = message.record.value.as_deref().filter(|_| room > 0).and_then(&decode);
-            room = room.saturating_sub(decoded.as_ref().map_or(0, String::len));
-            admin_api::Record { decoded, ..record(offset, &message) }
+            (record(offset, &message), message.record.value.clone())
         };
-        let found = found.map(|(found, next)| (found.into_iter().map(convert).collect(), next));
+        let found = found.map(|(found, next)| (found.into_iter().map(convert).unzip(), next));
         (reader.bounds(), found, permit)
     });
     let ((start_offset, end_offset), found, permit) =
         read.await.map_err(|_| HttpError::unexpected_reply())?;
-    let (items, next) = found.map_err(|error| here(error.into()))?;
+    let ((items, payloads), next) = found.map_err(|error| here(error.into()))?;
+    let items = with_decoded(&cx, &name, items, payloads).await;
     permit.respond(&Records { items, next, start_offset, end_offset })
+}
+
+/// Adds the JSON form to the records whose payloads have a schema.
+#[cfg_attr(not(feature = "standard"), expect(unused, reason = "the build has no schemas"))]
+async fn with_decoded(
+    cx: &ApiContext,
+    stream: &str,
+    mut items: Vec<admin_api::Record>,
+    payloads: Vec<Option<bytes::Bytes>>,
+) -> Vec<admin_api::Record> {
+    #[cfg(feature = "standard")]
+    {
+        let stream = cx.with_handle(|handle, conn| handle.stream(conn, &stream.to_owned().into()));
+        let required = stream.and_then(|stream| stream.retention.rules?.schema.clone());
+        let decoded = crate::api::schemas::decode(cx, required, payloads).await;
+        for (index, json) in decoded.unwrap_or_default() {
+            items[index].decoded = Some(json);
+        }
+    }
+    items
 }
 
 /// Returns the offset of a position, or the end offset if no record is there.

@@ -130,6 +130,7 @@ impl BrokerHandle {
             if let Some(target) = cx.shared.aliases.resolve(&publish.to) {
                 target.redirect(&mut publish);
             }
+            cx.check_schema_steps()?;
             admit(cx, &mut publish)?;
             if publish.delay_ms > 0 {
                 self.check_delayed(cx, &publish)?;

@@ -66,7 +66,8 @@ impl BrokerHandle {
         let Some(schema) = &rules.schema else { return Ok(()) };
         // An empty retained message removes the retained one.
         let payload = record.value.clone().filter(|value| !(record.retain && value.is_empty()));
-        self.check_payloads(cx, schema, payload)
+        let registry = self.schemas().ok_or(NO_REGISTRY)?;
+        payload.map_or(Ok(()), |payload| check_payload(cx, &*registry, schema, &payload))
     }
 
     /// Applies the rules of a stream to a client's batch, and returns the batch to store.
@@ -88,7 +89,11 @@ impl BrokerHandle {
         )?;
         if let Some(schema) = &rules.schema {
             let records = batch::records(&bytes).map_err(|_| RequestError::Corrupt)?;
-            self.check_payloads(cx, schema, records.into_iter().filter_map(|record| record.value))?;
+            let registry = self.schemas().ok_or(NO_REGISTRY)?;
+            for payload in records.into_iter().filter_map(|record| record.value) {
+                cx.check_schema_steps()?;
+                check_payload(cx, &*registry, schema, &payload)?;
+            }
         }
         if let Some(codec) =
             rules.compression.and_then(|compression| Codec::from_attributes(compression as i16))
@@ -105,27 +110,6 @@ impl BrokerHandle {
             bytes = batch::with_append_time(&bytes, cx.now.unix_ms);
         }
         Ok(bytes)
-    }
-
-    fn check_payloads(
-        &self,
-        cx: &RequestContext<'_>,
-        schema: &str,
-        payloads: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(), RequestError> {
-        static THROTTLE: LogThrottle = LogThrottle::new(10);
-        let registry = self.schemas().ok_or(NO_REGISTRY)?;
-        let checked =
-            payloads.into_iter().try_for_each(|payload| registry.validate(schema, &payload));
-        checked.map_err(|reason| {
-            if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-                tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
-            }
-            RequestError::InvalidRecord(match registry.has_schema(schema) {
-                true => "the payload does not conform to the stream's schema",
-                false => "the stream requires a schema that is not registered",
-            })
-        })
     }
 }
 
@@ -153,6 +137,25 @@ impl PermissionHandler<'_> {
             false => Err(describe_permission((action, kind, name))),
         }
     }
+}
+
+fn check_payload(
+    cx: &RequestContext<'_>,
+    registry: &dyn SchemaRegistry,
+    schema: &str,
+    payload: &[u8],
+) -> Result<(), RequestError> {
+    static THROTTLE: LogThrottle = LogThrottle::new(10);
+    let count = |steps| cx.schema_steps.update(|sum| sum.saturating_add(steps));
+    registry.validate(schema, payload).map(count).map_err(|reason| {
+        if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+            tracing::warn!(suppressed, schema, reason, "rejected a message by its schema");
+        }
+        RequestError::InvalidRecord(match registry.has_schema(schema) {
+            true => "the payload does not conform to the stream's schema",
+            false => "the stream requires a schema that is not registered",
+        })
+    })
 }
 
 /// Checks the rules that apply only to the writes of Kafka producers. `timestamps` has the oldest

@@ -380,6 +380,7 @@ impl BrokerHandle {
         to: &Destination,
         message: &mut Message,
     ) -> Result<(), RequestError> {
+        cx.check_schema_steps()?;
         self.apply_record_rules(cx, &to.stream, &mut message.record)?;
         if message.record.timestamp_ms == 0 {
             message.record.timestamp_ms = cx.now.unix_ms;

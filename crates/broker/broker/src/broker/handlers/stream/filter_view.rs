@@ -196,6 +196,7 @@ impl BrokerHandle {
                     record.timestamp_ms,
                     record.timestamp_ms,
                 )?;
+                cx.check_schema_steps()?;
                 self.apply_record_rules(cx, &target, &mut record.clone())?;
             }
         }

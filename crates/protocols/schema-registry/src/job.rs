@@ -1,0 +1,172 @@
+//! The work that passes a client's schema to a library. It can overflow the stack and has no bound
+//! on time or memory, so the server runs it only in a sandbox process (ADR 106).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use crate::avro::AvroSchema;
+use crate::format::{Format, Source, Steps, parse_json, shorten};
+use crate::json::JsonSchema;
+use crate::json_payload;
+use crate::protobuf::ProtobufSchema;
+
+/// Maximum size of all schemas in a job, in bytes.
+pub(crate) const SOURCES_BYTES_MAX: usize = 16 << 20;
+/// The size of the decoded payloads after which the others of a job are left out, in bytes.
+const DECODED_TOTAL_BYTES_MAX: usize = 1 << 20;
+
+/// Parses a schema, and compares it with earlier versions.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnalysisJob {
+    pub(crate) schema: Source,
+    /// The compatibility level, which gives the directions of the comparison.
+    pub(crate) level: String,
+    /// The earlier versions with their numbers.
+    pub(crate) versions: Vec<(u32, Source)>,
+}
+
+/// The result of an [`AnalysisJob`] for a valid schema.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Analysis {
+    pub(crate) canonical: String,
+    /// The estimated memory of the schema's validator in bytes.
+    pub(crate) validator_bytes: usize,
+    pub(crate) incompatibility: Option<String>,
+}
+
+impl AnalysisJob {
+    /// Runs the job without any limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the schema is invalid.
+    pub fn run_unconfined(&self) -> Result<Analysis, String> {
+        let new = Parsed::new(&self.schema).map_err(shorten)?;
+        Ok(Analysis {
+            canonical: new.canonical(&self.schema.text),
+            validator_bytes: new.validator_bytes(),
+            incompatibility: self.compare(&new).err().map(shorten),
+        })
+    }
+
+    fn compare(&self, new: &Parsed) -> Result<(), String> {
+        for (version, source) in &self.versions {
+            let old = Parsed::new(source)
+                .map_err(|why| format!("version {version} is invalid: {why}"))?;
+            if !self.level.starts_with("FORWARD") {
+                new.can_read(&old)
+                    .map_err(|why| format!("it cannot read data of version {version}: {why}"))?;
+            }
+            if !self.level.starts_with("BACKWARD") {
+                old.can_read(new)
+                    .map_err(|why| format!("version {version} cannot read its data: {why}"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts payloads to JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DecodeJob(pub(crate) Vec<(Source, Vec<Payload>)>);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Payload {
+    /// The position among the caller's payloads.
+    index: usize,
+    is_framed: bool,
+    base64: String,
+}
+
+impl Payload {
+    pub(crate) fn new(index: usize, data: &[u8], is_framed: bool) -> Self {
+        Self { index, is_framed, base64: STANDARD.encode(data) }
+    }
+}
+
+impl DecodeJob {
+    /// Runs the job without any limit. It returns the position and the JSON form of each payload
+    /// that conforms to its schema.
+    pub fn run_unconfined(&self) -> Vec<(usize, String)> {
+        let (mut decoded, mut bytes) = (Vec::new(), 0);
+        for (source, payloads) in &self.0 {
+            let Ok(schema) = Parsed::new(source) else { continue };
+            for Payload { index, is_framed, base64 } in payloads {
+                let data = STANDARD.decode(base64).unwrap_or_default();
+                let Ok(json) = schema.to_json(&data, *is_framed) else { continue };
+                bytes += json.len();
+                decoded.push((*index, json));
+                if bytes >= DECODED_TOTAL_BYTES_MAX {
+                    return decoded;
+                }
+            }
+        }
+        decoded
+    }
+}
+
+/// A schema together with those that it refers to.
+#[derive(Debug)]
+enum Parsed {
+    Avro(AvroSchema),
+    Json(JsonSchema),
+    Protobuf(ProtobufSchema),
+}
+
+impl Parsed {
+    fn new(source: &Source) -> Result<Self, String> {
+        let Source { format, text, imports } = source;
+        let imports: &[_] = &Vec::from_iter(imports.iter().map(|(name, text)| (&**name, &**text)));
+        Ok(match format {
+            Format::Avro => Self::Avro(AvroSchema::parse(text, imports)?),
+            Format::Json => Self::Json(JsonSchema::parse(text, imports)?),
+            Format::Protobuf => Self::Protobuf(ProtobufSchema::parse(text, imports)?),
+        })
+    }
+
+    /// Returns a text that is equal for schemas that differ only in spacing or the order of keys.
+    fn canonical(&self, text: &str) -> String {
+        if let Self::Protobuf(schema) = self {
+            return schema.serialized();
+        }
+        let mut value = parse_json(text).unwrap_or_default();
+        value.sort_all_objects();
+        let is_primitive = matches!(self, Self::Avro(_))
+            && value.as_object().is_some_and(|object| object.len() == 1);
+        if is_primitive { value["type"].to_string() } else { value.to_string() }
+    }
+
+    fn validator_bytes(&self) -> usize {
+        match self {
+            Self::Avro(schema) => schema.memory,
+            Self::Json(schema) => schema.rules.as_ref().map_or(0, |rules| rules.memory),
+            Self::Protobuf(schema) => schema.types.memory,
+        }
+    }
+
+    /// Checks that this schema can read all data that was written with `writer`.
+    fn can_read(&self, writer: &Self) -> Result<(), String> {
+        match (self, writer) {
+            (Self::Avro(reader), Self::Avro(writer)) => reader.can_read(writer),
+            (Self::Json(reader), Self::Json(writer)) => crate::json_subset::check(reader, writer),
+            (Self::Protobuf(reader), Self::Protobuf(writer)) => reader.can_read(writer),
+            (Self::Avro(_) | Self::Json(_) | Self::Protobuf(_), _) => {
+                Err("the schemas have different types".to_owned())
+            }
+        }
+    }
+
+    /// Checks a payload, and returns its JSON form.
+    fn to_json(&self, payload: &[u8], is_framed: bool) -> Result<String, String> {
+        let (steps, mut json) = (&mut Steps::for_payload(payload.len()), String::new());
+        match self {
+            Self::Avro(schema) => schema.read(payload, steps, Some(&mut json)).map(|()| json),
+            Self::Json(schema) => {
+                json_payload::check(schema.rules.as_ref()?, payload, steps)?;
+                parse_json(&String::from_utf8_lossy(payload)).map(|value| value.to_string())
+            }
+            Self::Protobuf(schema) => schema.to_json(payload, is_framed, steps),
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! The message types of a Protobuf schema, reduced to what the check of a payload needs.
+//!
+//! They are built from compiled files, in which every type name is fully qualified. The work is
+//! linear, because no full name is ever put together.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost_reflect::prost::Message as _;
+use prost_reflect::prost_types::field_descriptor_proto::{Label, Type};
+use prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto};
+
+use crate::protobuf_imports;
+
+/// Maximum size of a compiled schema with its imports, in bytes of base64.
+pub(crate) const COMPILED_BYTES_MAX: usize = 2 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Field {
+    pub(crate) name: Box<str>,
+    pub(crate) number: u32,
+    pub(crate) kind: Type,
+    pub(crate) is_repeated: bool,
+    /// The index of the type of a message or group.
+    pub(crate) message: Option<usize>,
+}
+
+#[derive(Debug)]
+pub(crate) struct MessageType {
+    pub(crate) name: Box<str>,
+    /// The fields, sorted by number.
+    fields: Vec<Field>,
+    /// The numbers of the required fields.
+    pub(crate) required: Vec<u32>,
+    /// The indexes of the types that are declared inside this one.
+    pub(crate) nested: Vec<usize>,
+}
+
+impl MessageType {
+    pub(crate) fn field(&self, number: u32) -> Option<&Field> {
+        self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?)
+    }
+}
+
+/// The types of a schema, and the imported ones that they use.
+#[derive(Debug)]
+pub(crate) struct MessageTypes {
+    pub(crate) all: Vec<MessageType>,
+    /// The indexes of the types at the top level of the schema.
+    pub(crate) top: Vec<usize>,
+    /// The estimated memory in bytes.
+    pub(crate) memory: usize,
+}
+
+/// Decodes a `FileDescriptorProto` in base64.
+pub(crate) fn decode_file(text: &str) -> Option<FileDescriptorProto> {
+    let bytes = STANDARD.decode(text).ok().filter(|bytes| !bytes.is_empty())?;
+    FileDescriptorProto::decode(&bytes[..]).ok()
+}
+
+impl MessageTypes {
+    /// Builds the types from the canonical forms of a schema and of its imports.
+    pub(crate) fn decode(canonical: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        let texts = || [canonical].into_iter().chain(imports.iter().map(|(_, text)| *text));
+        if texts().map(str::len).sum::<usize>() > COMPILED_BYTES_MAX {
+            return Err("its compiled form exceeds 2 MiB".to_owned());
+        }
+        let files = texts().map(decode_file).collect::<Option<Vec<_>>>();
+        let files = files.ok_or("its compiled form is invalid")?;
+        let is_registered = |name: &String| imports.iter().any(|(known, _)| known == name);
+        let built_in = match files.iter().flat_map(|file| &file.dependency).all(is_registered) {
+            true => &[][..],
+            false => &protobuf_imports::COMPILED[..],
+        };
+        Self::new(&files[0], files[1..].iter().chain(built_in))
+    }
+
+    /// Builds the types of `root`. If several files declare a name, the first one counts.
+    pub(crate) fn new<'a>(
+        root: &'a FileDescriptorProto,
+        imports: impl Iterator<Item = &'a FileDescriptorProto>,
+    ) -> Result<Self, String> {
+        let mut builder = Builder::default();
+        for file in [root].into_iter().chain(imports) {
+            let package = file.package().split_terminator('.');
+            let scope = package.fold(0, |scope, name| builder.scope(scope, name));
+            builder.declare(scope, &file.message_type);
+        }
+        let top = root.message_type.iter().map(|message| builder.index(message)).collect();
+        let (mut all, mut memory) = (Vec::new(), 0);
+        while let Some(&message) = builder.used.get(all.len()) {
+            let names: usize = message.field.iter().map(|field| field.name().len() + 16).sum();
+            let built = builder.build(message)?;
+            memory +=
+                2 * size_of_val(&built) + built.name.len() + size_of_val(&built.fields[..]) + names;
+            all.push(built);
+        }
+        Ok(Self { all, top, memory })
+    }
+}
+
+#[derive(Default)]
+struct Builder<'a> {
+    /// The number of each package and message, by the number of its parent and its own name.
+    scopes: HashMap<(usize, &'a str), usize>,
+    declared: HashMap<usize, &'a DescriptorProto>,
+    /// The messages in the order of their indexes, and the indexes by address.
+    used: Vec<&'a DescriptorProto>,
+    indexes: HashMap<*const DescriptorProto, usize>,
+}
+
+impl<'a> Builder<'a> {
+    fn scope(&mut self, parent: usize, name: &'a str) -> usize {
+        let next = self.scopes.len() + 1;
+        *self.scopes.entry((parent, name)).or_insert(next)
+    }
+
+    /// Adds messages to a scope. The decoder has limited their nesting.
+    fn declare(&mut self, parent: usize, messages: &'a [DescriptorProto]) {
+        for message in messages {
+            let scope = self.scope(parent, message.name());
+            self.declared.entry(scope).or_insert(message);
+            self.declare(scope, &message.nested_type);
+        }
+    }
+
+    fn index(&mut self, message: &'a DescriptorProto) -> usize {
+        *self.indexes.entry(message).or_insert_with(|| {
+            self.used.push(message);
+            self.used.len() - 1
+        })
+    }
+
+    fn resolve(&mut self, full_name: &'a str) -> Result<usize, String> {
+        let scope = full_name.split('.').skip(1).fold(0, |scope, name| self.scope(scope, name));
+        let message = self.declared.get(&scope).copied();
+        Ok(self.index(message.ok_or_else(|| format!("the type {full_name} is unknown"))?))
+    }
+
+    fn build(&mut self, message: &'a DescriptorProto) -> Result<MessageType, String> {
+        let (mut fields, mut required) = (Vec::with_capacity(message.field.len()), Vec::new());
+        for field in &message.field {
+            let (number, kind) = (field.number().cast_unsigned(), field.r#type());
+            let is_message = matches!(kind, Type::Message | Type::Group);
+            let message = is_message.then(|| self.resolve(field.type_name())).transpose()?;
+            let is_repeated = field.label() == Label::Repeated;
+            fields.push(Field { name: field.name().into(), number, kind, is_repeated, message });
+            required.extend((field.label() == Label::Required).then_some(number));
+        }
+        fields.sort_unstable_by_key(|field| field.number);
+        let nested = message.nested_type.iter().map(|nested| self.index(nested)).collect();
+        Ok(MessageType { name: message.name().into(), fields, required, nested })
+    }
+}
