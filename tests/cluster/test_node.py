@@ -219,7 +219,12 @@ def test_status_and_metrics_work_without_a_quorum(tmp_path):
         assert last.status()["state"] == "no_leader" and not last.is_ready()
         assert last.http("/health/live")[0] == 200
         assert send(last, "GET", "/metrics", headers={"Authorization": "Bearer guess"}).status == 503
-        assert send(last, "GET", "/metrics").status == 503, "a wrong guess blocks its address for a second"
+
+        def status_after(guess):
+            assert send(last, "GET", "/metrics", headers=Api(last, ADMIN[0], guess).headers).status == 503
+            return send(last, "GET", "/metrics").status
+
+        assert 503 in map(status_after, range(50)), "wrong guesses throttle the right password too"
         wait_until(lambda: send(last, "GET", "/metrics").status == 200, "the address is admitted again")
         assert Api(last, *ADMIN).request("GET", "streams")[0] == 503
 

@@ -10,11 +10,23 @@ KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
 class CertificateAuthority:
     """Keeps ca.pem in a directory, and NAME.pem and NAME.key for each certificate."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, parent=None):
         self.directory = Path(directory)
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.ca = self.directory / "ca.pem"
-        self._make("ca", "/CN=tests", ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign"])
+        self.ca, self.crl = self.directory / "ca.pem", self.directory / "crl.pem"
+        issuer = ["-CA", parent.ca, "-CAkey", parent.directory / "ca.key"] if parent else []
+        extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign,cRLSign"]
+        self._make("ca", "/CN=intermediate" if parent else "/CN=tests", extensions, *issuer)
+
+    def revoke(self, *certificates):
+        """Adds certificates to the revocation list, and writes the list to `crl`."""
+        if not self.crl.exists():
+            settings = "[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n"
+            for name, text in {"ca.cnf": settings, "index": "", "number": "01\n"}.items():
+                (self.directory / name).write_text(text)
+        command = ["openssl", "ca", "-config", "ca.cnf", "-name", "own", "-cert", "ca.pem", "-keyfile", "ca.key"]
+        for step in [*(["-revoke", one] for one in certificates), ["-gencrl", "-crldays", "7", "-out", self.crl]]:
+            subprocess.run(command + step, cwd=self.directory, capture_output=True, check=True, timeout=20)
 
     def sign(self, name, common, *names, organization=None):
         """Issues a certificate for `names` (such as `DNS:localhost`). Returns the certificate and key paths."""

@@ -44,8 +44,8 @@ def response_class(request):
 class RawClient:
     """A connection that sends single requests and validates each response."""
 
-    def __init__(self, address):
-        self.socket = socket.create_connection(address, TIMEOUT)
+    def __init__(self, address, source=None):
+        self.socket = socket.create_connection(address, TIMEOUT, source)
         self.correlation = 0
 
     def send(self, name, version, **fields):

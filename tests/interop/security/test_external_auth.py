@@ -21,7 +21,7 @@ import pytest
 from confluent_kafka import Producer
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from harness import mqtt
+from harness import kafka, mqtt
 from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.kafka import finish, java
@@ -33,8 +33,8 @@ ROLE = '[security]\nanonymous = "never"\nexternal_roles = ["anonymous"]\n'
 BAD, UNAVAILABLE = "Bad user name or password", "Server busy"
 
 
-def client(server, user, password):
-    result = mqtt.Client(server.address("mqtt"))
+def client(server, user, password, client_id=""):
+    result = mqtt.Client(server.address("mqtt"), client_id=client_id)
     result.paho.username_pw_set(user, password)
     return result.connect()
 
@@ -191,6 +191,42 @@ def test_certificate_authenticates_over_nats(certified):
     asyncio.run(asyncio.wait_for(run(), 30))
 
 
+def kafka_over_tls(server, *certificate):
+    wire = kafka.RawClient(server.tls_address("kafka"))
+    wire.socket = server.authority.context(*certificate).wrap_socket(wire.socket, server_hostname="localhost")
+    return wire
+
+
+def test_certificate_authenticates_over_kafka(certified):
+    with kafka_over_tls(certified, *certified.device) as wire:
+        kafka.create_topic(wire, "pumps")
+        assert identity(certified, "kafka") == ("acme", "device-7")
+    # The first request can be larger than a client may send before it has authenticated.
+    with kafka_over_tls(certified, *certified.device) as wire:
+        assert kafka.produce(wire, "pumps", kafka.batch([(None, b"x" * 300_000, [])])).error_code == 0
+    files = zip(("ca", "certificate", "key"), (certified.authority.ca, *certified.device))
+    options = ["-Xsecurity.protocol=SSL", *(f"-Xssl.{name}.location={path}" for name, path in files)]
+    assert kafka.kcat(certified.tls_address("kafka"), *options, "-Ceq", "-t", "pumps", "-f", "%S") == "300000"
+
+
+def test_kafka_rejects_missing_certificate_and_that_of_a_user_with_a_password(certified):
+    for certificate in ((), certified.authority.sign("admin", "admin", "DNS:admin")):
+        with kafka_over_tls(certified, *certificate) as wire, pytest.raises(AssertionError, match="closed"):
+            wire.call("Metadata", 1, topics=[])
+
+
+def test_java_client_authenticates_with_certificate(certified, tmp_path):
+    store, config = tmp_path / "client.pem", tmp_path / "client.properties"
+    store.write_text("".join(path.read_text() for path in certified.device))
+    config.write_text(
+        f"security.protocol=SSL\nssl.keystore.type=PEM\nssl.keystore.location={store}\n"
+        f"ssl.truststore.type=PEM\nssl.truststore.location={certified.authority.ca}\n"
+    )
+    words = ["--bootstrap-server", "{}:{}".format(*certified.tls_address("kafka")), "--command-config", config]
+    finish(java("org.apache.kafka.tools.TopicCommand", *words, "--create", "--topic", "by-java"))
+    assert certified.admin.request("GET", "streams/by-java", headers={"Tenant": "acme"})[0] == 200
+
+
 class Service(BaseHTTPRequestHandler):
     """An HTTP backend that records its requests. `/hang` blocks until the test ends."""
 
@@ -201,8 +237,9 @@ class Service(BaseHTTPRequestHandler):
         if self.path == "/hang":
             self.server.finished.wait(60)
             return
-        body = json.dumps(self.server.respond(request)).encode()
-        self.send_response(200)
+        response = self.server.respond(request)
+        body = json.dumps(response).encode()
+        self.send_response(response if isinstance(response, int) else 200)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -246,6 +283,45 @@ def test_http_backend_decides_authentication(tmp_path):
         path, authorization, request = backend.requests[0]
         assert (path, authorization) == ("/login", "Bearer sesame")
         assert request["user"] == "ada" and request["address"].startswith("127.0.0.1:")
+
+
+def test_http_backend_decides_and_grants_per_client_id(tmp_path):
+    grants = {"d1": ["allow consume subject d1/**"], "d2": None, "typo": ["dney all subject **"]}
+
+    def respond(request):
+        return {
+            "result": "allow" if request["client_id"] in grants else "deny",
+            "grants": grants.get(request["client_id"]),
+        }
+
+    with service(respond) as backend:
+        more = f'[security]\nanonymous = "never"\n[http_auth]\nurl = "{backend.url}"\n'
+        with contextlib.closing(Server(tmp_path, more=more)) as server:
+            first, second = (client(server, "fleet", "tr0ub4dor", name) for name in ("d1", "d2"))
+            assert not first.subscribe("d1/a").is_failure
+            assert first.subscribe("d2/a").is_failure and second.subscribe("d1/a").is_failure
+            for name in ("unknown", "typo"):
+                with pytest.raises(AssertionError, match=BAD):
+                    client(server, "fleet", "tr0ub4dor", name)
+            assert "invalid grant" in server.log()
+
+
+def test_deny_of_http_backend_cannot_be_escaped_with_local_credentials(tmp_path):
+    password, response = init_admin(tmp_path), {"result": "allow", "grants": ["deny all subject secret/**"]}
+    with service(lambda _: response) as backend, running(tmp_path, f'[http_auth]\nurl = "{backend.url}"\n') as server:
+        assert Api(server, "admin", password).request("PUT", "users/ada", {"roles": ["anonymous"]})[0] == 200
+        connected, ada = client(server, "ada", "tr0ub4dor"), Api(server, "ada", "tr0ub4dor")
+        assert connected.subscribe("secret/a").is_failure and not connected.subscribe("a").is_failure
+        assert ada.request("POST", "tokens", {"name": "laptop"})[0] == 403
+        assert ada.request("PUT", "users/ada/password", {"password": "correct horse"})[0] == 403
+
+
+@pytest.mark.parametrize("denial", [{"result": "deny"}, 401], ids=["deny", "401"])
+def test_parallel_guesses_do_not_reach_the_http_backend(tmp_path, denial):
+    with service(lambda _: denial) as backend, running(tmp_path, f'[http_auth]\nurl = "{backend.url}"\n') as server:
+        with ThreadPoolExecutor(4) as pool:
+            statuses = set(pool.map(lambda guess: Api(server, "ada", guess).request("GET", "whoami")[0], range(80)))
+        assert statuses == {401, 503} and len(backend.requests) < 40
 
 
 # All JWT logins wait for a single JWKS request.
