@@ -15,6 +15,7 @@
 //!
 //! A record ends with its stored form, which is that of Kafka's record batch v2.
 
+use std::collections::VecDeque;
 use std::io::{Read, Write};
 
 use broker_api::{ConsumerState, FoundRecord, UnsettledRecord};
@@ -27,6 +28,8 @@ const MAGIC: &[u8] = b"RobustMQ snapshot 1";
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00sNaPpY";
 /// Maximum size of a frame in bytes. A frame holds at most 64 KiB of content.
 const FRAME_BYTES_MAX: usize = 80 << 10;
+/// Maximum size of the state of a consumer in bytes. It allows for a million unsettled records.
+const STATE_BYTES_MAX: usize = 24 << 20;
 const ENTRY_HEAD_BYTES: usize = 5;
 
 const FOREIGN: &str = "the archive was not written by this version of RobustMQ; the archives of \
@@ -158,6 +161,8 @@ impl ArchiveEntry {
 /// Decodes an archive that arrives in pieces. It decompresses only as far as the next entry.
 #[derive(Debug, Default)]
 pub struct ArchiveReader {
+    /// It is kept between frames, because its buffers are far larger than the smallest frame.
+    decoder: Option<snap::read::FrameDecoder<VecDeque<u8>>>,
     compressed: BytesMut,
     plain: BytesMut,
     has_header: bool,
@@ -174,43 +179,61 @@ impl ArchiveReader {
         self.compressed.len() + self.plain.len()
     }
 
+    /// Returns the approximate heap memory in bytes.
+    pub fn memory(&self) -> usize {
+        self.compressed.capacity() + self.plain.capacity() + 3 * FRAME_BYTES_MAX
+    }
+
     /// Returns the next entry, or `None` if it has not arrived completely.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the archive is malformed, or an entry exceeds `entry_bytes_max`.
+    /// Returns the reason if the archive is malformed, or a record exceeds `record_bytes_max`.
     pub fn next_entry(
         &mut self,
-        entry_bytes_max: usize,
+        record_bytes_max: usize,
     ) -> Result<Option<ArchiveEntry>, &'static str> {
         let invalid = if self.has_header { CORRUPT } else { FOREIGN };
         loop {
             if let Some(&[kind, a, b, c, d]) = self.plain.first_chunk() {
                 let length = u32::from_le_bytes([a, b, c, d]) as usize;
+                let limit = match kind {
+                    b'R' => record_bytes_max,
+                    b'S' => STATE_BYTES_MAX,
+                    _ => crate::json::REQUEST_BYTES_MAX,
+                };
                 if self.has_header == (kind == b'H') {
                     return Err(invalid);
-                } else if length > entry_bytes_max {
+                } else if length > limit {
                     return Err("an entry of the archive exceeds the server's message size limit");
                 } else if self.plain.len() - ENTRY_HEAD_BYTES >= length {
                     self.plain.advance(ENTRY_HEAD_BYTES);
                     let entry = ArchiveEntry::decode(kind, self.plain.split_to(length).freeze());
                     self.has_header = true;
+                    if length > FRAME_BYTES_MAX {
+                        // The rest would keep the buffer of the large entry allocated.
+                        self.plain = BytesMut::from(&self.plain[..]);
+                    }
                     return entry.map(Some).ok_or(invalid);
                 }
             }
-            let Some(&[_, a, b, c]) = self.compressed.first_chunk() else { return Ok(None) };
+            let Some(&[_, a, b, c]) = self.compressed.first_chunk() else { break };
             let length = 4 + u32::from_le_bytes([a, b, c, 0]) as usize;
             if length > FRAME_BYTES_MAX {
                 return Err(invalid);
             } else if self.compressed.len() < length {
-                return Ok(None);
+                break;
             }
             let frame = self.compressed.split_to(length);
             let mut content = Vec::new();
-            let mut decoder = snap::read::FrameDecoder::new(Read::chain(IDENTIFIER, &frame[..]));
+            let new = || snap::read::FrameDecoder::new(IDENTIFIER.to_vec().into());
+            let decoder = self.decoder.get_or_insert_with(new);
+            decoder.get_mut().extend(&frame[..]);
             decoder.read_to_end(&mut content).map_err(|_| invalid)?;
             self.plain.extend_from_slice(&content);
         }
+        self.compressed = BytesMut::from(&self.compressed[..]);
+        Ok(None)
     }
 }
 

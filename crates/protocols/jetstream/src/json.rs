@@ -13,7 +13,9 @@ use time::format_description::well_known::Rfc3339;
 use crate::error::{ApiError, ErrorCode};
 
 /// Maximum size of a request in bytes. It leaves room for 128 KiB of metadata.
-const REQUEST_BYTES_MAX: usize = 256 << 10;
+pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Maximum memory of a parsed request in bytes.
+const PARSED_BYTES_MAX: usize = 4 << 20;
 const NANOS_PER_MS: i128 = 1_000_000;
 
 /// Parses the body of a request. An empty body stands for the default request.
@@ -22,6 +24,9 @@ const NANOS_PER_MS: i128 = 1_000_000;
 pub(crate) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
     if body.len() > REQUEST_BYTES_MAX {
         return Err(ErrorCode::BAD_REQUEST.with("the request exceeds the limit of 256 KiB"));
+    }
+    if model::json_memory::parsed_bytes(body) > PARSED_BYTES_MAX {
+        return Err(ErrorCode::BAD_REQUEST.with("the request has too many objects and values"));
     }
     if body.trim_ascii().is_empty() {
         return Ok(T::default());

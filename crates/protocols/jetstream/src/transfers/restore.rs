@@ -26,9 +26,8 @@ use crate::name::StreamName;
 use crate::streams::config::StreamConfig;
 use crate::{account, consumers, streams};
 
-/// The size by which an entry can exceed the largest message, in bytes. It allows for the state of
-/// a consumer with a million unsettled records.
-const ENTRY_EXTRA_BYTES: usize = 24 << 20;
+/// The size by which the entry of a record can exceed the largest message, in bytes.
+const ENTRY_EXTRA_BYTES: usize = 4 << 20;
 /// Maximum number of filters that a restore adds for the subjects outside the configuration.
 const ADDED_FILTERS_MAX: usize = 64;
 /// Maximum number of comparisons of a subject with a filter for one page of records.
@@ -168,7 +167,7 @@ impl Restore {
         let filters: usize =
             self.subjects.filters().map(|filter| size_of_val(filter) + filter.memory()).sum();
         let metadata = self.declaration.options.metadata.len();
-        size_of::<Self>() + 2 * metadata + filters + self.reader.buffered()
+        size_of::<Self>() + 2 * metadata + filters + self.reader.memory()
     }
 
     /// Returns the request that deletes the incomplete stream, if there is one.
