@@ -10,13 +10,50 @@ use crate::access::{self, Owner};
 use crate::admin::{Admin, GLOBAL, required, text};
 use crate::backend::{ApiError, ApiResult};
 use crate::channel::Channel;
-use crate::listing::select_columns;
+use crate::listing::{select_columns, yield_now};
 use crate::monitoring::RABBITMQ_VERSION;
 use crate::topology::{self, Ends};
 use crate::{permissions, policies};
 
 /// An expression that matches no routing key.
 const NO_KEY: &str = "^(?!.*)";
+
+/// Maximum number of skipped objects, and of failed ones, that a report lists.
+const PROBLEMS_MAX: usize = 1_000;
+/// Maximum length of a name or a reason in a report, in bytes.
+const TEXT_BYTES_MAX: usize = 512;
+
+fn shorten(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
+/// One list of a report.
+#[derive(Default)]
+struct Problems {
+    listed: Vec<ImportProblem>,
+    unlisted: usize,
+}
+
+impl Problems {
+    fn add(&mut self, section: &str, vhost: &str, item: &Value, reason: &str) {
+        if self.listed.len() == PROBLEMS_MAX {
+            self.unlisted += 1;
+            return;
+        }
+        let [section, vhost, name, reason] = [section, vhost, &name_of(item), reason].map(shorten);
+        self.listed.push(ImportProblem { section, vhost, name, reason });
+    }
+
+    fn finish(mut self) -> Vec<ImportProblem> {
+        if self.unlisted > 0 {
+            let reason =
+                format!("{} more; `robust-ctl definitions import` lists all", self.unlisted);
+            let (section, vhost, name) = Default::default();
+            self.listed.push(ImportProblem { section, vhost, name, reason });
+        }
+        self.listed
+    }
+}
 
 /// The state of one import.
 struct Import<'a> {
@@ -43,28 +80,26 @@ pub(crate) async fn import(
     let caller = admin.whoami().await?.user;
     let mut import = Import { admin, caller, channel: None, omitted: Vec::new() };
     let mut report = ImportReport::default();
+    let (mut skipped, mut failed) = (Problems::default(), Problems::default());
     let others =
         sections.keys().map(String::as_str).filter(|name| !DEFINITION_SECTIONS.contains(name));
     let names: Vec<&str> = DEFINITION_SECTIONS.into_iter().chain(others).collect();
     for section in names {
         for item in file[section].as_array().into_iter().flatten() {
-            let vhost = into.or(item["vhost"].as_str()).unwrap_or(DEFAULT_TENANT);
-            let outcome = import.item(section, vhost, item).await;
-            let problem = |reason| ImportProblem {
-                section: section.to_owned(),
-                vhost: into.or(item["vhost"].as_str()).unwrap_or_default().to_owned(),
-                name: name_of(item),
-                reason,
-            };
-            report.skipped.extend(import.omitted.drain(..).map(problem));
+            // Other requests share this thread.
+            yield_now().await;
+            let vhost = into.or(item["vhost"].as_str());
+            let outcome = import.item(section, vhost.unwrap_or(DEFAULT_TENANT), item).await;
+            let vhost = vhost.unwrap_or_default();
+            import.omitted.drain(..).for_each(|reason| skipped.add(section, vhost, item, &reason));
             match outcome {
                 Ok(true) => *report.imported.entry(section.to_owned()).or_default() += 1,
                 Ok(false) => {}
-                Err(error) => report.failed.push(problem(error.reason)),
+                Err(error) => failed.add(section, vhost, item, &error.reason),
             }
         }
     }
-    Ok(report)
+    Ok(ImportReport { skipped: skipped.finish(), failed: failed.finish(), ..report })
 }
 
 /// Imports a topic permission. If it is rejected, the user is denied every key of its exchange, so
@@ -101,7 +136,8 @@ fn with_type_argument(queue: &Value) -> Value {
 
 fn name_of(item: &Value) -> String {
     let fields = ["name", "user", "exchange", "source", "destination", "routing_key"];
-    let parts: Vec<_> = fields.iter().filter_map(|field| item[field].as_str()).collect();
+    let parts: Vec<_> =
+        fields.iter().filter_map(|field| item[field].as_str().map(shorten)).collect();
     parts.join(" ")
 }
 
@@ -151,7 +187,7 @@ impl Import<'_> {
             {
                 return Ok(false);
             }
-            _ => return Ok(self.skip(format!("{section} are not supported"))),
+            _ => return Ok(self.skip(format!("{} are not supported", shorten(section)))),
         }
         Ok(true)
     }
@@ -224,7 +260,7 @@ impl Import<'_> {
                 .await
             {
                 Ok(()) => is_set = true,
-                Err(error) => self.omitted.push(error.reason),
+                Err(error) => self.omitted.push(shorten(&error.reason)),
             }
         }
         is_set

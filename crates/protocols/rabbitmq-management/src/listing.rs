@@ -86,7 +86,7 @@ impl Query<'_> {
 }
 
 /// Lets the other tasks of the thread run.
-async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     std::future::poll_fn(|cx| {
         if std::mem::replace(&mut has_yielded, true) {

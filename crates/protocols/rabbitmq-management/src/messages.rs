@@ -11,8 +11,8 @@ use crate::channel::{Channel, short, table, unexpected};
 
 /// Maximum number of messages in one response.
 const COUNT_MAX: i64 = 1_000;
-/// The size of the messages in one response after which no more are added.
-const BYTES_MAX: usize = 4 << 20;
+/// The memory of the messages in one response after which no more are added.
+const BYTES_MAX: usize = 8 << 20;
 
 fn to_properties(json: &Value) -> ApiResult<Properties> {
     fn integer<T: TryFrom<i64>>(json: &Value, field: &str) -> ApiResult<Option<T>> {
@@ -144,13 +144,14 @@ pub(crate) async fn get(
             Ok(payload) => ("base64", STANDARD.encode(payload)),
             Err(error) => ("base64", STANDARD.encode(error.as_bytes())),
         };
-        bytes += payload.len() + header.properties.as_bytes().len();
-        messages.push(json!({
+        let message = json!({
             "exchange": ok.exchange.to_text(), "routing_key": ok.routing_key.to_text(),
             "redelivered": ok.redelivered, "message_count": ok.message_count,
             "properties": from_properties(&header.properties.view()),
             "payload": payload, "payload_bytes": header.body_size, "payload_encoding": encoding,
-        }));
+        });
+        bytes += model::json_memory::parsed_bytes(message.to_string().as_bytes());
+        messages.push(message);
         if bytes >= BYTES_MAX {
             break;
         }
