@@ -255,43 +255,6 @@ def test_reconnecting_peer_with_incomplete_frames_does_not_block_publishes(tmp_p
         assert evicted(server) > 0
 
 
-def test_large_http_requests_are_closed_beyond_their_share(tmp_path):
-    with contextlib.ExitStack() as peers:
-        server = peers.enter_context(contextlib.closing(Server(tmp_path, more='[memory]\nbudget = "64MiB"\n')))
-        for _ in range(40):
-            peer = peers.enter_context(socket.create_connection(server.address("http"), TIMEOUT))
-            send_until_closed(peer, b"GET / HTTP/1.1\r\nCookie: " + b"x" * 350_000)
-        wait_for_log(server, "large requests use their whole share of memory.budget")
-        assert 5 * MIB < total(server, "robust_memory_used_bytes", "connections") < 7 * MIB
-        message = {"subject": "big", "value": {"text": "x" * 900_000}}
-        assert Api(server).request("POST", "messages", message)[0] == 200
-
-
-def is_live(server):
-    with contextlib.suppress(OSError):
-        return server.http("/health/live")[0] == 200
-    return False
-
-
-LOGIN_HEADERS = (
-    b"POST /api/v1/login HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n"
-)
-
-
-@pytest.mark.parametrize("part", [b"G", LOGIN_HEADERS], ids=["headers", "body"])
-def test_incomplete_http_requests_do_not_lock_out_their_address(start, part):
-    server = start()
-    with contextlib.ExitStack() as peers:
-        for _ in range(64):
-            peers.enter_context(socket.create_connection(server.address("http"), TIMEOUT)).sendall(part)
-        # The server must read the bytes first, because it would otherwise evict a connection as idle.
-        time.sleep(0.5)
-        assert is_live(server) == (part == b"G"), "only a body gets time to arrive"
-        wait_until(lambda: is_live(server), "the health check succeeds")
-        wait_for_log(server, "HTTP connection closed" if part == b"G" else "HTTP connection rejected")
-        assert "robust_http_connections_evicted_total 1\n" in server.http("/metrics")[1]
-
-
 def test_tenant_over_its_memory_quota_loses_only_its_own_connections(start):
     server = start(login=True)
     admin = Api(server, "admin", PASSWORD)

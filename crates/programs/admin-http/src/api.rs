@@ -9,6 +9,9 @@
 //! extract          extractors for bodies and query strings
 //! pagination       pages of lists
 //! cursors          opaque cursors that hide scanned keys
+//! request_limits   limits and charges the body of every request
+//! body_access      authorizes a request before its body is read
+//! fair_pool        memory that the users share
 //! response_memory  limits the memory of large responses
 //! sandbox          the jobs that run in a child process with resource limits
 //! subject_scan     an ordered scan over stored and retained subjects
@@ -29,6 +32,7 @@
 //! `ApiContext::require_describe` or `ApiContext::require_alter`.
 
 mod audit_hook;
+mod body_access;
 mod browser;
 #[cfg(feature = "standard")]
 pub(super) mod cluster_access;
@@ -37,6 +41,7 @@ mod cursors;
 mod encoding;
 mod error;
 mod extract;
+mod fair_pool;
 #[cfg(feature = "standard")]
 mod gateway;
 #[cfg(feature = "standard")]
@@ -53,6 +58,7 @@ mod openapi;
 #[cfg(not(feature = "standard"))]
 mod openapi_disabled;
 mod pagination;
+mod request_limits;
 mod response_memory;
 mod routes;
 mod sandbox;
@@ -67,20 +73,22 @@ use axum::Router;
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
-use axum::middleware::{from_fn, map_response_with_state};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 
 use super::ServerStatus;
 use context::ApiContext;
 pub(super) use cursors::CursorTable;
 use error::{ApiResult, HttpError};
+pub(super) use fair_pool::FairPool;
 #[cfg(feature = "standard")]
 pub use openapi::openapi;
 #[cfg(feature = "standard")]
 use openapi::serve;
 #[cfg(not(feature = "standard"))]
 use openapi_disabled::serve;
-pub(super) use response_memory::ResponseMemory;
+pub(super) use request_limits::RequestLimits;
+pub(super) use response_memory::{ResponseMemory, charge_response};
 #[cfg(feature = "standard")]
 pub(super) use routes::connections::home::find as find_connections;
 use routes::resources;
@@ -90,6 +98,7 @@ pub use sandbox::serve_sandbox_job;
 const ROOT: &str = "/api/v1";
 
 /// Returns the router of the admin API.
+#[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "only a cluster needs it"))]
 pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     let router = serve(resources());
     #[cfg(feature = "standard")]
@@ -104,9 +113,7 @@ pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), home::route));
     #[cfg(feature = "standard")]
     let router = router.clone().merge(management::router(router));
-    router
-        .layer(map_response_with_state(status.responses.clone(), response_memory::charge_response))
-        .layer(from_fn(browser::response_headers))
+    router.layer(from_fn(browser::response_headers))
 }
 
 /// Returns a 400 response with this message.

@@ -11,8 +11,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::api::{cluster_access, find_connections};
-use super::listener::forwarded::ForwardedListener;
+use super::listener::HttpServer;
 use super::metrics::totals;
+use super::stream::HttpStream;
 use super::{Peer, ServerStatus, router};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, HttpClient, receive, send};
 
@@ -60,18 +61,12 @@ impl KernelRuntime {
         status: Arc<ServerStatus>,
         announcements: watch::Receiver<Option<Announcement>>,
     ) -> mpsc::Sender<AdminStream> {
-        let (http, connections) = mpsc::channel(BACKLOG);
-        let listener =
-            ForwardedListener::new(connections, status.dropped.clone(), status.requests.clone());
-        let service = listener
-            .track_requests(router(status.clone()))
-            .into_make_service_with_connect_info::<Peer>();
-        self.handle.spawn(async move { axum::serve(listener, service).await });
+        let http =
+            HttpServer { router: router(status.clone()), status, handlers: self.handle.clone() };
         let (sender, mut streams) = mpsc::channel(BACKLOG);
         self.handle.spawn(async move {
             while let Some(stream) = streams.recv().await {
-                let served =
-                    serve_stream(stream, status.clone(), http.clone(), announcements.clone());
+                let served = serve_stream(stream, http.clone(), announcements.clone());
                 tokio::spawn(async move {
                     if let Err(error) = served.await {
                         tracing::debug!(%error, "admin connection of a cluster node ended");
@@ -95,15 +90,19 @@ impl Drop for KernelRuntime {
 
 async fn serve_stream(
     mut stream: AdminStream,
-    status: Arc<ServerStatus>,
-    http: mpsc::Sender<(AdminStream, HttpClient)>,
+    http: HttpServer,
     mut announcements: watch::Receiver<Option<Announcement>>,
 ) -> io::Result<()> {
     let request: AdminRequest = timeout(NODE_TIMEOUT, receive(&mut stream)).await??;
     send(&mut stream, &true).await?;
+    let status = http.status.clone();
     match request {
-        AdminRequest::Http(client) => {
-            http.send((stream, client)).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        AdminRequest::Http(HttpClient { address, encrypted, has_cluster_secret }) => {
+            http.serve(
+                HttpStream::Forwarded(stream),
+                Peer { address, encrypted, has_cluster_secret },
+            );
+            Ok(())
         }
         AdminRequest::Authorize(request) => {
             let denial = cluster_access::decide(&status, request).await;

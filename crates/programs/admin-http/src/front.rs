@@ -7,21 +7,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use admin_api::CLUSTER_SECRET_HEADER;
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use cluster::{ClusterState, Purpose};
-use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use super::api::RequestLimits;
 use super::api::cluster_access::{self, Approvals};
-use super::listener::RequestLimits;
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
 use node::cluster::shards::Shards;
@@ -35,8 +34,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time without an announcement after which the leader counts as lost.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The buffer of a connection to this node's own kernel.
-const LOCAL_BUFFER_BYTES: usize = 64 * 1024;
+/// The size of the buffers of a connection to a kernel.
+const BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of connections to shard 0 that are being opened for HTTP clients at the same time.
+const HANDSHAKES_MAX: usize = 32;
 
 /// A kernel that is open on this node.
 #[derive(Clone, Debug)]
@@ -59,6 +60,7 @@ pub struct ClusterFront {
     pub announcement: watch::Sender<Option<Announcement>>,
     pub(super) approvals: Approvals,
     serves_clients: bool,
+    handshakes: Semaphore,
     /// The digests of the accepted secrets.
     secrets: Vec<[u8; 32]>,
     kernels: Mutex<BTreeMap<u16, LocalKernel>>,
@@ -89,6 +91,7 @@ impl ClusterFront {
             announcement: watch::Sender::new(None),
             approvals: Approvals::default(),
             serves_clients,
+            handshakes: Semaphore::new(HANDSHAKES_MAX),
             secrets: secrets.iter().map(|secret| Sha256::digest(secret).into()).collect(),
             kernels: Mutex::default(),
         });
@@ -191,13 +194,21 @@ impl ClusterFront {
         let attempt = async {
             let mut stream: AdminStream = match local {
                 Some(streams) => {
-                    let (ours, theirs) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+                    let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
                     streams
                         .try_send(Box::new(theirs))
                         .map_err(|_| io::ErrorKind::ConnectionRefused)?;
                     Box::new(ours)
                 }
-                None => Box::new(self.node.connect_to_leader(Purpose::Admin, shard).await?),
+                None => {
+                    // Callers that have not authenticated yet must not flood the cluster port.
+                    let _permit = if shard == 0 && !matches!(request, AdminRequest::Watch) {
+                        self.handshakes.acquire().await.ok()
+                    } else {
+                        None
+                    };
+                    Box::new(self.node.connect_to_leader(Purpose::Admin, shard).await?)
+                }
             };
             send(&mut stream, request).await?;
             receive::<bool>(&mut stream).await?;
@@ -297,25 +308,24 @@ pub(super) async fn forward(
 /// relays the bytes in both directions until `revoked` completes.
 pub(super) async fn exchange(
     stream: AdminStream,
-    request: Request,
+    mut request: Request,
     revoked: impl Future<Output = ()> + Send + 'static,
 ) -> hyper::Result<Response> {
     // The leader limits the size and the duration of the body, because only it knows the route.
     let limits = request.extensions().get::<RequestLimits>().cloned();
-    let mut request = request.map(|body| match limits {
-        Some(limits) if !body.is_end_stream() => {
-            Body::from_stream(body.into_data_stream().inspect(move |_| limits.renew()))
-        }
-        Some(_) | None => body,
-    });
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    limits.iter().for_each(RequestLimits::stream_body);
+    let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+        .max_buf_size(BUFFER_BYTES)
+        .handshake(TokioIo::new(stream))
+        .await?;
     tokio::spawn(connection.with_upgrades());
     let of_client = hyper::upgrade::on(&mut request);
     let mut response = sender.send_request(request).await?;
+    limits.iter().for_each(|limits| limits.on_forwarded(response.headers_mut()));
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let of_leader = hyper::upgrade::on(&mut response);
         tokio::spawn(async move {
+            let _in_progress = limits;
             let (Ok(client), Ok(leader)) = (of_client.await, of_leader.await) else { return };
             let (mut client, mut leader) = (TokioIo::new(client), TokioIo::new(leader));
             tokio::select! {

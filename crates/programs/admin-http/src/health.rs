@@ -16,6 +16,9 @@ use serde_json::json;
 
 use super::ServerStatus;
 
+/// The path of the liveness probe. Its handler runs on the thread of the sockets, and takes no lock.
+pub(super) const LIVE_PATH: &str = "/health/live";
+
 /// A worker that has not polled its sockets for this long is stalled.
 const WORKER_STALL_MAX: Duration = Duration::from_secs(30);
 /// Storage that has pending writes and has committed none for this long is stalled.

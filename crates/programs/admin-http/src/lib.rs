@@ -1,5 +1,5 @@
-//! The HTTP server for health checks, metrics, the admin API and the web console. It runs on one
-//! thread with its own runtime (ADR 22).
+//! The HTTP server for health checks, metrics, the admin API and the web console. One thread serves
+//! its sockets, and another one runs its handlers (ADR 22, ADR 107).
 //!
 //! It starts before all other components, so that health checks can report that the server is
 //! starting.
@@ -13,11 +13,13 @@
 //! metrics         the Prometheus endpoint
 //! health          liveness, readiness and startup probes
 //! usage           adds up the usage of a tenant on several shards
-//! listener        a listener that limits connections, request size and time
+//! listener        serves connections, and passes their requests to the handlers
+//! connections     limits the number and the memory of the connections
 //! stream          a connection with or without TLS
 //! ```
 
 mod api;
+mod connections;
 #[cfg(feature = "standard")]
 mod console;
 #[cfg(feature = "standard")]
@@ -54,11 +56,12 @@ use tokio::runtime::Handle;
 #[cfg(feature = "standard")]
 pub use api::openapi;
 pub use api::serve_sandbox_job;
+use connections::Connections;
 #[cfg(feature = "standard")]
 pub use forwarded::KernelRuntime;
 #[cfg(feature = "standard")]
 pub use front::ClusterFront;
-use listener::{DroppedConnections, LimitedListener, Peer};
+use listener::{HttpServer, Peer};
 use login_sessions::LoginSessions;
 use metrics::Registries;
 pub use metrics::SYS_TOPICS;
@@ -66,7 +69,6 @@ pub use metrics::sys_topic_values;
 use node::auth::AuthService;
 use node::monitor::{HealthMonitor, LocalStorage};
 use node::net::tls::CertificateStore;
-use node::os::memory_pool::MemoryPool;
 use node::registry::services::RunningServices;
 use node::reload::ConfigManager;
 
@@ -167,8 +169,10 @@ pub struct ServerStatus {
     cursors: api::CursorTable,
     responses: Arc<api::ResponseMemory>,
     /// The memory of the requests of all listeners.
-    requests: Arc<MemoryPool>,
-    dropped: Arc<DroppedConnections>,
+    requests: Arc<api::FairPool>,
+    connections: Arc<Connections>,
+    /// The value of `http.max_connections`.
+    max_connections: usize,
     other_shards: metrics::totals::OtherShards,
     sandbox: node::os::sandbox::Sandbox,
     #[cfg(feature = "standard")]
@@ -181,7 +185,11 @@ pub struct ServerStatus {
 
 impl ServerStatus {
     /// Creates the status of a server that is starting.
-    pub fn new(version: &'static str, budget: &Arc<MemoryBudget>) -> Arc<Self> {
+    pub fn new(
+        version: &'static str,
+        budget: &Arc<MemoryBudget>,
+        max_connections: usize,
+    ) -> Arc<Self> {
         let stage = AtomicU8::new(Stage::Starting as u8);
         let services = OnceLock::new();
         let (started_ms, logins) = (driver::read_clocks().unix_ms, LoginSessions::default());
@@ -195,8 +203,9 @@ impl ServerStatus {
             logins,
             cursors: api::CursorTable::default(),
             responses: api::ResponseMemory::new(budget),
-            requests: MemoryPool::new(budget, listener::REQUESTS_PERCENT),
-            dropped: Arc::default(),
+            requests: api::RequestLimits::pool(budget),
+            connections: Connections::new(budget),
+            max_connections,
             other_shards: metrics::totals::OtherShards::new(started_ms),
             sandbox: node::os::sandbox::Sandbox::new(budget),
             #[cfg(feature = "standard")]
@@ -228,6 +237,13 @@ impl ServerStatus {
         self.services.get().map(|services| &*services.node)
     }
 
+    fn is_cluster_node(&self) -> bool {
+        #[cfg(feature = "standard")]
+        return self.cluster.get().is_some();
+        #[cfg(not(feature = "standard"))]
+        false
+    }
+
     /// Returns the status of each kernel that is open in this process.
     fn kernels(self: &Arc<Self>) -> Vec<Arc<Self>> {
         #[cfg(feature = "standard")]
@@ -247,13 +263,15 @@ impl ServerStatus {
     #[cfg(feature = "standard")]
     #[expect(clippy::missing_panics_doc, reason = "a new status has a single owner")]
     pub fn for_kernel(&self, budget: &Arc<MemoryBudget>) -> Arc<Self> {
-        let fresh =
-            Arc::into_inner(Self::new(self.version, budget)).expect("the status is not shared yet");
+        let fresh = Arc::into_inner(Self::new(self.version, budget, self.max_connections))
+            .expect("the status is not shared yet");
         Arc::new(Self {
             stage: AtomicU8::new(Stage::Ready as u8),
             cluster: self.cluster.clone(),
             started_ms: self.started_ms,
-            dropped: self.dropped.clone(),
+            responses: self.responses.clone(),
+            requests: self.requests.clone(),
+            connections: self.connections.clone(),
             ..fresh
         })
     }
@@ -286,50 +304,41 @@ impl ServerStatus {
     }
 }
 
-/// Serves HTTP on listening sockets, on a thread that runs until the process exits. A socket with a
-/// certificate store uses TLS. Returns the thread's runtime, on which the local clients also run.
+/// Serves HTTP on listening sockets until the process exits. A socket with a certificate store uses
+/// TLS. Returns the runtime of the handlers, on which the local clients and the services also run.
 ///
 /// # Errors
 ///
-/// Returns the I/O error if the runtime or the thread cannot be created.
+/// Returns the I/O error if a runtime or a thread cannot be created.
 pub fn serve(
     status: Arc<ServerStatus>,
     sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
 ) -> io::Result<Handle> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut listeners = Vec::new();
-    {
-        let _entered = runtime.enter();
-        for (socket, certificates) in sockets {
-            socket.set_nonblocking(true)?;
-            listeners.push(LimitedListener::new(
-                tokio::net::TcpListener::from_std(socket)?,
-                certificates,
-                status.dropped.clone(),
-                status.requests.clone(),
-            ));
-        }
+    let handlers = start_runtime("services")?;
+    if sockets.is_empty() {
+        return Ok(handlers);
     }
-    let handle = runtime.handle().clone();
     let router = router(status.clone());
     #[cfg(feature = "standard")]
-    let router = router.layer(axum::middleware::from_fn_with_state(status, front::forward));
-    std::thread::Builder::new().name("http".to_owned()).spawn(move || {
+    let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), front::forward));
+    let server = HttpServer { status, router, handlers };
+    let runtime = start_runtime("http")?;
+    let _entered = runtime.enter();
+    for (socket, certificates) in sockets {
+        socket.set_nonblocking(true)?;
+        let socket = tokio::net::TcpListener::from_std(socket)?;
+        runtime.spawn(server.clone().listen(socket, certificates));
+    }
+    Ok(server.handlers)
+}
+
+/// Starts a runtime on a thread that runs until the process exits.
+fn start_runtime(name: &str) -> io::Result<Handle> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         let _scope = storage::NonBlocking::enter();
-        runtime.block_on(async move {
-            let mut tasks = tokio::task::JoinSet::new();
-            for listener in listeners {
-                let service = listener
-                    .track_requests(router.clone())
-                    .into_make_service_with_connect_info::<Peer>();
-                tasks.spawn(async move { axum::serve(listener, service).await });
-            }
-            while let Some(ended) = tasks.join_next().await {
-                tracing::error!(?ended, "HTTP task exited unexpectedly");
-            }
-            // The runtime has other tasks, even without a listener.
-            std::future::pending::<()>().await;
-        });
+        runtime.block_on(std::future::pending::<()>());
     })?;
     Ok(handle)
 }
@@ -341,12 +350,13 @@ fn router(status: Arc<ServerStatus>) -> Router {
     #[cfg(not(feature = "standard"))]
     let fallback = api::not_found;
     Router::new()
-        .route("/health/live", get(health::live))
+        .route(health::LIVE_PATH, get(health::live))
         .route("/health/ready", get(health::ready))
         .route("/health/available", get(health::available))
         .route("/health/startup", get(health::startup))
         .route("/metrics", get(serve_metrics).layer(Extension(registries)))
         .merge(api::router(&status))
+        .layer(axum::middleware::from_fn_with_state(status.responses.clone(), api::charge_response))
         .fallback(fallback)
         .method_not_allowed_fallback(api::method_not_allowed)
         .with_state(status)

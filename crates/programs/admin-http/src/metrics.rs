@@ -122,11 +122,17 @@ impl Collector for ServerCollector {
         process_usage(out)?;
         #[cfg(feature = "standard")]
         object_storage::encode(out)?;
-        let help = "HTTP connections that were closed to free a slot for a new connection.";
-        let evicted = status.dropped.evicted.load(Ordering::Relaxed);
+        out.gauge("http_connections", "Open HTTP connections.", status.connections.count() as u64)?;
+        let help =
+            "HTTP requests that failed because their user had no memory or connections left.";
+        let pools = [&status.requests, &status.responses.unsent];
+        let rejected: u64 = pools.iter().map(|pool| pool.rejected.load(Ordering::Relaxed)).sum();
+        out.counter("http_requests_rejected_total", help, rejected)?;
+        let help = "Idle or unauthenticated HTTP connections that were closed at a limit.";
+        let evicted = status.connections.evicted.load(Ordering::Relaxed);
         out.counter("http_connections_evicted_total", help, evicted)?;
         let help = "HTTP connections that were rejected because no slot was available.";
-        let rejected = status.dropped.rejected.load(Ordering::Relaxed);
+        let rejected = status.connections.rejected.load(Ordering::Relaxed);
         out.counter("http_connections_rejected_total", help, rejected)?;
         let Some(node) = status.node() else { return Ok(()) };
         #[cfg(feature = "standard")]

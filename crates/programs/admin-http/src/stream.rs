@@ -1,6 +1,6 @@
 //! An HTTP connection with or without TLS.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -40,9 +40,9 @@ impl HttpStream {
         }
     }
 
-    /// Returns `true` if the connection uses TLS.
-    pub(super) fn is_encrypted(&self) -> bool {
-        !matches!(self, Self::Plain(_))
+    /// Returns `true` if a cluster node has forwarded the connection.
+    pub(super) fn is_forwarded(&self) -> bool {
+        !matches!(self, Self::Plain(_) | Self::Handshake(..) | Self::Tls(..) | Self::Failed)
     }
 
     /// Drives the TLS handshake, if one is in progress. Fails once the client certificate is revoked.
@@ -90,16 +90,24 @@ impl AsyncRead for HttpStream {
 
 impl AsyncWrite for HttpStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.poll_handshake(context))?;
         match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tls(stream, _) => Pin::new(stream).poll_write(context, bytes),
+            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(context, parts),
+            Self::Tls(stream, _) => Pin::new(stream).poll_write_vectored(context, parts),
             #[cfg(feature = "standard")]
-            Self::Forwarded(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Forwarded(stream) => Pin::new(stream).poll_write_vectored(context, parts),
             Self::Handshake(..) | Self::Failed => {
                 Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()))
             }

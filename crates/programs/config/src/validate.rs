@@ -266,6 +266,7 @@ impl LoadedConfig {
                 config.pub_sub.max_pending_bytes.0,
                 64 * kib..=4096 * mib,
             ),
+            ("http.max_connections", config.http.max_connections.into(), 16..=1_000_000),
             ("limits.max_headers", config.limits.max_headers.into(), 16..=65_536),
             ("limits.max_connections", config.limits.max_connections.into(), 1..=4_000_000),
             (

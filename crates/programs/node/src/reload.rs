@@ -415,6 +415,12 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
     }
 }
 
+/// Returns the number of connections that an open file limit allows.
+pub fn files_for_connections(files: u64) -> usize {
+    let own = (files / 4).clamp(RESERVED_FILES.0, RESERVED_FILES.1);
+    usize::try_from(files.saturating_sub(own)).unwrap_or(usize::MAX).max(16)
+}
+
 /// Sets the connection limits of the workers. The open file limit also caps the number of
 /// connections.
 ///
@@ -424,8 +430,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
 pub fn apply_connection_limits(bounds: &ConnectionLimits, config: &Config, limits: &Limits) {
     let configured = config.limits.max_connections as usize;
     let files = process::raise_open_files();
-    let own = (files / 4).clamp(RESERVED_FILES.0, RESERVED_FILES.1);
-    let allowed = usize::try_from(files.saturating_sub(own)).unwrap_or(usize::MAX).max(16);
+    let allowed = files_for_connections(files);
     let connections = configured.min(allowed);
     let before = bounds.max_connections.swap(connections, Ordering::Relaxed);
     if allowed < configured && before != connections {

@@ -142,7 +142,7 @@ pub fn run(
     protocols::configure(&loaded.config);
     node::leaf_links::configure(&loaded.config);
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
-    let status = ServerStatus::new(VERSION, &budget);
+    let status = ServerStatus::new(VERSION, &budget, loaded.config.http.max_connections as usize);
     let certificates = open_certificates(&loaded.config.tls)?;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
     let bound = bind_protocols(loaded, &protocols)?;
@@ -181,7 +181,7 @@ struct Process<'a> {
     budget: Arc<MemoryBudget>,
     status: Arc<ServerStatus>,
     certificates: Option<Arc<CertificateStore>>,
-    /// The runtime of the HTTP thread.
+    /// The runtime of the HTTP handlers and the services.
     runtime: Handle,
     began: Instant,
     purge_delay_ms: c_long,

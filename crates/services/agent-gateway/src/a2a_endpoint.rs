@@ -99,14 +99,17 @@ fn check_version(headers: &HeaderMap) -> Result<(), A2AError> {
 fn stream_events(id: JsonRpcId, handle: TaskHandle) -> Response {
     let task = handle.snapshot();
     let first = StreamResponse::Task(mapping::started_task(&task));
-    let later =
-        stream::unfold((handle, task, false), |(mut handle, task, has_partial)| async move {
-            let events = match handle.next().await? {
-                TaskEvent::Partial(partial) => mapping::partial_events(&task, partial, has_partial),
-                TaskEvent::Finished(finished) => mapping::final_events(finished),
-            };
-            Some((stream::iter(events), (handle, task, true)))
-        });
+    let later = stream::unfold(Some((handle, task, false)), |state| async move {
+        let (mut handle, task, has_partial) = state?;
+        Some(match handle.next().await? {
+            TaskEvent::Partial(partial) => {
+                let events = mapping::partial_events(&task, partial, has_partial);
+                (stream::iter(events), Some((handle, task, true)))
+            }
+            // The handle would keep the parsed output in memory until the caller has read it.
+            TaskEvent::Finished(finished) => (stream::iter(mapping::final_events(finished)), None),
+        })
+    });
     let events = stream::iter([first]).chain(later.flatten()).map(move |event| {
         let json = serde_json::to_vec(&JsonRpcResponse::success(id.clone(), json!(event)));
         json.map(|json| heartbeat::event(&json)).map_err(axum::Error::new)

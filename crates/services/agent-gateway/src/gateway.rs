@@ -1,7 +1,6 @@
 //! The entry points of the gateway, and the limits that all its requests share.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
@@ -13,79 +12,27 @@ use futures_util::StreamExt as _;
 use serde_json::Value;
 use service::{MemoryCharge, OutOfMemory};
 
-use crate::session::{AdminView, Session};
+use crate::session::{AdminView, ResponseCharge, Session};
 use crate::stats::{Counted, Stats};
 use crate::{a2a_endpoint, mcp_endpoint};
 
-/// Maximum number of requests in progress. It leaves connections of the admin port to operators.
-pub const REQUESTS_MAX: usize = 48;
 /// The memory of a request without its body and its response, in bytes.
 const REQUEST_OVERHEAD: usize = 64 << 10;
-/// The factor by which parsing can enlarge JSON.
-const JSON_EXPANSION: usize = 16;
-
-/// The reason why the gateway has not started a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
-    /// The user has its share of the [`REQUESTS_MAX`] requests in progress.
-    #[error("too many MCP and A2A requests are in progress; retry later")]
-    TooManyRequests,
-    /// The tenant has no memory for the request.
-    #[error(transparent)]
-    OutOfMemory(#[from] OutOfMemory),
-}
-
-/// The names of a tenant and of one of its users.
-type UserKey = (Arc<str>, Arc<str>);
-
-/// The number of requests in progress of each user.
-#[derive(Debug, Default)]
-struct Slots(Mutex<HashMap<UserKey, usize>>);
-
-impl Slots {
-    fn counts(&self) -> MutexGuard<'_, HashMap<UserKey, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Gives a slot to a user who has fewer than are free, so that every user leaves some to others.
-    fn acquire(self: &Arc<Self>, user: UserKey) -> Option<Slot> {
-        let mut counts = self.counts();
-        let free = REQUESTS_MAX - counts.values().sum::<usize>();
-        if counts.get(&user).copied().unwrap_or(0) >= free {
-            return None;
-        }
-        *counts.entry(user.clone()).or_default() += 1;
-        Some(Slot { slots: self.clone(), user })
-    }
-}
-
-/// One request in progress.
-struct Slot {
-    slots: Arc<Slots>,
-    user: UserKey,
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        self.slots.counts().retain(|user, count| {
-            *count -= usize::from(*user == self.user);
-            *count > 0
-        });
-    }
-}
 
 /// The MCP and A2A endpoints of a server.
 #[derive(Debug)]
 pub struct Gateway {
     version: &'static str,
-    slots: Arc<Slots>,
+    /// Each request in progress has a reference.
+    active: Arc<()>,
     stats: Arc<Stats>,
 }
 
 /// The resources of a request, which it holds until its response has been sent.
 struct Admission {
-    _slot: Slot,
-    memory: MemoryCharge,
+    _active: Arc<()>,
+    _request: MemoryCharge,
+    response: ResponseCharge,
     admin: Arc<dyn AdminView>,
 }
 
@@ -95,29 +42,19 @@ impl Admission {
         if response.body().is_end_stream() {
             return response;
         }
-        let (admin, request_bytes) = (self.admin.clone(), self.memory.bytes());
         let is_streaming = response.body().size_hint().exact().is_none();
         let revoked = async move {
-            if is_streaming { admin.revoked().await } else { std::future::pending().await }
+            let held = self;
+            if is_streaming { held.admin.revoked().await } else { std::future::pending().await }
         };
-        let mut held = self;
-        response.map(|body| {
-            let parts = body.into_data_stream().inspect(move |part| {
-                held.charge(request_bytes + part.as_ref().map_or(0, Bytes::len));
-            });
-            Body::from_stream(parts.take_until(revoked))
-        })
-    }
-
-    fn charge(&mut self, bytes: usize) {
-        self.memory.set(bytes);
+        response.map(|body| Body::from_stream(body.into_data_stream().take_until(revoked)))
     }
 }
 
 impl Gateway {
     /// Creates a gateway that reports this server version. It starts no task.
     pub fn new(version: &'static str) -> Self {
-        Self { version, slots: Arc::default(), stats: Arc::default() }
+        Self { version, active: Arc::default(), stats: Arc::default() }
     }
 
     /// Returns the counters.
@@ -127,33 +64,36 @@ impl Gateway {
 
     /// Returns the number of requests in progress.
     pub fn active_requests(&self) -> usize {
-        self.slots.counts().values().sum()
+        Arc::strong_count(&self.active) - 1
     }
 
-    fn admit(&self, session: &Session, body: &Bytes) -> Result<Admission, Rejection> {
-        let admit = || {
-            let user = (session.caller.tenant.clone(), session.caller.user().clone());
-            let _slot = self.slots.acquire(user).ok_or(Rejection::TooManyRequests)?;
-            let mut memory = MemoryCharge::new(session.caller.memory.clone());
-            memory.try_add(REQUEST_OVERHEAD + JSON_EXPANSION * body.len())?;
-            Ok(Admission { _slot, memory, admin: session.admin.clone() })
-        };
-        admit().inspect_err(|_| self.stats.count_rejected())
+    fn admit(&self, session: &Session, body: &Bytes) -> Result<Admission, OutOfMemory> {
+        // The server has charged the copies of the body to the user. This charge is for the quota.
+        let mut memory = MemoryCharge::new(session.caller.memory.clone());
+        let charged = memory.try_add(REQUEST_OVERHEAD + model::json_memory::parsed_bytes(body));
+        charged.inspect_err(|_| self.stats.count_rejected())?;
+        let (response, admin) = (ResponseCharge::new(&session.caller), session.admin.clone());
+        Ok(Admission { _active: self.active.clone(), _request: memory, response, admin })
     }
 
     /// Serves a POST request of MCP's streamable HTTP transport. The server has checked its origin.
     ///
     /// # Errors
     ///
-    /// Returns [`Rejection`] if a limit is reached. Protocol errors are responses.
+    /// Returns [`OutOfMemory`] if the tenant has no memory. Protocol errors are responses.
     pub async fn mcp(
         &self,
         session: Session,
         head: Parts,
         body: Bytes,
-    ) -> Result<Response, Rejection> {
+    ) -> Result<Response, OutOfMemory> {
         let admission = self.admit(&session, &body)?;
-        let handler = mcp_endpoint::Handler::new(session, self.stats.clone(), self.version);
+        let handler = mcp_endpoint::Handler::new(
+            session,
+            admission.response.clone(),
+            self.stats.clone(),
+            self.version,
+        );
         Ok(admission.attach(handler.serve(Request::from_parts(head, body.into())).await))
     }
 
@@ -161,14 +101,14 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// Returns [`Rejection`] if a limit is reached. Protocol errors are responses.
+    /// Returns [`OutOfMemory`] if the tenant has no memory. Protocol errors are responses.
     pub async fn a2a(
         &self,
         session: Session,
         agent: String,
         headers: &HeaderMap,
         body: Bytes,
-    ) -> Result<Response, Rejection> {
+    ) -> Result<Response, OutOfMemory> {
         let admission = self.admit(&session, &body)?;
         let endpoint = a2a_endpoint::Endpoint { session, agent, stats: self.stats.clone() };
         Ok(admission.attach(endpoint.serve(headers, &body).await))

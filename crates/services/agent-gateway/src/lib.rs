@@ -19,6 +19,6 @@ mod mcp_endpoint;
 mod session;
 mod stats;
 
-pub use gateway::{Gateway, REQUESTS_MAX, Rejection};
+pub use gateway::Gateway;
 pub use session::{AdminView, Listing, Session};
 pub use stats::{Counted, Stats};

@@ -26,7 +26,7 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde_json::Value;
 
 use crate::heartbeat::{self, Framing};
-use crate::session::Session;
+use crate::session::{ResponseCharge, Session};
 use crate::stats::{Counted, Stats};
 
 const INSTRUCTIONS: &str = "RobustMQ is a message broker. The mq9 tools use durable mailboxes, \
@@ -37,13 +37,19 @@ const INSTRUCTIONS: &str = "RobustMQ is a message broker. The mq9 tools use dura
 #[derive(Clone, Debug)]
 pub(crate) struct Handler {
     session: Session,
+    memory: ResponseCharge,
     stats: Arc<Stats>,
     version: &'static str,
 }
 
 impl Handler {
-    pub(crate) fn new(session: Session, stats: Arc<Stats>, version: &'static str) -> Self {
-        Self { session, stats, version }
+    pub(crate) fn new(
+        session: Session,
+        memory: ResponseCharge,
+        stats: Arc<Stats>,
+        version: &'static str,
+    ) -> Self {
+        Self { session, memory, stats, version }
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
@@ -79,7 +85,9 @@ impl ServerHandler for Handler {
     ) -> Result<ListToolsResult, ErrorData> {
         let after = request.and_then(|request| request.cursor);
         let mut tools = if after.is_none() { builtin::definitions() } else { Vec::new() };
-        let next = registered::add_page(&self.session, after.as_deref(), &mut tools).await?;
+        let next = registered::add_page(&self.session, after.as_deref(), &mut tools)?;
+        let charged = self.memory.reserve_for(&tools);
+        charged.map_err(|error| ErrorData::internal_error(error.to_string(), None))?;
         // The list depends on the caller's permissions.
         let mut page = ListToolsResult::with_all_items(tools).with_cache_scope(CacheScope::Private);
         page.next_cursor = next;
@@ -103,10 +111,16 @@ impl ServerHandler for Handler {
                 (Counted::BuiltinTool, Ok(result))
             }
             None => {
-                let called = registered::call(&self.session, &request.name, arguments, &context);
+                let called = registered::call(self, &request.name, arguments, &context);
                 (Counted::RegisteredTool, Box::pin(called).await)
             }
         };
+        let result = result.map(|result| match self.memory.reserve_for(&result) {
+            Ok(()) => result,
+            Err(error) => {
+                tool_error(format!("the tool has run, but its result is omitted: {error}"))
+            }
+        });
         self.stats.count(kind, result.as_ref().is_ok_and(|result| result.is_error != Some(true)));
         result.map(CallToolResponse::Complete)
     }

@@ -1,12 +1,12 @@
 //! The caller of one request, and what it can reach.
 
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use admin_api::PageQuery;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use service::Caller;
+use service::{Caller, MemoryCharge, OutOfMemory};
 
 /// The lists of the admin API that MCP clients can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +26,28 @@ pub trait AdminView: Debug + Send + Sync {
 
     /// Completes when the caller has lost its access, for example because its user was disabled.
     fn revoked(&self) -> BoxFuture<'_, ()>;
+}
+
+/// The tenant's memory that one request holds for the parts of its response.
+#[derive(Clone, Debug)]
+pub(crate) struct ResponseCharge(Arc<Mutex<MemoryCharge>>);
+
+impl ResponseCharge {
+    pub(crate) fn new(caller: &Caller) -> Self {
+        Self(Arc::new(Mutex::new(MemoryCharge::new(caller.memory.clone()))))
+    }
+
+    /// Raises the charge to at least `bytes`.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), OutOfMemory> {
+        let mut charge = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let missing = bytes.saturating_sub(charge.bytes());
+        if missing == 0 { Ok(()) } else { charge.try_add(missing) }
+    }
+
+    /// Charges a result, and the copies that the protocol library makes of it.
+    pub(crate) fn reserve_for(&self, result: &impl serde::Serialize) -> Result<(), OutOfMemory> {
+        self.reserve(mq9::memory_as_json(result).saturating_mul(model::json_memory::HANDLER_COPIES))
+    }
 }
 
 /// An authenticated caller in the tenant that it has selected.

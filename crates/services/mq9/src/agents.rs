@@ -253,11 +253,18 @@ impl Agents {
     /// # Errors
     ///
     /// Fails if the tenant was closed.
-    pub async fn tools(&self, caller: &Caller) -> Result<Vec<Tool>> {
-        match self.env.mailboxes.is_closed() {
-            true => Err(closed()),
-            false => Ok(self.registry.tools(caller)),
+    pub fn tools<'a>(
+        &'a self,
+        caller: &Caller,
+        after: &'a str,
+        matches: impl Fn(&str) -> bool + 'a,
+    ) -> Result<impl Iterator<Item = Tool> + 'a> {
+        if self.env.mailboxes.is_closed() {
+            return Err(closed());
         }
+        let tools = self.registry.tools(caller).into_iter();
+        let tools = tools.filter(move |tool| tool.name.as_str() > after && matches(&tool.name));
+        Ok(tools.map(|tool| registry::tool_view(&tool)))
     }
 
     /// Starts a task.

@@ -1,10 +1,36 @@
 //! The JSON bodies of requests and responses.
 
+use admin_api::Page;
 use model::record::Record;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
+
+/// The parsed size of the items at which a page ends, in bytes.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Returns the approximate memory of a value as parsed JSON, in bytes.
+pub fn memory_as_json(value: &impl Serialize) -> usize {
+    model::json_memory::parsed_bytes(&serde_json::to_vec(value).unwrap_or_default())
+}
+
+/// Takes at most `limit` items, and fewer if they are large. The cursor is the name of the last one.
+pub fn page<T: Serialize>(
+    all: impl Iterator<Item = T>,
+    limit: usize,
+    name: fn(&T) -> &str,
+) -> Page<T> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for item in all {
+        if items.len() == limit || bytes >= PAGE_BYTES {
+            return Page { next: items.last().map(|last| name(last).to_owned()), items };
+        }
+        bytes += memory_as_json(&item);
+        items.push(item);
+    }
+    Page { items, next: None }
+}
 
 /// Parses the payload of a request for `operation`. An empty payload stands for `{}`.
 pub(crate) fn parse<T: DeserializeOwned>(operation: &str, record: &Record) -> Result<T> {

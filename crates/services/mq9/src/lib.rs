@@ -20,3 +20,4 @@ mod stream;
 
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::service::{Mq9, Tenant};
+pub use json::{memory_as_json, page};

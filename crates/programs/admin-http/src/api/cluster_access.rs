@@ -215,7 +215,7 @@ pub(crate) async fn decide(status: &Arc<ServerStatus>, request: Authorize) -> Op
 async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> {
     let Authorize { client, method, headers, area, change } = request;
     let HttpClient { address, encrypted, has_cluster_secret } = client;
-    let peer = Peer { address, encrypted, has_cluster_secret, slot: u64::MAX };
+    let peer = Peer { address, encrypted, has_cluster_secret };
     let mut builder = Request::builder().method(method.as_str()).extension(ConnectInfo(peer));
     for (name, value) in headers {
         builder = builder.header(name, value.into_bytes());

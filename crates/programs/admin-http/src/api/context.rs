@@ -30,7 +30,7 @@ use security::{Action, Grant, Identity};
 
 use super::audit_hook::{self, AuditedAction};
 use super::response_memory::PagePermit;
-use super::{ApiResult, HttpError, ServerStatus, browser};
+use super::{ApiResult, HttpError, RequestLimits, ServerStatus, body_access, browser};
 use crate::login_sessions::LoginSession;
 use crate::{Peer, Services};
 
@@ -66,6 +66,9 @@ const AREAS: &[&str] = &[
     "users",
 ];
 
+/// The size of the unread events of a request beyond which further ones are dropped.
+const EVENT_BUFFER_BYTES: usize = 1 << 20;
+
 /// Interval at which an idle event stream checks that its login session is still valid.
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -94,6 +97,8 @@ pub(super) struct ApiContext {
     session: Option<Arc<LoginSession>>,
     peer: Peer,
     status: Arc<ServerStatus>,
+    /// `None` for a request that the server makes as a part of another one.
+    limits: Option<RequestLimits>,
 }
 
 impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
@@ -117,7 +122,10 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         }
         #[cfg(feature = "standard")]
         if let Some(Delegated(identity)) = parts.extensions.remove() {
-            return Self::connect(status, peer, identity)?.in_tenant_of(&parts.headers).await;
+            return Self::connect(status, peer, identity)?
+                .in_tenant_of(&parts.headers)
+                .await?
+                .admitted(parts);
         }
         let given = match header(&parts.headers, &header::AUTHORIZATION)? {
             Some(text) => Some(credentials(text)?),
@@ -136,7 +144,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         let mut cx = Self::connect(status, peer, identity)?;
         cx.has_token |= is_bearer;
         cx.session = session;
-        cx.in_tenant_of(&parts.headers).await
+        cx.in_tenant_of(&parts.headers).await?.admitted(parts)
     }
 }
 
@@ -190,9 +198,26 @@ impl ApiContext {
             has_token: identity.credential_digest.is_some() || identity.expires_ms.is_some(),
             identity,
             session: None,
+            limits: None,
             peer,
             status: status.clone(),
         })
+    }
+
+    /// Authorizes the body of the request, and counts the request against the caller's share.
+    fn admitted(mut self, parts: &Parts) -> ApiResult<Self> {
+        self.limits = parts.extensions.get().cloned();
+        if let Some(limits) = &self.limits {
+            limits.admit(&self.identity.user, body_access::authorize(&self, parts)?)?;
+        }
+        Ok(self)
+    }
+
+    /// Charges the buffer for the events of a subscription or a trace.
+    pub(super) fn reserve_events(&self) -> ApiResult<()> {
+        self.limits.as_ref().map_or(Ok(()), |limits| limits.reserve(EVENT_BUFFER_BYTES))?;
+        self.client.set_event_buffer(EVENT_BUFFER_BYTES);
+        Ok(())
     }
 
     /// Switches to the tenant that the `Tenant` header names.
@@ -239,7 +264,7 @@ impl ApiContext {
 
     /// Waits for the permit that a handler needs before it reads a page of messages.
     pub(super) async fn page_permit(&self) -> PagePermit {
-        self.status.responses.clone().page_permit().await
+        self.status.responses.clone().page_permit(self.identity.user.clone()).await
     }
 
     /// Ends the login sessions that a change of the policy has made invalid, so that they stay
@@ -614,7 +639,7 @@ mod tests {
     fn request_through_local_proxy_is_not_local() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
-            Peer { address, encrypted: false, has_cluster_secret: false, slot: 0 }
+            Peer { address, encrypted: false, has_cluster_secret: false }
         };
         assert!(is_local(peer("127.0.0.1:5"), &HeaderMap::new()));
         assert!(!is_local(peer("10.0.0.1:5"), &HeaderMap::new()));

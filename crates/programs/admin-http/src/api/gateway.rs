@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use admin_api::{Code, PageQuery};
-use agent_gateway::{AdminView, Listing, Rejection, Session};
-use axum::extract::{ConnectInfo, FromRequest as _, Path, Request, State};
+use agent_gateway::{AdminView, Listing, Session};
+use axum::extract::{ConnectInfo, Path, State};
+use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Uri, header};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use driver::LocalEvent;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use service::Caller;
+use service::{Caller, OutOfMemory};
 
 use super::pagination::{PageRequest, Paginator};
 use super::routes::{consumers, groups, mailboxes, streams};
@@ -65,13 +66,9 @@ impl AdminView for CallerView {
     }
 }
 
-impl From<Rejection> for HttpError {
-    fn from(rejection: Rejection) -> Self {
-        let code = match rejection {
-            Rejection::TooManyRequests => Code::Limit,
-            Rejection::OutOfMemory(_) => Code::Unavailable,
-        };
-        Self::new(code, rejection.to_string())
+impl From<OutOfMemory> for HttpError {
+    fn from(error: OutOfMemory) -> Self {
+        Self::new(Code::Unavailable, error.to_string())
     }
 }
 
@@ -84,22 +81,12 @@ async fn open(cx: ApiContext, status: &Arc<ServerStatus>) -> ApiResult<(Session,
     Ok((Session { caller, tenant, admin: view.clone() }, view))
 }
 
-/// Reads a body within the size limit of the admin API.
-async fn read_body(body: axum::body::Body) -> ApiResult<Bytes> {
-    Bytes::from_request(Request::new(body), &()).await.map_err(|rejection| {
-        let is_too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
-        let code = if is_too_large { Code::TooLarge } else { Code::Invalid };
-        HttpError::new(code, rejection.body_text())
-    })
-}
-
 async fn mcp(
     cx: ApiContext,
     State(status): State<Arc<ServerStatus>>,
-    request: Request,
+    head: Parts,
+    body: Bytes,
 ) -> ApiResult<Response> {
-    let (head, body) = request.into_parts();
-    let body = read_body(body).await?;
     let (session, _) = open(cx, &status).await?;
     Ok(status.gateway.mcp(session, head, body).await?)
 }
@@ -108,10 +95,9 @@ async fn a2a(
     cx: ApiContext,
     State(status): State<Arc<ServerStatus>>,
     Path(agent): Path<String>,
-    request: Request,
+    head: Parts,
+    body: Bytes,
 ) -> ApiResult<Response> {
-    let (head, body) = request.into_parts();
-    let body = read_body(body).await?;
     let (session, _) = open(cx, &status).await?;
     Ok(status.gateway.a2a(session, agent, &head.headers, body).await?)
 }

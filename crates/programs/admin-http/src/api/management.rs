@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tower_service::Service as _;
 
 use super::context::{Delegated, TENANT};
-use super::{ApiContext, ApiResult, HttpError, ROOT, not_found};
+use super::{ApiContext, ApiResult, HttpError, ROOT, RequestLimits, not_found};
 use crate::{Peer, ServerStatus};
 
 const PREFIX: &str = "/api/";
@@ -65,7 +65,8 @@ async fn execute(
         identity.grants =
             identity.grants.iter().cloned().chain(grants.into_iter().flatten()).collect();
     }
-    // The listener limits the size of the request.
+    let limits = parts.extensions.get::<RequestLimits>().ok_or_else(HttpError::unexpected_reply)?;
+    // The body enforces the limits itself.
     let body = to_bytes(body, usize::MAX).await;
     let body = body.map_err(|_| HttpError::new(Code::TooLarge, "the request body is too large"))?;
     let request = rabbitmq_management::Request {
@@ -78,8 +79,11 @@ async fn execute(
         true => None,
         false => RUNNING.acquire().await.ok(),
     };
+    // The unread responses of earlier requests can have taken the caller's memory meanwhile.
+    limits.reserve(0)?;
+    let lists = parts.method.is_safe().then(|| limits.clone());
     let (node, admin) = (services.config.node(), admin.with_state(status.clone()));
-    let backend = Caller { admin, status: status.clone(), node, peer, identity };
+    let backend = Caller { admin, status: status.clone(), node, peer, identity, lists };
     Ok(rabbitmq_management::handle(&backend, request).await)
 }
 
@@ -109,6 +113,8 @@ struct Caller {
     node: Arc<Node>,
     peer: Peer,
     identity: Identity,
+    /// The limits of a request that keeps what it reads, to build its response from it.
+    lists: Option<RequestLimits>,
 }
 
 impl Backend for Caller {
@@ -137,6 +143,9 @@ impl Backend for Caller {
             let status = response.status().as_u16();
             let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;
             if status < 300 {
+                if let Some(limits) = &self.lists {
+                    limits.reserve(2 * model::json_memory::parsed_bytes(&body)).map_err(convert)?;
+                }
                 return Ok(body);
             }
             let reason = match serde_json::from_slice::<ErrorResponse>(&body) {

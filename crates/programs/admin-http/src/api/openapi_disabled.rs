@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::routing::MethodRouter;
 
 use super::{ROOT, ServerStatus};
@@ -20,10 +19,6 @@ impl Routes {
     /// Adds the routes that the `routes!` macro returns.
     pub(super) fn routes(self, (path, methods): (String, MethodRouter<Arc<ServerStatus>>)) -> Self {
         Self(self.0.route(&path, methods))
-    }
-
-    pub(super) fn layer(self, limit: DefaultBodyLimit) -> Self {
-        Self(self.0.layer(limit))
     }
 
     pub(super) fn merge(self, other: Self) -> Self {

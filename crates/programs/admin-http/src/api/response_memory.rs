@@ -1,25 +1,26 @@
 //! Limits the memory of responses.
 //!
 //! One page of messages is built at a time, and its size follows from the memory budget. A large
-//! response is charged until the caller has read it, and it is rejected while other callers have too
-//! much left to read.
+//! response is charged until the caller has read it, and it is rejected while the caller's share is in
+//! use. The same applies to each large part of a streaming response.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
 use admin_api::Code;
 use axum::body::{Body, HttpBody as _, to_bytes};
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{Method, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use model::budget::MemoryBudget;
 use serde::Serialize;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::{ApiResult, HttpError};
-use node::os::memory_pool::{MemoryPool, PoolCharge};
+use super::fair_pool::{FairPool, UserCharge};
+use super::{ApiResult, HttpError, RequestLimits};
 
 /// The limit for unsent responses, relative to the memory budget. A single one can exceed it.
 const UNSENT_PERCENT: u64 = 12;
@@ -34,70 +35,98 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(crate) struct ResponseMemory {
     building: Arc<Mutex<()>>,
     page_bytes: usize,
-    unsent: Arc<MemoryPool>,
+    pub(crate) unsent: Arc<FairPool>,
 }
 
 impl ResponseMemory {
     pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Arc<Self> {
         let page_bytes = budget.share(PAGE_PERCENT, PAGE_BYTES_MAX);
-        let unsent = MemoryPool::new(budget, UNSENT_PERCENT);
+        let unsent = FairPool::new(budget, budget.share(UNSENT_PERCENT, usize::MAX));
         Arc::new(Self { building: Arc::default(), page_bytes, unsent })
     }
 
     /// Waits until no other page of messages is being built.
-    pub(super) async fn page_permit(self: Arc<Self>) -> PagePermit {
-        PagePermit { _building: self.building.clone().lock_owned().await, memory: self }
+    pub(super) async fn page_permit(self: Arc<Self>, user: Arc<str>) -> PagePermit {
+        PagePermit { _building: self.building.clone().lock_owned().await, memory: self, user }
     }
 
     /// Fails if a response of this length would exceed the limit for unsent responses.
-    fn admit(&self, length: usize) -> ApiResult<()> {
-        if length <= CHUNK_BYTES || self.unsent.used() == 0 || self.unsent.has_room(length) {
+    fn admit(&self, user: &str, length: usize) -> ApiResult<()> {
+        if length <= CHUNK_BYTES || self.unsent.is_empty() || self.unsent.has_room(user, length) {
             return Ok(());
         }
         let text = "cannot send the response, because unread responses use too much memory";
+        self.unsent.report(user, text);
         let hint = "retry later, or request fewer items with limit";
         Err(HttpError::new(Code::Unavailable, text).hint(hint))
     }
 
-    /// Charges the buffers of a streaming response, or fails like [`Self::admit`].
-    #[cfg(feature = "standard")]
-    pub(super) fn reserve(&self, bytes: usize) -> ApiResult<PoolCharge> {
-        self.admit(bytes).map(|()| self.unsent.charge(bytes))
-    }
-
-    /// Returns a body that is charged until it has been sent.
-    fn charged_body(&self, bytes: Bytes) -> Body {
-        let length = bytes.len();
-        let bytes = Bytes::from_owner(UnsentBody { bytes, _charge: self.unsent.charge(length) });
-        // The HTTP library can copy a part into its own buffer, which would end the charge early if
-        // the body were one part.
-        let chunk = move |at| Ok::<_, Infallible>(bytes.slice(at..length.min(at + CHUNK_BYTES)));
-        Body::from_stream(futures_util::stream::iter((0..length).step_by(CHUNK_BYTES).map(chunk)))
+    /// Charges the bytes of a response, or fails like [`Self::admit`]. Small amounts count as a buffer
+    /// of the connection instead.
+    pub(super) fn reserve(&self, user: &Arc<str>, bytes: usize) -> ApiResult<Option<UserCharge>> {
+        self.admit(user, bytes)?;
+        Ok((bytes > CHUNK_BYTES).then(|| self.unsent.charge(user, bytes)))
     }
 }
 
-/// Charges a large response of known length. Only the response to a `GET` can be rejected, because
-/// any other request has already taken effect.
-pub(super) async fn charge_response(
+/// Sends bytes in parts, and holds their charge until the connection has taken the last one. The parts
+/// are copies, so that they do not keep the whole allocation alive after that.
+fn charged_parts(
+    bytes: Bytes,
+    charge: Option<UserCharge>,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    let length = bytes.len();
+    let part = move |at| {
+        let _held = &charge;
+        Ok(Bytes::copy_from_slice(&bytes[at..length.min(at + CHUNK_BYTES)]))
+    };
+    stream::iter((0..length).step_by(CHUNK_BYTES).map(part))
+}
+
+/// Charges a response. One of known length is rejected only for a `GET`, because any other request has
+/// already taken effect. A streaming one ends with an error at a part for which there is no room.
+pub(crate) async fn charge_response(
     State(memory): State<Arc<ResponseMemory>>,
-    method: Method,
-    response: Response,
-) -> ApiResult<Response> {
-    let length = response.body().size_hint().exact().and_then(|length| length.try_into().ok());
-    let Some(length) = length.filter(|length| *length > CHUNK_BYTES) else { return Ok(response) };
-    if method == Method::GET {
-        memory.admit(length)?;
-    }
-    let (mut parts, body) = response.into_parts();
-    let bytes = to_bytes(body, length).await.map_err(|_| HttpError::unexpected_reply())?;
-    parts.headers.insert(header::CONTENT_LENGTH, length.into());
-    Ok(Response::from_parts(parts, memory.charged_body(bytes)))
+    request: Request,
+    next: Next,
+) -> Result<Response, HttpError> {
+    let limits = request.extensions().get::<RequestLimits>().cloned();
+    let is_get = request.method() == Method::GET;
+    let response = next.run(request).await;
+    // A forwarded response is charged where it is built.
+    let Some(limits) = limits.filter(|limits| !limits.is_streamed()) else { return Ok(response) };
+    let (user, (mut head, body)) = (limits.user(), response.into_parts());
+    let body = match body.size_hint().exact().and_then(|length| usize::try_from(length).ok()) {
+        Some(..=CHUNK_BYTES) => body,
+        Some(length) => {
+            if is_get {
+                memory.admit(&user, length)?;
+            } else if !memory.unsent.has_room(&user, length) {
+                limits.overdraw(length);
+            }
+            let bytes = to_bytes(body, length).await.map_err(|_| HttpError::unexpected_reply())?;
+            head.headers.insert(header::CONTENT_LENGTH, length.into());
+            Body::from_stream(charged_parts(bytes, Some(memory.unsent.charge(&user, length))))
+        }
+        // A download has reserved its buffers.
+        None if head.headers.contains_key(header::CONTENT_LENGTH) => body,
+        None => {
+            let parts = body.into_data_stream().map(move |part| {
+                let part = part.map_err(io::Error::other)?;
+                let charge = memory.reserve(&user, part.len());
+                io::Result::Ok(charged_parts(part, charge.map_err(|_| io::ErrorKind::OutOfMemory)?))
+            });
+            Body::from_stream(parts.try_flatten())
+        }
+    };
+    Ok(Response::from_parts(head, body))
 }
 
 /// The permit to read and encode one page of messages.
 pub(super) struct PagePermit {
     _building: OwnedMutexGuard<()>,
     memory: Arc<ResponseMemory>,
+    user: Arc<str>,
 }
 
 impl PagePermit {
@@ -111,7 +140,7 @@ impl PagePermit {
     pub(super) fn respond(self, page: &impl Serialize) -> ApiResult<Response> {
         let mut length = LengthCounter(0);
         serde_json::to_writer(&mut length, page).map_err(|_| HttpError::unexpected_reply())?;
-        self.memory.admit(length.0)?;
+        self.memory.admit(&self.user, length.0)?;
         let mut json = Vec::with_capacity(length.0);
         serde_json::to_writer(&mut json, page).map_err(|_| HttpError::unexpected_reply())?;
         Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
@@ -129,17 +158,5 @@ impl io::Write for LengthCounter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// A response body, which counts as unsent until it is dropped.
-struct UnsentBody {
-    bytes: Bytes,
-    _charge: PoolCharge,
-}
-
-impl AsRef<[u8]> for UnsentBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }

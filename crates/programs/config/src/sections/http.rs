@@ -15,6 +15,9 @@ section! {
         /// A second port on the hosts of `listen`, for tools that expect RabbitMQ's management API
         /// there. 0 disables it. If the default port is in use, the server starts without it.
         pub management_port: u32 = if cfg!(feature = "standard") { 15672 } else { 0 },
+        /// Maximum number of connections on all HTTP addresses together. At this limit, a new
+        /// connection replaces an unauthenticated or idle one.
+        pub max_connections: u32 = 10_000,
         /// Time without activity after which a user of the web console is logged out.
         pub session_idle_timeout: ConfigDuration = ConfigDuration(30 * 60_000),
         /// Directory from which the files of the web console are served, without authentication. An

@@ -8,40 +8,35 @@ use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer};
 use serde_json::Value;
 
-use super::{builtin, tool_error};
-use crate::session::Session;
+use super::{Handler, builtin, tool_error};
+use crate::session::{ResponseCharge, Session};
 
-/// The size of descriptions and schemas at which a page of tools ends, in bytes.
-const PAGE_BYTES: usize = 512 << 10;
+/// The number of notifications that the library buffers for a caller who does not read.
+const BUFFERED_NOTIFICATIONS: usize = 16;
 
 /// Adds the tools whose names follow `after`, and returns the cursor of the next page.
-pub(super) async fn add_page(
+pub(super) fn add_page(
     session: &Session,
     after: Option<&str>,
     page: &mut Vec<Tool>,
 ) -> Result<Option<String>, ErrorData> {
-    let tools = session.tenant.agents.tools(&session.caller).await;
-    let mut tools = tools.map_err(|error| ErrorData::internal_error(error.message, None))?;
     // A registration cannot take the place of one of the server's tools.
-    tools.retain(|tool| Some(&*tool.name) > after && builtin::find(&tool.name).is_none());
-    tools.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-    let mut bytes = 0;
-    for tool in tools {
-        if bytes >= PAGE_BYTES {
-            return Ok(page.last().map(|last| last.name.to_string()));
-        }
-        bytes += tool.name.len() + tool.description.len() + tool.input_schema.to_string().len();
+    let is_free = |name: &str| builtin::find(name).is_none();
+    let tools = session.tenant.agents.tools(&session.caller, after.unwrap_or_default(), is_free);
+    let tools = tools.map_err(|error| ErrorData::internal_error(error.message, None))?;
+    let tools = mq9::page(tools, usize::MAX, |tool| &tool.name);
+    for tool in tools.items {
         if let Value::Object(schema) = tool.input_schema {
             page.push(Tool::new(tool.name, tool.description, schema));
         }
     }
-    Ok(None)
+    Ok(tools.next)
 }
 
 /// Invokes a tool and waits for its result. The task is canceled if the caller disconnects, because
 /// nobody could get the result.
 pub(super) async fn call(
-    session: &Session,
+    Handler { session, memory, .. }: &Handler,
     name: &str,
     arguments: Value,
     context: &RequestContext<RoleServer>,
@@ -55,7 +50,7 @@ pub(super) async fn call(
         }
         Err(error) => return Ok(tool_error(error.message)),
     };
-    if let Some(task) = context.ct.run_until_cancelled(follow(&mut handle, context)).await {
+    if let Some(task) = context.ct.run_until_cancelled(follow(&mut handle, memory, context)).await {
         return Ok(result_of(task));
     }
     if let Err(error) = agents.cancel(caller, handle.id()).await {
@@ -65,13 +60,20 @@ pub(super) async fn call(
 }
 
 /// Waits for the end of a task, and reports its partial results as progress if the caller asks.
-async fn follow(handle: &mut TaskHandle, context: &RequestContext<RoleServer>) -> AgentTask {
+async fn follow(
+    handle: &mut TaskHandle,
+    memory: &ResponseCharge,
+    context: &RequestContext<RoleServer>,
+) -> AgentTask {
     let Some(token) = context.meta.get_progress_token() else { return handle.finish().await };
     let mut count = 0.0;
     while let Some(TaskEvent::Partial(partial)) = handle.next().await {
         count += 1.0;
         let progress = ProgressNotificationParam::new(token.clone(), count);
-        if context.peer.notify_progress(progress.with_message(text_of(partial))).await.is_err() {
+        let text = text_of(partial);
+        if memory.reserve(BUFFERED_NOTIFICATIONS * text.len()).is_err()
+            || context.peer.notify_progress(progress.with_message(text)).await.is_err()
+        {
             break;
         }
     }

@@ -9,6 +9,8 @@ use crate::error::Result;
 
 /// Maximum size of a registered document in bytes.
 pub(super) const DOCUMENT_BYTES_MAX: usize = 16 << 10;
+/// Maximum memory of a parsed registration in bytes. A search parses a whole page of them.
+const PARSED_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of capabilities of an agent.
 const CAPABILITIES_MAX: usize = 128;
 /// Maximum length of a name in bytes.
@@ -58,7 +60,11 @@ impl CommonFields {
         if !document.is_object() {
             return Err(invalid("a registration must be a JSON object"));
         }
-        check_length("the registration", &document.to_string(), DOCUMENT_BYTES_MAX)?;
+        let text = document.to_string();
+        check_length("the registration", &text, DOCUMENT_BYTES_MAX)?;
+        if model::json_memory::parsed_bytes(text.as_bytes()) > PARSED_BYTES_MAX {
+            return Err(invalid("the registration has too many objects and values; remove some"));
+        }
         let fields = Self::deserialize(document)
             .map_err(|error| invalid(format!("invalid registration: {error}")))?;
         if fields.max_concurrency == Some(0) || fields.heartbeat_timeout_ms == Some(0) {

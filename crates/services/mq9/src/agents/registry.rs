@@ -531,11 +531,11 @@ impl Registry {
         lock(&self.state).entries.values().filter(passes).map(|e| e.resource.clone()).collect()
     }
 
-    pub(super) fn tools(&self, caller: &Caller) -> Vec<Tool> {
+    pub(super) fn tools(&self, caller: &Caller) -> Vec<Arc<Registration>> {
         let state = lock(&self.state);
         let visible =
             state.entries.values().filter(|e| e.registration.is_tool && e.is_visible(caller));
-        visible.map(|entry| tool_view(&entry.registration)).collect()
+        visible.map(|entry| entry.registration.clone()).collect()
     }
 
     pub(super) fn documents(&self) -> Arc<Documents> {

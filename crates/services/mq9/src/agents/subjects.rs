@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use admin_api::{Agent, AgentQuery, NewAgentTask, TaskState};
+use model::json_memory::{HANDLER_COPIES, parsed_bytes};
 use model::record::Record;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,7 @@ use super::registration::agent_name;
 use super::tasks::VALUE_BYTES_MAX;
 use super::{Agents, Invocation, Target};
 use crate::error::{Error, ErrorKind, Result};
+use crate::json::page;
 
 /// The longest wait of a status request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -65,7 +67,8 @@ pub(crate) async fn call(
     if record.value.as_ref().is_some_and(|value| value.len() > REQUEST_BYTES_MAX) {
         return Err(invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
     }
-    let _charge = agents.env.reserve(parsed_size(record.value.as_deref().unwrap_or_default()))?;
+    let parsed = parsed_bytes(record.value.as_deref().unwrap_or_default());
+    let _charge = agents.env.reserve(parsed.saturating_mul(HANDLER_COPIES))?;
     let call = Call { agents, caller, operation, record };
     let mut tokens = operation.splitn(4, '.');
     let [api, kind, verb, name] = std::array::from_fn(|_| tokens.next().unwrap_or_default());
@@ -201,26 +204,18 @@ impl Call<'_> {
         match (verb, name.is_empty()) {
             ("REGISTER", true) => agents.register_tool(caller, self.body()?).await.map(object),
             ("DEREGISTER", false) => agents.deregister_tool(caller, name).await.map(object),
-            ("LIST", true) => self.list("tools", agents.tools(caller).await?, |tool| &tool.name),
+            ("LIST", true) => {
+                let List { after } = self.body()?;
+                let page =
+                    page(agents.tools(caller, &after, |_| true)?, LIST_MAX, |tool| &tool.name);
+                Ok(json!({ "tools": page.items, "next": page.next }))
+            }
             ("INVOKE", false) => {
                 self.invoke(Invocation::new(Target::Tool(name.to_owned()), self.body()?), true)
                     .await
             }
             _ => Err(self.unknown()),
         }
-    }
-
-    fn list<T: Serialize>(
-        &self,
-        field: &str,
-        mut items: Vec<T>,
-        name: fn(&T) -> &str,
-    ) -> Result<Value> {
-        let List { after } = self.body()?;
-        items.retain(|item| name(item) > after.as_str());
-        let next = (items.len() > LIST_MAX).then(|| name(&items[LIST_MAX - 1]).to_owned());
-        items.truncate(LIST_MAX);
-        Ok(json!({ field: items, "next": next }))
     }
 
     async fn task(&self, verb: &str, id: &str) -> Result<Value> {
@@ -255,7 +250,12 @@ impl Call<'_> {
         match (verb, name.is_empty()) {
             ("CREATE", true) => agents.put_pipeline(caller, self.body()?).await.map(object),
             ("DELETE", false) => agents.delete_pipeline(caller, name).await.map(object),
-            ("LIST", true) => self.list("pipelines", agents.pipelines(caller), |found| &found.name),
+            ("LIST", true) => {
+                let List { after } = self.body()?;
+                let later = agents.pipelines(caller).into_iter().filter(|found| found.name > after);
+                let page = page(later, LIST_MAX, |found| &found.name);
+                Ok(json!({ "pipelines": page.items, "next": page.next }))
+            }
             ("RUN", false) => {
                 let (new, wait) = self.body_and_wait()?;
                 let run = agents.start_run(caller, name, new).await?;
@@ -284,16 +284,6 @@ impl Call<'_> {
             _ => Err(self.unknown()),
         }
     }
-}
-
-/// Estimates the memory of parsed JSON, which can be a hundred times the size of its text.
-fn parsed_size(json: &[u8]) -> usize {
-    let size = |byte: &u8| match byte {
-        b'{' => 640,
-        b'[' | b',' => 64,
-        _ => 1,
-    };
-    json.iter().map(size).sum()
 }
 
 fn wait_of(wait_ms: u64) -> Result<Duration> {

@@ -17,8 +17,8 @@ use model::filter::Filter;
 
 use super::store::{ObjectStore, bucket_name};
 use crate::ServerStatus;
+use crate::api::fair_pool::UserCharge;
 use crate::api::{ApiResult, HttpError};
-use node::os::memory_pool::PoolCharge;
 use node::registry::protocols::objects::ObjectMeta;
 
 /// The memory of a download: one chunk, and the write buffer of the HTTP library.
@@ -59,7 +59,7 @@ struct Download {
     /// The bytes of the object that remain to be sent.
     wanted: Range<u64>,
     status: Arc<ServerStatus>,
-    _charge: PoolCharge,
+    _charge: Option<UserCharge>,
 }
 
 fn length(chunk: &FoundRecord) -> u64 {
@@ -213,7 +213,7 @@ pub(in crate::api) async fn respond(
     headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
 
     let buffer = usize::try_from(bytes.min(BUFFER_BYTES)).unwrap_or(usize::MAX);
-    let _charge = status.responses.reserve(buffer)?;
+    let _charge = status.responses.reserve(&store.cx.user().into(), buffer)?;
     let mut download =
         Download { store, meta, chunks, offset: 0, position: 0, wanted, status, _charge };
     if bytes > 0 {

@@ -15,8 +15,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::store::ObjectStore;
 use crate::ServerStatus;
+use crate::api::RequestLimits;
 use crate::api::{ApiResult, HttpError};
-use crate::listener::RequestLimits;
 use node::registry::protocols::objects::{self, CHUNK_BYTES, ObjectMeta, ObjectOptions};
 
 /// The number of chunks that share a commit while there is enough memory.
@@ -98,6 +98,8 @@ impl Upload {
             nuid: nuid.clone(),
             ..ObjectMeta::default()
         };
+        self.limits.reserve(chunk_bytes)?;
+        self.limits.stream_body();
         let body = body.into_data_stream();
         let reader = ChunkReader { body, rest: Bytes::new(), is_ended: false, chunk_bytes };
         if let Err(error) = self.store_chunks(reader, &subject, &mut meta).await {
@@ -133,17 +135,16 @@ impl Upload {
         subject: &Subject,
         meta: &mut ObjectMeta,
     ) -> ApiResult<()> {
-        let (requests, mut hash) = (&self.status.requests, Sha256::new());
+        let (requests, user, mut hash) = (&self.status.requests, self.limits.user(), Sha256::new());
         while !reader.is_ended {
             // The first chunk goes alone, so that a caller without permission sends no more.
-            let has_room = meta.chunks > 0 && requests.has_room(4 * WINDOW * CHUNK_BYTES);
+            let has_room = meta.chunks > 0 && requests.has_room(&user, 4 * WINDOW * CHUNK_BYTES);
             let window = if has_room { WINDOW } else { 1 };
-            let _charge = requests.charge(window * reader.chunk_bytes);
+            let _charge = has_room.then(|| requests.charge(&user, WINDOW * reader.chunk_bytes));
             let mut chunks = Vec::with_capacity(window);
             while chunks.len() < window
                 && let Some(chunk) = reader.next().await?
             {
-                self.limits.renew();
                 hash.update(&chunk);
                 chunks.push(chunk);
             }

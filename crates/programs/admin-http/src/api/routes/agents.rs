@@ -95,7 +95,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request)?;
     let found = agents.list(&caller, &paginator.after, |name| paginator.matches(name));
-    Ok(Json(paginator.first(found, |agent| agent.name.clone())))
+    Ok(Json(mq9::page(found, paginator.limit, |agent| &agent.name)))
 }
 
 /// Registers or updates an agent from an A2A agent card or the simple form.
@@ -166,8 +166,8 @@ async fn search(
 async fn list_tools(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tool>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request)?;
-    let Json(tools) = respond(&cx, agents.tools(&caller).await)?;
-    Ok(Json(paginator.page(tools.into_iter(), |tool| &tool.name)))
+    let tools = agents.tools(&caller, &paginator.after, |name| paginator.matches(name));
+    respond(&cx, tools.map(|tools| mq9::page(tools, paginator.limit, |tool| &tool.name)))
 }
 
 /// Registers or updates a tool.

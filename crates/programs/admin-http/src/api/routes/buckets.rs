@@ -14,13 +14,13 @@ use serde::Deserialize;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::ServerStatus;
 use crate::api::ROOT;
+use crate::api::RequestLimits;
 use crate::api::encoding::text;
 use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::api::objects::download;
 use crate::api::objects::store::{ObjectStore, bucket_name};
 use crate::api::objects::upload::Upload;
 use crate::api::pagination::Paginator;
-use crate::listener::RequestLimits;
 use node::registry::protocols::objects::{BucketName, STREAM_PREFIX};
 
 /// The number of metadata records per read.

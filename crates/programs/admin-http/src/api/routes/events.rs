@@ -69,6 +69,9 @@ async fn events(
         let text = "the tenant's home is a data shard, which has no events of connections";
         return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
     }
+    if request.tail.is_some() || request.connections {
+        cx.reserve_events()?;
+    }
     let filter = request.tail.as_deref().map(filter).transpose()?;
     if let Some(filter) = filter {
         let name = spelled(&filter);
@@ -86,6 +89,7 @@ async fn events(
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
     // A browser that offers subprotocols requires the server to select one.
     let upgrade = upgrade.protocols([PROTOCOL]).max_message_size(FRAME_MAX);
+    let upgrade = upgrade.max_frame_size(FRAME_MAX).read_buffer_size(FRAME_MAX);
     Ok(upgrade.on_upgrade(move |socket| feed.run(socket)))
 }
 
@@ -146,6 +150,13 @@ impl EventStream {
             };
             for frame in frames {
                 let Ok(text) = serde_json::to_string(&frame) else { continue };
+                drop(frame);
+                // The key and the headers of a message can be large.
+                let user = self.cx.user().into();
+                let Ok(_charge) = self.cx.status().responses.reserve(&user, text.len()) else {
+                    self.dropped += 1;
+                    continue;
+                };
                 if socket.send(Message::Text(text.into())).await.is_err() {
                     return;
                 }

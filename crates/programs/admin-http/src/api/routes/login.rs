@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admin_api::{Code, Login, LoginStatus};
 use axum::Json;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
@@ -18,13 +18,8 @@ use crate::api::extract::Body;
 use crate::login_sessions::LoginSession;
 use crate::{Peer, ServerStatus, Services};
 
-/// Maximum size of a login request, which is read before the caller is authenticated.
-const BODY_BYTES_MAX: usize = 16 * 1024;
-
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(show, log_in, log_out))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+    Routes::new().routes(routes!(show, log_in, log_out))
 }
 
 fn view(

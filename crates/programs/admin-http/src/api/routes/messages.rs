@@ -94,6 +94,7 @@ async fn listen(
         send_retained,
         options_blob: Bytes::new(),
     };
+    cx.reserve_events()?;
     let subscribed = cx.request(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     subscribed.map_err(|error| error.for_resource("filter", &request.filter))?;
     let lines = futures_util::stream::unfold((cx, 0), |(cx, dropped)| async move {

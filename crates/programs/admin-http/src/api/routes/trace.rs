@@ -35,6 +35,7 @@ pub(super) fn routes() -> Routes {
 )]
 async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> ApiResult<Response> {
     let services = cx.require_describe(AREA)?;
+    cx.reserve_events()?;
     let seconds = request.seconds.unwrap_or(TRACE_SECONDS);
     if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
         return Err(HttpError::invalid(format!(

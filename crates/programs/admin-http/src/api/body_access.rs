@@ -1,0 +1,46 @@
+//! Authorizes a request by its path, before its body is read. A route that is not listed here can
+//! read only a small body. The handler still authorizes the resources that the body names.
+
+use axum::http::Method;
+use axum::http::request::Parts;
+use security::ResourceKind::{self, Exchange, Group, Queue, Schema, Stream, Subject};
+
+use super::request_limits::BodyLimit;
+use super::{ApiContext, ApiResult, ROOT};
+
+/// Returns the body that the caller may send, or the denial if the path alone decides.
+pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> {
+    if !matches!(parts.method, Method::POST | Method::PUT | Method::PATCH) {
+        return Ok(BodyLimit::Small);
+    }
+    let has_grant = |kinds: &[ResourceKind]| {
+        let permissions = cx.with_handle(|handle, conn| handle.caller(conn)).permissions;
+        kinds.iter().any(|kind| permissions.has_allow_beyond_describe(*kind))
+    };
+    let path = parts.uri.path();
+    let path: Vec<_> = path.strip_prefix(ROOT).unwrap_or(path).split('/').skip(1).take(3).collect();
+    let is_authorized = match path[..] {
+        [area @ ("backups" | "config")]
+        | [area @ ("bans" | "config" | "quotas" | "roles" | "users"), _]
+        | [area @ "users", _, "grants" | "password-hash"]
+        | [area @ "pipelines", _, "test"] => cx.require_alter(area).map(|_| true)?,
+        ["access-checks"] => cx.require_describe("users").map(|_| true)?,
+        ["bindings" | "groups" | "messages" | "queues" | "streams" | "views", ..] => {
+            has_grant(&[Subject, Stream, Queue, Exchange, Group])
+        }
+        ["schema-registry" | "schemas", ..] => {
+            // Looking a schema up is a POST request, for which describing is enough.
+            cx.with_handle(|handle, conn| handle.caller(conn)).permissions.has_any_allow(Schema)
+        }
+        // A grant in another tenant can be enough, and RabbitMQ's API names tenants in the body.
+        ["api" | "policies", ..] => {
+            let caller = cx.describe();
+            !caller.grants.is_empty() || !caller.roles.is_empty() || has_grant(&ResourceKind::ALL)
+        }
+        // The owner of a mailbox or an agent, and a sender to a public mailbox, need no grant.
+        ["a2a" | "agent-pipelines" | "agent-tasks" | "agent-tools" | "agents", ..]
+        | ["mailboxes" | "mcp", ..] => true,
+        _ => return Ok(BodyLimit::Small),
+    };
+    Ok(if is_authorized { BodyLimit::Large } else { BodyLimit::Unauthorized })
+}
