@@ -73,7 +73,8 @@ pub(super) struct BatchPlacement {
 impl WriteBuilder {
     /// Starts a write. Without a `kind`, it must have one scope (ADR 47).
     pub(crate) fn new(kind: Option<CrossScopeWrite>, mode: WriteMode) -> Self {
-        let (ops, records) = (Vec::new(), Vec::new());
+        // Most writes have one record, and an empty vector would grow to four large elements.
+        let (ops, records) = (Vec::with_capacity(1), Vec::with_capacity(1));
         Self { ops, effect: WriteEffect::None, records, kind, mode, references: 0, stored: 0 }
     }
 
@@ -101,7 +102,10 @@ impl WriteBuilder {
         let is_stored = placement.is_captured || message.record.is_persistent();
         let mut durable = targets.accepted;
         self.references += durable.len();
-        let transient = durable.extract_if(.., |target| !is_stored_in(target, is_stored)).collect();
+        let transient = match durable.iter().any(|target| is_stored_in(target, is_stored)) {
+            true => durable.extract_if(.., |target| !is_stored_in(target, is_stored)).collect(),
+            false => std::mem::take(&mut durable),
+        };
         if is_persistent && !durable.is_empty() {
             self.mode = WriteMode::Durable;
         }
