@@ -27,8 +27,8 @@ use crate::publish::pending::PendingCreate;
 use crate::routing::reply_alias::ReplyTarget;
 use crate::sharding::shards::message::{Denial, TenantMessage};
 use crate::shared::SharedState;
+use crate::streams::gate::{self, Access, Denied, Permit, can_access_stream};
 use crate::streams::measurement::Measurement;
-use crate::streams::registry::can_access_stream;
 
 /// The steps of schema checks after which a request cannot add another message.
 const SCHEMA_STEPS_MAX: usize = 8_000_000;
@@ -193,6 +193,19 @@ impl RequestContext<'_> {
                 Err(error) => EventKind::create_failed(create, &error),
             },
         );
+    }
+
+    /// Asks the gate for the requester's access to a stream. Internal work needs no permission.
+    pub(crate) fn permit<'s>(
+        &self,
+        catalog: &Catalog,
+        stream: &'s broker_api::StreamRef,
+        access: Access<'_>,
+    ) -> Result<Permit<'s>, Denied> {
+        match &self.permissions {
+            Some(permissions) => gate::authorize(catalog, permissions, stream, access),
+            None => Ok(Permit::already_authorized(stream)),
+        }
     }
 
     /// Returns whether the requester may perform `action` on the stream or view called `name`.

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use catalog::row::{Reader, Writer};
 use storage::{Engine, Op};
 
+use crate::auth::creators::{Creator, Creators, RouteKey};
 use crate::context::tables::{OpenError, each_row, table};
 use crate::routing::groups::is_shared_queue;
 
@@ -100,6 +101,21 @@ impl ResourcePolicies {
             Some(AppliedPolicies { effective: Declare::Queue(queue), .. }) => queue,
             Some(_) | None => declared.clone(),
         }
+    }
+
+    /// Returns the client whose policy gives a queue its dead-letter route.
+    pub(crate) fn author_of(
+        &self,
+        protocols: &[Box<dyn Protocol>],
+        creators: &Creators,
+        declared: &QueueDeclaration,
+    ) -> Option<Arc<Creator>> {
+        let options = declared.options();
+        if options.dead_letter.is_some() || options.is_stream {
+            return None;
+        }
+        let policy = self.apply(protocols, &Declare::Queue(declared.clone()))?.policy?;
+        creators.get(&RouteKey::policy(&policy)).cloned()
     }
 
     /// Returns the declaration of an exchange with the options that the policies give it.

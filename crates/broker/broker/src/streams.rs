@@ -7,6 +7,7 @@ pub(crate) mod contents;
 pub(crate) mod delayed_fetch;
 pub(crate) mod expiry;
 pub(crate) mod filter_views;
+pub(crate) mod gate;
 pub(crate) mod measurement;
 pub(crate) mod offset_lookup;
 pub(crate) mod producer_ids;

@@ -3,9 +3,10 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
-    Checkpoint, InspectStreams, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest, Reply,
-    Request, RequestError, SendRetained, SessionRequest, StreamDetail, StreamDetails, StreamPage,
-    StreamRef, StreamRequest, StreamSelector, Subscribe, WriteRecords, WriteRequest, WriteTarget,
+    Checkpoint, CopyOrigin, InspectStreams, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest,
+    Reply, Request, RequestError, SendRetained, SessionRequest, StreamDetail, StreamDetails,
+    StreamPage, StreamRef, StreamRequest, StreamSelector, Subscribe, WriteRecords, WriteRequest,
+    WriteTarget,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -173,10 +174,11 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
     pub(crate) async fn copy(
         &mut self,
         client: &LocalClient,
+        origin: CopyOrigin,
         records: Vec<NewRecord>,
         value: T,
     ) -> Result<(), CopyError> {
-        let target = WriteTarget::Copy { partition: self.partition.clone(), end: None };
+        let target = WriteTarget::Copy { partition: self.partition.clone(), end: None, origin };
         self.write(client, target, records, Some(value)).await
     }
 

@@ -32,7 +32,6 @@ use service::{Caller, LocalClient, Service, ServiceContext};
 use tokio::task::JoinHandle;
 
 use self::copier::{Copier, Counters, Plan};
-pub(crate) use self::headers::SOURCE_HEADER;
 use crate::error::CopyError;
 use crate::requests::{find_partition, inspect, lock, stream_id};
 

@@ -121,7 +121,8 @@ pub use shard::{
     partition_hash,
 };
 pub use source::{
-    FIND_MIRROR, REFRESH_SOURCES, SOURCES_MAX, SOURCES_SERVICE, StreamSource, StreamSources,
+    FIND_MIRROR, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE, StreamSource,
+    StreamSources,
 };
 pub use stream::{
     Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,
@@ -139,7 +140,7 @@ pub use transaction::{
     AppendTransaction, Isolation, ProducerDetails, TransactionEnd, TransactionPart,
 };
 pub use write::{
-    CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, FindPartition, NewRecord,
-    PartitionRef, ReadCheckpoint, StoredCheckpoint, TargetPartition, WRITE_BYTES_MAX,
+    CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, CopyOrigin, FindPartition,
+    NewRecord, PartitionRef, ReadCheckpoint, StoredCheckpoint, TargetPartition, WRITE_BYTES_MAX,
     WRITE_RECORDS_MAX, WriteRecords, WriteTarget, Written, WrittenRecord,
 };

@@ -37,6 +37,9 @@ pub struct StreamSources {
     pub renamed_filters: Vec<Filter>,
 }
 
+/// The header that names the origin of a sourced record.
+pub const SOURCE_HEADER: &str = "Nats-Stream-Source";
+
 /// One origin of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]

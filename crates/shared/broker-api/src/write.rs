@@ -48,13 +48,29 @@ pub enum WriteTarget {
     /// captures a single subject. A write without records needs it.
     Publish(Option<PartitionRef>),
     /// The records are stored as they are, whatever subjects the stream captures, and are not
-    /// routed to subscribers. This needs permission to publish to the stream.
+    /// routed to subscribers.
     Copy {
         /// The partition.
         partition: PartitionRef,
         /// The lowest offset that the next record can get after this write.
         end: Option<u64>,
+        /// The origin of the records.
+        origin: CopyOrigin,
     },
+}
+
+/// The origin of copied records. It decides which permissions their writer needs (ADR 110).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub enum CopyOrigin {
+    /// The writer supplies them, as in a restore. It must be able to publish to the stream and to
+    /// their subjects.
+    Client,
+    /// A source has read them from another server. It must be able to publish to their subjects.
+    ExternalSource,
+    /// A source has read them from a stream of this tenant. It must be able to publish to the subjects
+    /// that the receiving stream captures.
+    LocalSource,
 }
 
 /// One record of a [`WriteRecords`] request.

@@ -33,12 +33,15 @@ impl CallerInfo {
     /// [`crate::Broker::restore_caller`]. The scope and the expiry of a credential are not stored, so
     /// the service must also authorize the work when it accepts it.
     pub fn encode(&self) -> Bytes {
+        self.principal().encode(&self.permissions)
+    }
+
+    pub(crate) fn principal(&self) -> Principal {
         Principal {
             identity: self.identity.clone(),
             client: self.client.clone(),
             address: self.address,
         }
-        .encode(&self.permissions)
     }
 }
 

@@ -22,7 +22,7 @@ use super::denies::has_deny;
 use super::principal::Principal;
 use crate::context::tables::{OpenError, each_row, table};
 
-/// Identifies a binding, the dead-letter route of a queue, or a rule of a stream.
+/// Identifies a binding, the dead-letter route of a queue, a policy, or a rule of a stream.
 #[derive(Debug)]
 pub(crate) struct RouteKey(Bytes);
 
@@ -47,6 +47,15 @@ impl RouteKey {
 
     pub(crate) fn transform(stream: &[u8]) -> Self {
         Self::named(b"t", stream)
+    }
+
+    pub(crate) fn policy(name: &str) -> Self {
+        Self::named(b"p", name.as_bytes())
+    }
+
+    /// Returns the operation that removes the stored creator.
+    pub(crate) fn remove_op(self) -> Op {
+        Op::Remove { table: table::CREATORS, key: self.0 }
     }
 
     fn named(kind: &[u8], name: &[u8]) -> Self {
@@ -127,11 +136,23 @@ impl Creators {
         &mut self,
         authorizer: &Authorizer,
         conn: ConnId,
+        key: RouteKey,
+        durable: bool,
+        ops: &mut Vec<Op>,
+    ) -> Option<Arc<Creator>> {
+        self.record_principal(authorizer, authorizer.principal(conn), key, durable, ops)
+    }
+
+    /// Like [`Self::record`], for a client that need not be connected.
+    pub(crate) fn record_principal(
+        &mut self,
+        authorizer: &Authorizer,
+        principal: Option<Arc<Principal>>,
         RouteKey(key): RouteKey,
         durable: bool,
         ops: &mut Vec<Op>,
     ) -> Option<Arc<Creator>> {
-        let principal = authorizer.principal(conn).filter(|known| !known.identity.is_anonymous());
+        let principal = principal.filter(|known| !known.identity.is_anonymous());
         if principal.is_none() && !authorizer.has_users() {
             return None;
         }
@@ -170,7 +191,7 @@ impl Creators {
         let Some((creator, stored)) = self.by_key.remove(&key) else { return };
         self.memory -= route_memory(&key);
         self.release(&creator);
-        ops.extend(stored.then_some(Op::Remove { table: table::CREATORS, key }));
+        ops.extend(stored.then(|| RouteKey(key).remove_op()));
     }
 
     fn release(&mut self, creator: &Creator) {

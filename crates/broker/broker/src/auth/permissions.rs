@@ -2,18 +2,13 @@
 
 pub(crate) use broker_api::can_receive;
 use bytes::Bytes;
-use catalog::Stream;
-use model::filter::{Filter, FilterToken, WildcardScope};
+use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange};
-use security::{
-    Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol, is_service_stream,
-};
+use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 
-use super::denies::{check_queue, overlapping_deny};
-use crate::context::tables::DEFAULT_STREAM;
+use super::denies::check_queue;
 use crate::routing::bindings::EXCHANGE_PREFIX;
 use crate::routing::groups::shared_queue_filter;
-use crate::routing::target::{is_queue_stream, subject_of_stream};
 
 /// Each of these permissions on a stream implies the permission to describe it.
 pub(crate) const STREAM_ACTIONS: [Action; 5] =
@@ -28,15 +23,8 @@ pub(crate) trait PermissionChecks {
     /// Returns `true` if a filter can be subscribed to. With `whole`, every matching subject must
     /// be allowed. Otherwise denied subjects are tolerated and are filtered out on delivery.
     fn can_subscribe(&self, exchange: &Exchange, filter: &Filter, whole: bool) -> bool;
-    /// Returns `true` if an action is allowed on the named stream, or on the named view if `stream`
-    /// is `None`. It needs a grant for the stream, or for the subjects that the action reads or
-    /// writes. A deny for either overrides it.
-    fn can_access_stream(&self, action: Action, name: &[u8], stream: Option<&Stream>) -> bool;
     /// Returns `true` if an action is allowed on every stream and view, whatever it contains.
     fn allows_all_streams(&self, action: Action) -> bool;
-    /// Returns `true` if all subjects of a stream can be subscribed to. `whole` has the same
-    /// meaning as for a filter.
-    fn can_receive_all(&self, name: &[u8], stream: Option<&Stream>, whole: bool) -> bool;
 }
 
 impl PermissionChecks for Permissions {
@@ -59,92 +47,9 @@ impl PermissionChecks for Permissions {
         }
     }
 
-    fn can_access_stream(&self, action: Action, name: &[u8], stream: Option<&Stream>) -> bool {
-        use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
-        if contents_deny(self, action, name, stream).is_some() {
-            return false;
-        }
-        match (self.decide(action, ResourceKind::Stream, name), action) {
-            (Decision::Allowed, _) => true,
-            (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
-            (Decision::NoMatch, Consume | Publish) if is_service_stream(name) => false,
-            // A changelog holds no messages, so grants for subjects do not cover it.
-            (Decision::NoMatch, Consume | Publish)
-                if stream.is_some_and(|stream| stream.internal) && name != DEFAULT_STREAM =>
-            {
-                false
-            }
-            (Decision::NoMatch, Consume) => self.can_receive_all(name, stream, true),
-            (Decision::NoMatch, Publish)
-                if stream.is_some_and(|stream| stream.options.no_capture) =>
-            {
-                false
-            }
-            (Decision::NoMatch, Publish) => {
-                subject_of_stream(name, stream).is_some_and(|subject| {
-                    self.allows(Publish, ResourceKind::Subject, subject.as_bytes())
-                })
-            }
-            (Decision::NoMatch, Describe) => STREAM_ACTIONS
-                .into_iter()
-                .any(|action| self.can_access_stream(action, name, stream)),
-        }
-    }
-
     fn allows_all_streams(&self, action: Action) -> bool {
         self.allows_all(action, ResourceKind::Stream)
             && !self.has_deny(action, ResourceKind::Subject)
-    }
-
-    fn can_receive_all(&self, name: &[u8], stream: Option<&Stream>, whole: bool) -> bool {
-        let allowed = |filter: &Filter| self.can_subscribe(&Exchange::SHARED, filter, whole);
-        let captured = match stream {
-            // The messages of a stream queue were not published to its subject.
-            Some(stream) if is_queue_stream(stream) => return false,
-            // The default stream can contain any subject.
-            Some(stream) if stream.filters.is_empty() => {
-                return allowed(&Filter::everything(WildcardScope::All));
-            }
-            Some(stream) => &stream.filters[..],
-            None => &[],
-        };
-        // The stream also contains the subject that producers write by its name, even if its
-        // filters do not capture that subject.
-        let Some(written) = subject_of_stream(name, stream) else { return false };
-        let former = stream.iter().flat_map(|stream| stream.uncaptured_filters());
-        captured.iter().chain(former).all(allowed)
-            && (captured.iter().any(|filter| filter.matches(&written))
-                || allowed(&Filter::literal(&written)))
-    }
-}
-
-/// Describes a grant that denies an action on the subjects of the named stream, or of the named view
-/// if `stream` is `None`.
-pub(crate) fn contents_deny(
-    permissions: &Permissions,
-    action: Action,
-    name: &[u8],
-    stream: Option<&Stream>,
-) -> Option<String> {
-    use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
-    if !permissions.has_deny(action, ResourceKind::Subject) {
-        return None;
-    }
-    let deny = |filter: &Filter| overlapping_deny(permissions, action, filter);
-    let written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
-    match (action, stream) {
-        // A stream stays visible if only some of its views are hidden.
-        (Create | Describe, Some(_)) => None,
-        (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => written(),
-        // The default stream can contain any subject.
-        (Consume | Purge | Delete | Alter, Some(stream))
-            if stream.filters.is_empty() && stream.options.copied_filters.is_empty() =>
-        {
-            deny(&Filter::everything(WildcardScope::All))
-        }
-        (Consume | Purge | Delete | Alter, Some(stream)) => {
-            stream.filters.iter().chain(stream.uncaptured_filters()).find_map(deny).or_else(written)
-        }
     }
 }
 

@@ -11,22 +11,19 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::Catalog;
-use model::filter::Filter;
-use model::record::{Address, Exchange};
+use model::record::Address;
 use security::{Action, Decision, Permissions, ResourceKind};
 
 use super::consumer::Consumer;
 use crate::auth::authorizer::Authorizer;
-use crate::auth::denies;
-use crate::auth::permissions::{PermissionChecks, describe_permission, is_inbox, resource_of};
+use crate::auth::permissions::{describe_permission, is_inbox, resource_of};
 use crate::auth::principal::Principal;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::routing::groups::group_key;
 use crate::routing::router::RouteTarget;
 use crate::routing::shared_router::SharedRouter;
-use crate::routing::target::is_queue_stream;
-use crate::streams::registry::{can_access_stream, is_changelog, is_denied_under_other_name};
+use crate::streams::gate::{self, Access};
 
 /// Returns `true` for a consumer that is not stored and expires. Clients create those with
 /// generated names, for example to watch keys.
@@ -59,24 +56,9 @@ pub(crate) fn check_consumer(
         Decision::NoMatch if is_creator && is_temporary(config) && has_limits_retention() => {}
         Decision::NoMatch | Decision::Denied => return Err(describe_permission(group)),
     }
-    let stream = &consumer.stream[..];
-    let can_read =
-        |filter: &Filter| match permissions.decide(Action::Consume, ResourceKind::Stream, stream) {
-            Decision::Allowed => denies::check_filter(permissions, Action::Consume, filter).is_ok(),
-            Decision::NoMatch if security::is_service_stream(stream) => false,
-            Decision::NoMatch => permissions.can_subscribe(&Exchange::SHARED, filter, true),
-            Decision::Denied => false,
-        };
-    let is_allowed = can_access_stream(catalog, permissions, Action::Consume, stream)
-        || (!config.filters.is_empty()
-            && !is_changelog(catalog, stream)
-            && !catalog.stream(stream).is_some_and(is_queue_stream)
-            && !is_denied_under_other_name(catalog, permissions, Action::Consume, stream)
-            && config.filters.iter().all(can_read));
-    match is_allowed {
-        true => Ok(()),
-        false => Err(describe_permission((Action::Consume, ResourceKind::Stream, stream))),
-    }
+    let stream = broker_api::StreamRef::Name(consumer.stream.clone());
+    let permit = gate::authorize(catalog, permissions, &stream, Access::Read(&config.filters));
+    permit.map(drop).map_err(|denied| denied.0)
 }
 
 /// Checks that a client can direct a consumer's output to a subject. It needs permission to publish

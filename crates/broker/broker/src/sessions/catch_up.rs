@@ -48,8 +48,8 @@ const MATCHED_SINGLY: usize = 512;
 #[derive(Debug)]
 pub(crate) struct CatchUpRead {
     pub(crate) session: SessionId,
-    owner: ConnId,
-    log: LogId,
+    pub(crate) owner: ConnId,
+    pub(crate) log: LogId,
     from: u64,
     max_bytes: usize,
     /// If set, the read starts at the first record that the subject index finds.
@@ -117,7 +117,7 @@ impl RecordSearch {
 /// The result of a read: the messages in order, and the offset to continue from.
 #[derive(Debug)]
 pub(crate) struct CatchUpBatch {
-    messages: Vec<(u64, Arc<Message>)>,
+    pub(crate) messages: Vec<(u64, Arc<Message>)>,
     next: u64,
     pub(crate) bytes: usize,
 }

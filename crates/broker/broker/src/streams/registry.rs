@@ -4,14 +4,9 @@ use broker_api::{Cleanup, Durability, Retention, StreamRef, StreamStatus};
 use bytes::Bytes;
 use catalog::{Catalog, Stream, View};
 use model::filter::Filter;
-use model::record::Exchange;
-use security::{Action, Decision, Permissions, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
 use super::retention::log_policy;
-use super::sources::is_denied_as_copy;
-use crate::auth::denies::overlapping_deny;
-use crate::auth::permissions::{PermissionChecks, STREAM_ACTIONS, symbols};
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
 use crate::sharding::shards::Shards;
 
@@ -104,106 +99,9 @@ pub(crate) fn stream_name<'a>(catalog: &'a Catalog, stream: &'a StreamRef) -> Op
     }
 }
 
-/// Returns `true` if the permissions allow an action on the named stream or view.
-pub(crate) fn can_access_stream(
-    catalog: &Catalog,
-    permissions: &Permissions,
-    action: Action,
-    name: &[u8],
-) -> bool {
-    // A changelog shows the committed offsets of every group.
-    if action == Action::Consume
-        && !can_describe_all_groups(permissions)
-        && is_changelog(catalog, name)
-    {
-        return false;
-    }
-    if permissions.allows_all_streams(action) {
-        return true;
-    }
-    if let Some(view) = catalog.filter_view(name) {
-        return can_access_filter_view(catalog, permissions, action, view);
-    }
-    !is_denied_under_other_name(catalog, permissions, action, name)
-        && permissions.can_access_stream(action, name, catalog.stream(name))
-}
-
-/// Returns `true` if the named stream is the changelog of a coordinator.
-pub(crate) fn is_changelog(catalog: &Catalog, name: &[u8]) -> bool {
-    name != DEFAULT_STREAM
-        && name != SPOOL
-        && catalog.stream(name).is_some_and(|stream| stream.internal)
-}
-
-/// Returns `true` if every group can be described, which consuming it implies.
-fn can_describe_all_groups(permissions: &Permissions) -> bool {
-    permissions.allows_all(Action::Describe, ResourceKind::Group)
-        || (permissions.allows_all(Action::Consume, ResourceKind::Group)
-            && !permissions.has_deny(Action::Describe, ResourceKind::Group))
-}
-
-/// Returns `true` if the permissions allow an action on a filter view. Reading needs a grant for the
-/// view or for all its subjects, and no deny for any of these or for a stream that stores them.
-fn can_access_filter_view(
-    catalog: &Catalog,
-    permissions: &Permissions,
-    action: Action,
-    view: &Stream,
-) -> bool {
-    let [filter] = &view.filters[..] else { return false };
-    let is_source_denied = || {
-        let sources =
-            catalog.streams_overlapping(filter).into_iter().map(|stream| &stream.name[..]);
-        let is_denied = |name| permissions.denies(action, ResourceKind::Stream, name);
-        permissions.has_deny(action, ResourceKind::Stream)
-            && sources.chain([DEFAULT_STREAM]).any(is_denied)
-    };
-    match (permissions.decide(action, ResourceKind::Stream, &view.name), action) {
-        (Decision::Denied, _) => false,
-        (decision, Action::Consume) => {
-            (decision == Decision::Allowed
-                || permissions.can_subscribe(&Exchange::SHARED, filter, true))
-                && overlapping_deny(permissions, action, filter).is_none()
-                && !is_source_denied()
-        }
-        (Decision::Allowed, _) => true,
-        // Each record is authorized again when it is published to its subject.
-        (Decision::NoMatch, Action::Publish) => {
-            permissions.allows_some_subject(action, &symbols(filter))
-        }
-        (Decision::NoMatch, Action::Describe) => STREAM_ACTIONS
-            .into_iter()
-            .any(|action| can_access_filter_view(catalog, permissions, action, view)),
-        (Decision::NoMatch, Action::Create | Action::Delete | Action::Alter | Action::Purge) => {
-            false
-        }
-    }
-}
-
 /// Looks up a filter view. [`find_stream`] does not find these, because they own no records.
 pub(crate) fn find_filter_view<'a>(catalog: &'a Catalog, view: &StreamRef) -> Option<&'a Stream> {
     catalog.filter_view(stream_name(catalog, view)?)
-}
-
-/// Returns `true` if an action on the default stream is denied, and the named view or promoted
-/// stream has records there, or if consuming the originals of the named stream's copies is denied.
-pub(crate) fn is_denied_under_other_name(
-    catalog: &Catalog,
-    permissions: &Permissions,
-    action: Action,
-    name: &[u8],
-) -> bool {
-    if action == Action::Consume && is_denied_as_copy(catalog, permissions, name) {
-        return true;
-    }
-    if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
-        return false;
-    }
-    // A promoted stream appends only to its own logs.
-    let predecessor = || catalog.stream(name)?.predecessor.filter(|_| action != Action::Publish);
-    let log = catalog.view(name).map(|view| view.log).or_else(|| Some(predecessor()?.log));
-    log.zip(catalog.stream(DEFAULT_STREAM))
-        .is_some_and(|(log, default)| default.logs.contains(&log))
 }
 
 /// Looks up a stream or view. The spool is hidden from all clients.

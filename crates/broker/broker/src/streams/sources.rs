@@ -8,9 +8,6 @@ use bytes::Bytes;
 use catalog::Catalog;
 use hashbrown::HashSet;
 use model::filter::{Filter, WildcardScope};
-use security::{Action, Permissions, ResourceKind};
-
-use crate::auth::denies::overlapping_deny;
 
 /// Maximum number of sources and pairs of filters that the search for a cycle examines.
 const SEARCH_STEPS_MAX: usize = 100_000;
@@ -153,22 +150,4 @@ fn check_cycle(
         }
     }
     Ok(())
-}
-
-/// Returns `true` if a grant denies consuming an origin of the named stream, or the original
-/// subject of a record that was copied under another one.
-pub(crate) fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
-    let has_deny = |kind| permissions.has_deny(Action::Consume, kind);
-    if !has_deny(ResourceKind::Subject) && !has_deny(ResourceKind::Stream) {
-        return false;
-    }
-    let Some(own) = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref()) else {
-        return false;
-    };
-    let is_denied = |source: &StreamSource| {
-        source.is_local()
-            && permissions.denies(Action::Consume, ResourceKind::Stream, &source.stream)
-    };
-    let overlaps_deny = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
-    own.sources.iter().any(is_denied) || own.renamed_filters.iter().any(overlaps_deny)
 }

@@ -13,6 +13,7 @@ use super::source::{read_available, read_error};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::sharding::shards::message::{Answer, Query, SubjectRead};
 use crate::sharding::shards::{HAS_SHARDS, Shards};
+use crate::streams::gate::Permit;
 
 /// Maximum number of batch bytes that one call reads.
 const READ_BYTES_MAX: usize = 16 << 20;
@@ -22,7 +23,7 @@ const WINDOW_MAX: u64 = 1 << 20;
 const STEPS_MAX: usize = 32;
 
 /// A reader of one subject in one log. Its methods can block on the disk, and they fail with a
-/// [`RequestError`] if the log was deleted or cannot be read. The caller checks permissions.
+/// [`RequestError`] if the log was deleted or cannot be read.
 #[derive(Clone, Debug)]
 pub struct SubjectReader {
     engine: Arc<dyn Engine>,
@@ -35,11 +36,41 @@ pub struct SubjectReader {
 }
 
 /// Finds the subjects of a tenant's logs, on whichever shard they are. Its methods can block on the
-/// disk and on other shards. The caller checks permissions.
+/// disk and on other shards.
 #[derive(Clone, Debug)]
 pub struct SubjectIndex {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) shards: Arc<Shards>,
+    pub(crate) permissions: Arc<security::Permissions>,
+}
+
+/// A partition that a client can search by subject. Partitions are ordered by their logs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BrowsedPartition {
+    log: LogId,
+    /// The name of the stream.
+    pub stream: bytes::Bytes,
+    /// The number of the partition.
+    pub number: u32,
+}
+
+impl BrowsedPartition {
+    /// Returns the log.
+    pub fn log(&self) -> LogId {
+        self.log
+    }
+
+    /// Returns the partitions of a stream.
+    pub(crate) fn all(catalog: &catalog::Catalog, permit: Permit<'_>) -> Vec<Self> {
+        let name = super::registry::stream_name(catalog, permit.stream());
+        let Some(stream) = name.and_then(|name| catalog.stream(name)) else { return Vec::new() };
+        let partition = |(number, log): (u32, &u64)| Self {
+            log: LogId(*log),
+            stream: stream.name.clone(),
+            number,
+        };
+        (0..).zip(&stream.logs).map(partition).collect()
+    }
 }
 
 impl SubjectIndex {
@@ -50,7 +81,7 @@ impl SubjectIndex {
     /// Fails if the log cannot be read or its shard does not answer.
     pub fn subjects(
         &self,
-        log: LogId,
+        &BrowsedPartition { log, .. }: &BrowsedPartition,
         filter: &Filter,
         after: Option<&Subject>,
         limit: usize,
@@ -74,9 +105,21 @@ impl SubjectIndex {
     }
 
     /// Returns a reader for the records of `subject` within `span`.
-    pub fn reader(&self, log: LogId, subject: &Subject, span: SubjectSpan) -> SubjectReader {
+    ///
+    /// # Errors
+    ///
+    /// Returns `PermissionDenied` if the client cannot receive the subject.
+    pub fn reader(
+        &self,
+        &BrowsedPartition { log, .. }: &BrowsedPartition,
+        subject: &Subject,
+        span: SubjectSpan,
+    ) -> Result<SubjectReader, RequestError> {
+        if !broker_api::can_receive(&self.permissions, subject) {
+            return Err(RequestError::PermissionDenied);
+        }
         let remote = (!self.shards.is_local(log)).then(|| (self.shards.clone(), subject.clone()));
-        SubjectReader { remote, ..SubjectReader::new(self.engine.clone(), log, subject, span) }
+        Ok(SubjectReader { remote, ..SubjectReader::new(self.engine.clone(), log, subject, span) })
     }
 }
 
@@ -94,7 +137,12 @@ pub struct SubjectPage {
 #[expect(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl SubjectReader {
     /// Creates a reader for the records of `subject` within `span`.
-    pub fn new(engine: Arc<dyn Engine>, log: LogId, subject: &Subject, span: SubjectSpan) -> Self {
+    pub(crate) fn new(
+        engine: Arc<dyn Engine>,
+        log: LogId,
+        subject: &Subject,
+        span: SubjectSpan,
+    ) -> Self {
         let (filter, max_bytes) = (Filter::literal(subject), READ_BYTES_MAX);
         Self { engine, log, filter, span, max_bytes, remote: None }
     }

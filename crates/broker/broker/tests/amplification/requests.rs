@@ -637,7 +637,11 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
     let (key, value) = (step.name(SHORT_STRING), Some(step.name(STRING)));
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
     send(WriteRequest::Records(Box::new(broker_api::WriteRecords {
-        target: broker_api::WriteTarget::Copy { partition, end: None },
+        target: broker_api::WriteTarget::Copy {
+            partition,
+            end: None,
+            origin: broker_api::CopyOrigin::Client,
+        },
         records: Vec::new(),
         checkpoint: Some(broker_api::Checkpoint {
             key,

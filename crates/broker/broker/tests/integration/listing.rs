@@ -81,7 +81,8 @@ fn partition_reader_reads_from_offset_and_from_end() {
     let handle = broker.inner.handle(0);
     let mut found = 0;
     for partition in 0..8 {
-        let reader = handle.partition_reader(&StreamRef::Name(bytes("_default")), partition);
+        let reader =
+            handle.partition_reader(conn(1), &StreamRef::Name(bytes("_default")), partition);
         let Some(reader) = reader else { continue };
         let (first, end) = reader.bounds();
         let (all, next) = reader.read(first, usize::MAX).unwrap();
@@ -111,7 +112,7 @@ fn partition_reader_finds_last_records_when_they_are_large() {
     let handle = broker.inner.handle(0);
     let reader = (0..8)
         .filter_map(|partition| {
-            handle.partition_reader(&StreamRef::Name(bytes("_default")), partition)
+            handle.partition_reader(conn(1), &StreamRef::Name(bytes("_default")), partition)
         })
         .find(|reader| reader.bounds().1 > 0)
         .unwrap();

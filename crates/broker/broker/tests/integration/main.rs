@@ -26,6 +26,7 @@ mod create_rollback;
 mod dead_letters;
 mod delayed;
 mod denies;
+mod deny_matrix;
 mod durable_timers;
 mod encoding;
 mod exactly_once;

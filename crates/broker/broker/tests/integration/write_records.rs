@@ -48,7 +48,7 @@ fn checkpoint(broker: &mut TestBroker, stream: &str) -> Option<(u64, Bytes)> {
 }
 
 fn copy(end: Option<u64>) -> WriteTarget {
-    WriteTarget::Copy { partition: partition("copy"), end }
+    WriteTarget::Copy { partition: partition("copy"), end, origin: broker_api::CopyOrigin::Client }
 }
 
 fn declare_copy(broker: &mut TestBroker, durability: Durability) {

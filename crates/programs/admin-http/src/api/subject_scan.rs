@@ -6,14 +6,13 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use broker::{PartitionLogs, SubjectIndex, SubjectReader};
+use broker::{BrowsedPartition, PartitionLogs, SubjectIndex, SubjectReader};
 use broker_api::Message;
-use bytes::Bytes;
 use driver::read_clocks;
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use model::tree::OrderedSubject;
-use storage::{LogId, SubjectSpan};
+use storage::SubjectSpan;
 
 use super::encoding::{spelled, text};
 use super::{ApiContext, ApiResult, HttpError};
@@ -26,9 +25,7 @@ const BATCH_MAX: usize = 256;
 /// The records of a subject in one partition.
 #[derive(Clone, Debug)]
 pub(super) struct StoredSubject {
-    pub(super) stream: Bytes,
-    pub(super) partition: u32,
-    pub(super) log: LogId,
+    pub(super) partition: BrowsedPartition,
     pub(super) span: SubjectSpan,
 }
 
@@ -36,8 +33,8 @@ impl StoredSubject {
     pub(super) fn view(&self, subject: &Subject) -> admin_api::Subject {
         admin_api::Subject {
             name: spelled(subject),
-            stream: text(&self.stream),
-            partition: self.partition,
+            stream: text(&self.partition.stream),
+            partition: self.partition.number,
             first: self.span.first,
             last: self.span.last,
         }
@@ -68,8 +65,8 @@ enum Item {
 
 /// One log, or the retained messages.
 struct Source {
-    /// The stream, partition and log; `None` for the retained messages.
-    log: Option<(Bytes, u32, LogId)>,
+    /// The partition, or `None` for the retained messages.
+    log: Option<BrowsedPartition>,
     buffer: VecDeque<(Subject, Item)>,
     /// The subject after which the next batch starts.
     after: Option<Subject>,
@@ -98,9 +95,8 @@ impl<'a> SubjectScan<'a> {
         with_retained: bool,
     ) -> ApiResult<Self> {
         let logs = cx.with_handle(|handle, conn| handle.logs_of(conn, filter));
-        let (index, mut logs): PartitionLogs =
+        let (index, logs): PartitionLogs =
             logs.map_err(|error| HttpError::from(error).for_resource("filter", &spelled(filter)))?;
-        logs.sort_unstable_by_key(|(.., log)| *log);
         let source = |log| Source {
             log,
             buffer: VecDeque::new(),
@@ -159,8 +155,12 @@ impl<'a> SubjectScan<'a> {
     }
 
     /// Returns a reader for records that the scan has found.
-    pub(super) fn reader(&self, subject: &Subject, stored: &StoredSubject) -> SubjectReader {
-        self.index.reader(stored.log, subject, stored.span)
+    pub(super) fn reader(
+        &self,
+        subject: &Subject,
+        stored: &StoredSubject,
+    ) -> ApiResult<SubjectReader> {
+        Ok(self.index.reader(&stored.partition, subject, stored.span)?)
     }
 
     /// Registers the first subject of a source, after reading the next batch if necessary.
@@ -186,14 +186,15 @@ impl Source {
         &mut self,
         index: &SubjectIndex,
         range: &Filter,
-        (stream, partition, log): (Bytes, u32, LogId),
+        partition: BrowsedPartition,
     ) -> ApiResult<()> {
-        let found = index.subjects(log, range, self.after.as_ref(), self.batch);
-        let found =
-            found.map_err(|error| HttpError::from(error).for_resource("stream", &text(&stream)))?;
+        let found = index.subjects(&partition, range, self.after.as_ref(), self.batch);
+        let found = found.map_err(|error| {
+            HttpError::from(error).for_resource("stream", &text(&partition.stream))
+        })?;
         self.is_complete = found.len() < self.batch;
         self.buffer.extend(found.into_iter().map(|(subject, span)| {
-            (subject, Item::Stored(StoredSubject { stream: stream.clone(), partition, log, span }))
+            (subject, Item::Stored(StoredSubject { partition: partition.clone(), span }))
         }));
         Ok(())
     }
@@ -238,7 +239,7 @@ mod tests {
     #[test]
     fn scan_range_keeps_leading_literal_levels() {
         for (filter, range) in [("a/b", "a/b"), ("a/+/c", "a/#"), ("/+", "/#"), ("+/b", "#")] {
-            let filter = Filter::mqtt(&Bytes::from(filter)).unwrap();
+            let filter = Filter::mqtt(&filter.into()).unwrap();
             assert_eq!(scan_range(&filter).to_string(), range);
         }
     }

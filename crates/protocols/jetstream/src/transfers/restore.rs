@@ -322,7 +322,7 @@ impl Restore {
 
     fn copy(&self, records: Vec<NewRecord>, end: Option<u64>) -> Option<Request> {
         let partition = PartitionRef { stream: StreamRef::Id(self.id?), partition: 0 };
-        let target = WriteTarget::Copy { partition, end };
+        let target = WriteTarget::Copy { partition, end, origin: broker_api::CopyOrigin::Client };
         Some(Request::Write(WriteRequest::Records(Box::new(WriteRecords {
             target,
             records,

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broker_api::{
-    ConsumerStart, NewRecord, Notice, PartitionRef, RequestError, SOURCES_SERVICE, StreamOptions,
-    StreamRef, StreamSource, StreamViolation, StreamWrite,
+    ConsumerStart, CopyOrigin, NewRecord, Notice, PartitionRef, RequestError, SOURCES_SERVICE,
+    StreamOptions, StreamRef, StreamSource, StreamViolation, StreamWrite,
 };
 use bytes::Bytes;
 use model::record::{Address, Exchange};
@@ -286,7 +286,7 @@ async fn copy<R: Reader>(
         if batch.has_expired {
             writer.check_target().await?;
         }
-        writer.store(&batch.records).await?;
+        writer.store(&reader.connection().client, &batch.records).await?;
         *retries = Retries::default();
         let (lag, active) = (consumer.state.backlog, Some(Instant::now()));
         *lock(&copier.progress) = Progress { lag, active, error: None };
@@ -474,10 +474,19 @@ impl Writer<'_> {
         find_partition(&self.client, stream, 0).await?.map(drop).ok_or(CopyError::TargetDeleted)
     }
 
-    /// Stores the records that follow the position.
-    async fn store(&mut self, records: &[OriginRecord]) -> Result<(), CopyError> {
+    /// Stores the records that follow the position, with the permissions of the source's creator.
+    async fn store(
+        &mut self,
+        creator: &LocalClient,
+        records: &[OriginRecord],
+    ) -> Result<(), CopyError> {
         let copier = self.copier;
         let plan = &copier.plan;
+        let origin = if plan.source.is_local() {
+            CopyOrigin::LocalSource
+        } else {
+            CopyOrigin::ExternalSource
+        };
         // A record is delivered again if its acknowledgement was lost.
         let copied =
             records.iter().take_while(|origin| origin.offset < self.stored.value.next).count();
@@ -496,7 +505,7 @@ impl Writer<'_> {
             let position = Position { next, ..self.stored.value.clone() };
             let selected = chunk.iter().filter(|origin| plan.selects(&origin.subject));
             let copies = selected.map(|origin| plan.copy_of(origin, position.shift)).collect();
-            let Err(failure) = self.stored.copy(&self.client, copies, position.clone()).await
+            let Err(failure) = self.stored.copy(creator, origin, copies, position.clone()).await
             else {
                 copier.counters.copied.fetch_add(count as u64, Ordering::Relaxed);
                 (rest, limit) = (after, limit.saturating_mul(2));
@@ -511,7 +520,7 @@ impl Writer<'_> {
             } else if count > 1 && is_about_size(error) {
                 limit = count / 2;
             } else if matches!(error, RequestError::TooLarge(_)) || *error == TOO_MANY_HEADERS {
-                self.stored.copy(&self.client, Vec::new(), position).await?;
+                self.stored.copy(creator, origin, Vec::new(), position).await?;
                 copier.counters.skipped.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!("{plan} skips the message with sequence {next}: {error}");
                 rest = after;

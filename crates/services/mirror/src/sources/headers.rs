@@ -1,6 +1,6 @@
 //! The headers that a copy gains, and those that the receiving stream acts on.
 
-use broker_api::{Rollup, StreamSource};
+use broker_api::{Rollup, SOURCE_HEADER, StreamSource};
 use bytes::Bytes;
 use jetstream::{StreamName, sequence};
 use model::fields::SourceProtocol;
@@ -9,9 +9,6 @@ use model::render;
 
 use super::reader::OriginRecord;
 use crate::requests::{header, stable_hash};
-
-/// The header that names the origin of a sourced record.
-pub(crate) const SOURCE_HEADER: &str = "Nats-Stream-Source";
 
 /// Returns the value of the first header with this name.
 pub(super) fn header_value<'r>(record: &'r Record, name: &str) -> Option<&'r Bytes> {

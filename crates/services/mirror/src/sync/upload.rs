@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use broker_api::{
     FoundRecord, FoundRecords, GetRecords, PartitionOffset, PartitionRef, PurgeSelector,
-    PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request, StartPosition,
-    StreamDetails, StreamRef, Tail, WriteRequest,
+    PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request, SOURCE_HEADER,
+    StartPosition, StreamDetails, StreamRef, Tail, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,6 @@ use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
 use crate::requests::{Stored, find_partition, lock, stream_id};
-use crate::sources::SOURCE_HEADER;
 
 /// The name of the stream that buffers the uploads.
 pub(super) const BUFFER_STREAM: &str = "sync-up";

@@ -13,7 +13,7 @@ use storage::LogId;
 
 use crate::auth::AuthEvent;
 use crate::auth::denies::{check_queue, check_queue_sources};
-use crate::auth::permissions::{STREAM_ACTIONS, contents_deny, describe_permission};
+use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::connections::ActiveSubscription;
@@ -25,7 +25,7 @@ use crate::routing::groups::{group_label, shared_queue_filter};
 use crate::routing::router::RouteTarget;
 use crate::routing::target::subject_of_stream;
 use crate::sessions::listing::{SessionStatus, SubscriptionStatus};
-use crate::streams::registry::{can_access_stream, is_denied_under_other_name};
+use crate::streams::gate::{can_access_stream, contents_deny, is_denied_under_other_name};
 
 /// The identity of a connected client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

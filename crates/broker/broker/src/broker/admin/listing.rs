@@ -22,15 +22,16 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize::check_describe;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::queues::Queue;
-use crate::streams::registry::{StreamOrView, can_access_stream, find_stream};
+use crate::streams::gate::{self, Access, can_access_stream};
+use crate::streams::registry::{StreamOrView, find_stream};
 use crate::streams::source::PartitionSource;
-use crate::streams::subject_reader::SubjectIndex;
+use crate::streams::subject_reader::{BrowsedPartition, SubjectIndex};
 
 /// Maximum number of logs that a subject listing reads.
 const LOGS_MAX: usize = 32_768;
 
 /// The index of a tenant's subjects and some logs, each with its stream name and partition index.
-pub type PartitionLogs = (SubjectIndex, Vec<(Bytes, u32, LogId)>);
+pub type PartitionLogs = (SubjectIndex, Vec<BrowsedPartition>);
 
 /// One page of a listing.
 #[derive(Clone, Debug)]
@@ -321,7 +322,7 @@ impl BrokerHandle {
     }
 
     /// Returns the index and the logs that can contain subjects matching `filter`, except those of
-    /// streams that the caller is denied.
+    /// streams whose records the caller cannot read by subject.
     ///
     /// # Errors
     ///
@@ -336,16 +337,27 @@ impl BrokerHandle {
             // The default stream has no filters and can contain any subject.
             let holds =
                 stream.filters.is_empty() || stream.filters.iter().any(|own| own.overlaps(filter));
-            if holds && !permissions.denies(Action::Consume, ResourceKind::Stream, &stream.name) {
-                let each = (0..).zip(&stream.logs);
-                logs.extend(each.map(|(number, log)| (stream.name.clone(), number, LogId(*log))));
+            let name = broker_api::StreamRef::Name(stream.name.clone());
+            if holds
+                && let Ok(permit) =
+                    gate::authorize(&state.catalog, &permissions, &name, Access::Browse)
+            {
+                logs.extend(BrowsedPartition::all(&state.catalog, permit));
             }
             if logs.len() > LOGS_MAX {
                 return Err(RequestError::Limit("partitions searched per filter"));
             }
         }
+        logs.sort_unstable();
         let shared = &self.broker.shared;
-        Ok((SubjectIndex { engine: shared.engine.clone(), shards: shared.shards.clone() }, logs))
+        Ok((
+            SubjectIndex {
+                engine: shared.engine.clone(),
+                shards: shared.shards.clone(),
+                permissions,
+            },
+            logs,
+        ))
     }
 
     /// Returns `true` if the caller can receive messages with this subject.

@@ -2,13 +2,17 @@
 
 use std::sync::{Arc, PoisonError, mpsc};
 
-use broker_api::{AppliedPolicies, ConnId, Declare, Now, ResourcePolicy};
+use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyValue, ResourcePolicy};
 use bytes::Bytes;
-use security::{Action, ChangeError, ResourceKind, UserError};
+use security::{Action, ChangeError, FilterCoverage, ResourceKind, Symbol, UserError};
 use storage::{SubmitError, WriteBatch, WriteMode};
 
+use crate::auth::caller::CallerInfo;
+use crate::auth::creators::{Creators, RouteKey};
+use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::access::authorize::check_permission;
 use crate::broker::handlers::queue::apply_policies::set_effective_exchange;
 use crate::context::Context;
 use crate::context::sink::NullSink;
@@ -44,6 +48,7 @@ impl Broker {
         &self,
         id: (&str, bool),
         policy: Option<ResourcePolicy>,
+        author: &CallerInfo,
         now: Now,
     ) -> Result<(), ChangeError> {
         let _guard = self.policies_lock.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,7 +64,21 @@ impl Broker {
             let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";
             return Err(UserError::TooMany(what, MATCH_COST_KIB_MAX).into());
         }
-        write_blocking(&*self.shared.engine, vec![op]).map_err(change_error)?;
+        // An operator policy defines no routes.
+        let record_author = |creators: &mut Creators, ops: &mut Vec<_>| match (id, is_removal) {
+            ((_, true), _) => {}
+            ((name, false), true) => creators.remove(RouteKey::policy(name), ops),
+            ((name, false), false) => {
+                let (principal, key) = (Some(author.principal().into()), RouteKey::policy(name));
+                creators.record_principal(&self.shared.authorizer, principal, key, true, ops);
+            }
+        };
+        let mut ops = vec![op];
+        // The entry in memory changes only after the write has succeeded.
+        record_author(&mut Creators::default(), &mut ops);
+        ops.extend((is_removal && !id.1).then(|| RouteKey::policy(id.0).remove_op()));
+        write_blocking(&*self.shared.engine, ops).map_err(change_error)?;
+        record_author(&mut self.lock().creators, &mut Vec::new());
         // From here on, new queues and exchanges get the new options when they are declared.
         self.lock().policies = after.clone();
         let mut sink = NullSink;
@@ -136,6 +155,51 @@ impl Broker {
         let queues = &self.lock().queues;
         let name = |(number, id)| Some((number, queues.get(id)?.declaration.name.clone()));
         queues.consumers_of(conn).filter_map(name).collect()
+    }
+}
+
+impl CallerInfo {
+    /// Checks that the caller could declare the routes of a policy on every queue or exchange that
+    /// its pattern can match.
+    ///
+    /// # Errors
+    ///
+    /// Returns the missing permission, in the syntax of grants.
+    pub fn check_policy_routes(&self, policy: &ResourcePolicy) -> Result<(), String> {
+        let is_plain = |prefix: &&str| {
+            prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        let pattern = policy.pattern.as_str().trim_end_matches(".*").trim_end_matches("\\.");
+        let prefix = pattern.strip_prefix('^').filter(is_plain).unwrap_or_default();
+        let check_all = |action, kind, prefix: &str| {
+            let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
+            match self.permissions.coverage(action, kind, &names) {
+                FilterCoverage::Full => Ok(()),
+                FilterCoverage::Partial | FilterCoverage::None => {
+                    Err(describe_permission((action, kind, format!("{prefix}**").as_bytes())))
+                }
+            }
+        };
+        for (key, value) in &policy.definition {
+            let source = match key.as_str() {
+                "dead-letter-exchange" | "dead-letter-routing-key" => ResourceKind::Queue,
+                "alternate-exchange" => ResourceKind::Exchange,
+                _ => continue,
+            };
+            check_all(Action::Consume, source, prefix)?;
+            let (true, PolicyValue::Text(exchange)) = (key.ends_with("exchange"), value) else {
+                continue;
+            };
+            match exchange.as_str() {
+                "" => check_all(Action::Publish, ResourceKind::Queue, "")?,
+                "amq.topic" => check_all(Action::Publish, ResourceKind::Subject, "")?,
+                name => check_permission(
+                    &self.permissions,
+                    (Action::Publish, ResourceKind::Exchange, name.as_bytes()),
+                )?,
+            }
+        }
+        Ok(())
     }
 }
 

@@ -30,8 +30,8 @@ use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
+use crate::streams::gate::can_access_stream;
 use crate::streams::records::reply_bytes_max;
-use crate::streams::registry::can_access_stream;
 use crate::streams::source::read_error;
 
 /// Maximum number of consumers in one page of a listing.

@@ -21,6 +21,7 @@ use storage::{Op, WriteMode};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{DeliveryHandler, QueueHandler, TopologyHandler};
+use crate::broker::handlers::access::authorize::check_permission;
 use crate::broker::handlers::queue::stream_queue::with_stream_length;
 use crate::cleanup::{CleanupTask, RESOURCE_STEPS};
 use crate::connections::ConnectionStates;
@@ -298,6 +299,17 @@ impl TopologyHandler<'_> {
         if is_reserved_name(&declaration.name) {
             return cx.reject(reply_to, RequestError::Reserved);
         }
+        // A dead-letter route takes messages out of the queue. As in RabbitMQ, only the client that
+        // creates the queue needs the permission for that, so a producer can declare it again.
+        let required =
+            (security::Action::Consume, security::ResourceKind::Queue, &declaration.name[..]);
+        if declaration.options().dead_letter.is_some()
+            && let Some(Err(denied)) =
+                cx.permissions.as_ref().map(|own| check_permission(own, required))
+        {
+            cx.deny(conn, denied);
+            return cx.reject(reply_to, RequestError::PermissionDenied);
+        }
         if let Err(error) = self.queue_handler().check_queue_limits(cx, &declaration, true) {
             return cx.reject(reply_to, error);
         }
@@ -324,6 +336,10 @@ impl TopologyHandler<'_> {
             let durable = id.is_durable();
             let creator = self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
             self.queues.set_creator(id, creator);
+        } else if effective.options().dead_letter.is_some() {
+            let author =
+                self.policies.author_of(&cx.shared.protocols.0, self.creators, &declaration);
+            self.queues.set_creator(id, author);
         }
         self.queues.set_effective(cx, self.timers, id, effective.options);
         if declaration.exclusive {

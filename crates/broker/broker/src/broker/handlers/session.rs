@@ -40,6 +40,7 @@ use crate::sessions::catch_up::{CatchUpBatch, CatchUpRead};
 use crate::sessions::lifecycle::{read_session_state, schedule_state_removal};
 use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
+use crate::streams::gate::{denies_copies, is_copy};
 use crate::streams::single_records::LoadedRecords;
 
 /// Approximate maximum bytes that one session reads per event-loop iteration.
@@ -490,9 +491,14 @@ impl SessionHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         plan: CatchUpRead,
-        batch: CatchUpBatch,
+        mut batch: CatchUpBatch,
     ) -> bool {
         let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
+        if batch.messages.iter().any(|(_, message)| is_copy(message))
+            && denies_copies(self.catalog, &authorizer.permissions(plan.owner), plan.log)
+        {
+            batch.messages.retain(|(_, message)| !is_copy(message));
+        }
         self.sessions.apply_catch_up(
             cx,
             self.connections,

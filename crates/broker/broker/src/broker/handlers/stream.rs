@@ -61,6 +61,7 @@ use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
+use crate::streams::gate::Access;
 use crate::streams::purge::{PendingPurge, PurgedStream};
 use crate::streams::registry::{
     StreamOrView, all_streams, durability_of, find_filter_view, find_stream, store_stream,
@@ -88,7 +89,7 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         purge: PurgeStream,
     ) {
-        let source = source_to_purge(&self.broker.lock().catalog, cx.shared, &purge);
+        let source = source_to_purge(&self.broker.lock().catalog, cx, &purge);
         let selector = purge.selector;
         match source {
             Ok(source) => cx.load_for(reply_to, 0, move |engine, _| {
@@ -669,15 +670,17 @@ impl TopologyHandler<'_> {
 /// Resolves the partition to purge.
 fn source_to_purge(
     catalog: &Catalog,
-    shared: &SharedState,
+    cx: &RequestContext<'_>,
     purge: &PurgeStream,
 ) -> Result<PartitionSource, RequestError> {
+    let (shared, permit) =
+        (cx.shared, cx.permit(catalog, &purge.stream, Access::Whole(Action::Purge))?);
     if find_filter_view(catalog, &purge.stream).is_some() {
         return Err(NO_OWN_RECORDS);
     }
     let found = find_stream(catalog, &purge.stream).ok_or(RequestError::NotFound)?;
     check_removal(catalog, shared, &found, &purge.selector)?;
-    partition_source(catalog, shared, &purge.stream, purge.partition).ok_or(RequestError::NotFound)
+    partition_source(catalog, shared, permit, purge.partition).ok_or(RequestError::NotFound)
 }
 
 /// Registers the current definition of a stream in the router, so that it captures its

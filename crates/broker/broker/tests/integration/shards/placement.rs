@@ -290,7 +290,8 @@ fn admin_reader_gets_the_records_of_a_remote_partition() {
     cluster.declare(stream("orders"));
     cluster.request(1, CLIENT, append_to("orders", 0, &["a", "b", "c"]));
     let home = &mut cluster.kernels[0];
-    let reader = home.with_handle(CLIENT, |handle| handle.partition_reader(&name("orders"), 0));
+    let reader =
+        home.with_handle(CLIENT, |handle| handle.partition_reader(CLIENT, &name("orders"), 0));
     let reader = reader.unwrap();
     let thread = std::thread::spawn(move || (reader.last(2).unwrap(), reader.bounds()));
     while !thread.is_finished() {

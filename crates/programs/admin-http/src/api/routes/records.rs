@@ -74,7 +74,7 @@ async fn list(
         None | Some(broker_api::RequestError::OutOfRange) => {}
         Some(error) => return Err(here(error.into())),
     }
-    let reader = cx.with_handle(|handle, _| handle.partition_reader(&stream, partition));
+    let reader = cx.with_handle(|handle, conn| handle.partition_reader(conn, &stream, partition));
     let reader = reader.ok_or_else(|| here(broker_api::RequestError::NotFound.into()))?;
     let is_last = request.offset.is_none() && request.time.is_none();
     let permit = cx.page_permit().await;

@@ -34,13 +34,18 @@ fn require(cx: &ApiContext, action: Action, area: &str) -> ApiResult<()> {
     });
     let Some(caller) = caller else { return Ok(()) };
     let required = format!("{} admin {area}", action.as_str());
-    cx.broker().audit_denial(&caller, required.clone(), driver::read_clocks().unix_ms);
-    let error =
-        HttpError::new(Code::PermissionDenied, format!("permission denied: cannot {required}"));
     let hint = format!(
         "this requires the grant `allow {required}`, and any grant for the tenant's queues"
     );
-    Err(cx.explain(error.hint(hint)))
+    Err(denied(cx, &caller, &required, hint))
+}
+
+/// Records a denial in the audit log, and returns its error.
+fn denied(cx: &ApiContext, caller: &broker::CallerInfo, required: &str, hint: String) -> HttpError {
+    cx.broker().audit_denial(caller, required.to_owned(), driver::read_clocks().unix_ms);
+    let error =
+        HttpError::new(Code::PermissionDenied, format!("permission denied: cannot {required}"));
+    cx.explain(error.hint(hint))
 }
 
 fn is_operator(kind: &str) -> ApiResult<bool> {
@@ -182,7 +187,13 @@ async fn change(
     is_operator: bool,
     policy: Option<ResourcePolicy>,
 ) -> ApiResult<()> {
-    let tenant = cx.broker().clone();
+    let (tenant, author) =
+        (cx.broker().clone(), cx.with_handle(|handle, conn| handle.caller(conn)));
+    if let Some(Err(required)) = policy.as_ref().map(|policy| author.check_policy_routes(policy)) {
+        let hint = "a policy that routes messages needs the permissions of that route for \
+                    every name that its pattern can match";
+        return Err(denied(cx, &author, &required, hint.to_owned()));
+    }
     let verb = if policy.is_some() { "put" } else { "remove" };
     let mut action = format!("{verb} {}policy {name}", if is_operator { "operator " } else { "" });
     if !tenant.tenant().is_empty() {
@@ -190,7 +201,12 @@ async fn change(
     }
     let audited = cx.begin_audit(action)?;
     let changed = commit_change(cx, move |_, _, _| {
-        tenant.change_resource_policy((&name, is_operator), policy, driver::read_clocks())?;
+        tenant.change_resource_policy(
+            (&name, is_operator),
+            policy,
+            &author,
+            driver::read_clocks(),
+        )?;
         Ok(())
     })
     .await;

@@ -72,7 +72,7 @@ async fn show(
         let mut records = 0;
         for stored in &data.stored {
             if records <= COUNT_MAX {
-                records += scan.reader(&subject, stored).count(COUNT_MAX + 1 - records)?;
+                records += scan.reader(&subject, stored)?.count(COUNT_MAX + 1 - records)?;
             }
         }
         Ok(SubjectDetail {
@@ -119,18 +119,18 @@ fn read(
     let subject = subject(&request.subject)?;
     let (scan, data) = find(cx, &subject)?;
     let is_selected = |stored: &&StoredSubject| {
-        request.stream.as_ref().is_none_or(|stream| stream.as_bytes() == stored.stream)
-            && request.partition.is_none_or(|partition| partition == stored.partition)
+        request.stream.as_ref().is_none_or(|stream| stream.as_bytes() == stored.partition.stream)
+            && request.partition.is_none_or(|partition| partition == stored.partition.number)
     };
     let mut candidates = Vec::new();
     for stored in data.stored.iter().filter(is_selected).take(PARTITIONS_COMPARED) {
-        let last = scan.reader(&subject, stored).last()?;
+        let last = scan.reader(&subject, stored)?.last()?;
         candidates.push((last.map(|message| message.record.timestamp_ms), stored));
     }
     let Some((_, stored)) = candidates.into_iter().max_by_key(|(time_ms, _)| *time_ms) else {
         return Ok(SubjectRecords::default());
     };
-    let reader = scan.reader(&subject, stored).with_max_bytes(max_bytes);
+    let reader = scan.reader(&subject, stored)?.with_max_bytes(max_bytes);
     let limit = request.limit.unwrap_or(LIMIT) as usize;
     let page = match (request.offset, request.time) {
         (Some(offset), _) => reader.read_from(offset, limit)?,
@@ -138,8 +138,8 @@ fn read(
         (None, None) => reader.read_before(request.before.unwrap_or(u64::MAX), limit)?,
     };
     Ok(SubjectRecords {
-        stream: Some(text(&stored.stream)),
-        partition: Some(stored.partition),
+        stream: Some(text(&stored.partition.stream)),
+        partition: Some(stored.partition.number),
         items: page.messages.iter().map(|(offset, message)| record(*offset, message)).collect(),
         older: page.older,
         newer: page.newer,

@@ -180,7 +180,7 @@ impl<'a> TreeListing<'a> {
         let retained = data.retained.is_some();
         let mut candidates: Vec<Arc<Message>> = data.retained.into_iter().collect();
         for stored in data.stored.iter().take(PARTITIONS_COMPARED) {
-            candidates.extend(self.scan.reader(subject, stored).last()?);
+            candidates.extend(self.scan.reader(subject, stored)?.last()?);
             self.budget.spend(READ_COST);
         }
         let newest = candidates.into_iter().max_by_key(|message| message.record.timestamp_ms);

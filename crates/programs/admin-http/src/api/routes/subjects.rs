@@ -63,7 +63,7 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
             let found =
                 SubjectScan::new(cx, &Filter::literal(name), None, false)?.next_subject()?;
             found.map(|(name, mut data)| {
-                data.stored.retain(|stored| stored.log > *last);
+                data.stored.retain(|stored| stored.partition.log() > *last);
                 (name, data)
             })
         }
@@ -80,7 +80,7 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
                     return Ok(Page { items, next: last_item });
                 }
                 items.push(stored.view(&name));
-                last_item = cursor(stored.log.0, &name);
+                last_item = cursor(stored.partition.log().0, &name);
             }
         }
         if budget.spend(1) {

@@ -23,6 +23,7 @@ use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::records::check_publish_address;
 use crate::broker::handlers::queue::inbox_named;
+use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::context::Context;
 use crate::context::message::detached_address;
 use crate::context::sink::ReplyTo;
@@ -32,8 +33,9 @@ use crate::routing::bindings::{EXCHANGE_PREFIX, declared_name, exchange_named};
 use crate::routing::exchange_rules::implicit_bindings;
 use crate::routing::groups::{group_key, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
-use crate::routing::target::{is_private, is_queue_stream, subject_of_stream};
-use crate::streams::registry::{can_access_stream, is_denied_under_other_name, stream_name};
+use crate::routing::target::is_private;
+use crate::streams::gate::{self, Access};
+use crate::streams::registry::stream_name;
 use crate::streams::sources::unchanged;
 
 /// Tells a connection that its request is denied. For a publish without an id, that is a notice.
@@ -209,7 +211,9 @@ impl PermissionHandler<'_> {
             }
             ReadRequest::Inspect(inspect) => self.check_inspect(permissions, inspect),
             ReadRequest::Records(get) => self.check_get(permissions, get),
-            ReadRequest::Tail(tail) => self.check_tail(permissions, &tail.stream, &tail.filter),
+            ReadRequest::Tail(tail) => {
+                self.check_access(permissions, &tail.stream, Access::Replay(&tail.filter))
+            }
             // These are authorized per item, where the items are looked up.
             ReadRequest::Batches(_) | ReadRequest::Reread(_) | ReadRequest::ApiCall(_) => Ok(()),
         }
@@ -328,6 +332,19 @@ impl PermissionHandler<'_> {
         if let Some(stream) =
             stream_name(catalog, &alter.stream).and_then(|name| catalog.stream(name))
         {
+            // A stream queue stores its messages under the one subject that its stream captures.
+            if let [only] = &added[..]
+                && let Some(subject) = only.as_literal()
+                && stream.filters != added
+                && is_stream_queue(catalog, &stream.name)
+                && !gate::can_publish(permissions, &subject)
+            {
+                return Err(describe_permission((
+                    Action::Publish,
+                    ResourceKind::Subject,
+                    subject.as_bytes(),
+                )));
+            }
             added.retain(|filter| !stream.filters.contains(filter));
         }
         check_capture(permissions, &added)
@@ -361,13 +378,10 @@ impl PermissionHandler<'_> {
                 continue;
             }
             let origin = StreamRef::Name(source.stream.clone());
-            if source.filters.is_empty() {
-                self.check_stream(permissions, Action::Consume, &origin)?;
-            }
             for filter in &source.filters {
                 denies::check_filter(permissions, Action::Consume, filter)?;
-                self.check_tail(permissions, &origin, filter)?;
             }
+            self.check_access(permissions, &origin, Access::Read(&source.filters))?;
         }
         Ok(())
     }
@@ -402,53 +416,18 @@ impl PermissionHandler<'_> {
         if action != Action::Consume && permissions.allows_all_streams(action) {
             return Ok(());
         }
-        let state = self.broker.lock();
-        match stream_name(&state.catalog, stream) {
-            Some(name) if !can_access_stream(&state.catalog, permissions, action, name) => {
-                Err(describe_permission((action, ResourceKind::Stream, name)))
-            }
-            // An unknown stream id is reported as not found to every client.
-            Some(_) | None => Ok(()),
-        }
+        self.check_access(permissions, stream, Access::Whole(action))
     }
 
-    /// Checks a tail request. It needs permission to read the stream, or to subscribe to all of the
-    /// stream's subjects or to the requested filter. A client that could receive messages live can
-    /// also replay them.
-    pub(crate) fn check_tail(
+    /// Asks the gate before a request begins, so that a denial is audited and costs no other work.
+    pub(crate) fn check_access(
         &self,
         permissions: &Permissions,
         stream: &StreamRef,
-        filter: &Filter,
+        access: Access<'_>,
     ) -> Result<(), String> {
-        let state = self.broker.lock();
-        let Some(name) = stream_name(&state.catalog, stream) else { return Ok(()) };
-        let required = (Action::Consume, ResourceKind::Stream, &name[..]);
-        denies::check_subscription(permissions, filter, None)?;
-        if state.catalog.filter_view(name).is_some() || state.coordinators.is_changelog(name) {
-            let is_allowed = can_access_stream(&state.catalog, permissions, Action::Consume, name);
-            return if is_allowed { Ok(()) } else { Err(describe_permission(required)) };
-        }
-        if state.catalog.stream(name).is_none()
-            && let Some(subject) = subject_of_stream(name, None)
-        {
-            denies::check_subscription(permissions, &Filter::literal(&subject), None)?;
-        }
-        if is_denied_under_other_name(&state.catalog, permissions, Action::Consume, name) {
-            return Err(describe_permission(required));
-        }
-        let allowed = match permissions.decide(required.0, required.1, required.2) {
-            Decision::Allowed => true,
-            Decision::Denied => false,
-            Decision::NoMatch if security::is_service_stream(name) => false,
-            Decision::NoMatch if state.catalog.stream(name).is_some_and(is_queue_stream) => false,
-            // Individually denied subjects are filtered out of the replies.
-            Decision::NoMatch => {
-                permissions.can_subscribe(&Exchange::SHARED, filter, false)
-                    || permissions.can_receive_all(name, state.catalog.stream(name), false)
-            }
-        };
-        if allowed { Ok(()) } else { Err(describe_permission(required)) }
+        let permit = gate::authorize(&self.broker.lock().catalog, permissions, stream, access);
+        permit.map(drop).map_err(|denied| denied.0)
     }
 }
 
@@ -654,7 +633,7 @@ fn check_queue(permissions: &Permissions, action: Action, name: &Bytes) -> Resul
     denies::check_queue(permissions, action, name)
 }
 
-fn check_permission(
+pub(crate) fn check_permission(
     permissions: &Permissions,
     required: RequiredPermission<'_>,
 ) -> Result<(), String> {

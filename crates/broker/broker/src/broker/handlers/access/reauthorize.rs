@@ -111,7 +111,10 @@ impl BrokerState {
         self.creators = Creators::restore(&*cx.shared.engine)?;
         for queue in self.catalog.queues() {
             let creator = self.creators.get(&RouteKey::dead_letters(&queue.declaration.name));
-            self.queues.set_creator(QueueId(queue.log), creator.cloned());
+            let author = || {
+                self.policies.author_of(&cx.shared.protocols.0, &self.creators, &queue.declaration)
+            };
+            self.queues.set_creator(QueueId(queue.log), creator.cloned().or_else(author));
         }
         self.remove_denied_routes(cx);
         Ok(())

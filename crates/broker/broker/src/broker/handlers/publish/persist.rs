@@ -32,7 +32,7 @@ use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
-use crate::streams::registry::can_access_stream;
+use crate::streams::gate::can_access_stream;
 
 /// The limits on retained messages are reached.
 struct RetainedStoreFull;

@@ -28,6 +28,7 @@ use crate::limits::owners::ResourceOwners;
 use crate::publish::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
+use crate::streams::gate::Access;
 use crate::streams::registry::{StreamOrView, find_filter_view, find_stream};
 
 /// Maximum size of the decompressed records of a batch, in bytes and as a percentage of the memory
@@ -277,11 +278,12 @@ fn partition_to_write(
     cx: &RequestContext<'_>,
     append: &Append,
 ) -> Result<Resolved, RequestError> {
-    if let Some(view) = find_filter_view(catalog, &append.stream) {
+    let permit = cx.permit(catalog, &append.stream, Access::Whole(security::Action::Publish))?;
+    if let Some(view) = find_filter_view(catalog, permit.stream()) {
         let filter = view.filters.first().cloned();
         return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
     }
-    match find_stream(catalog, &append.stream).ok_or(RequestError::NotFound)? {
+    match find_stream(catalog, permit.stream()).ok_or(RequestError::NotFound)? {
         StreamOrView::Stream(stream)
             if stream.internal || security::is_service_stream(&stream.name) =>
         {

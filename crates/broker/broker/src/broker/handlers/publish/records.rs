@@ -24,7 +24,7 @@ use super::reply::{reject_publish, too_large};
 use super::republish::CommittedRecord;
 use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::auth::denies;
-use crate::auth::permissions::{describe_permission, resource_of};
+use crate::auth::permissions::{describe_permission, is_inbox, resource_of};
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
@@ -46,6 +46,7 @@ use crate::routing::bindings::declared_name;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, target_stream_of};
 use crate::streams::checkpoints::{self, CheckpointWrite};
+use crate::streams::gate::{Access, Permit};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::stream_name;
 use crate::streams::write_rules::WriteRules;
@@ -87,24 +88,34 @@ impl StreamHandler<'_> {
 
 fn partition_log<'a>(
     catalog: &'a Catalog,
-    target: &PartitionRef,
+    permit: Permit<'_>,
+    partition: u32,
 ) -> Result<(&'a Stream, LogId), RequestError> {
-    let name = stream_name(catalog, &target.stream).filter(|name| *name != SPOOL);
+    let name = stream_name(catalog, permit.stream()).filter(|name| *name != SPOOL);
     let stream = name.and_then(|name| catalog.stream(name));
     let stream = stream.ok_or(RequestError::NotFound)?;
-    let log = stream.logs.get(target.partition as usize).ok_or(RequestError::NotFound)?;
+    let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
     Ok((stream, LogId(*log)))
+}
+
+fn subjects_of(records: &[NewRecord]) -> Vec<&model::subject::Subject> {
+    let subjects = records.iter().filter_map(|new| match &new.to {
+        Address::Subject(_, subject) => Some(subject),
+        Address::Queue(_) => None,
+    });
+    subjects.collect()
 }
 
 fn write_destination(
     catalog: &Catalog,
-    target: &PartitionRef,
+    permit: Permit<'_>,
+    partition: u32,
 ) -> Result<Destination, RequestError> {
-    let (stream, log) = partition_log(catalog, target)?;
+    let (stream, log) = partition_log(catalog, permit, partition)?;
     let partition = TargetPartition {
         name: stream.name.clone(),
         id: stream.id,
-        partition: target.partition,
+        partition,
         partitions: u32::try_from(stream.logs.len()).unwrap_or(u32::MAX),
         is_default: stream.internal,
         options: None,
@@ -125,15 +136,19 @@ impl BrokerHandle {
         let records = &write.records[..write.records.len().min(WRITE_RECORDS_MAX)];
         self.check_written_schedules(cx, permissions, records)?;
         match &write.target {
-            WriteTarget::Copy { partition, .. } => {
-                self.permission_handler().check_stream(
+            WriteTarget::Copy { partition, origin, .. } => {
+                let properties = records.iter().filter_map(|new| new.record.properties.as_ref());
+                for to in
+                    properties.filter_map(|own| own.reply_to.as_ref()).filter(|to| !is_inbox(to))
+                {
+                    denies::check_address(permissions, Action::Publish, to)?;
+                }
+                let subjects = subjects_of(records);
+                self.permission_handler().check_access(
                     permissions,
-                    Action::Publish,
                     &partition.stream,
-                )?;
-                let check =
-                    |new: &NewRecord| denies::check_address(permissions, Action::Publish, &new.to);
-                records.iter().try_for_each(check)
+                    Access::Copy(*origin, &subjects),
+                )
             }
             WriteTarget::Publish(Some(partition)) if records.is_empty() => self
                 .permission_handler()
@@ -155,7 +170,11 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         read: &ReadCheckpoint,
     ) {
-        let log = partition_log(&self.broker.lock().catalog, &read.partition).map(|(_, log)| log);
+        let PartitionRef { stream, partition } = &read.partition;
+        let log = self.broker.inspect(|state| {
+            let permit = cx.permit(&state.catalog, stream, Access::Whole(Action::Publish))?;
+            partition_log(&state.catalog, permit, *partition).map(|(_, log)| log)
+        });
         let log = match log {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
@@ -216,7 +235,11 @@ impl BrokerHandle {
             .find(|(_, partition_log)| **partition_log == log)
             .map_or(0, |(at, _)| at);
         let stream = broker_api::StreamRef::Name(stream.name.clone());
-        write_destination(&self.broker.lock().catalog, &PartitionRef { stream, partition })
+        write_destination(
+            &self.broker.lock().catalog,
+            Permit::already_authorized(&stream),
+            partition,
+        )
     }
 
     /// Executes a write. `retries` is the number of times that it was submitted before.
@@ -247,8 +270,19 @@ impl BrokerHandle {
         let retry = write.records.iter().any(has_lookup).then(|| (write.clone(), retries));
         let WriteRecords { target, records, checkpoint } = write;
         let to = match (&target, records.first()) {
-            (WriteTarget::Copy { partition, .. } | WriteTarget::Publish(Some(partition)), _) => {
-                write_destination(&self.broker.lock().catalog, partition)?
+            (WriteTarget::Copy { partition, origin, .. }, _) => {
+                let (subjects, catalog) = (subjects_of(&records), &self.broker.lock().catalog);
+                let permit =
+                    cx.permit(catalog, &partition.stream, Access::Copy(*origin, &subjects))?;
+                write_destination(catalog, permit, partition.partition)?
+            }
+            // Published records are authorized by their subjects.
+            (WriteTarget::Publish(Some(PartitionRef { stream, partition })), _) => {
+                write_destination(
+                    &self.broker.lock().catalog,
+                    Permit::already_authorized(stream),
+                    *partition,
+                )?
             }
             (WriteTarget::Publish(None), Some(first)) => {
                 let record = Record { key: first.record.key.clone(), ..Record::default() };

@@ -23,6 +23,13 @@ impl TopologyHandler<'_> {
         let kept_ttl = self.queues.keep_ttl(cx, id, effective.options().message_ttl_ms);
         self.queues.set_effective(cx, self.timers, id, effective.options.clone());
         let options = effective.options();
+        if let Some(declared) = self.queues.get(id).map(|queue| queue.declared())
+            && options.dead_letter.is_some()
+            && declared.options().dead_letter.is_none()
+        {
+            let author = self.policies.author_of(&cx.shared.protocols.0, self.creators, &declared);
+            self.queues.set_creator(id, author);
+        }
         match options.is_stream && before.is_some_and(|before| before != retention(options)) {
             true => self.stream_handler().apply_stream_limits(cx, &effective.name, options),
             false => kept_ttl.into_iter().collect(),

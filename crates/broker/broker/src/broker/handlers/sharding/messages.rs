@@ -23,6 +23,7 @@ use crate::sharding::shards::message::{
     Answer, ConsumerReport, Denial, ExhaustedQuotas, Query, Report, TenantMessage,
 };
 use crate::sharding::shards::reports::LogReport;
+use crate::streams::gate::Permit;
 use crate::streams::source::read_error;
 use crate::streams::subject_reader::SubjectReader;
 
@@ -217,7 +218,9 @@ impl Broker {
                 Ok(Answer::Subjects(all))
             }
             Query::Records { stream, partition, from, limit, max_bytes } => {
-                let reader = self.local_reader(&stream, partition).ok_or(RequestError::NotFound)?;
+                let reader = self
+                    .local_reader(Permit::already_authorized(&stream), partition)
+                    .ok_or(RequestError::NotFound)?;
                 let reader = reader.with_max_bytes(max_bytes);
                 let (messages, next) = match from {
                     Some(from) => reader.read(from, limit)?,

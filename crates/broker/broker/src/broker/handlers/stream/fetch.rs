@@ -8,12 +8,11 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::Catalog;
-use security::{Action, ResourceKind};
+use security::Action;
 use storage::batch::BatchHeader;
 use storage::{Engine, LogId, ReadError, batch};
 
 use super::renew_capture_lease;
-use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
 use crate::broker::borrow::ReadHandler;
 use crate::broker::handle::BrokerHandle;
@@ -27,6 +26,7 @@ use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 use crate::streams::StreamEvent;
 use crate::streams::delayed_fetch::{DelayedFetch, FetchResult, fetch_memory};
+use crate::streams::gate::{self, Access, Permit};
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{
     StreamOrView, find_filter_view, find_stream, is_compacted, stream_name,
@@ -42,6 +42,9 @@ const READ_SHARE: u64 = 3;
 /// An upper bound of a stored record's size without its key, value and headers.
 pub(crate) const RECORD_BYTES: usize = 100;
 
+/// A fetch returns batches as they are stored, so it needs the whole stream.
+const READ: Access<'_> = Access::Whole(Action::Consume);
+
 /// The partitions of a fetch, each with its source or the reason why it cannot be read.
 type FetchItems = [(ReadItem, Result<PartitionSource, RequestError>)];
 
@@ -49,20 +52,27 @@ impl Broker {
     /// Returns a reader for a partition that this kernel stores.
     pub(crate) fn local_reader(
         &self,
-        stream: &StreamRef,
+        permit: Permit<'_>,
         partition: u32,
     ) -> Option<PartitionReader> {
-        let source = partition_source(&self.lock().catalog, &self.shared, stream, partition)?;
+        let source = partition_source(&self.lock().catalog, &self.shared, permit, partition)?;
         Some(PartitionReader::new(self.shared.engine.clone(), self.shared.batches.clone(), source))
     }
 }
 
 impl BrokerHandle {
-    /// Returns a reader for a partition. It checks no permissions: the caller must first authorize
-    /// the access with a [`broker_api::ReadRequest::Batches`].
-    pub fn partition_reader(&self, stream: &StreamRef, partition: u32) -> Option<PartitionReader> {
+    /// Returns a reader for a partition, or `None` if it does not exist or the caller cannot read it.
+    pub fn partition_reader(
+        &self,
+        conn: ConnId,
+        stream: &StreamRef,
+        partition: u32,
+    ) -> Option<PartitionReader> {
         let shared = &self.broker.shared;
-        let source = resolve_partition(&self.broker.lock().catalog, shared, stream, partition)?;
+        let (permissions, catalog) =
+            (shared.authorizer.permissions(conn), &self.broker.lock().catalog);
+        let permit = gate::authorize(catalog, &permissions, stream, READ).ok()?;
+        let source = resolve_partition(catalog, shared, permit, partition)?;
         let reader = PartitionReader::new(shared.engine.clone(), shared.batches.clone(), source);
         Some(match shared.shards.is_local(reader.log()) {
             true => reader,
@@ -239,16 +249,11 @@ impl ReadHandler<'_> {
         let state = self.broker.lock();
         let mut sources = Vec::with_capacity(items.len());
         for item in items {
-            let source = match can_read_stream(&state.catalog, cx, &item) {
-                true => partition_source(&state.catalog, cx.shared, &item.stream, item.partition)
+            let source = match cx.permit(&state.catalog, &item.stream, READ) {
+                Ok(permit) => partition_source(&state.catalog, cx.shared, permit, item.partition)
                     .ok_or(RequestError::NotFound),
-                false => {
-                    let name =
-                        stream_name(&state.catalog, &item.stream).map_or(&b""[..], |name| name);
-                    cx.deny(
-                        conn,
-                        describe_permission((Action::Consume, ResourceKind::Stream, name)),
-                    );
+                Err(denied) => {
+                    cx.deny(conn, denied.0);
                     Err(RequestError::PermissionDenied)
                 }
             };
@@ -288,7 +293,7 @@ impl BrokerHandle {
             cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
             let mut state = broker.lock();
             let Some(fetch) = state.fetches.get(id) else { continue };
-            let allowed = |item: &ReadItem| can_read_stream(&state.catalog, cx, item);
+            let allowed = |item: &ReadItem| cx.permit(&state.catalog, &item.stream, READ).is_ok();
             if fetch.items.iter().all(|(item, _)| allowed(item)) {
                 continue;
             }
@@ -304,30 +309,24 @@ impl BrokerHandle {
     }
 }
 
-/// Returns `true` if the requester can read a partition. An unknown stream id passes, and is
-/// then reported as not found.
-fn can_read_stream(catalog: &Catalog, cx: &RequestContext<'_>, item: &ReadItem) -> bool {
-    let name = stream_name(catalog, &item.stream);
-    name.is_none_or(|name| cx.can_access_stream(catalog, Action::Consume, name))
-}
-
 /// Resolves a partition that this kernel stores. A relay log has other offsets, so it is never read.
 pub(crate) fn partition_source(
     catalog: &Catalog,
     shared: &SharedState,
-    stream: &StreamRef,
+    permit: Permit<'_>,
     partition: u32,
 ) -> Option<PartitionSource> {
-    let source = resolve_partition(catalog, shared, stream, partition);
+    let source = resolve_partition(catalog, shared, permit, partition);
     source.filter(|source| shared.shards.is_local(source.log()))
 }
 
 fn resolve_partition(
     catalog: &Catalog,
     shared: &SharedState,
-    stream: &StreamRef,
+    permit: Permit<'_>,
     partition: u32,
 ) -> Option<PartitionSource> {
+    let stream = permit.stream();
     if let Some(view) = find_filter_view(catalog, stream) {
         let log = LogId(*view.logs.get(partition as usize)?);
         return Some(PartitionSource::Filtered(log, view.filters.first()?.clone()));

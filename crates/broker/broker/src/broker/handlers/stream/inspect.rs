@@ -12,7 +12,6 @@ use model::filter::Filter;
 use security::{Action, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
-use crate::auth::permissions::can_receive;
 use crate::broker::borrow::{PermissionHandler, ReadHandler};
 use crate::consumers::SharedConsumers;
 use crate::context::Context;
@@ -20,6 +19,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
 use crate::request_context::RequestContext;
 use crate::streams::contents::{fill_bounds, fill_contents};
+use crate::streams::gate::{Access, Permit};
 use crate::streams::records::{RecordQuery, reply_bytes_max};
 use crate::streams::registry::stream_name;
 use crate::streams::source::{OPTIONAL_READ_WAIT, read_error};
@@ -66,21 +66,17 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         get: &GetRecords,
     ) -> Result<(), String> {
-        self.check_stream(permissions, Action::Consume, &get.stream).or_else(|denied| {
-            let (RecordSelector::Last(filter) | RecordSelector::From(filter, _)) = &get.selector
-            else {
-                return Err(denied);
-            };
-            let Some(subject) = filter.as_literal() else { return Err(denied) };
-            let name = stream_name(&self.broker.lock().catalog, &get.stream).cloned();
-            let is_granted = can_receive(permissions, &subject)
-                || name.is_some_and(|name| {
-                    permissions.allows(Action::Consume, ResourceKind::Stream, &name)
-                });
-            // This check applies the denies for the subject and for the stream.
-            if is_granted { self.check_tail(permissions, &get.stream, filter) } else { Err(denied) }
-        })
+        self.check_access(permissions, &get.stream, access_of(&get.selector))
     }
+}
+
+fn access_of(selector: &RecordSelector) -> Access<'_> {
+    if let RecordSelector::Last(filter) | RecordSelector::From(filter, _) = selector
+        && filter.is_literal()
+    {
+        return Access::Read(std::slice::from_ref(filter));
+    }
+    Access::Whole(Action::Consume)
 }
 
 impl ReadHandler<'_> {
@@ -165,11 +161,14 @@ impl ReadHandler<'_> {
         reply_to: ReplyTo,
         get: GetRecords,
     ) {
-        let log = lookup_partition(&self.broker.lock().catalog, &get.stream, get.partition)
-            .and_then(|(stream, log)| match get.direct && !stream.options.allow_direct {
+        let log = self.broker.inspect(|state| {
+            let permit = cx.permit(&state.catalog, &get.stream, access_of(&get.selector))?;
+            let (stream, log) = lookup_partition(&state.catalog, permit, get.partition)?;
+            match get.direct && !stream.options.allow_direct {
                 true => Err(RequestError::Stream(StreamViolation::DirectDenied)),
                 false => Ok(log),
-            });
+            }
+        });
         let log = match log {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
@@ -224,9 +223,10 @@ struct Selection {
 
 fn lookup_partition<'a>(
     catalog: &'a Catalog,
-    stream: &StreamRef,
+    permit: Permit<'_>,
     partition: u32,
 ) -> Result<(&'a Stream, LogId), RequestError> {
+    let stream = permit.stream();
     let name = stream_name(catalog, stream).filter(|name| *name != SPOOL);
     let stream = name.and_then(|name| catalog.stream(name)).ok_or(RequestError::NotFound)?;
     let log = stream.logs.get(partition as usize).ok_or(RequestError::NotFound)?;
@@ -239,7 +239,7 @@ fn select_partition(
     stream: &StreamRef,
     partition: u32,
 ) -> Result<Selection, RequestError> {
-    let (stream, log) = lookup_partition(catalog, stream, partition)?;
+    let (stream, log) = lookup_partition(catalog, Permit::already_authorized(stream), partition)?;
     let partitions = vec![stream_details(consumers, stream, partition, log)];
     let page = StreamPage { total: 1, partitions, ..StreamPage::default() };
     Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })

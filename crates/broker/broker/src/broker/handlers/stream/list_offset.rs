@@ -11,6 +11,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
+use crate::streams::gate::Access;
 use crate::streams::offset_lookup::{LoadedStep, OffsetLookup, OffsetSearch, SearchStep};
 use crate::streams::source::read_error;
 
@@ -23,10 +24,15 @@ impl ReadHandler<'_> {
         partition: u32,
         position: Position,
     ) {
-        let Some(source) =
-            partition_source(&self.broker.lock().catalog, cx.shared, stream, partition)
-        else {
-            return cx.reject(reply_to, RequestError::NotFound);
+        let source = self.broker.inspect(|state| {
+            let permit =
+                cx.permit(&state.catalog, stream, Access::Whole(security::Action::Describe))?;
+            partition_source(&state.catalog, cx.shared, permit, partition)
+                .ok_or(RequestError::NotFound)
+        });
+        let source = match source {
+            Ok(source) => source,
+            Err(error) => return cx.reject(reply_to, error),
         };
         let search = OffsetSearch::new(source, position);
         self.step_offset_lookup(cx, OffsetLookup { reply_to, search });

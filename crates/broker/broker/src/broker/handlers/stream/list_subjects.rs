@@ -25,7 +25,8 @@ use crate::request_context::RequestContext;
 use crate::routing::target::hash;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::sharding::shards::message::{Answer, Query};
-use crate::streams::registry::{all_streams, can_access_stream};
+use crate::streams::gate::can_access_stream;
+use crate::streams::registry::all_streams;
 use crate::streams::{FoundSubjects, StreamEvent};
 
 /// Maximum number of logs that a listing reads.

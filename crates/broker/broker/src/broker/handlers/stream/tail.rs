@@ -20,6 +20,7 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
+use crate::streams::gate::Access;
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::stream_name;
 use crate::streams::source::read_error;
@@ -81,17 +82,19 @@ impl ReadHandler<'_> {
         let Some(request_id) = request_id else { return };
         let Tail { number, mut stream, filter, mut from, known_partitions } = tail;
         let key = (conn, number);
-        {
+        let permit = {
             let mut state = self.broker.lock();
             state.tail_readers.end(cx, key, Reply::Done);
             if let StartPosition::Offsets(positions) = &mut from {
                 expand_promoted_positions(&state.catalog, &stream, positions);
             }
-        }
+            cx.permit(&state.catalog, &stream, Access::Replay(&filter))
+        };
+        let Ok(permit) = permit else { return cx.reject(reply_to, RequestError::PermissionDenied) };
         let StartPosition::Offsets(positions) = from else {
             let count = partition_count(&self.broker.lock().catalog, &stream);
             let log_readers: Vec<Option<PartitionReader>> =
-                (0..count).map(|number| self.broker.local_reader(&stream, number)).collect();
+                (0..count).map(|number| self.broker.local_reader(permit, number)).collect();
             if let Some(reply) = start_reply(number, &log_readers, &filter, &from) {
                 return cx.reply(reply_to, reply);
             }
@@ -103,7 +106,7 @@ impl ReadHandler<'_> {
             });
         };
         let log_reader = |position: PartitionOffset| {
-            Some((self.broker.local_reader(&stream, position.partition)?, position))
+            Some((self.broker.local_reader(permit, position.partition)?, position))
         };
         let Some(partitions) = positions.into_iter().map(log_reader).collect::<Option<Vec<_>>>()
         else {
@@ -223,9 +226,11 @@ impl BrokerHandle {
         };
         for (key, reader) in waiting {
             let permissions = self.permissions.get(&cx.shared.authorizer, key.0);
-            if let Err(denied_action) =
-                self.permission_handler().check_tail(&permissions, &reader.stream, &reader.filter)
-            {
+            if let Err(denied_action) = self.permission_handler().check_access(
+                &permissions,
+                &reader.stream,
+                Access::Replay(&reader.filter),
+            ) {
                 cx.deny(key.0, denied_action);
                 let denied = Reply::Error(RequestError::PermissionDenied);
                 self.broker.lock().tail_readers.end(cx, key, denied);

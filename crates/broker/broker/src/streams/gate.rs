@@ -1,0 +1,443 @@
+//! The gate between a client and the stored records of a stream or view (ADR 110).
+//!
+//! [`authorize`] decides by the client's permissions and by the [`Origin`] of the records. Only this
+//! module constructs a [`Permit`], and the functions that resolve a name to the log of a partition
+//! take the name from a permit.
+
+use broker_api::{CopyOrigin, Message, RequestError, StreamRef, StreamSource};
+use bytes::Bytes;
+use catalog::{Catalog, Stream};
+use model::filter::{Filter, WildcardScope};
+use model::record::Exchange;
+use model::render;
+use model::subject::Subject;
+use security::{Action, Decision, Permissions, ResourceKind};
+use storage::LogId;
+
+use super::registry::stream_name;
+use crate::auth::denies::{self, overlapping_deny};
+use crate::auth::permissions::{PermissionChecks, STREAM_ACTIONS, describe_permission, symbols};
+use crate::context::tables::{DEFAULT_STREAM, SPOOL};
+use crate::routing::target::{is_queue_stream, subject_of_stream};
+
+/// Maximum number of streams that the search for the origin of copies examines.
+const ORIGINS_MAX: usize = 4_096;
+
+/// The way in which records get into a stream. It decides which grants cover them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// They were published to their subjects, or are copies of such records.
+    Subject,
+    /// The bindings of a stream queue routed them. They were not published to their subject.
+    Binding,
+    /// A service or a coordinator wrote them, on behalf of many users.
+    Service,
+    /// Some are copies of records whose origin is a binding or a service.
+    Source,
+}
+
+impl Origin {
+    fn of(catalog: &Catalog, name: &[u8]) -> Self {
+        let sources_of = |name: &[u8]| {
+            let own = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref());
+            own.into_iter().flat_map(|own| &own.sources).filter(|source| source.is_local())
+        };
+        let mut next: Vec<&StreamSource> = sources_of(name).collect();
+        let mut visited = hashbrown::HashSet::new();
+        while let Some(StreamSource { stream, .. }) = next.pop() {
+            if Self::without_copies(catalog, stream) != Self::Subject || visited.len() > ORIGINS_MAX
+            {
+                return Self::Source;
+            }
+            if visited.insert(stream) {
+                next.extend(sources_of(stream));
+            }
+        }
+        Self::without_copies(catalog, name)
+    }
+
+    fn without_copies(catalog: &Catalog, name: &[u8]) -> Self {
+        match catalog.stream(name) {
+            _ if security::is_service_stream(name) => Self::Service,
+            Some(stream) if stream.internal && name != DEFAULT_STREAM => Self::Service,
+            Some(stream) if is_queue_stream(stream) => Self::Binding,
+            Some(_) | None => Self::Subject,
+        }
+    }
+}
+
+/// What a client does with the records of a stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Access<'a> {
+    /// An action on the whole stream. `Publish` appends under the subject of the stream.
+    Whole(Action),
+    /// A read of all records that match one of the filters, or of the whole stream if there is none.
+    Read(&'a [Filter]),
+    /// A read of the records that match a filter. The reader withholds those of denied subjects.
+    Replay(&'a Filter),
+    /// A search by subject. The reader returns only the subjects that the client can receive.
+    Browse,
+    /// A write that stores records under these subjects without publishing them.
+    Copy(CopyOrigin, &'a [&'a Subject]),
+}
+
+/// The proof that an access to a stream or view is allowed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permit<'a>(&'a StreamRef);
+
+impl<'a> Permit<'a> {
+    /// Returns the permit for work that another shard or an earlier step has authorized.
+    pub(crate) fn already_authorized(stream: &'a StreamRef) -> Self {
+        Self(stream)
+    }
+
+    pub(crate) fn stream(self) -> &'a StreamRef {
+        self.0
+    }
+}
+
+/// A denied access. It contains the missing permission, as text for the audit log.
+#[derive(Debug)]
+pub(crate) struct Denied(pub(crate) String);
+
+impl From<Denied> for RequestError {
+    fn from(_: Denied) -> Self {
+        Self::PermissionDenied
+    }
+}
+
+/// Decides an access. An unknown stream id passes, so that every client is told that it is unknown.
+pub(crate) fn authorize<'a>(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    stream: &'a StreamRef,
+    access: Access<'_>,
+) -> Result<Permit<'a>, Denied> {
+    let Some(name) = stream_name(catalog, stream) else { return Ok(Permit(stream)) };
+    let whole = |action| can_access_stream(catalog, permissions, action, name);
+    let part = |is_covered| can_read_part(catalog, permissions, name, is_covered);
+    let can_subscribe = |filter, whole| permissions.can_subscribe(&Exchange::SHARED, filter, whole);
+    let (action, is_allowed) = match access {
+        Access::Whole(action) => (action, whole(action)),
+        Access::Read(filters) => {
+            let is_denied =
+                |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
+            let is_allowed = whole(Action::Consume)
+                || (!filters.is_empty()
+                    && !filters.iter().any(is_denied)
+                    && part(filters.iter().all(|filter| can_subscribe(filter, true))));
+            (Action::Consume, is_allowed)
+        }
+        Access::Replay(filter) => {
+            denies::check_subscription(permissions, filter, None).map_err(Denied)?;
+            let is_covered = || {
+                can_subscribe(filter, false)
+                    || can_receive_all(permissions, name, catalog.stream(name), false)
+            };
+            (Action::Consume, whole(Action::Consume) || part(is_covered()))
+        }
+        Access::Browse => (Action::Consume, part(true)),
+        Access::Copy(origin, subjects) => {
+            for subject in subjects {
+                check_copy(permissions, catalog.stream(name), origin, subject)?;
+            }
+            // The creator of a source has altered the stream, and needs no further grant for it.
+            let is_allowed = match origin {
+                CopyOrigin::Client => whole(Action::Publish),
+                CopyOrigin::LocalSource | CopyOrigin::ExternalSource => {
+                    !permissions.denies(Action::Publish, ResourceKind::Stream, name)
+                        && !security::is_service_stream(name)
+                }
+            };
+            (Action::Publish, is_allowed)
+        }
+    };
+    match is_allowed {
+        true => Ok(Permit(stream)),
+        false => Err(Denied(describe_permission((action, ResourceKind::Stream, name)))),
+    }
+}
+
+/// Returns `true` if the permissions allow an action on the whole of a stream or view. It needs a
+/// grant for the stream, or for the subjects that the action reads or writes. A deny for either
+/// overrides it.
+pub(crate) fn can_access_stream(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+) -> bool {
+    use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
+    // A changelog shows the committed offsets of every group.
+    if action == Consume && !can_describe_all_groups(permissions) && is_changelog(catalog, name) {
+        return false;
+    }
+    if permissions.allows_all_streams(action) {
+        return true;
+    }
+    if let Some(view) = catalog.filter_view(name) {
+        return can_access_filter_view(catalog, permissions, action, view);
+    }
+    let stream = catalog.stream(name);
+    if is_denied_under_other_name(catalog, permissions, action, name)
+        || contents_deny(permissions, action, name, stream).is_some()
+    {
+        return false;
+    }
+    match (permissions.decide(action, ResourceKind::Stream, name), action) {
+        // The records reach the subscribers of the one subject that the stream captures.
+        (Decision::Allowed, Publish) => {
+            stream.and_then(Stream::single_subject).is_none_or(|subject| {
+                subject_of_stream(name, None).as_ref() == Some(&subject)
+                    || can_publish(permissions, &subject)
+            })
+        }
+        (Decision::Allowed, _) => true,
+        (Decision::Denied, _) | (Decision::NoMatch, Create | Delete | Alter | Purge) => false,
+        (Decision::NoMatch, Consume) => {
+            can_receive_all(permissions, name, stream, true)
+                && Origin::of(catalog, name) == Origin::Subject
+        }
+        (Decision::NoMatch, Publish) => {
+            let is_allowed = |subject: Subject| {
+                permissions.allows(Publish, ResourceKind::Subject, subject.as_bytes())
+            };
+            Origin::without_copies(catalog, name) == Origin::Subject
+                && stream.is_none_or(|stream| !stream.options.no_capture)
+                && subject_of_stream(name, stream).is_some_and(is_allowed)
+        }
+        (Decision::NoMatch, Describe) => STREAM_ACTIONS
+            .into_iter()
+            .any(|action| can_access_stream(catalog, permissions, action, name)),
+    }
+}
+
+/// Returns `true` if some records of a stream can be read. `is_covered` tells whether the client's
+/// grants for subjects cover them.
+fn can_read_part(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    name: &[u8],
+    is_covered: bool,
+) -> bool {
+    let is_view_denied = || {
+        catalog.stream(name).is_none()
+            && contents_deny(permissions, Action::Consume, name, None).is_some()
+    };
+    if catalog.filter_view(name).is_some()
+        || is_changelog(catalog, name)
+        || is_view_denied()
+        || is_denied_under_other_name(catalog, permissions, Action::Consume, name)
+    {
+        return false;
+    }
+    match permissions.decide(Action::Consume, ResourceKind::Stream, name) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => is_covered && Origin::of(catalog, name) == Origin::Subject,
+    }
+}
+
+/// Returns `true` if a grant allows publishing to a subject, or to the topic with the same name.
+pub(crate) fn can_publish(permissions: &Permissions, subject: &Subject) -> bool {
+    let allows_topic =
+        |topic: Bytes| permissions.allows(Action::Publish, ResourceKind::Stream, &topic);
+    match permissions.decide(Action::Publish, ResourceKind::Subject, subject.as_bytes()) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => {
+            permissions.allows_all(Action::Publish, ResourceKind::Stream)
+                || render::stream_name::to_bytes(subject).is_ok_and(allows_topic)
+        }
+    }
+}
+
+/// Checks one copy. Readers take it for a message to its subject, so it needs the permission to
+/// publish there. A record of this server is exempt, unless sessions would receive it again.
+fn check_copy(
+    permissions: &Permissions,
+    target: Option<&Stream>,
+    origin: CopyOrigin,
+    subject: &Subject,
+) -> Result<(), Denied> {
+    let required = (Action::Publish, ResourceKind::Subject, subject.as_bytes());
+    let is_captured =
+        || target.is_some_and(|stream| stream.filters.iter().any(|own| own.matches(subject)));
+    if can_publish(permissions, subject) {
+        Ok(())
+    } else if origin == CopyOrigin::LocalSource && !is_captured() {
+        denies::check_name(permissions, required).map_err(Denied)
+    } else {
+        Err(Denied(describe_permission(required)))
+    }
+}
+
+/// Returns `true` if a session must not receive the copies in a log, because a grant denies one of
+/// their origins.
+pub(crate) fn denies_copies(catalog: &Catalog, permissions: &Permissions, log: LogId) -> bool {
+    let has_log =
+        |stream: &&Stream| stream.options.sources.is_some() && stream.logs.contains(&log.0);
+    has_read_deny(permissions)
+        && catalog
+            .streams()
+            .find(has_log)
+            .is_some_and(|stream| is_denied_as_copy(catalog, permissions, &stream.name))
+}
+
+/// Returns `true` if a source has copied a message into its stream.
+pub(crate) fn is_copy(message: &Message) -> bool {
+    message.record.headers.iter().any(|header| header.name == broker_api::SOURCE_HEADER)
+}
+
+fn has_read_deny(permissions: &Permissions) -> bool {
+    let kinds = [ResourceKind::Subject, ResourceKind::Stream];
+    kinds.into_iter().any(|kind| permissions.has_deny(Action::Consume, kind))
+}
+
+/// Returns `true` if the named stream is the changelog of a coordinator.
+fn is_changelog(catalog: &Catalog, name: &[u8]) -> bool {
+    name != DEFAULT_STREAM
+        && name != SPOOL
+        && catalog.stream(name).is_some_and(|stream| stream.internal)
+}
+
+/// Returns `true` if every group can be described, which consuming it implies.
+fn can_describe_all_groups(permissions: &Permissions) -> bool {
+    permissions.allows_all(Action::Describe, ResourceKind::Group)
+        || (permissions.allows_all(Action::Consume, ResourceKind::Group)
+            && !permissions.has_deny(Action::Describe, ResourceKind::Group))
+}
+
+/// Returns `true` if the permissions allow an action on a filter view. Reading needs a grant for the
+/// view or for all its subjects, and no deny for any of these or for a stream that stores them.
+fn can_access_filter_view(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    view: &Stream,
+) -> bool {
+    let [filter] = &view.filters[..] else { return false };
+    let is_source_denied = || {
+        let sources =
+            catalog.streams_overlapping(filter).into_iter().map(|stream| &stream.name[..]);
+        let is_denied = |name| {
+            permissions.denies(action, ResourceKind::Stream, name)
+                || is_denied_as_copy(catalog, permissions, name)
+        };
+        sources.chain([DEFAULT_STREAM]).any(is_denied)
+    };
+    match (permissions.decide(action, ResourceKind::Stream, &view.name), action) {
+        (Decision::Denied, _) => false,
+        (decision, Action::Consume) => {
+            (decision == Decision::Allowed
+                || permissions.can_subscribe(&Exchange::SHARED, filter, true))
+                && overlapping_deny(permissions, action, filter).is_none()
+                && !(has_read_deny(permissions) && is_source_denied())
+        }
+        (Decision::Allowed, _) => true,
+        // Each record is authorized again when it is published to its subject.
+        (Decision::NoMatch, Action::Publish) => {
+            permissions.allows_some_subject(action, &symbols(filter))
+        }
+        (Decision::NoMatch, Action::Describe) => STREAM_ACTIONS
+            .into_iter()
+            .any(|action| can_access_filter_view(catalog, permissions, action, view)),
+        (Decision::NoMatch, Action::Create | Action::Delete | Action::Alter | Action::Purge) => {
+            false
+        }
+    }
+}
+
+/// Returns `true` if an action on the default stream is denied, and the named view or promoted
+/// stream has records there, or if consuming the originals of the named stream's copies is denied.
+pub(crate) fn is_denied_under_other_name(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+) -> bool {
+    if action == Action::Consume && is_denied_as_copy(catalog, permissions, name) {
+        return true;
+    }
+    if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
+        return false;
+    }
+    // A promoted stream appends only to its own logs.
+    let predecessor = || catalog.stream(name)?.predecessor.filter(|_| action != Action::Publish);
+    let log = catalog.view(name).map(|view| view.log).or_else(|| Some(predecessor()?.log));
+    log.zip(catalog.stream(DEFAULT_STREAM))
+        .is_some_and(|(log, default)| default.logs.contains(&log))
+}
+
+/// Returns `true` if a grant denies consuming an origin of the named stream, or the original
+/// subject of a record that was copied under another one.
+fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
+    if !has_read_deny(permissions) {
+        return false;
+    }
+    let Some(own) = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref()) else {
+        return false;
+    };
+    let is_denied = |source: &StreamSource| {
+        source.is_local()
+            && permissions.denies(Action::Consume, ResourceKind::Stream, &source.stream)
+    };
+    let overlaps_deny = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
+    own.sources.iter().any(is_denied) || own.renamed_filters.iter().any(overlaps_deny)
+}
+
+/// Returns `true` if all subjects of a stream can be subscribed to. Without `whole`, denied subjects
+/// are tolerated.
+fn can_receive_all(
+    permissions: &Permissions,
+    name: &[u8],
+    stream: Option<&Stream>,
+    whole: bool,
+) -> bool {
+    let allowed = |filter: &Filter| permissions.can_subscribe(&Exchange::SHARED, filter, whole);
+    let captured = match stream {
+        // The default stream can contain any subject.
+        Some(stream) if stream.filters.is_empty() => {
+            return allowed(&Filter::everything(WildcardScope::All));
+        }
+        Some(stream) => &stream.filters[..],
+        None => &[],
+    };
+    // The stream also contains the subject that producers write by its name, even if its
+    // filters do not capture that subject.
+    let Some(written) = subject_of_stream(name, stream) else { return false };
+    let former = stream.iter().flat_map(|stream| stream.uncaptured_filters());
+    captured.iter().chain(former).all(allowed)
+        && (captured.iter().any(|filter| filter.matches(&written))
+            || allowed(&Filter::literal(&written)))
+}
+
+/// Describes a grant that denies an action on the subjects of the named stream, or of the named view
+/// if `stream` is `None`.
+pub(crate) fn contents_deny(
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+    stream: Option<&Stream>,
+) -> Option<String> {
+    use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
+    if !permissions.has_deny(action, ResourceKind::Subject) {
+        return None;
+    }
+    let deny = |filter: &Filter| overlapping_deny(permissions, action, filter);
+    let written = || deny(&Filter::literal(&subject_of_stream(name, stream)?));
+    match (action, stream) {
+        // A stream stays visible if only some of its views are hidden.
+        (Create | Describe, Some(_)) => None,
+        (Publish, _) | (Create | Describe | Consume | Purge | Delete | Alter, None) => written(),
+        // The default stream can contain any subject.
+        (Consume | Purge | Delete | Alter, Some(stream))
+            if stream.filters.is_empty() && stream.options.copied_filters.is_empty() =>
+        {
+            deny(&Filter::everything(WildcardScope::All))
+        }
+        (Consume | Purge | Delete | Alter, Some(stream)) => {
+            stream.filters.iter().chain(stream.uncaptured_filters()).find_map(deny).or_else(written)
+        }
+    }
+}

@@ -1,0 +1,167 @@
+"""The subject browser, restores, sources and dead-letter routes give a user no access that its grants lack (ADR 110)."""
+
+import json
+import subprocess
+
+import pika
+import pytest
+
+from harness.api import Api
+from harness.probes import set_password
+from harness.servers import ADMIN_PASSWORD, start_with_admin
+from harness.waiting import wait_until
+from test_jetstream import JetStream
+from test_jetstream_data import cli
+
+OWNER = ("allow all stream own*", "allow consume subject door/**")
+
+
+class Site:
+    """A server with an administrator and the user eve."""
+
+    def __init__(self, server):
+        self.server, self.admin = server, Api(server, "admin", ADMIN_PASSWORD)
+        self.grant()
+        set_password(server, ADMIN_PASSWORD, "eve", ADMIN_PASSWORD)
+        self.eve = Api(server, "eve", ADMIN_PASSWORD)
+
+    def grant(self, *grants):
+        assert self.admin.request("PUT", "users/eve", {"grants": list(grants)})[0] < 300
+
+    def jetstream(self, user):
+        return JetStream(self.server, **{"user": user, "pass": ADMIN_PASSWORD})
+
+    def channel(self, user):
+        login = pika.PlainCredentials(user, ADMIN_PASSWORD)
+        channel = pika.BlockingConnection(pika.ConnectionParameters(*self.server.address("amqp"), "/", login)).channel()
+        channel.confirm_delivery()
+        return channel
+
+
+@pytest.fixture
+def site(tmp_path):
+    server = start_with_admin(tmp_path)
+    yield Site(server)
+    server.close()
+
+
+def test_subject_browser_shows_only_records_that_were_published_to_their_subjects(site):
+    js, channel = site.jetstream("admin"), site.channel("admin")
+    js.publish("$mq9.AI.MAILBOX.CREATE", b'{"name": "boss"}')
+    js.publish("$mq9.AI.MSG.SEND.boss", b"the-mail")
+    for name in ("payroll", "open"):
+        js.create(name)
+        js.publish(f"{name}.ada", f"the-{name}".encode())
+    source = {"name": "payroll", "subject_transforms": [{"src": "payroll.>", "dest": "archive.>"}]}
+    js.ok("STREAM.CREATE.archive", {"name": "archive", "sources": [source]})
+    channel.queue_declare("jobs", durable=True, arguments={"x-queue-type": "stream"})
+    channel.basic_publish("", "jobs", b"the-job")
+    js.ok("STREAM.CREATE.copy", {"name": "copy", "mirror": {"name": "jobs"}})
+    wait_until(lambda: js.span("archive")[0] == js.span("copy")[0] == 1, "the copies")
+    site.grant("allow consume subject **", "deny consume subject payroll/**")
+
+    def shown(api):
+        subjects = ("$mq9/mail/0/normal", "$mq9/mail/1/normal", "archive/ada", "jobs", "open/ada")
+        paths = [f"subject/records?subject={subject}" for subject in subjects] + ["subject-tree"]
+        text = json.dumps([api.get(path) for path in paths])
+        return {word for word in ("mail", "payroll", "job", "open") if f"the-{word}" in text}
+
+    assert shown(site.admin) == {"mail", "payroll", "job", "open"}
+    assert shown(site.eve) == {"open"}
+
+
+def test_restore_needs_the_permission_to_publish_its_subjects(site, tmp_path):
+    def run(user, *arguments):
+        cli(site.server, "--user", user, "--password", ADMIN_PASSWORD, "stream", *arguments, "--no-progress")
+
+    js = site.jetstream("admin")
+    js.ok("STREAM.CREATE.own", {"name": "own", "subjects": ["door.>"]})
+    js.publish("door.open", b"now")
+    run("admin", "backup", "own", tmp_path / "backup")
+    js.ok("STREAM.DELETE.own")
+    for grants in (["allow publish subject **", "deny publish subject door/**"], []):
+        site.grant(*OWNER, *grants)
+        with pytest.raises((AssertionError, subprocess.CalledProcessError)):
+            run("eve", "restore", tmp_path / "backup")
+        wait_until(lambda: "error" in js.call("STREAM.INFO.own"), "the deletion of the stream")
+    site.grant(*OWNER, "allow publish subject door/**")
+    run("eve", "restore", tmp_path / "backup")
+    assert js.span("own")[0] == 1
+
+
+def test_mirror_of_a_reader_waits_while_its_creator_is_denied(site):
+    js = site.jetstream("admin")
+    js.create("door")
+    js.publish("door.open", b"1")
+    site.grant(*OWNER)
+    site.jetstream("eve").ok("STREAM.CREATE.own", {"name": "own", "mirror": {"name": "door"}})
+    wait_until(lambda: js.span("own")[0] == 1, "the first copy")
+    site.grant(*OWNER, "deny publish subject door/**")
+    js.publish("door.open", b"2")
+    wait_until(lambda: "error" in js.ok("STREAM.INFO.own")["mirror"], "the error")
+    assert js.span("own")[0] == 1
+    site.grant(*OWNER)
+    wait_until(lambda: js.span("own")[0] == 2, "the second copy")
+
+
+def test_external_source_cannot_forge_records(site):
+    """The user answers the requests of its own source."""
+    grants = (*OWNER, "allow all subject fake/**", "allow all subject $JS/**", "allow all subject $JSC/**")
+    site.grant(*grants)
+    js, origin = site.jetstream("eve"), site.jetstream("eve").raw
+    origin.send(b"SUB fake.api.> 99\r\n")
+    origin.ping()
+    source = {"name": "S", "external": {"api": "fake.api", "deliver": "fake.out"}}
+    js.ok("STREAM.CREATE.own", {"name": "own", "sources": [source]})
+    info = {"created": "1", "state": {"last_seq": 1}, "config": {"retention": "limits"}}
+    info = json.dumps(info | {"delivered": {"consumer_seq": 0}, "num_pending": 1}).encode()
+
+    def deliver():
+        is_created = False
+        while True:
+            subject, _, reply, *_ = origin.message()
+            if b"MSG.NEXT" not in subject:
+                origin.send(b"PUB %s %d\r\n%s\r\n" % (reply, len(info), info))
+                is_created |= b"CREATE" in subject
+            elif is_created:
+                return origin.send(b"PUB %s $JS.ACK.S.c.1.1.1.5.0@door.open 3\r\nnow\r\n" % reply)
+
+    deliver()
+    wait_until(lambda: "store the records" in str(js.ok("STREAM.INFO.own")["sources"]), "the denial")
+    assert js.span("own")[0] == 0
+    site.grant(*grants, "allow publish subject door/**")
+    deliver()
+    wait_until(lambda: js.span("own")[0] == 1, "the permitted copy")
+
+
+def test_only_the_creator_of_a_dead_letter_route_must_read_its_queue(site):
+    site.grant("allow create,publish queue jobs", "allow all exchange mine")
+    arguments = {"x-dead-letter-exchange": "mine", "x-message-ttl": 0}
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="403"):
+        site.channel("eve").queue_declare("jobs", arguments=arguments)
+    for user in ("admin", "eve"):
+        site.channel(user).queue_declare("jobs", arguments=arguments)
+
+
+def test_policy_routes_dead_letters_with_the_permissions_of_its_author(site):
+    def put(pattern):
+        definition = {"dead-letter-exchange": "mine", "message-ttl": 0}
+        return site.eve.request("PUT", "policies/user/p", {"pattern": pattern, "definition": definition})[0]
+
+    grants = ("allow alter admin policies", "allow consume queue jobs**", "allow all exchange mine")
+    site.grant(*grants)
+    assert [put(pattern) for pattern in ("", "^payroll", "^jobs|payroll", "^jobs?", "^jobs")] == [403] * 4 + [200]
+    channel = site.channel("admin")
+    channel.exchange_declare("mine", "fanout", durable=True)
+    for queue in ("jobs1", "jobs2", "mine"):
+        channel.queue_declare(queue, durable=True)
+    channel.queue_bind("mine", "mine")
+    site.grant(*grants, "deny consume queue jobs1")
+    for restarts in (False, True):
+        if restarts:
+            site.server.kill_and_restart()
+            channel = site.channel("admin")
+        for queue in ("jobs1", "jobs2"):
+            channel.basic_publish("", queue, queue.encode())
+        assert wait_until(lambda c=channel: c.basic_get("mine", auto_ack=True)[2], "a dead letter") == b"jobs2"
+        assert channel.basic_get("mine")[2] is None
