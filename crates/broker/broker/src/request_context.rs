@@ -161,17 +161,18 @@ impl RequestContext<'_> {
         });
     }
 
-    /// Like [`Self::reply_after_catalog_change`], for a change that gives `log` a byte limit. The
-    /// reply waits until the limit applies to the existing records.
-    pub(crate) fn reply_after_new_byte_limit(
+    /// Like [`Self::reply_after_catalog_change`], for a change that gives `logs` a limit. The reply
+    /// waits until it applies to the existing records. Other shards apply it with their next sweep.
+    pub(crate) fn reply_after_new_limit(
         &self,
         ops: Vec<Op>,
-        log: LogId,
+        logs: &[u64],
         reply_to: ReplyTo,
         reply: Reply,
     ) {
+        let logs = logs.iter().map(|log| LogId(*log)).filter(|log| self.is_local(*log)).collect();
         self.write_then(Some(CrossScopeWrite::Catalog), ops, reply_to, move || {
-            Measurement::start(vec![log], Some((reply_to, reply))).into()
+            Measurement::start(logs, Some((reply_to, reply))).into()
         });
     }
 

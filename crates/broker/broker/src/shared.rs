@@ -37,6 +37,7 @@ use crate::sharding::relay::progress::ForwardProgress;
 use crate::sharding::shards::message::Scope;
 use crate::sharding::shards::placement::CatalogChange;
 use crate::sharding::shards::{HAS_SHARDS, Shards};
+use crate::streams::StreamEvent;
 use crate::streams::source::PartitionSource;
 
 /// Converts the result of a write to an event.
@@ -173,7 +174,10 @@ impl SharedState {
                 return events.post(worker, BrokerEvent(then(result)));
             }
             let event = BrokerEvent(then(result));
-            if matches!(event.0, EventKind::Reply { .. }) {
+            if matches!(
+                event.0,
+                EventKind::Reply { .. } | EventKind::Stream(StreamEvent::Measure(_))
+            ) {
                 return shard_channels.commit(
                     scope,
                     change,

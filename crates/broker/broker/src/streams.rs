@@ -20,7 +20,6 @@ pub(crate) mod schedules;
 pub(crate) mod single_records;
 pub(crate) mod source;
 pub(crate) mod sources;
-pub(crate) mod subject_limit;
 pub(crate) mod subject_reader;
 pub(crate) mod tail;
 pub(crate) mod transactions;

@@ -148,7 +148,8 @@ fn write_processing(options: &StreamOptions) -> Bytes {
         options.compress,
         headers_only,
         options.allow_schedules,
-        options.has_uncounted,
+        // Earlier versions used this flag.
+        false,
     ]);
     // The destination of a transform is never empty.
     for transform in [options.transform.as_ref(), republish.map(|rule| &rule.transform)] {
@@ -163,9 +164,7 @@ fn write_processing(options: &StreamOptions) -> Bytes {
 
 fn read_processing(bytes: Bytes, options: &mut StreamOptions) -> Result<(), DecodeError> {
     let mut row = Reader::new(bytes)?;
-    let [no_capture, counter, compress, headers_only, allow_schedules, has_uncounted] =
-        row.flags()?;
-    options.has_uncounted = has_uncounted;
+    let [no_capture, counter, compress, headers_only, allow_schedules, _] = row.flags()?;
     options.allow_schedules = allow_schedules;
     (options.no_capture, options.counter, options.compress) = (no_capture, counter, compress);
     options.transform = read_transform(&mut row)?;

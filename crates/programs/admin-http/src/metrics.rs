@@ -478,6 +478,11 @@ fn storage(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     out.gauge("storage_full", "1 while the disk is full.", stats.health == Health::Full)?;
     let help = "1 if storage is read-only after a failed write or fsync.";
     out.gauge("storage_poisoned", help, stats.is_poisoned())?;
+    let help = "Records that retention or a limit has removed from streams.";
+    let mut family = out.counters("storage_removed_records_total", help)?;
+    for (reason, count) in stats.removals.entries() {
+        family.sample(&[("reason", reason)], count)?;
+    }
     for metric in &stats.metrics {
         let name = format!("storage_{}", metric.name);
         if name.ends_with("_total") {

@@ -77,6 +77,7 @@ impl LocalStorage {
 #[cfg(feature = "standard")]
 fn add_stats(mut sum: EngineStats, other: EngineStats) -> EngineStats {
     sum.commits += other.commits;
+    sum.removals = sum.removals.plus(other.removals);
     sum.syncs += other.syncs;
     sum.written_bytes += other.written_bytes;
     sum.padding_bytes += other.padding_bytes;

@@ -17,8 +17,7 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// Maximum number of records per partition.
     pub max_records: Option<u64>,
-    /// Maximum number of records per subject, from 1 to [`PER_SUBJECT_MAX`]. A limit above 64 is
-    /// applied shortly after each write instead of with it.
+    /// Maximum number of records per subject, from 1 to [`PER_SUBJECT_MAX`].
     pub max_per_subject: Option<u32>,
     /// If `true`, appends beyond `max_bytes` or `max_records` are rejected. Otherwise the oldest
     /// records are discarded.

@@ -70,9 +70,6 @@ pub struct StreamOptions {
     pub counter: bool,
     /// If `true`, the batches that the broker builds are compressed with Snappy.
     pub compress: bool,
-    /// `true` if the stream had records when its limit per subject was set or lowered. The broker
-    /// maintains this value.
-    pub has_uncounted: bool,
     /// Settings of the protocol that has created the stream. The broker only stores them.
     pub metadata: Bytes,
 }

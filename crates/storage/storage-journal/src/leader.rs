@@ -91,6 +91,7 @@ struct ProposedGroup {
     results: Vec<(WriteResult, CommitCallback)>,
     /// The queue capacity and the number of requests that the group releases.
     totals: FinishedWrites,
+    removals: storage::RemovalCounts,
     since: Option<Instant>,
 }
 
@@ -258,8 +259,9 @@ impl Leader {
         let results = writes.into_iter().map(plan).collect();
         let (plan, pending) = planner.finish_with_pending();
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
-        let sequence = previous.sequence;
-        (ProposedGroup { sequence, steps: None, results, totals, since }, plan.steps, pending)
+        let (sequence, removals) = (previous.sequence, plan.removals);
+        let group = ProposedGroup { sequence, steps: None, results, totals, removals, since };
+        (group, plan.steps, pending)
     }
 
     /// Takes the steps of a group that this leader has proposed, so that nobody has to decode them.
@@ -289,7 +291,10 @@ impl Leader {
 
     /// Calls the callbacks of a group, and lets the next group be planned.
     fn finish(&self, group: ProposedGroup, error: Option<&SubmitError>) {
-        let ProposedGroup { results, totals, since, .. } = group;
+        let ProposedGroup { results, totals, removals, since, .. } = group;
+        if error.is_none() {
+            self.read_state.counters.removals.add(removals);
+        }
         // Read this first, because a client may submit again before the last callback runs.
         let waiting = self.status.waiting.load(Ordering::Relaxed);
         for (planned, done) in results {

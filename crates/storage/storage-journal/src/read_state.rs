@@ -97,6 +97,7 @@ impl Signal {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) commits: AtomicU64,
+    pub(crate) removals: storage::RemovalCounters,
     pub(crate) syncs: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) padding_bytes: AtomicU64,
@@ -130,6 +131,7 @@ impl Counters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         EngineStats {
             commits: read(&self.commits),
+            removals: self.removals.read(),
             syncs: read(&self.syncs),
             written_bytes: read(&self.written_bytes),
             padding_bytes: read(&self.padding_bytes),

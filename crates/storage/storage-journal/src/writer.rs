@@ -295,12 +295,14 @@ impl WalWriter {
             in_flight.results.push((planned, done));
             if index + 1 == batch.controls {
                 control_steps = planner.steps();
+                in_flight.control_removals = planner.removals();
             }
         }
         let (plan, pending_state) = planner.finish_with_pending();
         // A rejection reveals state, so that state must be durable before the reply is sent.
         in_flight.sync = plan.sync || rejected;
         in_flight.pending_state = Some(pending_state);
+        in_flight.removals = plan.removals;
         let mut steps = plan.steps;
         let data = steps.split_off(control_steps.min(steps.len()));
         (in_flight, vec![steps, data])
@@ -339,6 +341,7 @@ impl WalWriter {
         in_flight.framed.truncate(framed);
         // The next group must not be planned on top of the rejected writes.
         in_flight.pending_state = None;
+        in_flight.removals = in_flight.control_removals;
         for (result, _) in in_flight.results.iter_mut().skip(in_flight.controls) {
             if result.is_ok() {
                 *result = Err(SubmitError::Full);
@@ -534,6 +537,7 @@ impl WalWriter {
         if let Some(placed) = in_flight.placed {
             self.apply(&framed, placed, &mut in_flight.group);
         }
+        self.read_state.counters.removals.add(in_flight.removals);
         self.complete(in_flight, &Ok(()));
     }
 

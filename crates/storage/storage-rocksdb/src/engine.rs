@@ -195,6 +195,7 @@ impl Engine for RocksDbEngine {
         let memory = memory_metric(self.shared.state().memory_bytes());
         EngineStats {
             commits: load(&counters.commits),
+            removals: counters.removals.read(),
             syncs: load(&counters.syncs),
             written_bytes: load(&counters.written_bytes),
             disk_bytes: load(&counters.disk_bytes),

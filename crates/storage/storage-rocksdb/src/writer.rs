@@ -57,6 +57,7 @@ impl Shared {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) commits: AtomicU64,
+    pub(crate) removals: storage::RemovalCounters,
     pub(crate) syncs: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) disk_bytes: AtomicU64,
@@ -167,7 +168,7 @@ impl Writer {
         }
         if !self.is_poisoned() {
             let steps = shared.state().end_leases().into_iter().map(PlanStep::Mutation).collect();
-            let ended = self.store(&Plan { steps, sync: false });
+            let ended = self.store(&Plan { steps, ..Plan::default() });
             if let Err(error) = ended.and_then(|()| self.checkpoint(true)) {
                 self.poison(&error);
             }
@@ -253,6 +254,7 @@ impl Writer {
             self.write(batch, true)?;
         }
         self.shared.counters.commits.fetch_add(1, Ordering::Relaxed);
+        self.shared.counters.removals.add(plan.removals);
         let (mut state, mut locations) = (self.shared.state_mut(), locations.into_iter());
         state.begin(lsn);
         for step in &plan.steps {

@@ -22,6 +22,7 @@ use model::subject::Subject;
 
 use crate::conditions::{AppendRules, FailedCondition};
 use crate::ranges;
+use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::SizeRun;
 use crate::transaction::{BatchKind, Isolation, ProducerStatus};
 
@@ -80,13 +81,25 @@ pub enum Op {
         policy: RetentionPolicy,
     },
     /// Completes the sizes of a log that [lacks some](Bounds::lacks_sizes), and applies its byte
-    /// limit. [`measure`](crate::measure()) builds the operation.
+    /// limit, or else replaces [unknown ones](Bounds::unmeasured_from).
+    /// [`measure`](crate::measure()) builds the operation.
     SetSizes {
         /// The log.
         log: LogId,
         /// Ascending sizes. The engine estimates those of the other records.
         runs: Vec<SizeRun>,
     },
+    /// Makes older records count toward the limit per subject, and expires those beyond it.
+    /// [`measure`](crate::measure()) builds the operation.
+    CountSubjects {
+        /// The log.
+        log: LogId,
+        /// The records. They are ignored unless they end at [`Bounds::uncounted_end`].
+        older: SubjectOffsets,
+    },
+    /// Changes nothing. The records that the following trims and deletes of the write expire count
+    /// in [`EngineStats::removals`]. The ranges of these deletes must be ascending.
+    CountRemovals(RemovalReason),
     /// Deletes a log with its records and cursors. Records that queues reference stay pinned.
     DropLog(LogId),
     /// Appends records.
@@ -181,6 +194,22 @@ pub enum Op {
     UseReserve,
 }
 
+/// The records in a range of a log, by subject.
+#[derive(Clone, Debug)]
+pub struct SubjectOffsets {
+    /// The range.
+    pub range: Range<Offset>,
+    /// Each subject once, with its ascending offsets.
+    pub subjects: Vec<(Subject, Vec<Offset>)>,
+}
+
+impl SubjectOffsets {
+    /// Returns the approximate encoded size in bytes.
+    pub fn bytes(&self) -> usize {
+        self.subjects.iter().map(|(name, all)| 8 + name.as_bytes().len() + 8 * all.len()).sum()
+    }
+}
+
 /// An append of records to one log.
 #[derive(Clone, Debug)]
 pub struct Append {
@@ -220,8 +249,8 @@ pub struct RetentionPolicy {
     /// Maximum total [size](crate::sizes) of the visible records in bytes. The limit removes a
     /// client's batch only as a whole, and never removes the newest record.
     pub max_bytes: Option<u64>,
-    /// Maximum number of visible records per subject, from 1 to [`PER_SUBJECT_MAX`]. Only records
-    /// appended after the limit was set or lowered are counted.
+    /// Maximum number of visible records per subject, at least 1. The records from before the limit
+    /// was set or lowered need [`Op::CountSubjects`].
     pub max_per_subject: Option<u32>,
     /// The behavior when `max_records` or `max_bytes` is exceeded.
     pub discard: DiscardPolicy,
@@ -248,9 +277,6 @@ impl RetentionPolicy {
         }
     }
 }
-
-/// The highest allowed value of [`RetentionPolicy::max_per_subject`].
-pub const PER_SUBJECT_MAX: u32 = 1_024;
 
 /// The behavior of a log at its record or byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -493,10 +519,23 @@ pub struct Bounds {
     /// `true` if the log has records from before its byte limit, so it needs [`Op::SetSizes`]. Until
     /// then `bytes` is approximate, and only the newer records can cause a removal.
     pub lacks_sizes: bool,
+    /// The first record whose average size a delete has made unknown. Such records count no bytes
+    /// until [`Op::SetSizes`] includes them.
+    pub unmeasured_from: Option<Offset>,
+    /// The end of the records that do not count toward the limit per subject yet. While there are
+    /// any, the limits on records and bytes remove nothing.
+    pub uncounted_end: Option<Offset>,
     /// The space that the log's batches occupy in bytes, including the expired records in them.
     pub stored_bytes: u64,
     /// The approximate size of the expired but pinned batches in bytes.
     pub pinned_bytes: u64,
+}
+
+impl Bounds {
+    /// Returns `true` if a limit of the log needs [`measure`](crate::measure()).
+    pub fn needs_measurement(&self) -> bool {
+        self.lacks_sizes || self.unmeasured_from.or(self.uncounted_end).is_some()
+    }
 }
 
 /// A batch as stored.
@@ -604,6 +643,8 @@ pub struct EngineStats {
     pub disk_bytes: u64,
     /// Bytes waiting to be written.
     pub pending_bytes: u64,
+    /// The records that retention has removed. In a cluster, only the leader counts them.
+    pub removals: RemovalCounts,
     /// The engine's ability to accept writes.
     pub health: Health,
     /// Engine-specific counters and gauges.

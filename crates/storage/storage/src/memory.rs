@@ -20,6 +20,7 @@ use crate::engine::{
 };
 
 use crate::namespace::tenant_of_log;
+use crate::removals::RemovalCounts;
 use crate::state::planner::{PlanStep, Planner};
 use crate::state::query::{BatchSource, FetchError, Query, Search};
 use crate::state::{DeletedOffsets, Extent, LocatedBatch, State, memory_metric};
@@ -89,6 +90,7 @@ impl Drop for ChargedBatch {
 struct Committer {
     closed: bool,
     commits: u64,
+    removals: RemovalCounts,
 }
 
 impl Default for MemoryEngine {
@@ -143,6 +145,7 @@ impl Engine for MemoryEngine {
         };
         if committed.is_ok() {
             committer.commits += 1;
+            committer.removals = committer.removals.plus(plan.removals);
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
             state.begin(committer.commits);
             for step in &plan.steps {
@@ -270,9 +273,15 @@ impl Engine for MemoryEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let commits = self.committer.lock().unwrap_or_else(PoisonError::into_inner).commits;
+        let Committer { commits, removals, .. } =
+            *self.committer.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = self.state().memory_bytes();
-        EngineStats { commits, metrics: vec![memory_metric(bytes)], ..EngineStats::default() }
+        EngineStats {
+            commits,
+            removals,
+            metrics: vec![memory_metric(bytes)],
+            ..EngineStats::default()
+        }
     }
 
     fn index_memory(&self, tenant: u32) -> IndexMemory {

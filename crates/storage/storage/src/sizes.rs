@@ -4,8 +4,9 @@
 //! the WAL and in checkpoints. All fields are varints:
 //!
 //! ```text
-//! [bytes << 1]                                    one record that follows the previous run
-//! [bytes << 1 | 1][gap][count << 1 | is_batch]    any other run
+//! [bytes << 1]                                       one record that follows the previous run
+//! [bytes << 1 | 1][gap][0][count << 1 | is_batch]    a run with an average size
+//! [bytes << 1 | 1][gap][count << 1 | is_batch]       any other run
 //! ```
 
 use std::ops::Range;
@@ -31,17 +32,41 @@ pub struct SizeRun {
     pub bytes: u64,
     /// `true` if the byte limit removes the records only together.
     pub is_batch: bool,
+    /// `true` if the sizes of the records can differ from their shares.
+    pub is_average: bool,
 }
 
 impl SizeRun {
     /// Returns the run of a single record.
     pub(crate) fn record(offset: u64, tail: &[u8]) -> Self {
-        Self { base: offset, count: 1, bytes: record_size(tail), is_batch: false }
+        Self {
+            base: offset,
+            count: 1,
+            bytes: record_size(tail),
+            is_batch: false,
+            is_average: false,
+        }
     }
 
     /// Returns the run of a client's batch.
     pub(crate) fn batch(base: u64, count: u32, bytes: &[u8]) -> Self {
-        Self { base, count: count.into(), bytes: bytes.len() as u64, is_batch: count > 1 }
+        Self {
+            base,
+            count: count.into(),
+            bytes: bytes.len() as u64,
+            is_batch: count > 1,
+            is_average: false,
+        }
+    }
+
+    /// Returns the run for a part of which only the average with other records is known. Its records
+    /// count no bytes until they are measured.
+    pub(crate) fn to_unknown(self) -> Self {
+        Self { bytes: 0, is_average: true, ..self }
+    }
+
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.is_average && self.bytes == 0
     }
 
     pub(crate) fn end(&self) -> u64 {
@@ -78,7 +103,9 @@ impl SizeRun {
     /// Returns `true` if both runs consist of single records of one size.
     fn has_sizes_of(&self, other: &Self) -> bool {
         let size = if other.count == 1 { other.bytes } else { other.bytes / other.count };
-        let is_even = |run: &Self| !run.is_batch && size.checked_mul(run.count) == Some(run.bytes);
+        let is_even = |run: &Self| {
+            !run.is_batch && !run.is_average && size.checked_mul(run.count) == Some(run.bytes)
+        };
         is_even(self) && is_even(other)
     }
 }
@@ -86,8 +113,10 @@ impl SizeRun {
 /// Appends a run to a list. It joins an adjacent run if that changes no size, or if both together
 /// are smaller than `joined_bytes`.
 pub(crate) fn push(runs: &mut Vec<SizeRun>, run: SizeRun, joined_bytes: u64) {
-    match runs.last_mut().filter(|last| last.end() == run.base) {
+    let last = runs.last_mut().filter(|last| last.is_unknown() == run.is_unknown());
+    match last.filter(|last| last.end() == run.base) {
         Some(last) if last.bytes + run.bytes < joined_bytes || last.has_sizes_of(&run) => {
+            last.is_average = joined_bytes > 0 && !last.has_sizes_of(&run);
             last.count += run.count;
             last.bytes += run.bytes;
             last.is_batch |= run.is_batch;
@@ -106,10 +135,11 @@ pub(crate) fn within(runs: &[SizeRun], range: Range<u64>) -> impl Iterator<Item 
 pub fn encode(out: &mut Vec<u8>, runs: &[SizeRun]) {
     let mut end = 0;
     for run in runs {
-        let is_long = run.base != end || run.count != 1;
+        let is_long = run.base != end || run.count != 1 || run.is_average;
         put_varint(out, run.bytes << 1 | u64::from(is_long));
         if is_long {
             put_varint(out, run.base - end);
+            out.extend(run.is_average.then_some(0));
             put_varint(out, run.count << 1 | u64::from(run.is_batch));
         }
         end = run.end();
@@ -134,8 +164,10 @@ fn take_run(bytes: &mut &[u8], end: u64) -> Option<SizeRun> {
     let size = take_varint(bytes)?;
     let (gap, shape) =
         if size & 1 == 0 { (0, 1 << 1) } else { (take_varint(bytes)?, take_varint(bytes)?) };
+    let is_average = shape == 0;
+    let shape = if is_average { take_varint(bytes)? } else { shape };
     let (base, count) = (end.checked_add(gap)?, shape >> 1);
-    let run = SizeRun { base, count, bytes: size >> 1, is_batch: shape & 1 == 1 };
+    let run = SizeRun { base, count, bytes: size >> 1, is_batch: shape & 1 == 1, is_average };
     (base.checked_add(count)? > base).then_some(run)
 }
 
@@ -158,7 +190,7 @@ mod tests {
     #[test]
     fn prefix_is_the_shortest_with_enough_bytes() {
         for (count, bytes) in [(1, 9), (7, 3), (7, 21), (7, 25)] {
-            let run = SizeRun { base: 5, count, bytes, is_batch: false };
+            let run = SizeRun { base: 5, count, bytes, is_batch: false, is_average: false };
             let below = |end| run.within(&(0..end)).map_or(0, |part| part.bytes);
             for wanted in 1..bytes {
                 let end = run.end_of_prefix(wanted);

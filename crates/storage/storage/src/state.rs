@@ -4,6 +4,7 @@
 //! planner          writes -> mutations: validates, assigns offsets, batches single records
 //! retention        the planner's enforcement of retention policies
 //! capacity         the planner's record and byte limits; size_index has the sizes of records
+//! subject_limit    the limit per subject
 //! mutation         idempotent state changes, as stored in the WAL
 //! producers        sequence checks for idempotent producers
 //! transactions     open transactions and excluded offsets; planned_transactions for the planner
@@ -76,6 +77,7 @@ mod references;
 mod repair;
 mod retention;
 mod size_index;
+mod subject_limit;
 mod subject_removal;
 mod subjects;
 mod table;
@@ -162,11 +164,9 @@ impl<P: Location> State<P> {
     pub fn loaded(&mut self, known: u64) {
         self.checkpoint_lsn = known;
         self.applied = known;
-        for log in self.logs.iter_mut() {
-            log.loaded();
-        }
-        // A checkpoint does not say which subjects are unresolved.
         for id in self.logs.ids().collect::<Vec<_>>() {
+            self.change_histories(id, Log::loaded);
+            // A checkpoint does not say which subjects are unresolved.
             self.update_subjects(id, std::slice::from_ref(&(0..Offset::MAX)));
         }
     }
@@ -192,6 +192,7 @@ impl<P: Location> State<P> {
             Mutation::Log(row) => self.apply_log(row),
             Mutation::SetRetention { log, policy } => self.apply_policy(*log, policy),
             Mutation::SetSizes { log, runs } => self.complete_sizes(*log, runs),
+            Mutation::CountSubjects { log, older } => self.count_subjects(*log, older),
             Mutation::Batch(_) => debug_assert!(false, "batches are applied with apply_batch"),
             Mutation::Delete { log, ranges } => self.apply_delete(*log, ranges),
             Mutation::Unpin { log, ranges } => self.apply_unpin(*log, ranges),
@@ -233,6 +234,7 @@ impl<P: Location> State<P> {
         }
         let log = self.logs.get_or_insert(meta.log);
         let clean = !std::mem::replace(&mut log.row.dirty, true);
+        self.dirty.extend(log.subjects.take_changed_pages(meta.log));
         for slot in slots {
             if let Some(slot) = log.subjects.get(slot) {
                 self.dirty.mark_subject(meta.log, slot.name);
@@ -381,6 +383,7 @@ impl<P: Location> State<P> {
         self.clear_deleted_rows(id, first);
         if let Some((from, to)) = self.logs.get_mut(id).and_then(|log| log.trim(first)) {
             self.changed(id);
+            self.remove_from_histories(id, std::slice::from_ref(&(from..to)));
             self.free(id, from, to);
             self.update_subjects(id, std::slice::from_ref(&(from..to)));
             self.trim_excluded(id);
@@ -398,16 +401,8 @@ impl<P: Location> State<P> {
 
     fn apply_policy(&mut self, id: LogId, policy: &RetentionPolicy) {
         let readers = policy.interest_based.then(|| self.readers(id).collect());
-        let log = self.log_mut(id);
-        let next = log.row.next;
-        let extra = log.extra_mut();
-        if extra.policy.restarts_counting(policy) {
-            extra.counted_from = next;
-            let before = log.subjects.heap_subjects();
-            let counted = log.subjects.clear_newest();
-            let after = log.subjects.heap_subjects();
-            self.usage.adjust(id, EntryKind::Subject, before, after);
-            self.dirty.extend(counted.into_iter().map(|subject| RowKey::Subject(id, subject)));
+        if self.log_mut(id).extra().policy.restarts_counting(policy) {
+            self.restart_counting(id);
         }
         let extra = self.log_mut(id).extra_mut();
         extra.policy = policy.clone();
@@ -437,6 +432,7 @@ impl<P: Location> State<P> {
             }
         }
         self.trim_sizes(id, Offset::MAX);
+        self.change_histories(id, |log| drop(log.subjects.clear_histories()));
         self.clear_deleted_rows(id, Offset::MAX);
         let Some(log) = self.logs.get_mut(id) else { return };
         log.clear_floors();
@@ -489,6 +485,7 @@ impl<P: Location> State<P> {
             }
         }
         self.remove_sizes(id, ranges);
+        self.remove_from_histories(id, ranges);
         self.changed(id);
         touched.dedup();
         for (base, last) in touched {

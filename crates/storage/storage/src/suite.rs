@@ -54,6 +54,7 @@ pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
 pub fn restart(open: impl Fn(u64) -> Arc<dyn Engine>) {
     transactions::survive_restarts(|| open(10));
     limits::measured_sizes_survive_restarts(|| open(11));
+    limits::long_history_survives_restarts(|| open(12));
     for seed in 0..10 {
         let mut model = Model::default();
         for round in 0..4 {

@@ -112,6 +112,7 @@ impl TenantEngine {
             | Op::Trim { log, .. }
             | Op::Delete { log, .. }
             | Op::SetSizes { log, .. }
+            | Op::CountSubjects { log, .. }
             | Op::Unpin { log, .. } => *log = self.log(*log),
             Op::Append(append) => {
                 append.log = self.log(append.log);
@@ -132,7 +133,7 @@ impl TenantEngine {
                 (*log, *key) = (self.log(*log), self.key(table, key));
                 *table = ROWS;
             }
-            Op::UseReserve => {}
+            Op::UseReserve | Op::CountRemovals(_) => {}
         }
         op
     }

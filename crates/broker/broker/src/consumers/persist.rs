@@ -65,7 +65,8 @@ impl SharedConsumers {
             normalized(std::mem::take(&mut partition.removable)).chunks(DELETED_RANGES_MAX)
         {
             let ranges = ranges.to_vec();
-            let ops = vec![Op::Delete { log, ranges: ranges.clone() }];
+            let reason = Op::CountRemovals(storage::RemovalReason::NoInterest);
+            let ops = vec![reason, Op::Delete { log, ranges: ranges.clone() }];
             cx.submit(ops, WriteMode::Async, cx.worker(), move |result| {
                 ConsumerEvent::Removed(log, if result.is_ok() { Vec::new() } else { ranges })
             });

@@ -80,6 +80,7 @@ impl CrossScopeWrite {
                     | Op::Delete { .. }
                     | Op::Unpin { .. }
                     | Op::SetSizes { .. }
+                    | Op::CountSubjects { .. }
             )
         };
         match (self, ops) {
@@ -152,12 +153,15 @@ pub(super) fn assert_scope(
     is_partition: impl Fn(LogId) -> bool,
 ) {
     let has_one_scope = || {
-        let mut scopes = ops.iter().filter(|op| !matches!(op, Op::UseReserve)).flat_map(|op| {
-            let partition = log_of(op).filter(|log| is_partition(*log));
-            let has_references = matches!(op, Op::Append(append) if !append.targets.is_empty());
-            let own = partition.map_or(WriteScope::Tenant, WriteScope::Partition);
-            std::iter::once(own).chain(has_references.then_some(WriteScope::Tenant))
-        });
+        let mut scopes = ops
+            .iter()
+            .filter(|op| !matches!(op, Op::UseReserve | Op::CountRemovals(_)))
+            .flat_map(|op| {
+                let partition = log_of(op).filter(|log| is_partition(*log));
+                let has_references = matches!(op, Op::Append(append) if !append.targets.is_empty());
+                let own = partition.map_or(WriteScope::Tenant, WriteScope::Partition);
+                std::iter::once(own).chain(has_references.then_some(WriteScope::Tenant))
+            });
         scopes.next().is_none_or(|first| scopes.all(|scope| scope == first))
     };
     debug_assert!(
@@ -189,10 +193,11 @@ fn log_of(op: &Op) -> Option<LogId> {
         | Op::Delete { log, .. }
         | Op::Unpin { log, .. }
         | Op::SetSizes { log, .. }
+        | Op::CountSubjects { log, .. }
         | Op::PutEnd { log, .. } => Some(*log),
         // The name of a session's cursor is the session id.
         Op::Cursor { name, log, .. } => (name.len() != size_of::<u64>()).then_some(*log),
-        Op::Settle { .. } | Op::UpdateRefs { .. } | Op::UseReserve => None,
+        Op::Settle { .. } | Op::UpdateRefs { .. } | Op::UseReserve | Op::CountRemovals(_) => None,
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
             let id = key.first_chunk().filter(|_| PARTITION_TABLES.contains(table))?;
             Some(LogId(u64::from_be_bytes(*id)))

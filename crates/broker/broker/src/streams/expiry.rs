@@ -23,14 +23,13 @@ use hashbrown::HashMap;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Header, Record};
 use roaring::RoaringTreemap;
-use storage::{Engine, LogId, ReadError, ReadLimits};
+use storage::{Engine, LogId, Op, ReadError, ReadLimits, RemovalReason, ranges};
 
 use super::StreamTimer;
 use super::records::RecordReader;
 use super::retention::{has_deadlines, has_markers, timed_age};
 use super::schedules::{ScheduleIndex, ScheduleReader};
 use super::source::read_available;
-use super::subject_limit::{SubjectLimiter, deferred_limit};
 use crate::context::Context;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::timers::{TimerId, Timers, add_ms};
@@ -93,7 +92,6 @@ struct ExpiryIndex {
     permanent: RoaringTreemap,
     /// The records below this offset that have reached the age limit were selected.
     aged_end: u64,
-    subjects: SubjectLimiter,
     schedules: ScheduleIndex,
     /// A pass has read the log to its end.
     has_caught_up: bool,
@@ -105,7 +103,6 @@ struct DeadlineRules {
     has_ttl: bool,
     has_schedules: bool,
     max_age_ms: Option<u64>,
-    max_per_subject: Option<u32>,
 }
 
 impl DeadlineRules {
@@ -114,7 +111,6 @@ impl DeadlineRules {
             has_ttl: stream.options.message_ttl == MessageTtl::Remove,
             has_schedules: stream.options.allow_schedules,
             max_age_ms: timed_age(stream),
-            max_per_subject: deferred_limit(stream),
         }
     }
 
@@ -126,21 +122,17 @@ impl DeadlineRules {
 impl ExpiryIndex {
     /// Returns `true` if a new record can have an earlier deadline than the known ones.
     fn awaits_records(&self) -> bool {
-        self.rules.reads_records()
-            || self.rules.max_per_subject.is_some()
-            || self.age_due_ms.is_none()
+        self.rules.reads_records() || self.age_due_ms.is_none()
     }
 
     /// Returns `true` if the log has records whose deadlines are not known yet.
     fn is_behind(&self, engine: &dyn Engine, log: LogId) -> bool {
         let Some(bounds) = engine.bounds(log) else { return false };
         let awaits_age = self.rules.max_age_ms.is_some() && self.age_due_ms.is_none();
-        let has_new_deadlines = match self.rules.reads_records() {
+        match self.rules.reads_records() {
             true => self.end < bounds.end,
             false => awaits_age && bounds.records > 0,
-        };
-        has_new_deadlines
-            || (self.rules.max_per_subject.is_some() && self.subjects.is_behind(bounds.end))
+        }
     }
 
     /// Returns the milliseconds until the next deadline, which are 0 if it has passed.
@@ -164,9 +156,11 @@ pub(crate) struct ExpiryPass {
     started_ms: i64,
     index: ExpiryIndex,
     /// The offsets to delete, in ascending order.
-    pub(crate) due: Vec<u64>,
+    due: Vec<u64>,
+    /// Those of the offsets that have reached the age limit.
+    aged: Vec<u64>,
     /// The offset below which the log must be trimmed.
-    pub(crate) trim: Option<u64>,
+    trim: Option<u64>,
     /// The markers to publish before the deletion.
     pub(crate) markers: Vec<Publish>,
     /// The messages of the schedules that are due.
@@ -214,9 +208,6 @@ impl RecordExpiry {
             }
             let has_records = engine.bounds(log).is_some_and(|bounds| bounds.records > 0);
             index.age_due_ms = rules.max_age_ms.filter(|_| has_records).map(|_| i64::MIN);
-            if rules.max_per_subject != index.rules.max_per_subject {
-                index.subjects = SubjectLimiter::default();
-            }
             index.rules = rules;
         }
         if !index.is_behind(engine, log) && index.wait_ms(engine.clock_ms(), unix_ms) != Some(0) {
@@ -233,6 +224,7 @@ impl RecordExpiry {
             started_ms,
             index,
             due: Vec::new(),
+            aged: Vec::new(),
             trim: None,
             markers: Vec::new(),
             scheduled: Vec::new(),
@@ -254,7 +246,7 @@ impl RecordExpiry {
         if !is_deleted {
             index.entries.extend(pass.due.iter().map(|offset| (i64::MIN, *offset)));
         }
-        let entries = index.entries.len() + index.schedules.len() + 4 * index.subjects.len();
+        let entries = index.entries.len() + index.schedules.len();
         let memory = LOG_BYTES + entries * ENTRY_BYTES + index.permanent.serialized_size();
         self.memory = self.memory - state.memory + memory;
         (state.index, state.memory) = (Some(pass.index), memory);
@@ -332,6 +324,23 @@ impl ExpiryPass {
         &self.stream.name
     }
 
+    /// Returns the operations that remove the selected records.
+    pub(crate) fn removal_ops(&self) -> Vec<Op> {
+        let (log, mut ops) = (self.log, Vec::new());
+        let (aged, expired): (Vec<u64>, _) =
+            self.due.iter().partition(|offset| self.aged.binary_search(offset).is_ok());
+        for (reason, offsets) in [(RemovalReason::Ttl, expired), (RemovalReason::MaxAge, aged)] {
+            if !offsets.is_empty() {
+                let ranges = ranges::of(offsets);
+                ops.extend([Op::CountRemovals(reason), Op::Delete { log, ranges }]);
+            }
+        }
+        if let Some(first) = self.trim {
+            ops.extend([Op::CountRemovals(RemovalReason::MaxAge), Op::Trim { log, first }]);
+        }
+        ops
+    }
+
     /// Indexes new records, and selects the due ones and their messages. It can wait for the disk.
     pub(crate) fn run(
         &mut self,
@@ -380,9 +389,6 @@ impl ExpiryPass {
         if let Some(age_ms) = self.index.rules.max_age_ms {
             self.select_old(engine, age_ms)?;
         }
-        if let Some(limit) = self.index.rules.max_per_subject {
-            self.has_more |= self.index.subjects.select(engine, self.log, limit, &mut self.due)?;
-        }
         self.due.sort_unstable();
         self.due.dedup();
         let Some(markers) = reader.stream.options.markers.as_deref() else { return Ok(()) };
@@ -416,7 +422,8 @@ impl ExpiryPass {
             let last = old.get(PASS_RECORDS - 1);
             index.aged_end = last.map_or(young, |last| last + 1);
             self.has_more |= last.is_some();
-            self.due.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
+            self.aged.extend(old.iter().filter(|offset| !index.permanent.contains(**offset)));
+            self.due.extend(&self.aged);
         } else if young > bounds.first {
             self.trim = Some(young);
         }

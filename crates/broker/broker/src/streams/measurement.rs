@@ -1,8 +1,10 @@
-//! Gives the engine the sizes of the records that logs had before their byte limit (ADR 100).
+//! Gives the engine the sizes and subjects of the records that logs had before their limits (ADR 100).
 //!
 //! ```text
-//! sweep or new limit -> read one log (reader thread) -> write its sizes -> next log
+//! sweep or new limit -> read a part of one log (reader thread) -> write the result -> next log
 //! ```
+
+use std::collections::VecDeque;
 
 use broker_api::Reply;
 use storage::{LogId, Op, WriteMode};
@@ -11,15 +13,15 @@ use super::StreamEvent;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
 
-/// The approximate memory of the sizes of one log in bytes.
+/// The approximate memory of the result of one step in bytes.
 const RESULT_BYTES: usize = 4 << 20;
 
-/// Logs that are measured one after the other.
+/// Logs that are measured in turns.
 #[derive(Debug)]
 pub(crate) struct Measurement {
-    logs: Vec<LogId>,
-    /// The sizes that were read and are not yet written.
-    sizes: Option<Op>,
+    logs: VecDeque<LogId>,
+    /// The result that is not yet written, and its log.
+    step: Option<(LogId, Op)>,
     /// The reply that waits for the measurement, or `None` if the sweep has started it.
     pub(crate) reply: Option<(ReplyTo, Reply)>,
 }
@@ -27,19 +29,22 @@ pub(crate) struct Measurement {
 impl Measurement {
     /// Returns the event that starts a measurement.
     pub(crate) fn start(logs: Vec<LogId>, reply: Option<(ReplyTo, Reply)>) -> StreamEvent {
-        StreamEvent::Measure(Box::new(Self { logs, sizes: None, reply }))
+        StreamEvent::Measure(Box::new(Self { logs: logs.into(), step: None, reply }))
     }
 
     /// Starts the next read or write, or returns the measurement if it is complete. If a write
     /// fails, the next sweep finds its log again.
     pub(crate) fn resume(mut self: Box<Self>, cx: &impl EventContext<StreamEvent>) -> Option<Self> {
-        if let Some(op) = self.sizes.take() {
-            cx.submit(vec![op], WriteMode::Async, cx.worker(), |_| StreamEvent::Measure(self));
+        if let Some((log, op)) = self.step.take() {
+            cx.submit(vec![op], WriteMode::Async, cx.worker(), move |result| {
+                self.logs.extend(result.is_ok().then_some(log));
+                StreamEvent::Measure(self)
+            });
             return None;
         }
-        let Some(log) = self.logs.pop() else { return Some(*self) };
+        let Some(log) = self.logs.pop_front() else { return Some(*self) };
         cx.load(RESULT_BYTES, move |engine, _| {
-            self.sizes = storage::measure(engine, log);
+            self.step = storage::measure(engine, log).map(|op| (log, op));
             StreamEvent::Measure(self)
         });
         None

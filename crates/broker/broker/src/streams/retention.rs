@@ -8,11 +8,10 @@
 use broker_api::{MessageTtl, Retention};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
-use storage::{DiscardPolicy, LogId, Op, RetentionPolicy, WriteMode};
+use storage::{DiscardPolicy, LogId, Op, RemovalReason, RetentionPolicy, WriteMode};
 
 use super::StreamEvent;
 use super::measurement::Measurement;
-use super::subject_limit::{deferred_limit, engine_limit};
 use crate::context::EventContext;
 use crate::context::tables::SPOOL;
 
@@ -55,17 +54,19 @@ impl AgeRetention {
             let age = max_age(&stream.retention).filter(|_| !has_timer);
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
-            if age.or(stream.retention.max_bytes).is_none() {
+            let Retention { max_bytes, max_per_subject, .. } = stream.retention;
+            if age.or(max_bytes).is_none() && max_per_subject.is_none() {
                 continue;
             }
             for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
                 looked_at += 1;
                 let Some(bounds) = engine.bounds(log).filter(|b| b.first < b.end) else { continue };
-                unmeasured.extend(bounds.lacks_sizes.then_some(log));
+                unmeasured.extend(bounds.needs_measurement().then_some(log));
                 let Some(age) = age else { continue };
                 let first = cx.loader().older_than(log, age);
                 if first > bounds.first {
-                    cx.submit_detached(vec![Op::Trim { log, first }], WriteMode::Async);
+                    let reason = Op::CountRemovals(RemovalReason::MaxAge);
+                    cx.submit_detached(vec![reason, Op::Trim { log, first }], WriteMode::Async);
                 }
             }
         }
@@ -95,7 +96,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
     RetentionPolicy {
         max_records: retention.max_records.filter(|_| expires),
         max_bytes: retention.max_bytes.filter(|_| expires),
-        max_per_subject: engine_limit(retention, &stream.options),
+        max_per_subject: retention.max_per_subject,
         discard: match retention.discard_new {
             true => DiscardPolicy::New,
             false => DiscardPolicy::Old,
@@ -124,8 +125,7 @@ pub(crate) fn timed_age(stream: &Stream) -> Option<u64> {
 /// Returns `true` if the records of a stream have deadlines for which timers are set.
 pub(crate) fn has_deadlines(stream: &Stream) -> bool {
     let options = &stream.options;
-    let is_individual =
-        has_ttl(stream) || options.allow_schedules || deferred_limit(stream).is_some();
+    let is_individual = has_ttl(stream) || options.allow_schedules;
     !options.sealed && (is_individual || timed_age(stream).is_some())
 }
 

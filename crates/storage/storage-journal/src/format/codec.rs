@@ -2,7 +2,6 @@
 //! checks.
 
 use bytes::{Buf, BufMut, Bytes};
-use storage::LogId;
 
 /// A field cannot be decoded although its checksum is valid, probably because a newer version wrote
 /// it.
@@ -81,8 +80,7 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-pub(crate) fn put_numbers(out: &mut Vec<u8>, log: LogId, numbers: &[u64]) {
-    out.put_u64_le(log.0);
+pub(crate) fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     put_length(out, numbers.len());
     for number in numbers {
         out.put_u64_le(*number);

@@ -22,7 +22,7 @@ use storage::state::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
 use storage::state::producers::{ProducerBatch, ProducerState};
 use storage::{
     BatchKind, CursorState, DiscardPolicy, LogId, Offset, PendingRecord, Producer, RefState,
-    RetentionPolicy, Subjects, WriteMode, sizes,
+    RetentionPolicy, SubjectOffsets, Subjects, WriteMode, sizes,
 };
 
 use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length, put_numbers};
@@ -205,6 +205,7 @@ mod tag {
     pub(super) const RELEASE: u8 = 8;
     pub(super) const WAIVE: u8 = 9;
     pub(super) const SIZES: u8 = 10;
+    pub(super) const SUBJECTS: u8 = 11;
 }
 
 /// Appends one mutation to the body of a META frame. Batches use DATA frames instead.
@@ -226,6 +227,17 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             let mut encoded = Vec::new();
             sizes::encode(&mut encoded, runs);
             put_bytes(out, &encoded);
+        }
+        Mutation::CountSubjects { log, older } => {
+            out.put_u8(tag::SUBJECTS);
+            out.put_u64_le(log.0);
+            out.put_u64_le(older.range.start);
+            out.put_u64_le(older.range.end);
+            put_length(out, older.subjects.len());
+            for (subject, offsets) in &older.subjects {
+                put_bytes(out, subject.as_bytes());
+                put_numbers(out, offsets);
+            }
         }
         Mutation::Delete { log, ranges } => {
             out.put_u8(tag::DELETE);
@@ -249,7 +261,8 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
         }
         Mutation::Settle { queue, queue_offsets } => {
             out.put_u8(tag::SETTLE);
-            put_numbers(out, *queue, queue_offsets);
+            out.put_u64_le(queue.0);
+            put_numbers(out, queue_offsets);
         }
         Mutation::Cursor { name, log, state } => {
             out.put_u8(tag::CURSOR);
@@ -424,6 +437,14 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             log: LogId(fields.u64()?),
             runs: sizes::decode(&fields.bytes()?).ok_or(EntryError("sizes"))?,
         },
+        tag::SUBJECTS => {
+            let (log, range) = (LogId(fields.u64()?), fields.u64()?..fields.u64()?);
+            let subjects = fields.list(8, |fields| {
+                let subject = Subject::from_canonical(fields.bytes()?);
+                Ok((subject.map_err(|_| EntryError("subject"))?, fields.numbers()?))
+            })?;
+            Mutation::CountSubjects { log, older: SubjectOffsets { range, subjects } }
+        }
         tag::SETTLE => {
             Mutation::Settle { queue: LogId(fields.u64()?), queue_offsets: fields.numbers()? }
         }
@@ -480,8 +501,9 @@ mod tests {
     }
 
     fn runs() -> Vec<sizes::SizeRun> {
-        let batch = sizes::SizeRun { base: 10, count: 2, bytes: 300, is_batch: true };
-        vec![batch, sizes::SizeRun { base: 12, count: 1, bytes: 20, is_batch: false }]
+        let batch =
+            sizes::SizeRun { base: 10, count: 2, bytes: 300, is_batch: true, is_average: false };
+        vec![batch, sizes::SizeRun { base: 12, count: 1, bytes: 20, is_batch: false, ..batch }]
     }
 
     fn mutation() -> BatchMeta {

@@ -19,6 +19,7 @@
 //! 18 [log: u64][producer: i64]               [n: u32]([start: u64][end: u64])*, an open transaction
 //! 19 [log: u64][block: u64]                  as 7, for markers and aborted records
 //! 20 [log: u64][offset: u64]                 runs of record sizes, as in `storage::sizes`
+//! 21 [log: u64][end: u64][subject]           [n: u32]([offset: u64])*, a page of a history
 //! ```
 //!
 //! Integers in keys are big-endian, so that keys sort numerically. Integers in values are
@@ -34,7 +35,7 @@ use storage::state::checkpoint_rows::{LogValue, RowKey, RowValue};
 use storage::state::{Extent, StoredRef};
 use storage::{LogId, Offset, RetentionPolicy, ranges};
 
-use crate::format::codec::{EntryError, FieldReader, put_length};
+use crate::format::codec::{EntryError, FieldReader, put_length, put_numbers};
 use crate::format::entry;
 
 /// Marks a list of offset ranges. The older format, a list of single offsets, never has this count.
@@ -91,6 +92,11 @@ pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
             of_log(&mut out, 20, log);
             out.put_u64(*offset);
         }
+        RowKey::History(log, end, subject) => {
+            of_log(&mut out, 21, log);
+            out.put_u64(*end);
+            out.put_slice(subject.as_bytes());
+        }
         RowKey::Excluded(log, block) => {
             of_log(&mut out, 19, log);
             out.put_u64(*block);
@@ -128,9 +134,9 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
         RowValue::Subject { first, last, newest } => {
             out.put_u64_le(*first);
             out.put_u64_le(*last);
-            put_length(&mut out, newest.len());
-            newest.iter().for_each(|offset| out.put_u64_le(*offset));
+            put_numbers(&mut out, newest);
         }
+        RowValue::History(offsets) => put_numbers(&mut out, offsets),
         RowValue::Refs(refs) => {
             put_length(&mut out, refs.iter_from(0).count());
             for (place, reference) in refs.iter_from(0) {
@@ -242,6 +248,11 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
             let offset = rest.try_get_u64().map_err(|_| bad)?;
             storage::sizes::decode(&fields.rest).ok_or(EntryError("sizes"))?;
             (RowKey::Sizes(log, offset), RowValue::Sizes(fields.rest))
+        }
+        21 => {
+            let end = rest.try_get_u64().map_err(|_| bad)?;
+            let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
+            (RowKey::History(log, end, subject), RowValue::History(fields.numbers()?))
         }
         _ => return Err(EntryError("row type")),
     })

@@ -64,8 +64,8 @@ pub(super) fn load(
         rows.extend([row]);
     }
     if incomplete.is_some() {
-        // An outdated page of sizes can overlap the others.
-        rows.retain(|key, _| !matches!(key, RowKey::Sizes(..)));
+        // An outdated page can overlap the others.
+        rows.retain(|key, _| !matches!(key, RowKey::Sizes(..) | RowKey::History(..)));
         restore_logs(vfs, layout, &mut rows, findings)?;
         restore_subjects(data_files, &mut rows);
     }
@@ -113,6 +113,7 @@ fn log_of(key: &RowKey) -> Option<LogId> {
         | RowKey::Transaction(log, _)
         | RowKey::Excluded(log, _)
         | RowKey::Sizes(log, _)
+        | RowKey::History(log, ..)
         | RowKey::Unpinned(log, _) => Some(*log),
         RowKey::Row(..) => None,
     }

@@ -53,7 +53,8 @@ impl WriteClass {
                 }
                 Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
                 Op::SetRetention { .. } => (0, false, true),
-                // The sizes let the byte limit remove records.
+                // Measurements let the limits remove records.
+                Op::CountSubjects { older, .. } => (older.bytes(), true, false),
                 Op::SetSizes { runs, .. } => (size_of_val(&runs[..]), true, false),
                 // The rows of the object tier permit evictions, so they too free space.
                 Op::Put { table, key, value } => {
@@ -69,7 +70,9 @@ impl WriteClass {
                 Op::Cursor { state, .. } => {
                     (state.as_ref().map_or(0, |state| 16 * state.acked.len()), true, true)
                 }
-                Op::DropLog(_) | Op::Trim { .. } | Op::UseReserve => (0, true, true),
+                Op::DropLog(_) | Op::Trim { .. } | Op::UseReserve | Op::CountRemovals(_) => {
+                    (0, true, true)
+                }
             };
             class.bytes += OP_BYTES + bytes;
             class.control &= control;
@@ -161,7 +164,8 @@ impl ConflictSet {
                 Op::DropLog(log)
                 | Op::Trim { log, .. }
                 | Op::Delete { log, .. }
-                | Op::SetSizes { log, .. } => is_touched(ConflictKey::Log(*log)),
+                | Op::SetSizes { log, .. }
+                | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
                 Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
                     is_touched(ConflictKey::Extent(*log))
                 }
@@ -174,7 +178,7 @@ impl ConflictSet {
                         || is_touched(ConflictKey::Cursor(name, *log))
                 }
                 Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
-                Op::UseReserve => false,
+                Op::UseReserve | Op::CountRemovals(_) => false,
                 Op::CreateLog { .. }
                 | Op::Advance { .. }
                 | Op::SetRetention { .. }
@@ -202,6 +206,7 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
             }
             Op::Advance { log, .. }
             | Op::SetSizes { log, .. }
+            | Op::CountSubjects { log, .. }
             | Op::Settle { queue: log, .. }
             | Op::Unpin { log, .. } => touch(ConflictKey::Log(*log)),
             Op::UpdateRefs { queue, .. } => {
@@ -217,7 +222,7 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
             | Op::Remove { table, key } => {
                 touch(ConflictKey::Row(table, key));
             }
-            Op::UseReserve => {}
+            Op::UseReserve | Op::CountRemovals(_) => {}
         }
     }
 }

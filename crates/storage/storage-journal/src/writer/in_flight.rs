@@ -85,6 +85,9 @@ pub(crate) struct InFlightGroup {
     /// The uncommitted state on which the next group is planned. `None` if the next group must wait
     /// until this one is applied.
     pub(crate) pending_state: Option<PendingState>,
+    /// The records that retention removes in the whole group, and in its control writes.
+    pub(crate) removals: storage::RemovalCounts,
+    pub(crate) control_removals: storage::RemovalCounts,
     /// `true` if the group must be synced before it completes.
     pub(crate) sync: bool,
     /// `true` if a deferred fsync should use the short interval.

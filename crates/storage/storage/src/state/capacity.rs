@@ -11,6 +11,7 @@ use super::size_index::{NO_SIZES, SizeIndex, completed_sizes};
 use super::{Location, discards_new};
 use crate::engine::{Append, Body, LogId, Offset, RetentionPolicy, StoredRecord, SubmitError};
 use crate::ranges;
+use crate::removals::RemovalReason;
 use crate::sizes::{self, SizeRun, record_size};
 
 /// A number of records and their size.
@@ -82,35 +83,64 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Stops counting a record that this group will delete, so that later writes can use its space.
-    pub(super) fn release_capacity(&mut self, log: LogId, offset: Offset) {
-        let bytes = self.bytes_in(log, offset..offset + 1);
+    /// Returns `false` if the group deletes it already.
+    pub(super) fn release_capacity(&mut self, log: LogId, offset: Offset) -> bool {
         let deleted = &mut self.pending_log_mut(log).changes.deleted;
         if ranges::contains(deleted, offset) {
-            return;
+            return false;
         }
         ranges::add(deleted, offset..offset + 1);
-        if let Some(usage) = self.usage.get_mut().get_mut(&log) {
+        if let Some(usage) = self.usage.borrow_mut().get_mut(&log) {
             usage.records = usage.records.saturating_sub(1);
-            usage.bytes = usage.bytes.saturating_sub(bytes);
+            usage.bytes = usage.bytes.saturating_sub(self.bytes_in(log, offset..offset + 1));
         }
+        true
+    }
+
+    /// Counts the visible records in ascending ranges that are about to be removed.
+    pub(super) fn count_removals(
+        &mut self,
+        log: LogId,
+        removed: &[Range<Offset>],
+        reason: Option<RemovalReason>,
+    ) {
+        let Some(reason) = reason else { return };
+        let mut visible = ranges::from(removed, self.offset_bounds(log).0);
+        for group in self.pending_logs(log) {
+            visible = ranges::subtract(&visible, &group.changes.deleted);
+        }
+        let records = visible.into_iter().map(|range| self.live(log, range)).sum();
+        self.plan.removals.add(reason, records);
     }
 
     /// Trims a log that discards old records to its limits.
     pub(super) fn discard_oldest(&mut self, log: LogId) {
         let policy = self.policy(log).filter(|policy| !discards_new(policy));
         let Some(&RetentionPolicy { max_records, max_bytes, .. }) = policy else { return };
+        // Records that exceed the limit per subject must not displace others.
+        let (first, ..) = self.offset_bounds(log);
+        let counted_from = self.subject_limit(log).map_or(0, |(_, from)| from);
+        if counted_from > first && self.skip_records(log, 1) <= counted_from {
+            return;
+        }
         let by_records =
             max_records.map(|max| self.skip_records(log, self.records(log).saturating_sub(max)));
         let by_bytes =
             max_bytes.map(|max| self.skip_bytes(log, self.bytes(log).saturating_sub(max)));
-        if let Some(first) = by_records.max(by_bytes) {
-            self.trim(log, first);
+        if let Some(first) = by_records {
+            // A log without capacity only holds the records that queues pin, so it discards nothing.
+            self.trim(log, first, (max_records > Some(0)).then_some(RemovalReason::MaxRecords));
+        }
+        if let Some(first) = by_bytes {
+            self.trim(log, first, Some(RemovalReason::MaxBytes));
         }
     }
 
     /// Plans [`Op::SetSizes`](crate::Op::SetSizes).
     pub(super) fn set_sizes(&mut self, log: LogId, runs: Vec<SizeRun>) {
-        let Some(stored) = self.state.existing(log).filter(|log| log.lacks_sizes()) else { return };
+        let Some(stored) = self.state.existing(log).filter(|log| log.lacks_sizes()) else {
+            return self.push_mutation(Mutation::SetSizes { log, runs });
+        };
         let mut index = Box::<SizeIndex>::default();
         index.extend(completed_sizes(stored, &runs), 0);
         self.pending_log_mut(log).changes.measured = Some(index);
@@ -177,7 +207,7 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Returns the ranges that both pending groups delete.
-    fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
+    pub(super) fn deleted(&self, log: LogId) -> Vec<Range<Offset>> {
         let mut all = Vec::new();
         let each =
             self.pending_logs(log).flat_map(|pending| pending.changes.deleted.iter().cloned());

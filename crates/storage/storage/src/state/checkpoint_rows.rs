@@ -45,6 +45,8 @@ pub enum RowKey {
     Excluded(LogId, u64),
     /// The page of record sizes that starts at an offset.
     Sizes(LogId, Offset),
+    /// The page of a subject's history that ends at an offset.
+    History(LogId, Offset, Subject),
 }
 
 /// The value of a checkpoint row.
@@ -64,7 +66,7 @@ pub enum RowValue {
         first: Offset,
         /// An upper bound on its last visible offset.
         last: Offset,
-        /// Its newest offsets, if the log has a per-subject limit.
+        /// The offsets of its history that are in no page.
         newest: Vec<Offset>,
     },
     /// References with their queue offsets.
@@ -77,6 +79,8 @@ pub enum RowValue {
     Ranges(Vec<Range<Offset>>),
     /// Record sizes, in the encoding of [`crate::sizes`].
     Sizes(Bytes),
+    /// The ascending offsets of a page of a subject's history.
+    History(Vec<Offset>),
 }
 
 /// The checkpoint row of a log.
@@ -172,9 +176,14 @@ impl<P: Location> State<P> {
             RowKey::Row(table, key) => self.tables.get(table.as_ref())?.get(key).map(RowValue::Row),
             RowKey::Subject(log, subject) => {
                 let subjects = &persistent(log)?.subjects;
-                let slot = subjects.get(subjects.find(subject)?)?;
-                let newest = slot.newest.iter().flat_map(|newest| newest.iter().copied()).collect();
+                let index = subjects.find(subject)?;
+                let slot = subjects.get(index)?;
+                let newest = subjects.histories().map(|all| all.newest(index)).unwrap_or_default();
                 Some(RowValue::Subject { first: slot.first, last: slot.last?, newest })
+            }
+            RowKey::History(log, end, subject) => {
+                let subjects = &persistent(log)?.subjects;
+                subjects.histories()?.page(subjects.find(subject)?, *end).map(RowValue::History)
             }
             RowKey::Refs(queue, block) => {
                 persistent(queue)?.extra().refs.block(*block).map(RowValue::Refs)
@@ -231,6 +240,7 @@ impl<P: Location> State<P> {
             | RowKey::Transaction(..)
             | RowKey::Excluded(..)
             | RowKey::Sizes(..)
+            | RowKey::History(..)
             | RowKey::Unpinned(..) => {}
         }
     }
@@ -286,6 +296,9 @@ impl<P: Location> State<P> {
                 transactions.excluded.load(ranges);
             }
             (RowKey::Sizes(log, key), RowValue::Sizes(page)) => self.load_sizes(log, key, &page),
+            (RowKey::History(id, end, subject), RowValue::History(offsets)) => {
+                self.change_histories(id, |log| log.subjects.load_page(&subject, end, offsets));
+            }
             (key, _) => debug_assert!(false, "row value does not match its key: {key:?}"),
         }
     }

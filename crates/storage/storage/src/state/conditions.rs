@@ -26,10 +26,10 @@ pub(super) enum Growth {
 }
 
 /// The records of a subject after the earlier appends of a write, oldest first.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SubjectHistory {
-    /// The offsets of the records from before the write.
-    present: VecDeque<Offset>,
+    /// The number of records from before the write that it replaces.
+    replaced: usize,
     /// The sizes of the records of the write.
     added: VecDeque<u64>,
 }
@@ -69,17 +69,18 @@ impl<P: Location> Planner<'_, P> {
         };
         let added = Usage::of_append(append, count);
         let Some(size) = added.bytes.checked_div(added.records) else { return Ok(Growth::Exempt) };
-        let history = earlier.entry((log, subject.clone())).or_insert_with(|| SubjectHistory {
-            present: self.counted_offsets(log, subject),
-            added: VecDeque::new(),
-        });
+        let history = earlier.entry((log, subject.clone())).or_default();
+        let counted = self.counted_offsets(log, subject);
+        let present = counted.len() - history.replaced;
         history.added.extend(std::iter::repeat_n(size, count as usize));
         let kept = if rules.supersedes.is_some() { count.min(limit) } else { limit };
-        let excess = (history.present.len() + history.added.len()).saturating_sub(kept as usize);
+        let excess = (present + history.added.len()).saturating_sub(kept as usize);
         if excess > 0 && rules.reject_at_subject_limit && rules.supersedes.is_none() {
             return Err(SubmitError::Condition(FailedCondition::SubjectLimit));
         }
-        let oldest = std::iter::from_fn(|| match history.present.pop_front() {
+        let mut offsets = counted.iter().skip(history.replaced);
+        history.replaced += excess.min(present);
+        let oldest = std::iter::from_fn(|| match offsets.next() {
             Some(offset) => Some(self.bytes_in(log, offset..offset + 1)),
             None => history.added.pop_front(),
         });
@@ -141,7 +142,7 @@ impl<P: Location> Planner<'_, P> {
             Some(offset) if is_visible(&offset) => last = last.max(end),
             Some(offset) if offset < first => {}
             Some(_) if is_counted => {
-                last = last.max(stored.newest(subject).into_iter().filter(is_visible).max());
+                last = last.max(self.counted_offsets(log, subject).iter().last());
             }
             Some(_) | None => deleted = deleted.max(end),
         };

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::intern::Interner;
-use model::subject::Subject;
 
 use super::Location;
 use super::batch_index::{BatchIndex, BatchView};
@@ -510,16 +509,11 @@ impl<P: Location> Log<P> {
         if is_measured { 0 } else { self.visible_bytes.saturating_sub(self.sizes().bytes) }
     }
 
-    /// Returns the newest offsets of a subject that count toward the per-subject limit.
-    pub(super) fn newest(&self, subject: &Subject) -> VecDeque<Offset> {
-        let Some(slot) = self.subjects.find(subject).and_then(|slot| self.subjects.get(slot))
-        else {
-            return VecDeque::new();
-        };
-        let from = self.extra().counted_from;
-        match &slot.newest {
-            Some(newest) => newest.iter().copied().filter(|offset| *offset >= from).collect(),
-            None => slot.last.into_iter().filter(|offset| *offset >= from).collect(),
+    /// Returns the offsets that do not count toward the limit per subject.
+    pub(super) fn uncounted(&self) -> DeletedOffsets {
+        DeletedOffsets {
+            first: self.row.first.max(self.extra().counted_from),
+            ..self.hidden(false)
         }
     }
 
@@ -560,7 +554,7 @@ impl<P: Location> Log<P> {
         let Some(batch) = self.index.at(meta.base) else { return dirty };
         let column = batch.column.into_owned();
         let from = meta.base.max(self.row.first);
-        let hidden = if limit > 1 { self.hidden(false) } else { DeletedOffsets::default() };
+        let hidden = if limit > 1 { self.uncounted() } else { DeletedOffsets::default() };
         match &column {
             Column::One(slot) if limit <= 1 => {
                 // Without a history per subject, only the first and last offset matter.
@@ -818,6 +812,9 @@ impl<P: Location> Log<P> {
             records,
             bytes: self.sizes().bytes + self.unmeasured_bytes(),
             lacks_sizes: self.lacks_sizes(),
+            unmeasured_from: self.sizes().first_unknown(),
+            uncounted_end: Some(self.extra().counted_from)
+                .filter(|end| *end > first && self.extra().policy.max_per_subject.is_some()),
             stored_bytes: self.bytes,
             pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
         }
@@ -866,7 +863,7 @@ impl<P: Location> Log<P> {
 
     /// Restores the invariants after the checkpoint rows are loaded.
     pub(super) fn loaded(&mut self) {
-        self.subjects.loaded();
+        self.subjects.loaded(&self.uncounted());
         let first = self.row.first;
         if let Some(extra) = self.own_extra() {
             extra.dedup.sort();

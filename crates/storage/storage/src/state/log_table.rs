@@ -116,10 +116,6 @@ impl<P: Location> LogTable<P> {
         self.chunks.0.iter().flatten().flatten()
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Log<P>> {
-        self.chunks.0.iter_mut().flatten().flatten()
-    }
-
     /// Iterates over the ids of all logs.
     pub(super) fn ids(&self) -> impl Iterator<Item = LogId> {
         self.iter().map(|log| log.row.log)

@@ -13,7 +13,7 @@ use crate::namespace::{tenant_of_log, tenant_of_row};
 const LOG: u64 = 200;
 const EXTENT: u64 = 56;
 const CURSOR: u64 = 240;
-const SUBJECT: u64 = 76;
+pub(super) const SUBJECT: u64 = 76;
 const PRODUCER: u64 = 360;
 const DEDUP_ID: u64 = 80;
 

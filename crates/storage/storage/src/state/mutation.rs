@@ -11,7 +11,8 @@ use bytes::{BufMut, Bytes};
 
 use super::producers::ProducerState;
 use crate::engine::{
-    CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, Subjects, WriteMode,
+    CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, SubjectOffsets, Subjects,
+    WriteMode,
 };
 use crate::format::batch;
 use crate::sizes::SizeRun;
@@ -50,6 +51,13 @@ pub enum Mutation {
         log: LogId,
         /// The sizes that were measured.
         runs: Vec<SizeRun>,
+    },
+    /// Makes older records count toward the limit per subject.
+    CountSubjects {
+        /// The log.
+        log: LogId,
+        /// The records that the limit keeps.
+        older: SubjectOffsets,
     },
     /// Sets or removes a cursor.
     Cursor {

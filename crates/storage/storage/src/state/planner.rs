@@ -14,6 +14,7 @@ use hashbrown::{HashMap, HashSet};
 use model::filter::Filter;
 use model::subject::Subject;
 
+use self::op_limits::{check_cursor, check_op};
 use super::capacity::Usage;
 use super::conditions::{Growth, SubjectHistory};
 use super::log::MARKED_GAP_MAX;
@@ -24,11 +25,14 @@ use super::retention::{Changes, RetentionState};
 use super::{Location, State};
 use crate::conditions::{FailedCondition, Superseded};
 use crate::engine::{
-    Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, PER_SUBJECT_MAX, Producer,
-    RefTarget, StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
+    Append, Appended, Body, Committed, CursorState, LogId, Offset, Op, Producer, RefTarget,
+    StoredRecord, Subjects, SubmitError, WriteBatch, WriteMode,
 };
 use crate::format::batch::{self, BatchHeader};
+use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::{self, SizeRun};
+
+mod op_limits;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
@@ -46,8 +50,6 @@ const MIXED_BATCH_BYTES_MAX: usize = 128 << 10;
 /// Maximum size of an open batch of a memory log with a byte limit, in bytes. One visible record keeps
 /// its whole batch in memory, and the limit counts only that record.
 const VOLATILE_BATCH_BYTES_MAX: usize = 512;
-/// Maximum number of acknowledged ranges, and of pending records, per cursor.
-const CURSOR_RANGES_MAX: usize = 4096;
 
 /// One step of a commit.
 #[derive(Clone, Debug)]
@@ -72,6 +74,8 @@ pub struct Plan {
     pub steps: Vec<PlanStep>,
     /// `true` if the group must be synced before it is acknowledged.
     pub sync: bool,
+    /// The records that retention removes in the group.
+    pub removals: RemovalCounts,
 }
 
 /// Turns the writes of one commit group into a [`Plan`].
@@ -96,7 +100,7 @@ pub struct Planner<'a, P> {
     /// The usage of the logs that discard new records. Appends update an entry, and the other
     /// changes of a log remove it.
     pub(super) usage: RefCell<HashMap<LogId, Usage>>,
-    plan: Plan,
+    pub(super) plan: Plan,
 }
 
 /// The effects of a planned group, which the next group needs if it is planned before this one is
@@ -234,21 +238,24 @@ impl<'a, P: Location> Planner<'a, P> {
         let durable = mode == WriteMode::Durable;
         self.plan.sync |= durable;
         let mut appended = Vec::with_capacity(write.ops.len().min(1));
+        let mut reason = None;
         for op in write.ops {
             match op {
                 Op::Append(append) => appended.push(self.append_with_rules(append, durable)),
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
                 Op::SetSizes { log, runs } => self.set_sizes(log, runs),
+                Op::CountSubjects { log, older } => self.count_subjects(log, older),
+                Op::CountRemovals(next) => reason = Some(next),
                 Op::DropLog(log) => {
                     self.close_batch(log);
                     self.close_batches_referencing(log);
                     self.change(log, |row| row.dropped = true);
                 }
                 Op::Advance { log, end, .. } => self.advance(log, end),
-                Op::Trim { log, first } => self.trim(log, first),
+                Op::Trim { log, first } => self.trim(log, first, reason),
                 Op::UseReserve => {}
-                Op::Delete { log, ranges } => self.delete(log, ranges),
+                Op::Delete { log, ranges } => self.delete(log, ranges, reason),
                 Op::Unpin { log, ranges } => self.push_mutation(Mutation::Unpin { log, ranges }),
                 Op::Cursor { log, state: Some(_), .. }
                 | Op::Settle { queue: log, .. }
@@ -296,6 +303,11 @@ impl<'a, P: Location> Planner<'a, P> {
     /// Returns the number of steps so far, excluding open batches.
     pub fn steps(&self) -> usize {
         self.plan.steps.len()
+    }
+
+    /// Returns the records that retention has removed so far.
+    pub fn removals(&self) -> RemovalCounts {
+        self.plan.removals
     }
 
     /// Closes the open batches, enforces retention limits in the same group and returns the plan.
@@ -347,6 +359,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 | Op::Unpin { log, .. }
                 | Op::PutEnd { log, .. }
                 | Op::SetSizes { log, .. }
+                | Op::CountSubjects { log, .. }
                 | Op::SetRetention { log, .. } => {
                     self.mode_of(*log, &overlay)?;
                 }
@@ -356,6 +369,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 | Op::UpdateRefs { .. }
                 | Op::Put { .. }
                 | Op::Remove { .. }
+                | Op::CountRemovals(_)
                 | Op::UseReserve => {}
             }
         }
@@ -530,8 +544,14 @@ impl<'a, P: Location> Planner<'a, P> {
         }
     }
 
-    pub(super) fn delete(&mut self, log: LogId, ranges: Vec<Range<Offset>>) {
+    pub(super) fn delete(
+        &mut self,
+        log: LogId,
+        ranges: Vec<Range<Offset>>,
+        reason: Option<RemovalReason>,
+    ) {
         self.close_batch(log);
+        self.count_removals(log, &ranges, reason);
         self.note_delete(log, &ranges);
         self.push_mutation(Mutation::Delete { log, ranges });
     }
@@ -542,16 +562,17 @@ impl<'a, P: Location> Planner<'a, P> {
             self.close_batch(log);
             self.change(log, |row| row.next = end);
             let gap = before.max(end.saturating_sub(MARKED_GAP_MAX))..end;
-            self.delete(log, Vec::from([gap]));
+            self.delete(log, Vec::from([gap]), None);
         }
     }
 
-    pub(super) fn trim(&mut self, log: LogId, first: Offset) {
+    pub(super) fn trim(&mut self, log: LogId, first: Offset, reason: Option<RemovalReason>) {
         self.close_batch(log);
         let row = self.pending_log_mut(log).row;
         // Retention does not pass the last stable offset.
         let first = first.min(self.stable_limit(log).unwrap_or(row.next));
         if first > row.first {
+            self.count_removals(log, std::slice::from_ref(&(0..first)), reason);
             self.usage.get_mut().remove(&log);
             self.change(log, |row| row.first = first);
         }
@@ -609,13 +630,20 @@ impl<'a, P: Location> Planner<'a, P> {
         }
         if !unwanted.is_empty() && !appended.duplicate {
             let offsets = unwanted.into_iter().flatten().map(|index| appended.base + index);
-            self.expire_with_group(log, offsets.take_while(|offset| *offset <= appended.last));
+            let offsets = offsets.take_while(|offset| *offset <= appended.last);
+            self.expire_with_group(log, offsets, RemovalReason::NoInterest);
         }
         match supersedes.zip(subject).filter(|_| !appended.duplicate) {
             None => {}
-            Some((Superseded::All, _)) => self.trim(log, appended.base),
+            Some((Superseded::All, _)) => {
+                self.trim(log, appended.base, Some(RemovalReason::Rollup))
+            }
             Some((Superseded::Subject, subject)) => {
-                self.supersede_counted(log, &subject, appended.base);
+                if self.subject_limit(log).is_some() {
+                    let counted = self.counted_offsets(log, &subject);
+                    let kept = counted.iter().filter(|offset| *offset >= appended.base).count();
+                    self.keep_newest(log, &subject, kept, RemovalReason::Rollup);
+                }
                 appended.has_superseded = has_uncounted;
             }
         }
@@ -901,85 +929,4 @@ fn batch_refs(
             Some(BatchRef { index, queue, queue_offset: (*queue_offset)?, priority })
         },
     )
-}
-
-/// Checks the size limits of one operation and returns its approximate encoded size in bytes.
-fn check_op(op: &Op) -> Result<usize, SubmitError> {
-    let bound = |ok: bool, what| if ok { Ok(()) } else { Err(SubmitError::Bound(what)) };
-    match op {
-        Op::CreateLog { .. } | Op::DropLog(_) | Op::Trim { .. } | Op::UseReserve => Ok(64),
-        Op::Advance { end, .. } => {
-            bound(*end <= 1 << 62, "the offset exceeds 2^62")?;
-            Ok(128)
-        }
-        Op::SetRetention { policy, .. } => {
-            let limit = policy.max_per_subject.unwrap_or(1);
-            let limit = (1..=PER_SUBJECT_MAX).contains(&limit);
-            bound(limit, "the per-subject record limit must be 1 to 1,024")?;
-            Ok(128)
-        }
-        Op::Append(append) => {
-            let bytes = match &append.body {
-                Body::Record(record) => record.tail.len() + record.subject.as_bytes().len(),
-                Body::Records(records) => records.iter().map(planned_bytes).sum(),
-                Body::Batch { bytes, subject, .. } => bytes.len() + subject.as_bytes().len(),
-            };
-            let targets = 20 * append.targets.len();
-            bound(bytes + targets <= BATCH_BYTES_MAX, "the batch exceeds 263 MiB")?;
-            Ok(128 + bytes + targets)
-        }
-        Op::Delete { ranges, .. } | Op::Unpin { ranges, .. } => Ok(64 + 16 * ranges.len()),
-        Op::SetSizes { runs, .. } => {
-            let is_valid = runs.iter().all(|run| run.count > 0)
-                && runs.is_sorted_by(|run, next| run.end() <= next.base);
-            bound(is_valid, "the runs of record sizes must be ascending and not empty")?;
-            Ok(64 + size_of_val(&runs[..]))
-        }
-        Op::UpdateRefs { states, .. } => Ok(64 + 24 * states.len()),
-        Op::Settle { queue_offsets, .. } => Ok(64 + 8 * queue_offsets.len()),
-        Op::Cursor { name, state, .. } => {
-            bound(name.len() <= NAME_MAX, "the cursor name exceeds 64 KiB")?;
-            let entries = state.as_ref().map_or(0, |s| 16 * s.acked.len() + 24 * s.pending.len());
-            Ok(64 + name.len() + entries)
-        }
-        Op::Put { table, key, value } => {
-            bound(table.len() <= 64, "the table name exceeds 64 bytes")?;
-            bound(key.len() <= NAME_MAX, "the key exceeds 64 KiB")?;
-            bound(value.len() <= VALUE_BYTES_MAX, "the value exceeds 257 MiB")?;
-            Ok(64 + key.len() + value.len())
-        }
-        Op::Remove { table, key } | Op::PutEnd { table, key, .. } => {
-            bound(table.len() <= 64, "the table name exceeds 64 bytes")?;
-            bound(key.len() <= NAME_MAX, "the key exceeds 64 KiB")?;
-            Ok(64 + key.len())
-        }
-    }
-}
-
-/// Maximum length of a key or cursor name: 64 KiB plus the prefix that a [`crate::TenantEngine`]
-/// adds.
-const NAME_MAX: usize = (64 << 10) + 128;
-
-fn check_cursor(state: &CursorState) -> Result<(), SubmitError> {
-    if state.acked.len() > CURSOR_RANGES_MAX || state.pending.len() > CURSOR_RANGES_MAX {
-        return Err(SubmitError::Bound("the cursor has more than 4,096 ranges or pending records"));
-    }
-    let mut end = None;
-    for range in &state.acked {
-        let apart = end.is_none_or(|end| range.start > end) && range.start >= state.floor;
-        if range.is_empty() || !apart {
-            return Err(SubmitError::Bound(
-                "the ranges of a cursor must be ascending and not adjacent",
-            ));
-        }
-        end = Some(range.end);
-    }
-    let mut from = state.floor;
-    for pending in &state.pending {
-        if pending.offset < from {
-            return Err(SubmitError::Bound("the pending records of a cursor must be ascending"));
-        }
-        from = pending.offset + 1;
-    }
-    Ok(())
 }

@@ -55,6 +55,8 @@ impl<P: Location> State<P> {
             dirty.extend(deleted.map(|block| RowKey::Deleted(id, block)));
             dirty.extend(extra.transactions.iter().flat_map(|all| all.row_keys(id)));
             dirty.extend(log.sizes().keys().map(|key| RowKey::Sizes(id, key)));
+            let pages = log.subjects.histories().into_iter().flat_map(|all| all.pages());
+            dirty.extend(pages.filter_map(|(slot, end)| log.subjects.page_key(id, slot, end)));
             let unpinned = extra.unpinned.blocks(Offset::MAX).into_iter();
             dirty.extend(unpinned.map(|block| RowKey::Unpinned(id, block)));
         }
@@ -98,7 +100,10 @@ impl<P: Location> State<P> {
     /// ordinary logs, and the record and byte counters are recomputed from the index.
     pub fn reconcile(&mut self) {
         for id in self.logs.ids().collect::<Vec<_>>() {
-            // The sizes can include lost records, so the log is measured again.
+            // The sizes and histories can include lost records, so the log is measured again.
+            if self.retention(id).is_some_and(|policy| policy.max_per_subject.is_some()) {
+                self.restart_counting(id);
+            }
             self.trim_sizes(id, Offset::MAX);
             self.free(id, 0, Offset::MAX);
             let Some(log) = self.logs.get_mut(id) else { continue };

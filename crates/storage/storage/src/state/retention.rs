@@ -5,7 +5,7 @@
 //! and one delete per log, so that single records can still be combined into batches.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::iter::successors;
 use std::ops::{Bound, Range};
 
@@ -17,19 +17,18 @@ use super::log::Reader;
 use super::mutation::{LogRow, Mutation};
 use super::planner::{PendingLog, Planner};
 use super::size_index::SizeIndex;
-use super::{Location, State, discards_new};
+use super::subject_limit::PlannedHistories;
+use super::{Location, State};
 use crate::engine::{CursorState, LogId, Offset, RetentionPolicy};
 use crate::ranges;
+use crate::removals::RemovalReason;
 use crate::sizes::{self, SizeRun};
 
 /// The uncommitted retention state of a log that has a policy.
 #[derive(Debug)]
 pub(super) struct RetentionState {
     policy: RetentionPolicy,
-    /// Records from this offset on count toward the per-subject limit.
-    counted_from: Offset,
-    /// The newest offsets of each subject that this group appends to.
-    newest: HashMap<Subject, VecDeque<Offset>>,
+    pub(super) histories: PlannedHistories,
     /// The records that the appends of this group replace, and those that are unwanted.
     expired: Vec<Offset>,
     /// The deduplication ids that this group appends.
@@ -51,18 +50,16 @@ impl RetentionState {
 
     /// Returns the state with which the next group starts.
     pub(super) fn for_next_group(&self) -> Box<Self> {
-        Box::new(Self::new(self.policy.clone(), self.counted_from))
+        Box::new(Self::new(self.policy.clone(), self.histories.counted_from))
     }
 
     fn new(policy: RetentionPolicy, counted_from: Offset) -> Self {
-        let (newest, dedup) = (HashMap::new(), HashMap::new());
         let (readers, lowest) = (BTreeSet::new(), Reader::default());
         Self {
             policy,
-            counted_from,
-            newest,
+            histories: PlannedHistories::new(counted_from),
             expired: Vec::new(),
-            dedup_ids: dedup,
+            dedup_ids: HashMap::new(),
             readers,
             lowest,
         }
@@ -109,8 +106,7 @@ impl<P: Location> Planner<'_, P> {
         let next = self.pending_log_mut(log).row.next;
         let limits = self.limits_mut(log);
         if limits.policy.restarts_counting(&policy) {
-            limits.counted_from = next;
-            limits.newest.clear();
+            limits.histories = PlannedHistories::new(next);
         }
         limits.policy = policy.clone();
         (limits.readers, limits.lowest) = (readers.unwrap_or_default(), Reader::default());
@@ -183,22 +179,20 @@ impl<P: Location> Planner<'_, P> {
     /// [`State::apply`]. `new` contains the offsets that one cursor has just acknowledged.
     fn expire_acked(&mut self, log: LogId, new: Vec<Range<Offset>>) {
         let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
-        let RetentionPolicy { max_records, max_bytes, max_per_subject, .. } = limits.policy;
-        let counts = max_records.or(max_bytes).is_some() || max_per_subject.is_some();
         let from = std::mem::take(&mut limits.lowest);
         let mut readers = self.readers(log, &from).peekable();
         let Some((lowest, _)) = readers.peek() else { return };
         let lowest = Reader::clone(lowest);
         let floor = lowest.0;
-        // Records above the floor matter only to limits, so skip the search if there are none.
-        let new = if counts { ranges::from(&new, floor) } else { Vec::new() };
+        let new = ranges::from(&new, floor);
         let removed = CursorState::acked_by_all(new, readers.map(|(_, state)| state));
         if let Some(limits) = &mut self.pending_log_mut(log).limits {
             limits.lowest = lowest;
         }
+        self.count_removals(log, &removed, Some(RemovalReason::NoInterest));
         self.note_delete(log, &removed);
         // Emit the trim as its own mutation, because the log end can differ during replay.
-        self.trim(log, floor);
+        self.trim(log, floor, Some(RemovalReason::NoInterest));
     }
 
     /// Records an append for the purpose of retention.
@@ -207,71 +201,16 @@ impl<P: Location> Planner<'_, P> {
             usage.records += run.count;
             usage.bytes += run.bytes;
         }
-        let (state, earlier) = (self.state, self.before);
         let pending = self.pending_log_mut(log);
-        let (first, changes) = (pending.row.first, &mut pending.changes);
+        let changes = &mut pending.changes;
         changes.note_appended(run.base, run.end() - 1);
         let Some(limits) = &mut pending.limits else { return };
         if limits.policy.max_bytes.is_some() {
             sizes::push(&mut changes.sizes, run, 0);
         }
-        let Some(max) = limits.policy.max_per_subject else { return };
-        let earlier = earlier.and_then(|earlier| earlier.logs.get(&log));
-        let stored = state.existing(log);
-        let mut newest = match limits.newest.remove(subject) {
-            Some(newest) => newest,
-            None => {
-                let before =
-                    earlier.and_then(|earlier| earlier.limits.as_ref()?.newest.get(subject));
-                let before = before.cloned();
-                let stored = || Some(stored?.newest(subject));
-                before.or_else(stored).unwrap_or_default()
-            }
-        };
-        let hidden = stored.map(|log| log.hidden(false)).unwrap_or_default();
-        newest.retain(|offset| {
-            let counts = *offset >= limits.counted_from.max(first) && !hidden.hides(*offset);
-            let before = earlier.is_some_and(|e| ranges::contains(&e.changes.deleted, *offset));
-            counts && !ranges::contains(&changes.deleted, *offset) && !before
-        });
-        newest.extend(run.offsets());
-        self.expire_with_group(log, newest.drain(..newest.len().saturating_sub(max as usize)));
-        self.limits_mut(log).newest.insert(subject.clone(), newest);
-    }
-
-    /// Returns the limit per subject of a log, and the offset from which records count toward it.
-    pub(super) fn subject_limit(&self, log: LogId) -> Option<(u32, Offset)> {
-        if let Some(limits) = self.limits(log).next() {
-            return Some((limits.policy.max_per_subject?, limits.counted_from));
+        if let Some(limit) = limits.policy.max_per_subject {
+            self.count_appended(log, subject, run.offsets(), limit);
         }
-        let extra = self.state.existing(log)?.extra();
-        Some((extra.policy.max_per_subject?, extra.counted_from))
-    }
-
-    /// Returns the visible offsets of a subject that count toward its limit, after the pending
-    /// groups.
-    pub(super) fn counted_offsets(&self, log: LogId, subject: &Subject) -> VecDeque<Offset> {
-        let Some((_, counted_from)) = self.subject_limit(log) else { return VecDeque::new() };
-        let stored = self.state.existing(log);
-        let planned = self.limits(log).find_map(|limits| limits.newest.get(subject));
-        let mut offsets: VecDeque<Offset> =
-            planned.cloned().or_else(|| Some(stored?.newest(subject))).unwrap_or_default();
-        let first = self.offset_bounds(log).0.max(counted_from);
-        let hidden = stored.map(|log| log.hidden(false)).unwrap_or_default();
-        offsets.retain(|offset| {
-            let deletes = |group: &PendingLog| ranges::contains(&group.changes.deleted, *offset);
-            *offset >= first && !hidden.hides(*offset) && !self.pending_logs(log).any(deletes)
-        });
-        offsets
-    }
-
-    /// Makes the counted records of a subject below `offset` expire at the end of the group.
-    pub(super) fn supersede_counted(&mut self, log: LogId, subject: &Subject, offset: Offset) {
-        let Some(limits) = &mut self.pending_log_mut(log).limits else { return };
-        let Some(newest) = limits.newest.get_mut(subject) else { return };
-        let older = newest.partition_point(|counted| *counted < offset);
-        let older: Vec<_> = newest.drain(..older).collect();
-        self.expire_with_group(log, older.into_iter());
     }
 
     /// Returns `true` if an append with this id would be a duplicate.
@@ -325,13 +264,13 @@ impl<P: Location> Planner<'_, P> {
         }
     }
 
-    fn limits_mut(&mut self, log: LogId) -> &mut RetentionState {
+    pub(super) fn limits_mut(&mut self, log: LogId) -> &mut RetentionState {
         let none = || Box::new(RetentionState::new(RetentionPolicy::default(), 0));
         self.pending_log_mut(log).limits.get_or_insert_with(none)
     }
 
     /// Iterates over the retention state of a log in this group and then in the previous one.
-    fn limits(&self, log: LogId) -> impl Iterator<Item = &RetentionState> {
+    pub(super) fn limits(&self, log: LogId) -> impl Iterator<Item = &RetentionState> {
         self.pending_logs(log).filter_map(|pending| pending.limits.as_deref())
     }
 
@@ -363,23 +302,26 @@ impl<P: Location> Planner<'_, P> {
     }
 
     /// Expires visible records without closing the open batch: the group ends with their delete.
-    pub(super) fn expire_with_group(&mut self, log: LogId, offsets: impl Iterator<Item = Offset>) {
+    pub(super) fn expire_with_group(
+        &mut self,
+        log: LogId,
+        offsets: impl Iterator<Item = Offset>,
+        reason: RemovalReason,
+    ) {
         for offset in offsets {
-            let limits = self.limits_mut(log);
-            limits.expired.push(offset);
-            if discards_new(&limits.policy) {
-                self.release_capacity(log, offset);
+            if self.release_capacity(log, offset) {
+                self.limits_mut(log).expired.push(offset);
+                self.plan.removals.add(reason, 1);
             }
         }
     }
 
     /// Plans the delete of the records that [`Self::expire_with_group`] has collected.
-    fn delete_expired(&mut self, log: LogId) {
+    pub(super) fn delete_expired(&mut self, log: LogId) {
         let mut expired = std::mem::take(&mut self.limits_mut(log).expired);
         expired.sort_unstable();
-        expired.dedup();
         if !expired.is_empty() {
-            self.delete(log, ranges::of(expired));
+            self.delete(log, ranges::of(expired), None);
         }
     }
 }
@@ -417,7 +359,6 @@ mod tests {
     /// Generates an operation, usually a cursor move whose floor grows with `round`.
     fn any_op(random: &mut Generator, round: u64) -> Op {
         if random.below(10) == 0 {
-            // The planner counts records only if there is a record limit.
             let (interest_based, max_records) = (random.below(3) > 0, Some(1_000));
             let policy =
                 RetentionPolicy { interest_based, max_records, ..RetentionPolicy::default() };

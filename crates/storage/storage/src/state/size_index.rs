@@ -3,7 +3,7 @@
 //! The index consists of pages of encoded runs, and each page is a checkpoint row. It does not
 //! depend on the files that hold the records, so flushes and merges do not change it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::log::Log;
@@ -35,13 +35,21 @@ pub(super) struct SizeIndex {
     pub(super) records: u64,
     pub(super) bytes: u64,
     page_memory: usize,
+    /// The first offset with an [unknown](SizeRun::to_unknown) size in each page that has one.
+    unknown: BTreeSet<Offset>,
     /// The keys of the pages that the current operation has changed.
     changed: Vec<Offset>,
 }
 
 /// The index of a log without sizes.
-pub(super) static NO_SIZES: SizeIndex =
-    SizeIndex { pages: BTreeMap::new(), records: 0, bytes: 0, page_memory: 0, changed: Vec::new() };
+pub(super) static NO_SIZES: SizeIndex = SizeIndex {
+    pages: BTreeMap::new(),
+    records: 0,
+    bytes: 0,
+    page_memory: 0,
+    unknown: BTreeSet::new(),
+    changed: Vec::new(),
+};
 
 impl SizeIndex {
     /// Estimates the memory in bytes.
@@ -82,13 +90,40 @@ impl SizeIndex {
         self.put_pages(key, &runs, PAGE_RUNS);
     }
 
-    /// Removes the records in `range`.
-    fn remove(&mut self, range: &Range<Offset>) {
+    /// See [`Bounds::unmeasured_from`](crate::Bounds::unmeasured_from).
+    pub(super) fn first_unknown(&self) -> Option<Offset> {
+        self.unknown.first().copied()
+    }
+
+    /// Replaces the unknown sizes that `measured` has.
+    fn resolve(&mut self, measured: &[SizeRun]) {
+        let Some((first, last)) = measured.first().zip(measured.last()) else { return };
+        let covered: Vec<_> = measured.iter().map(SizeRun::offsets).collect();
+        for key in self.pages_in(first.base..last.end()).map(|(key, _)| key).collect::<Vec<_>>() {
+            let mut runs = self.take_page(key);
+            for run in runs.extract_if(.., |run| run.is_unknown()).collect::<Vec<_>>() {
+                runs.extend(sizes::within(measured, run.offsets()));
+                let gaps = ranges::gaps(&run.offsets(), &covered);
+                runs.extend(gaps.iter().filter_map(|gap| run.within(gap)));
+            }
+            runs.sort_by_key(|run| run.base);
+            self.put_pages(key, &runs, PAGE_RUNS);
+        }
+    }
+
+    /// Removes the records in `range`. A trim cuts only one run, but deletes could take the largest
+    /// records of every run, so the rest of a run with an average size then becomes unknown.
+    fn remove(&mut self, range: &Range<Offset>, is_trim: bool) {
         let keys: Vec<_> = self.pages_in(range.clone()).map(|(key, _)| key).collect();
         let Some(mut first) = keys.first().copied().filter(|_| !range.is_empty()) else { return };
         let mut kept = Vec::with_capacity(PAGE_RUNS + 1);
         for key in keys {
-            let runs = self.take_page(key);
+            let mut runs = self.take_page(key);
+            for run in runs.iter_mut().filter(|run| run.is_average && !is_trim) {
+                if run.within(range).is_some() {
+                    *run = run.to_unknown();
+                }
+            }
             kept.extend(sizes::within(&runs, 0..range.start));
             kept.extend(sizes::within(&runs, range.end..Offset::MAX));
         }
@@ -112,6 +147,9 @@ impl SizeIndex {
             self.bytes -= run.bytes;
             runs.push(run);
         }
+        if let Some(run) = runs.iter().find(|run| run.is_unknown()) {
+            self.unknown.remove(&run.base);
+        }
         self.page_memory -= PAGE_OVERHEAD + page.len();
         self.changed.push(key);
         runs
@@ -128,6 +166,7 @@ impl SizeIndex {
                 self.records += run.count;
                 self.bytes += run.bytes;
             }
+            self.unknown.extend(runs.iter().find(|run| run.is_unknown()).map(|run| run.base));
             self.page_memory += PAGE_OVERHEAD + page.len();
             self.pages.insert(key, page[..].into());
             self.changed.push(key);
@@ -136,13 +175,13 @@ impl SizeIndex {
 }
 
 /// Returns the sizes of all visible records of a log. Those that its index lacks are taken from
-/// `measured`, or else get an equal share of their extent or batch.
+/// `measured`, or else get an equal share of their extent or batch if all of it is visible.
 pub(super) fn completed_sizes<P: Location>(log: &Log<P>, measured: &[SizeRun]) -> Vec<SizeRun> {
-    let whole = |base: Offset, last: Offset, bytes: u64| SizeRun {
-        base,
-        count: last + 1 - base,
-        bytes,
-        is_batch: false,
+    let whole = |base: Offset, last: Offset, bytes: u64| {
+        let run =
+            SizeRun { base, count: last + 1 - base, bytes, is_batch: false, is_average: true };
+        let is_intact = base >= log.row.first && log.extra().deleted.count(base, last) == 0;
+        if is_intact { run } else { run.to_unknown() }
     };
     let extents = log.extents().map(|extent| whole(extent.base, extent.last, extent.bytes.into()));
     let wal = log.index.from(0).map(|batch| whole(batch.base, batch.last, batch.location.bytes()));
@@ -185,18 +224,24 @@ impl<P: Location> State<P> {
     /// Removes the sizes of expired records.
     pub(super) fn remove_sizes(&mut self, id: LogId, ranges: &[Range<Offset>]) {
         if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
-            self.change_sizes(id, |index| ranges.iter().for_each(|range| index.remove(range)));
+            self.change_sizes(id, |index| {
+                ranges.iter().for_each(|range| index.remove(range, false))
+            });
         }
     }
 
     /// Removes the sizes of the records below `end`.
     pub(super) fn trim_sizes(&mut self, id: LogId, end: Offset) {
-        self.remove_sizes(id, std::slice::from_ref(&(0..end)));
+        if self.logs.get(id).is_some_and(|log| log.extra().sizes.is_some()) {
+            self.change_sizes(id, |index| index.remove(&(0..end), true));
+        }
     }
 
     /// Gives a size to each visible record that has none.
     pub(super) fn complete_sizes(&mut self, id: LogId, measured: &[SizeRun]) {
-        let Some(log) = self.existing(id).filter(|log| log.lacks_sizes()) else { return };
+        let Some(log) = self.existing(id).filter(|log| log.lacks_sizes()) else {
+            return self.change_sizes(id, |index| index.resolve(measured));
+        };
         let all = completed_sizes(log, measured);
         self.trim_sizes(id, Offset::MAX);
         all.chunks(16 * PAGE_RUNS).for_each(|runs| self.add_sizes(id, runs));
@@ -234,7 +279,7 @@ mod tests {
     use crate::suite::Generator;
 
     fn record(base: Offset, bytes: u64) -> SizeRun {
-        SizeRun { base, count: 1, bytes, is_batch: false }
+        SizeRun { base, count: 1, bytes, is_batch: false, is_average: false }
     }
 
     #[test]
@@ -250,7 +295,7 @@ mod tests {
                 start..start + random.below(15) * random.below(15)
             };
             let (removed, read) = (any_range(), any_range());
-            index.remove(&removed);
+            index.remove(&removed, false);
             expected.retain(|offset, _| !removed.contains(offset));
             let found: u64 = index.within(read.clone()).map(|run| run.bytes).sum();
             assert_eq!(found, expected.range(read).map(|(_, bytes)| bytes).sum::<u64>());
@@ -261,6 +306,20 @@ mod tests {
             }
             assert_eq!(rows, index.pages);
         }
+    }
+
+    #[test]
+    fn deleted_records_do_not_count_through_an_average() {
+        let mut index = SizeIndex::default();
+        let all: Vec<_> =
+            (0..1_000).map(|at| record(at, if at % 10 == 0 { 9_000 } else { 10 })).collect();
+        index.extend(all.clone(), 100_000);
+        (0..1_000).step_by(10).for_each(|at| index.remove(&(at..at + 1), false));
+        assert_eq!((index.bytes, index.first_unknown()), (0, Some(1)));
+        index.resolve(&all[..505]);
+        assert_eq!((index.bytes, index.first_unknown()), (4_540, Some(505)));
+        index.resolve(&all[500..]);
+        assert_eq!((index.bytes, index.records, index.first_unknown()), (9_000, 900, None));
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl<P: Location> Log<P> {
             return None;
         }
         let last = slot.last;
-        let older = slot.newest.into_iter().flatten().copied().filter(move |at| Some(*at) < last);
+        let older = slot.history.into_iter().flatten().copied().filter(move |at| Some(*at) < last);
         Some(older.chain(last).filter(|offset| !self.is_removed(*offset)))
     }
 
@@ -79,7 +79,8 @@ impl<P: Location> State<P> {
         let is_stale = |slot: &Slot<'_>| slot.last.is_some_and(|last| log.is_removed(last));
         let Some(slot) = log.subjects.get(index).filter(is_stale) else { return };
         let known = log.known_offsets(&slot).map(|mut offsets| offsets.next_back());
-        if let Some(last) = known {
+        let counted = slot.history.and_then(|all| all.iter().rfind(|at| !log.is_removed(**at)));
+        if let Some(last) = known.or(counted.map(|at| Some(*at))) {
             self.set_last(id, index, last);
         } else if log.subjects.mark_unresolved(index) {
             self.unresolved_logs.insert(id);

@@ -17,13 +17,16 @@ use model::filter::Filter;
 use model::subject::Subject;
 use model::tree::compare;
 
+use self::histories::Histories;
 use self::inline::InlineSubject;
 use self::map::SubjectMap;
+use super::RowKey;
 use super::log::DeletedOffsets;
 use super::memory_usage::SUBJECT_NAME_BYTES;
-use crate::engine::{Offset, Subjects};
+use crate::engine::{LogId, Offset, Subjects};
 
 mod entries;
+mod histories;
 mod inline;
 mod last_offsets;
 mod map;
@@ -110,8 +113,8 @@ pub(super) struct Slot<'a> {
     pub(super) first: Offset,
     /// An upper bound on the last visible offset, or `None` if there is no record.
     pub(super) last: Option<Offset>,
-    /// The newest offsets, oldest first, if the log has a per-subject limit.
-    pub(super) newest: Option<&'a VecDeque<Offset>>,
+    /// The ascending offsets that count toward the limit per subject, unless at most `last` does.
+    pub(super) history: Option<&'a VecDeque<Offset>>,
 }
 
 impl Slot<'_> {
@@ -143,7 +146,7 @@ impl SubjectTable {
 
     fn single(&self) -> Option<Slot<'_>> {
         let Repr::Single { first, end, name, .. } = &self.0 else { return None };
-        Some(Slot { name: name.as_bytes(), first: *first, last: end.checked_sub(1), newest: None })
+        Some(Slot { name: name.as_bytes(), first: *first, last: end.checked_sub(1), history: None })
     }
 
     fn map_mut(&mut self) -> &mut SubjectMap {
@@ -243,7 +246,51 @@ impl SubjectTable {
         }
         let map = self.map_mut();
         map.change(slot, |entry| (entry.first, entry.end) = (ends.0, ends.1.saturating_add(1)));
-        map.load_newest(slot, newest);
+        map.histories.load(slot, None, newest);
+    }
+
+    /// Restores a page of the history of a subject.
+    pub(super) fn load_page(&mut self, subject: &Subject, end: Offset, offsets: Vec<Offset>) {
+        let slot = self.slot_for(subject);
+        self.map_mut().histories.load(slot, Some(end), offsets);
+    }
+
+    pub(super) fn histories(&self) -> Option<&Histories> {
+        Some(&self.map()?.histories)
+    }
+
+    pub(super) fn histories_mut(&mut self) -> Option<&mut Histories> {
+        let Repr::Map(map) = &mut self.0 else { return None };
+        Some(&mut map.histories)
+    }
+
+    /// Returns the row key of a page of a history.
+    pub(super) fn page_key(&self, log: LogId, slot: u32, end: Offset) -> Option<RowKey> {
+        Some(RowKey::History(log, end, self.get(slot)?.subject()))
+    }
+
+    /// Returns the row keys of the pages that have changed since the last call.
+    pub(super) fn take_changed_pages(&mut self, log: LogId) -> impl Iterator<Item = RowKey> {
+        let changed = self.histories_mut().map(|all| std::mem::take(&mut all.changed));
+        changed.into_iter().flatten().filter_map(move |(slot, end)| self.page_key(log, slot, end))
+    }
+
+    /// Makes the ascending offsets of visible records count that precede the counted ones.
+    pub(super) fn add_older(
+        &mut self,
+        subject: &Subject,
+        offsets: &[Offset],
+        uncounted: &DeletedOffsets,
+    ) {
+        let Some(slot) = self.find(subject) else { return };
+        let counted = self.get(slot).and_then(|slot| slot.last).filter(|at| !uncounted.hides(*at));
+        if counted.is_some() || offsets.len() > 1 {
+            let histories = &mut self.map_mut().histories;
+            let unlisted = counted.filter(|_| histories.get(slot).is_none());
+            offsets.iter().chain(&unlisted).rev().for_each(|at| histories.push_front(slot, *at));
+        }
+        // This also resolves a subject whose last record was removed.
+        self.set_last(slot, counted.or(offsets.last().copied()));
     }
 
     /// Clears the dirty flag of a slot.
@@ -256,8 +303,9 @@ impl SubjectTable {
     }
 
     /// Completes the table after the last call of [`Self::load`].
-    pub(super) fn loaded(&mut self) {
+    pub(super) fn loaded(&mut self, uncounted: &DeletedOffsets) {
         if let Repr::Map(map) = &mut self.0 {
+            map.histories.loaded(|offset| !uncounted.hides(offset));
             map.index_last_offsets();
         }
     }
@@ -310,7 +358,7 @@ impl SubjectTable {
     }
 
     /// Records a visible record of the slot at `offset`. Returns `true` if the slot became dirty.
-    /// With a `limit` above 1, the slot also tracks its newest visible offsets.
+    /// With a `limit` above 1, the slot also gets a history, without the `hidden` offsets.
     pub(super) fn add_record(
         &mut self,
         slot: u32,
@@ -400,12 +448,12 @@ impl SubjectTable {
         Box::new(single.into_iter().map(|slot| (0, slot)))
     }
 
-    /// Clears the newest offsets of all subjects after the per-subject limit has changed. Returns
+    /// Clears the histories of all subjects after the per-subject limit has changed. Returns
     /// the affected subjects.
-    pub(super) fn clear_newest(&mut self) -> Vec<Subject> {
+    pub(super) fn clear_histories(&mut self) -> Vec<Subject> {
         match &mut self.0 {
             Repr::Empty | Repr::Single { .. } => Vec::new(),
-            Repr::Map(map) => map.clear_newest(),
+            Repr::Map(map) => map.clear_histories(),
         }
     }
 
@@ -473,8 +521,8 @@ mod tests {
         for offset in 0..3 {
             table.add_record(0, offset, 2, &hidden);
         }
-        let newest = table.get(0).and_then(|slot| slot.newest.cloned());
-        assert_eq!(newest, Some([1, 2].into()));
+        let newest = table.get(0).and_then(|slot| slot.history.cloned());
+        assert_eq!(newest, Some([0, 1, 2].into()));
         assert_eq!(span_of(&table, "a"), Some((0, Some(2))));
     }
 }

@@ -20,6 +20,7 @@ pub(super) const ALL: &[Case] = &[
     full_log_acknowledges_repeated_batch,
     unwanted_records_neither_remove_others_nor_fail,
     new_byte_limit_waits_for_sizes,
+    new_subject_limit_counts_older_records_before_other_limits_apply,
 ];
 
 const FULL: Result<u64, SubmitError> = Err(SubmitError::Limit(LOG));
@@ -120,6 +121,45 @@ pub(super) fn measured_sizes_survive_restarts(reopen: impl Fn() -> Arc<dyn Engin
     commit_ok(engine.as_ref(), [sized("a", 13)]);
     assert_eq!((visible(engine.as_ref()), bytes(engine.as_ref())), (vec![4, 5, 6], 40));
     engine.close();
+}
+
+fn per_subject(limit: u32, max_records: u64) -> RetentionPolicy {
+    let (max_per_subject, max_records) = (Some(limit), Some(max_records));
+    RetentionPolicy { max_per_subject, max_records, ..RetentionPolicy::default() }
+}
+
+fn new_subject_limit_counts_older_records_before_other_limits_apply(engine: &dyn Engine) {
+    open(engine, RetentionPolicy::default());
+    commit_ok(engine, ["a", "b", "b", "b", "c", "c"].map(plain));
+    open(engine, per_subject(2, 6));
+    let count = measure(engine, LOG).expect("the records are not counted");
+    commit_ok(engine, [plain("b"), Op::Delete { log: LOG, ranges: one(5) }, plain("c")]);
+    assert_eq!(visible(engine), [0, 1, 2, 3, 4, 6, 7]);
+    engine.submit(write([count.clone(), count]), Box::new(drop));
+    pipeline(engine, ["c", "a"].map(plain));
+    assert_eq!(visible(engine), [0, 3, 6, 7, 8, 9]);
+    open(engine, per_subject(1, 6));
+    commit_ok(engine, Vec::from_iter(measure(engine, LOG)));
+    commit_ok(engine, [plain("b")]);
+    assert_eq!(visible(engine), [8, 9, 10]);
+}
+
+pub(super) fn long_history_survives_restarts(reopen: impl Fn() -> Arc<dyn Engine>) {
+    for round in 0..3 {
+        let engine = reopen();
+        let engine = engine.as_ref();
+        if round == 0 {
+            open(engine, RetentionPolicy::default());
+            commit_ok(engine, [vec![plain("a")], vec![plain("b"); 1_100]].concat());
+            open(engine, per_subject(1_100, 1_101));
+            commit_ok(engine, Vec::from_iter(measure(engine, LOG)));
+        }
+        commit_ok(engine, vec![plain("b"); 600]);
+        let bounds = engine.bounds(LOG).expect("the log exists");
+        assert_eq!((bounds.first, bounds.records), (0, 1_101));
+        commit_ok(engine, [Op::Delete { log: LOG, ranges: one(bounds.end - 300) }]);
+        engine.close();
+    }
 }
 
 #[cfg(test)]

@@ -81,6 +81,12 @@ impl Log {
         }
     }
 
+    /// Returns `true` if a visible record precedes the limit per subject.
+    fn has_uncounted(&self) -> bool {
+        let oldest = self.visible().next().filter(|_| self.policy.max_per_subject.is_some());
+        oldest.is_some_and(|(at, _)| !self.counted.values().any(|counted| counted.contains(&at)))
+    }
+
     /// Sums the known sizes of the visible records.
     fn bytes(&self) -> u64 {
         self.visible().filter_map(|(at, _)| Some(self.sizes.get(&at)?.0)).sum()
@@ -174,7 +180,7 @@ impl Model {
     /// Expires the records that exceed the limits at the end of a group.
     fn enforce(&mut self) {
         for log in self.logs.values_mut().filter(|log| !log.dropped) {
-            if log.policy.discard == DiscardPolicy::New {
+            if log.policy.discard == DiscardPolicy::New || log.has_uncounted() {
                 continue;
             }
             while log.policy.max_bytes.is_some_and(|max| log.bytes() > max)
@@ -300,10 +306,10 @@ impl Model {
             Op::Remove { table, key } => {
                 self.rows.remove(&(*table, key.clone()));
             }
-            Op::SetSizes { .. } => {
-                return Err(SubmitError::Bound("the model cannot estimate sizes"));
+            Op::SetSizes { .. } | Op::CountSubjects { .. } => {
+                return Err(SubmitError::Bound("the model cannot measure a log"));
             }
-            Op::UseReserve => {}
+            Op::UseReserve | Op::CountRemovals(_) => {}
         }
         Ok(())
     }
@@ -500,6 +506,8 @@ impl Model {
             | Op::Delete { .. }
             | Op::Unpin { .. }
             | Op::SetSizes { .. }
+            | Op::CountSubjects { .. }
+            | Op::CountRemovals(_)
             | Op::SetRetention { .. }
             | Op::UpdateRefs { .. }
             | Op::Cursor { .. }
@@ -632,6 +640,7 @@ impl Model {
             log.records.range(contiguous_from..).find(|(at, r)| r.deleted || **at < log.first);
         let bounds = bounds.map(|bounds| Bounds {
             bytes: bytes(&bounds),
+            uncounted_end: bounds.uncounted_end.and(Some(0)),
             stored_bytes: 0,
             pinned_bytes: 0,
             ..bounds
@@ -644,6 +653,8 @@ impl Model {
             records,
             bytes: log.bytes(),
             lacks_sizes: false,
+            unmeasured_from: None,
+            uncounted_end: log.has_uncounted().then_some(0),
             stored_bytes: 0,
             pinned_bytes: 0,
         };

@@ -332,6 +332,8 @@ fn estimated_size(op: &Op) -> usize {
         | Op::Put { .. }
         | Op::PutEnd { .. }
         | Op::Remove { .. }
+        | Op::CountRemovals(_)
         | Op::UseReserve => 128,
+        Op::CountSubjects { older, .. } => 64 + older.bytes(),
     }
 }

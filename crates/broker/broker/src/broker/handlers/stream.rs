@@ -32,7 +32,7 @@ use model::subject::Subject;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use self::alter::{check_processing, check_subject_limit, encoded_requester};
+use self::alter::{check_processing, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::sharding::catalog_copy::tombstone;
@@ -338,7 +338,6 @@ impl StreamHandler<'_> {
         }
         let mut retention = declaration.retention.clone();
         complete_retention(self.coordinators, &mut retention)?;
-        check_subject_limit(&declaration.retention, &declaration.options)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         self.check_stream_count(cx)?;
@@ -604,11 +603,8 @@ impl StreamHandler<'_> {
                 cx.shared.default_discards_new.store(discards_new, Ordering::Relaxed);
             }
         }
-        // The sweep measures streams with several partitions, and those whose reply waits for shards.
-        let is_measured_now = old.retention.max_bytes.is_none()
-            && stream.retention.max_bytes.is_some()
-            && old.logs.len() == 1
-            && !cx.shared.shards.shard_channels.is_cluster();
+        let limits = |all: &Retention| (all.max_bytes.is_some(), all.max_per_subject);
+        let is_measured_now = limits(&old.retention) != limits(&stream.retention);
         let requested = StreamRef::Name(stream.name.clone());
         let reply = Reply::Declared(Declared::Stream(Box::new(
             StreamOrView::Stream(stream).status(&cx.shared.shards, requested),
@@ -616,7 +612,7 @@ impl StreamHandler<'_> {
         if ops.is_empty() {
             cx.reply(reply_to, reply);
         } else if is_measured_now {
-            cx.reply_after_new_byte_limit(ops, LogId(old.logs[0]), reply_to, reply);
+            cx.reply_after_new_limit(ops, &old.logs, reply_to, reply);
         } else {
             cx.reply_after_catalog_change(ops, reply_to, reply);
         }

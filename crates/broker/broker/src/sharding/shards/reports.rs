@@ -43,6 +43,8 @@ impl LogReport {
             records,
             bytes,
             lacks_sizes: false,
+            unmeasured_from: None,
+            uncounted_end: None,
             stored_bytes: bytes + pinned_bytes,
             pinned_bytes,
         }

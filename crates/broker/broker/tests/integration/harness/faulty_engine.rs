@@ -111,6 +111,8 @@ impl FaultyEngine {
                 | Op::Delete { .. }
                 | Op::Unpin { .. }
                 | Op::SetSizes { .. }
+                | Op::CountSubjects { .. }
+                | Op::CountRemovals(_)
                 | Op::Cursor { .. }
                 | Op::Remove { .. }
                 | Op::Settle { .. }

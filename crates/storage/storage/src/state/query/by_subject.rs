@@ -17,6 +17,8 @@ const EXAMINED_MIN: usize = 4;
 const EXAMINED_MAX: usize = 512;
 /// The number of offsets that a search must cover for each further subject that is examined.
 const OFFSETS_PER_EXAMINED: u64 = 64;
+/// The length up to which the history of a subject is copied instead of a search.
+const COPIED_OFFSETS_MAX: usize = 64;
 /// The number of unresolved subjects up to which each gets its own search.
 const SEARCHES_MAX: usize = 16;
 /// Maximum number of subjects that one pass over the log resolves.
@@ -71,10 +73,13 @@ impl<P: Location> Log<P> {
         let (mut offsets, mut is_complete) = (Vec::new(), true);
         for slot in slots {
             let Some(last) = slot.last.filter(|last| *last >= range.start) else { continue };
-            if let Some(known) = self.known_offsets(&slot) {
+            let is_short = slot.history.is_none_or(|history| history.len() <= COPIED_OFFSETS_MAX);
+            let first =
+                self.known_offsets(&slot).and_then(|mut known| known.next()).unwrap_or(slot.first);
+            if let Some(known) = self.known_offsets(&slot).filter(|_| is_short) {
                 offsets.extend(known.filter(|offset| range.contains(offset)));
-            } else if slot.first < end {
-                offsets.extend([slot.first.max(range.start), last.min(end - 1)]);
+            } else if first < end {
+                offsets.extend([first.max(range.start), last.min(end - 1)]);
                 is_complete = false;
             }
         }

@@ -1,24 +1,24 @@
 //! The subject table of a log with more than one subject.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::ops::Range;
 
-use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
+use hashbrown::{DefaultHashBuilder, HashTable};
 use model::filter::Filter;
 use model::subject::Subject;
 
 use super::Slot;
 use super::entries::{Entries, Entry};
+use super::histories::Histories;
 use super::last_offsets::LastOffsets;
 use super::order::SlotOrder;
 use crate::engine::Offset;
 use crate::state::log::DeletedOffsets;
-use crate::state::memory_usage::SUBJECT_NAME_BYTES;
+use crate::state::memory_usage::{SUBJECT, SUBJECT_NAME_BYTES};
 
-/// The number of subjects that need as much memory as an empty map, and as a short list of offsets.
+/// The number of subjects that need as much memory as an empty map.
 const MAP_WEIGHT: usize = 9;
-const NEWEST_WEIGHT: usize = 2;
 /// The number of idle subjects that are kept, because a log that is drained often needs them again.
 const IDLE_KEPT: usize = 64;
 /// One pass over all subjects is cheaper than a search for each of one in this many.
@@ -34,8 +34,7 @@ pub(super) struct SubjectMap {
     /// Used for the lookup on every append, where the ordered list would be too slow.
     by_hash: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// See [`Slot::newest`].
-    newest: HashMap<u32, VecDeque<Offset>>,
+    pub(super) histories: Histories,
     by_last: LastOffsets,
     /// The slots whose last record was removed, and whose previous record is unknown.
     unresolved: BTreeSet<u32>,
@@ -48,7 +47,10 @@ pub(super) struct SubjectMap {
 impl SubjectMap {
     /// Returns the number of short subjects that need as much memory as the map.
     pub(super) fn weight(&self) -> usize {
-        MAP_WEIGHT + self.by_hash.len() + self.long_names + NEWEST_WEIGHT * self.newest.len()
+        MAP_WEIGHT
+            + self.by_hash.len()
+            + self.long_names
+            + self.histories.memory() / SUBJECT as usize
     }
 
     /// Returns the number of subjects that have a last offset.
@@ -74,19 +76,12 @@ impl SubjectMap {
 
     pub(super) fn get(&self, slot: u32) -> Option<Slot<'_>> {
         let (name, entry) = self.entries.get(slot)?;
-        let newest = self.newest.get(&slot);
-        Some(Slot { name, first: entry.first, last: entry.end.checked_sub(1), newest })
+        let history = self.histories.get(slot);
+        Some(Slot { name, first: entry.first, last: entry.end.checked_sub(1), history })
     }
 
     pub(super) fn change<T>(&mut self, slot: u32, change: impl FnOnce(&mut Entry) -> T) {
         self.entries.get_mut(slot).map(change);
-    }
-
-    /// Restores the newest offsets of a slot.
-    pub(super) fn load_newest(&mut self, slot: u32, newest: Vec<Offset>) {
-        if !newest.is_empty() {
-            self.newest.insert(slot, newest.into());
-        }
     }
 
     /// See [`SubjectTable::add_record`](super::SubjectTable::add_record).
@@ -102,15 +97,11 @@ impl SubjectMap {
             entry.first = offset;
         }
         if limit > 1 {
-            // A limit that was raised from 1 continues with the record that it has counted.
-            let last = entry.end.checked_sub(1);
-            let newest = self.newest.entry(slot).or_insert_with(|| last.into_iter().collect());
-            newest.push_back(offset);
-            if newest.len() > limit as usize {
-                newest.retain(|offset| !hidden.hides(*offset));
-            }
-            while newest.len() > limit as usize {
-                newest.pop_front();
+            if self.histories.get(slot).is_some() {
+                self.histories.push_back(slot, offset);
+            } else if let Some(last) = entry.end.checked_sub(1).filter(|at| !hidden.hides(*at)) {
+                self.histories.push_back(slot, last);
+                self.histories.push_back(slot, offset);
             }
         }
         let last = offset.max(entry.end.saturating_sub(1));
@@ -182,7 +173,6 @@ impl SubjectMap {
                 self.in_order.remove(&self.entries, slot);
             }
             self.long_names -= name.len() / SUBJECT_NAME_BYTES;
-            self.newest.remove(&slot);
             self.entries.remove(slot);
         }
         if is_one_pass {
@@ -190,7 +180,6 @@ impl SubjectMap {
         }
         let capacity = 4 * (self.by_hash.len() + IDLE_KEPT);
         self.by_hash.shrink_to(capacity, |slot| self.hasher.hash_one(self.entries.name(*slot)));
-        self.newest.shrink_to(capacity);
     }
 
     /// See [`SubjectTable::outermost`](super::SubjectTable::outermost).
@@ -215,9 +204,9 @@ impl SubjectMap {
         Box::new(found.filter_map(|slot| Some((slot, self.get(slot)?))))
     }
 
-    /// See [`SubjectTable::clear_newest`](super::SubjectTable::clear_newest).
-    pub(super) fn clear_newest(&mut self) -> Vec<Subject> {
-        let counted = std::mem::take(&mut self.newest).into_keys();
+    /// See [`SubjectTable::clear_histories`](super::SubjectTable::clear_histories).
+    pub(super) fn clear_histories(&mut self) -> Vec<Subject> {
+        let counted = self.histories.clear().into_iter();
         counted.filter_map(|slot| Some(self.get(slot)?.subject())).collect()
     }
 

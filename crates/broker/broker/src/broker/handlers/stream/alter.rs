@@ -1,14 +1,13 @@
 //! Validates and applies the changes of a stream's options and filters, and checks the options
 //! that protect its records.
 
-use broker_api::{Alter, PurgeSelector, RequestError, Retention, StreamOptions, StreamViolation};
+use broker_api::{Alter, PurgeSelector, RequestError, StreamOptions, StreamViolation};
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use storage::{LogId, Op};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
-use crate::context::Context;
 use crate::request_context::RequestContext;
 use crate::routing::router::index_memory;
 use crate::routing::target::is_service_filter;
@@ -17,7 +16,6 @@ use crate::sharding::shards::placement::home_setting;
 use crate::shared::SharedState;
 use crate::streams::registry::StreamOrView;
 use crate::streams::sources;
-use crate::streams::subject_limit::engine_limit;
 
 /// Maximum number of filters that a stream with records has stopped capturing.
 const FORMER_FILTERS_MAX: usize = 4_096;
@@ -59,24 +57,9 @@ impl StreamHandler<'_> {
             })?;
             new.options = options.into();
         }
-        let before = engine_limit(&old.retention, &old.options);
-        let after = engine_limit(&new.retention, &new.options);
-        let is_lowered = after.is_some_and(|after| before.is_none_or(|before| after < before));
-        // The last report of another shard can lack records.
-        let has_records = |log: &u64| {
-            !cx.is_local(LogId(*log))
-                || cx.partition_bounds(LogId(*log)).is_some_and(|bounds| bounds.records > 0)
-        };
-        let has_uncounted = after.is_some()
-            && (old.options.has_uncounted || is_lowered)
-            && old.logs.iter().any(has_records);
-        if new.options.has_uncounted != has_uncounted {
-            std::sync::Arc::make_mut(&mut new.options).has_uncounted = has_uncounted;
-        }
         if let Some(reason) = home_setting(&new).filter(|_| !new.shards.is_empty()) {
             return Err(RequestError::InvalidRecord(reason));
         }
-        check_subject_limit(&new.retention, &new.options)?;
         if new.options.no_capture {
             if alter.filters.as_ref().is_some_and(|filters| !filters.is_empty()) {
                 return Err(RequestError::InvalidNumber);
@@ -187,19 +170,4 @@ pub(super) fn check_processing(
     } else {
         Ok(())
     }
-}
-
-/// Checks that the storage engine counts all records of a stream that rejects them per subject.
-pub(super) fn check_subject_limit(
-    retention: &Retention,
-    options: &StreamOptions,
-) -> Result<(), RequestError> {
-    let is_high = retention.max_per_subject.is_some_and(|max| max > storage::PER_SUBJECT_MAX);
-    if options.discard_new_per_subject && (is_high || options.has_uncounted) {
-        return Err(RequestError::InvalidRecord(
-            "rejecting messages per subject needs a limit of at most 1,024 that was not set or \
-             lowered while the stream had messages",
-        ));
-    }
-    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Runs the passes that act on records at their deadlines, and publishes their messages.
 
 use bytes::Bytes;
-use storage::{LogId, Op, WriteMode, ranges};
+use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
@@ -80,10 +80,7 @@ impl BrokerHandle {
             self.publish(cx, None, message);
         }
         let log = pass.log;
-        let mut ops = Vec::from_iter(pass.trim.map(|first| Op::Trim { log, first }));
-        if !pass.due.is_empty() {
-            ops.push(Op::Delete { log, ranges: ranges::of(pass.due.clone()) });
-        }
+        let mut ops = pass.removal_ops();
         if has_runs && ops.is_empty() {
             // This operation changes nothing. The next pass waits for it, and so for the messages
             // of this one, which keeps many due schedules from filling the write queue.
