@@ -27,7 +27,8 @@ fuzz_target!(|data: &[u8]| {
     let schemas = coordinator.schemas().expect("the coordinator has a registry");
     let registry: &Registry = (&*schemas as &dyn Any).downcast_ref().expect("a registry");
     let post = |path, body: &str| {
-        let request = ApiRequest { method: "POST", path, query: "", body: body.as_bytes() };
+        let limits = &Default::default();
+        let request = ApiRequest { method: "POST", path, query: "", body: body.as_bytes(), limits };
         let analyze = |job: AnalysisJob| job.run_unconfined().map_err(ApiError::invalid_schema);
         schema_registry::execute(&registry.snapshot(), request, &|_, _| true, &analyze)
     };

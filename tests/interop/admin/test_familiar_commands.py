@@ -203,7 +203,7 @@ def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
         (f"stream purge {token} --partition 9 -y", 5, f'partition 9 of stream "{token}" not found'),
         (f"stream create {token}", 6, f'stream "{token}" already exists'),
         (f"queue show {token}", 5, f'queue "{token}" not found'),
-        ("stream create z --partitions 2000", 2, "partitions must be between 0 and 1024, found 2000"),
+        ("stream create z --partitions 20000", 2, "partitions must be between 0 and 10000, found 20000"),
         ("stream create z --max-per-subject 0", 2, "max_per_subject must be between 1 and 1000000, found 0"),
         (f"stream alter {token} --max-records none", 2, "requires max_bytes or max_records"),
         (f"stream alter {token}", 2, f"no settings given for stream {token}"),

@@ -183,3 +183,14 @@ def test_the_cli_manages_schemas_and_the_metrics_count_them(configured, tmp_path
     assert ctl.json("schema", "show", name)["version"] == 1
     ctl.run("schema", "delete", name, "--yes")
     assert ctl.json("schema", "list") == []
+
+
+def test_limits_name_their_settings(configured):
+    server = configured("[limits]\nmax_schemas = 2\nmax_schema_versions = 1\n")
+    client, longer = registry(server), avro({"name": "note", "type": "string", "default": ""})
+    for subject in "a", "b":
+        client.register_schema(subject, Schema(avro(), "AVRO"))
+    for subject, setting in ("a", "limits.max_schema_versions"), ("c", "limits.max_schemas"):
+        with pytest.raises(SchemaRegistryError, match=f"raise {setting}"):
+            client.register_schema(subject, Schema(longer, "AVRO"))
+        assert f'setting="{setting}"}} 1\n' in server.http("/metrics")[1]

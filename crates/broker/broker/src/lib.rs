@@ -68,7 +68,6 @@ pub use broker::admin::listing::{Page, PartitionLogs, QueueSummary, StreamSummar
 pub use broker::admin::usage::{ConsumerLoad, ConsumerLoads};
 pub use broker::handle::BrokerHandle;
 pub use broker::options::{BrokerOptions, DefaultStream};
-pub use catalog::PARTITIONS_MAX;
 pub use context::metrics::{BrokerStats, StatEntry};
 pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;

@@ -20,8 +20,6 @@ use crate::auth::creators::{Creator, Creators, RouteKey};
 use crate::context::tables::{OpenError, each_row, table};
 use crate::routing::groups::is_shared_queue;
 
-/// Maximum number of policies per tenant. Each new queue is matched against all of them.
-pub(crate) const POLICIES_MAX: usize = 1_024;
 /// Maximum of [`ResourcePolicies::match_cost`] in KiB. It bounds the time for which the declaration
 /// of a queue or exchange holds the broker's lock.
 pub(crate) const MATCH_COST_KIB_MAX: usize = 128;

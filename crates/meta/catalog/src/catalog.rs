@@ -14,6 +14,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::intern::Interner;
+use model::limits::PARTITIONS_MAX;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
@@ -28,8 +29,8 @@ use crate::row::{DecodeError, Reader, Writer};
 use crate::stream_index::PrefixIndex;
 use crate::stream_options::{Extension, read_extension, write_extension};
 
-/// Maximum number of partitions per stream.
-pub const PARTITIONS_MAX: u32 = 1024;
+/// Maximum number of partitions of a view over a filter.
+pub const VIEW_PARTITIONS_MAX: u32 = 1024;
 /// Maximum length of a stream name in bytes. It equals Kafka's limit for topic names.
 pub const NAME_BYTES_MAX: usize = 249;
 /// Maximum length of [`StreamOptions::copied_filters`].
@@ -703,7 +704,7 @@ fn extended_view(view: &Stream, stream: &Stream) -> Option<Stream> {
     }
     let added = stream.logs.iter().filter(|log| !view.logs.contains(log));
     let logs: Vec<u64> = view.logs.iter().chain(added).copied().collect();
-    let logs = if logs.len() > PARTITIONS_MAX as usize { Vec::new() } else { logs };
+    let logs = if logs.len() > VIEW_PARTITIONS_MAX as usize { Vec::new() } else { logs };
     (logs.len() != view.logs.len()).then(|| Stream { logs, ..view.clone() })
 }
 

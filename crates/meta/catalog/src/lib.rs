@@ -21,7 +21,7 @@ mod stream_options;
 mod stream_sources;
 
 pub use catalog::{
-    Catalog, NAME_BYTES_MAX, PARTITIONS_MAX, PredecessorLog, RowChange, Stream, StreamRow, View,
-    check_options, is_stream_name, view_key,
+    Catalog, NAME_BYTES_MAX, PredecessorLog, RowChange, Stream, StreamRow, VIEW_PARTITIONS_MAX,
+    View, check_options, is_stream_name, view_key,
 };
 pub use queue::{Queue, read_destination, write_destination};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use driver::TOPICS_MAX;
 use driver::otel::Endpoint;
 use model::filter::Filter;
-use model::limits::{Limits, MESSAGE_BYTES_MAX};
+use model::limits::{Limits, MESSAGE_BYTES_MAX, PARTITIONS_MAX};
 
 use super::load::LoadedConfig;
 use super::sections::protocols;
@@ -101,6 +101,15 @@ impl LoadedConfig {
         limits.max_subscriptions = config.limits.max_subscriptions as usize;
         limits.max_filter_views = config.limits.max_filter_views as usize;
         limits.max_tenants = config.limits.max_tenants as usize;
+        limits.max_partitions = config.limits.max_partitions as usize;
+        limits.max_policies = config.limits.max_policies as usize;
+        limits.max_stream_subscriptions = config.limits.max_stream_subscriptions as usize;
+        limits.max_group_members = config.limits.max_group_members as usize;
+        limits.max_assigned_group_members = config.limits.max_assigned_group_members as usize;
+        limits.max_group_bytes = to_usize(config.limits.max_group_bytes.0);
+        limits.max_group_offsets = config.limits.max_group_offsets as usize;
+        limits.max_schemas = config.limits.max_schemas as usize;
+        limits.max_schema_versions = config.limits.max_schema_versions as usize;
         limits.max_keep_alive_secs = self.keep_alive_secs()?;
         for text in &config.clients.auto_subscribe {
             let named = text.replace("${client}", "client").replace("${user}", "user");
@@ -277,6 +286,17 @@ impl LoadedConfig {
             ("limits.max_pending_bytes", config.limits.max_pending_bytes.0, 64 * kib..=4096 * mib),
             ("limits.max_queued_messages", config.limits.max_queued_messages.into(), 1..=1_000_000),
             ("limits.max_subscriptions", config.limits.max_subscriptions.into(), 1..=10_000_000),
+            (
+                "limits.max_partitions",
+                config.limits.max_partitions.into(),
+                1..=PARTITIONS_MAX.into(),
+            ),
+            // Each waits with a request, which counts against `limits.max_inflight_requests`.
+            (
+                "limits.max_stream_subscriptions",
+                config.limits.max_stream_subscriptions.into(),
+                0..=(config.limits.max_inflight_requests / 2).max(16).into(),
+            ),
             (protocols::DEFAULT_PARTITIONS, config.catalog.default_partitions.into(), 1..=1_000),
             (
                 protocols::MAX_LISTED_SUBJECTS,

@@ -11,6 +11,7 @@
 use amqp_codec::{ContentHeader, Properties, ReplyCode, ShortStr, Value, basic};
 use broker_api::{AckLevel, Publish, QueueRequest, Reply, Request, RequestError, WriteRequest};
 use bytes::Bytes;
+use model::reached_limits::exceeds;
 use model::record::Address;
 
 use crate::bind;
@@ -163,7 +164,7 @@ impl OpenConnection {
 
     pub(crate) fn check_buffered(&self) -> Result<(), AmqpError> {
         let max = ASSEMBLING_MAX.max(self.node.limits.max_message_bytes);
-        if self.assembling > max {
+        if exceeds("bytes of unfinished messages per connection", self.assembling, max) {
             let text = format!("more than {max} bytes of unfinished messages");
             return Err(AmqpError::new(ReplyCode::ResourceError, text));
         }

@@ -7,6 +7,7 @@ use broker_api::{
     ApiCall, Node, Now, ReadRequest, Reply, Request, RequestError, RequestId, WriteRequest,
 };
 use bytes::Bytes;
+use model::reached_limits::exceeds;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use nats_codec::headers::{Headers, no_responders};
@@ -333,7 +334,7 @@ impl JetStream {
         cx: &mut Context<'_, '_>,
         request: &ApiRequest<'_>,
     ) -> Result<Next<Step>, ApiError> {
-        if self.calls.len() >= CALLS_MAX {
+        if exceeds("stream API requests per connection", self.calls.len() + 1, CALLS_MAX) {
             return Err(ErrorCode::INSUFFICIENT_RESOURCES
                 .with("the connection has too many JetStream requests in flight; retry later"));
         }

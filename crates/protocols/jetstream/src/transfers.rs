@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use broker_api::Reply;
 use bytes::Bytes;
+use model::reached_limits::exceeds;
 
 use self::restore::Restore;
 use self::snapshot::Snapshot;
@@ -102,7 +103,7 @@ impl Transfers {
 
     /// Ends the oldest snapshot that waits for its client, if the connection is at its limit.
     fn make_room(&mut self) -> Result<(), ApiError> {
-        if self.running.len() >= TRANSFERS_MAX {
+        if exceeds("snapshots and restores per connection", self.running.len() + 1, TRANSFERS_MAX) {
             let is_idle =
                 |running: &(Transfer, bool)| matches!(running, (Transfer::Snapshot(_), false));
             let oldest =

@@ -18,6 +18,7 @@ use kafka_codec::messages::offset_commit_response::{
 };
 use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse};
 use kafka_codec::{ApiKey, ErrorCode, Limits, Message, Text};
+use model::reached_limits::exceeds;
 
 use crate::fetch::stream_of;
 use crate::group_requests::{UNAVAILABLE, call_group, coordinator_error};
@@ -83,7 +84,7 @@ impl OffsetCommit {
                 bytes += row_bytes(partition);
                 bytes -=
                     partitions.insert(partition.partition_index, partition).map_or(0, row_bytes);
-                if bytes > COMMIT_BYTES_MAX {
+                if exceeds("bytes per offset commit", bytes, COMMIT_BYTES_MAX) {
                     return None;
                 }
             }

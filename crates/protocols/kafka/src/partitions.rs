@@ -56,7 +56,7 @@ pub(crate) async fn create(
         let stream = StreamRef::Name(result.name.bytes().clone());
         result.error_code = error::declare_code(&cause, &stream).into();
         result.error_message = Some(match cause == RequestError::InvalidNumber {
-            true => "the new number of partitions must be higher, and at most 1024".into(),
+            true => "the new number of partitions must be higher".into(),
             false => cause.to_string().into(),
         });
     }

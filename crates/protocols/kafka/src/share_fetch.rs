@@ -131,6 +131,7 @@ fn begin_fetch(
         if session.partitions.len() < PARTITIONS_MAX || session.partitions.contains_key(&key) {
             session.partitions.entry(key).or_default().is_fetched = true;
         } else {
+            model::reached_limits::report("partitions per share session");
             fetch.result(key).error_code = ErrorCode::InvalidRequest.number();
         }
     }

@@ -80,6 +80,7 @@ impl ShareSessions {
     ) -> Result<&mut ShareSession, ErrorCode> {
         if epoch == INITIAL_EPOCH {
             if self.0.len() >= SESSIONS_MAX && !self.0.contains_key(key) {
+                model::reached_limits::report("share sessions per connection");
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
             let session = self.0.entry((key.0.detached(), key.1.detached())).or_default();

@@ -25,8 +25,8 @@ use crate::task::TaskContext;
 use crate::topic_config::TopicConfig;
 use crate::{error, topic_config};
 
-/// The maximum number of partitions of a topic.
-const PARTITIONS_MAX: i32 = 1024;
+/// The highest value of `limits.max_partitions`, which the broker checks.
+const PARTITIONS_MAX: i32 = model::limits::PARTITIONS_MAX.cast_signed();
 
 type TopicError = (ErrorCode, String);
 
@@ -127,7 +127,7 @@ fn partitions(topic: &CreatableTopic, node: &Node) -> Result<u32, TopicError> {
             1..=PARTITIONS_MAX => Ok(u32::try_from(topic.num_partitions).unwrap_or_default()),
             _ => reject(
                 ErrorCode::InvalidPartitions,
-                "the number of partitions must be from 1 to 1024, or -1 for the default",
+                "the number of partitions must be from 1 to limits.max_partitions, or -1",
             ),
         };
     }

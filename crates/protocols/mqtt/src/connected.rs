@@ -18,9 +18,7 @@ use crate::inbound::Inbound;
 use crate::keep_alive::KeepAlive;
 use crate::outbound::{self, Outbound, Outgoing, TakeoverState};
 use crate::resume::{self, StateRow};
-use crate::stream_subscription::{
-    self, MAX_QUEUED, MAX_STREAMS, StreamSubscription, StreamSubscriptions,
-};
+use crate::stream_subscription::{self, MAX_QUEUED, StreamSubscription, StreamSubscriptions};
 use crate::subscribe::{self, PendingSubAcks, SubscribeContext};
 use crate::subscriptions::{DeliveryOptions, GrantedOptions, ParsedFilter, Subscriptions};
 
@@ -320,7 +318,7 @@ impl Connected {
         }
         if let Reply::TailBatch(batch) = reply {
             match kind == RequestKind::Item {
-                true => self.on_tail_started(number, batch, cx),
+                true => self.on_tail_started(number, batch, limits, cx),
                 false => self.on_tail_batch(batch, limits, cx)?,
             }
             return Ok(());
@@ -381,10 +379,16 @@ impl Connected {
 
     /// Handles the start offsets of a new stream subscription. `item` identifies its filter in the
     /// pending SUBACK.
-    fn on_tail_started(&mut self, item: u64, batch: TailBatch, cx: &mut Context<'_>) {
+    fn on_tail_started(
+        &mut self,
+        item: u64,
+        batch: TailBatch,
+        limits: &Limits,
+        cx: &mut Context<'_>,
+    ) {
         let TailBatch { number, next_offsets: offsets, .. } = batch;
         let reply = match self.subscription(number) {
-            Some(_) if self.streams.as_slice().len() >= MAX_STREAMS => {
+            Some(_) if self.streams.as_slice().len() >= limits.max_stream_subscriptions => {
                 let limit = "stream subscriptions per connection";
                 model::reached_limits::report(limit);
                 Reply::Error(RequestError::Limit(limit))

@@ -26,8 +26,6 @@ pub(crate) const OFFSET: &str = "stream-offset";
 /// The reason string for an invalid start position.
 pub(crate) const INVALID_START: &str =
     "invalid start position; use first, last, next, OFFSET, PARTITION:OFFSET or time:MILLISECONDS";
-/// Maximum number of stream subscriptions per connection.
-pub(crate) const MAX_STREAMS: usize = 16;
 /// No batch is requested while the send queue holds this many messages.
 pub(crate) const MAX_QUEUED: usize = 64;
 /// Number of messages after which a persistent session stores its offsets again.

@@ -1,6 +1,8 @@
 //! The REST API of Confluent Schema Registry, version 1, as a function of a request and a state.
 
 use broker_api::{Operation, Request};
+use model::limits::Limits;
+use model::reached_limits;
 use security::Action;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -10,9 +12,6 @@ use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
 use crate::registry::write_request;
 use crate::state::{DEFAULT_LEVEL, Definition, Reference, Row, State, Subject, Version};
 
-/// Maximum numbers of schemas and of subjects, and of versions of one subject.
-const OBJECTS_MAX: usize = 20_000;
-const VERSIONS_MAX: usize = 1_000;
 /// Maximum length of a subject's name in bytes.
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum size of the schemas in one listing, in bytes.
@@ -45,6 +44,8 @@ pub struct ApiRequest<'a> {
     pub query: &'a str,
     /// The body.
     pub body: &'a [u8],
+    /// The current limits of the node.
+    pub limits: &'a Limits,
 }
 
 /// A successful response.
@@ -76,6 +77,14 @@ type Result<T> = std::result::Result<T, ApiError>;
 
 fn error<T>(code: u32, message: impl Into<String>) -> Result<T> {
     Err(ApiError { code, message: message.into() })
+}
+
+/// Checks that one more object fits beside `count` others.
+fn check_limit(limit: &'static str, count: usize, max: usize) -> Result<()> {
+    match reached_limits::exceeds(limit, count + 1, max) {
+        true => error(42205, reached_limits::describe(limit)),
+        false => Ok(()),
+    }
 }
 
 fn respond(body: impl serde::Serialize) -> Result<Outcome> {
@@ -459,11 +468,11 @@ impl<'a> Api<'a> {
         self.require(action, name)?;
         match self.state.subjects.get(name) {
             Some(subject) => Ok(Subject::clone(subject)),
-            None if self.state.subjects.len() < OBJECTS_MAX => Ok(Subject::default()),
-            None => error(
-                42205,
-                format!("limit of {OBJECTS_MAX} subjects reached; delete unused ones permanently"),
-            ),
+            None => {
+                let max = self.request.limits.max_schemas;
+                check_limit("schema subjects per tenant", self.state.subjects.len(), max)?;
+                Ok(Subject::default())
+            }
         }
     }
 
@@ -534,16 +543,13 @@ impl<'a> Api<'a> {
             || subject.versions.contains_key(&version)
         {
             return error(42205, format!("id {id} or version {version} belongs to another schema"));
-        } else if subject.versions.len() >= VERSIONS_MAX
-            || self.state.schemas.len() >= OBJECTS_MAX
-            || i32::try_from(id.max(version)).is_err()
-        {
-            return error(
-                42205,
-                format!(
-                    "limit of {VERSIONS_MAX} versions or {OBJECTS_MAX} schemas reached; delete unused ones permanently"
-                ),
-            );
+        } else if i32::try_from(id.max(version)).is_err() {
+            return error(42205, format!("id {id} or version {version} exceeds 2,147,483,647"));
+        }
+        let Limits { max_schemas, max_schema_versions, .. } = *self.request.limits;
+        check_limit("versions per schema subject", subject.versions.len(), max_schema_versions)?;
+        if stored.is_none() {
+            check_limit("schemas per tenant", self.state.schemas.len(), max_schemas)?;
         }
         subject.versions.insert(version, Version { id, is_deleted: false });
         let mut rows =

@@ -5,6 +5,9 @@ use std::fmt;
 /// The highest value of [`Limits::max_message_bytes`].
 pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
+/// The highest value of [`Limits::max_partitions`].
+pub const PARTITIONS_MAX: u32 = 10_000;
+
 /// Maximum size of a frame from a client that has not authenticated yet, in bytes.
 pub const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 64 << 10;
 
@@ -37,6 +40,24 @@ pub struct Limits {
     pub max_filter_views: usize,
     /// Maximum number of tenants besides the default tenant.
     pub max_tenants: usize,
+    /// Maximum number of partitions that a client can give a stream.
+    pub max_partitions: usize,
+    /// Maximum number of queue and exchange policies per tenant.
+    pub max_policies: usize,
+    /// Maximum number of `$stream/` subscriptions per connection.
+    pub max_stream_subscriptions: usize,
+    /// Maximum number of members of a classic consumer group.
+    pub max_group_members: usize,
+    /// Maximum number of members of a group whose partitions the server assigns.
+    pub max_assigned_group_members: usize,
+    /// Maximum total size of the subscriptions and assignments of a consumer group's members.
+    pub max_group_bytes: usize,
+    /// Maximum number of committed offsets per consumer group.
+    pub max_group_offsets: usize,
+    /// Maximum number of schemas, and of subjects, in a tenant's schema registry.
+    pub max_schemas: usize,
+    /// Maximum number of versions of a subject in the schema registry.
+    pub max_schema_versions: usize,
     /// Maximum keep-alive interval in seconds, for protocols in which the server can set it.
     pub max_keep_alive_secs: Option<u16>,
 }
@@ -55,6 +76,15 @@ impl Default for Limits {
             max_subscriptions: 100_000,
             max_filter_views: 1_000,
             max_tenants: 10_000,
+            max_partitions: 1_024,
+            max_policies: 1_024,
+            max_stream_subscriptions: 16,
+            max_group_members: 10_000,
+            max_assigned_group_members: 2_000,
+            max_group_bytes: 32 << 20,
+            max_group_offsets: 100_000,
+            max_schemas: 20_000,
+            max_schema_versions: 1_000,
             max_keep_alive_secs: None,
         }
     }

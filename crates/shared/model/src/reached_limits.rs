@@ -14,15 +14,20 @@ const SETTINGS: &[(&str, &str)] = &[
     ("agents per tenant", "agents.max_agents"),
     ("agents per user", "agents.max_agents_per_user"),
     ("bytes of delayed messages", "limits.max_delayed_bytes"),
+    ("bytes per consumer group", "limits.max_group_bytes"),
     ("bytes per mailbox", "mq9.max_bytes_per_mailbox"),
+    ("committed offsets per group", "limits.max_group_offsets"),
     ("connections per port", "limits.max_connections_per_port"),
     ("connections per tenant", "the tenant's quota of connections"),
     ("connections per user", "quota.connections"),
     ("connects per minute of a client", "quota.connects_per_minute"),
+    ("delayed messages per mailbox", "mq9.max_messages_per_mailbox or mq9.max_bytes_per_mailbox"),
     ("groups per mailbox", "mq9.max_groups_per_mailbox"),
     ("headers per message", "limits.max_headers"),
     ("mailbox bytes per user", "mq9.max_bytes_per_user"),
     ("mailboxes per user", "mq9.max_mailboxes_per_user"),
+    ("members per consumer group", "limits.max_group_members"),
+    ("members per server-assigned group", "limits.max_assigned_group_members"),
     ("memory for a user's agents", "memory.budget"),
     ("memory for a user's mailboxes", "memory.budget"),
     ("memory for consumer groups", "memory.budget"),
@@ -35,12 +40,17 @@ const SETTINGS: &[(&str, &str)] = &[
     ("messages in all queues", "memory.budget"),
     ("messages per mailbox", "mq9.max_messages_per_mailbox"),
     ("messages per queue", "the queue's length limit"),
+    ("partitions per stream", "limits.max_partitions"),
+    ("policies per tenant", "limits.max_policies"),
     ("queues per tenant", "the tenant's quota of queues"),
     ("queues per user", "quota.queues"),
     ("records per stream", "the stream's max_records or max_bytes"),
     ("retained messages", "mqtt.max_retained_messages or mqtt.max_retained_bytes"),
+    ("schema subjects per tenant", "limits.max_schemas"),
+    ("schemas per tenant", "limits.max_schemas"),
     ("sessions per tenant", "the tenant's quota of sessions"),
     ("sessions per user", "quota.sessions"),
+    ("stream subscriptions per connection", "limits.max_stream_subscriptions"),
     ("streams per tenant", "jetstream.max_streams or the tenant's quota of streams"),
     ("streams per user", "quota.streams"),
     ("subscriptions per connection", "limits.max_subscriptions"),
@@ -49,6 +59,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("tools per user", "agents.max_tools_per_user"),
     ("unfinished tasks or runs per tenant", "agents.max_tasks"),
     ("unfinished tasks or runs per user", "agents.max_tasks_per_user"),
+    ("versions per schema subject", "limits.max_schema_versions"),
     ("views over filters", "limits.max_filter_views"),
 ];
 
@@ -59,6 +70,14 @@ static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
 #[cold]
 pub fn report(limit: &'static str) {
     *COUNTS.lock().unwrap_or_else(PoisonError::into_inner).entry(limit).or_default() += 1;
+}
+
+/// Returns `true`, and [reports](report) the limit, if `amount` is above `max`.
+pub fn exceeds(limit: &'static str, amount: usize, max: usize) -> bool {
+    if amount > max {
+        report(limit);
+    }
+    amount > max
 }
 
 /// Returns how often each limit has been reached since the start of the process.

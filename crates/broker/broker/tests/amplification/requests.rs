@@ -480,7 +480,7 @@ pub fn requeues(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn streams(step: &mut Step<'_>) -> Sent {
-    let declaration = stream_declaration(step.name(TOPIC), step.pick(1, broker::PARTITIONS_MAX));
+    let declaration = stream_declaration(step.name(TOPIC), step.pick(1, 1_024));
     send(StreamRequest::Declare(declaration))
 }
 

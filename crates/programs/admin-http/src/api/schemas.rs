@@ -160,6 +160,7 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
     let analyzer = slot
         .as_ref()
         .map(|slot| Arc::new(SandboxAnalyzer { runner: slot.runner(), last: Mutex::default() }));
+    let limits = cx.services().map_err(convert)?.config.node().limits;
     for attempt in 0..ATTEMPTS_MAX {
         let permit = if slot.is_none() { WORKERS.acquire().await.ok() } else { None };
         let analyzer = analyzer.clone();
@@ -167,8 +168,13 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         let RegistryCall { method, path, query, body } = call.clone();
         let outcome = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            let request =
-                ApiRequest { method: method.as_str(), path: &path, query: &query, body: &body };
+            let request = ApiRequest {
+                method: method.as_str(),
+                path: &path,
+                query: &query,
+                body: &body,
+                limits: &limits,
+            };
             let access = |action, subject: &str| allows(&permissions, action, subject);
             let analyze = |job| analyzer.as_ref().ok_or_else(internal)?.analyze(job);
             schema_registry::execute(&registry.snapshot(), request, &access, &analyze)

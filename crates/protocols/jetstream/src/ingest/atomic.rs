@@ -9,6 +9,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::Filter;
+use model::reached_limits::exceeds;
 use model::record::Address;
 use model::subject::Subject;
 use model::transform::SubjectTransform;
@@ -99,7 +100,10 @@ impl Batches {
         let deadline = cx.now.instant + Duration::from_millis(IDLE_MS.unsigned_abs());
         let mut batch = match (self.0.remove(&id), target) {
             (Some(batch), _) => batch,
-            (None, Some(_)) if self.0.len() >= BATCHES_MAX => return Err(TOO_MANY.into()),
+            (None, Some(_)) if self.0.len() >= BATCHES_MAX => {
+                model::reached_limits::report("open batches per connection");
+                return Err(TOO_MANY.into());
+            }
             (None, Some((target, options))) => Batch {
                 partition: target.reference(),
                 transform: options.transform.clone(),
@@ -125,10 +129,10 @@ impl Batches {
         if is_stored {
             batch.push(message)?;
         }
-        if batch.records.len() > MESSAGES_MAX {
+        if exceeds("messages per atomic batch", batch.records.len(), MESSAGES_MAX) {
             return Err(TOO_LARGE.with("atomic publish batch is too large: 1000"));
         }
-        if self.memory() + batch.bytes > WRITE_BYTES_MAX {
+        if exceeds("bytes of open batches", self.memory() + batch.bytes, WRITE_BYTES_MAX) {
             let text = "atomic publish batch is too large: a connection can hold 64 MiB of batches";
             return Err(TOO_LARGE.with(text));
         }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use broker_api::{AckLevel, Reply, Request, TargetPartition};
 use bytes::Bytes;
+use model::reached_limits::exceeds;
 use serde_json::json;
 
 use super::{
@@ -180,7 +181,7 @@ impl Batches {
             return Err(INVALID_ID);
         }
         let target = target.filter(|_| is_first && control.sequence == 1).ok_or(UNKNOWN_ID)?;
-        if self.open.len() >= BATCHES_MAX {
+        if exceeds("open batches per connection", self.open.len() + 1, BATCHES_MAX) {
             return Err(TOO_MANY);
         }
         let mut batch = Batch {

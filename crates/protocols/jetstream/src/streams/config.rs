@@ -11,6 +11,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken, WildcardScope};
+use model::reached_limits::exceeds;
 use model::record::Exchange;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -363,7 +364,8 @@ impl StreamConfig {
 
     /// Parses and checks the subjects.
     pub(crate) fn filters(&self) -> Result<Vec<Filter>, ApiError> {
-        reject_any(&[(self.subjects.len() > SUBJECTS_MAX, "a stream has at most 1,024 subjects")])?;
+        let has_too_many = exceeds("subjects per stream", self.subjects.len(), SUBJECTS_MAX);
+        reject_any(&[(has_too_many, "a stream has at most 1,024 subjects")])?;
         let reserved: Vec<_> =
             RESERVED.iter().filter_map(|name| Filter::nats(name.as_bytes()).ok()).collect();
         let mut filters: Vec<Filter> = Vec::new();

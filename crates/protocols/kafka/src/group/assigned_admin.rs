@@ -8,6 +8,7 @@ use kafka_codec::messages::{
     consumer_group_describe_response as consumer, share_group_describe_response as share,
 };
 use kafka_codec::{ErrorCode, Text};
+use model::reached_limits::exceeds;
 
 use super::GroupCoordinator;
 use super::assigned::{AssignedGroup, ConsumedTopic, NAME_BYTES};
@@ -140,7 +141,9 @@ impl Group {
         let bytes: usize = new.clone().map(|topic| 3 * (NAME_BYTES + topic.name.len())).sum();
         if command.must_be_empty && !assigned.members.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
-        } else if bytes > cx.available_bytes || assigned.consumed.len() + new.count() > TOPICS_MAX {
+        } else if bytes > cx.available_bytes
+            || exceeds("topics per share group", assigned.consumed.len() + new.count(), TOPICS_MAX)
+        {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
         let before = (self.consumed(), self.initial_partitions());

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use broker_api::{ConnId, Effects, Now, Requester, SecureRandom, Seed};
 use kafka_codec::{Message, Text};
+use model::limits::Limits;
+use model::reached_limits::exceeds;
 
 use super::timers::Timers;
 
@@ -55,6 +57,29 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Returns the current limits of the node.
+    pub(super) fn limits(&self) -> Limits {
+        self.settings.read().node.get().limits
+    }
+
+    /// Returns `true` if the members of a group, which have `bytes`, can grow by `grown` bytes.
+    pub(super) fn can_grow(&self, bytes: usize, grown: usize) -> bool {
+        grown == 0
+            || !(exceeds("memory for consumer groups", grown, self.available_bytes)
+                || self.is_too_large(bytes + grown))
+    }
+
+    /// Returns `true` if the members of a group cannot have this many bytes.
+    pub(super) fn is_too_large(&self, bytes: usize) -> bool {
+        exceeds("bytes per consumer group", bytes, self.limits().max_group_bytes)
+    }
+
+    /// Returns `true` if a group whose assignments the coordinator computes can get another member.
+    pub(super) fn can_assign_another(&self, members: usize) -> bool {
+        let max = self.limits().max_assigned_group_members;
+        !exceeds("members per server-assigned group", members + 1, max)
+    }
+
     pub(super) fn respond(&mut self, to: ReplyTo, response: &impl Message) {
         self.out.replies.push((to.from, response.encode(to.version)));
     }

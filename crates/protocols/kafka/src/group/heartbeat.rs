@@ -19,10 +19,7 @@ use super::assigned::{
 use super::assignor::{self, Partitions};
 use super::command::ClientIdentity;
 use super::context::Context;
-use super::limits::{
-    ASSIGNED_MEMBERS_MAX, GROUP_ID_BYTES_MAX, INSTANCE_ID_BYTES_MAX, MEMBER_BYTES_PER_GROUP_MAX,
-    PROTOCOL_BYTES_MAX,
-};
+use super::limits::{GROUP_ID_BYTES_MAX, INSTANCE_ID_BYTES_MAX, PROTOCOL_BYTES_MAX};
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
 use crate::internal::{Lookup, Resolution};
@@ -354,11 +351,8 @@ impl Group {
         let grown = (MEMBER_BYTES + names)
             .saturating_sub(member.map_or(0, AssignedMember::memory_bytes))
             + partitions * PARTITION_BYTES;
-        let total = grown + assigned.map_or(0, AssignedGroup::memory_bytes);
-        match request.member_epoch >= JOIN_EPOCH
-            && grown > 0
-            && (grown > cx.available_bytes || total > MEMBER_BYTES_PER_GROUP_MAX)
-        {
+        let bytes = assigned.map_or(0, AssignedGroup::memory_bytes);
+        match request.member_epoch >= JOIN_EPOCH && !cx.can_grow(bytes, grown) {
             true => Err(ErrorCode::GroupMaxSizeReached),
             false => Ok(()),
         }
@@ -415,8 +409,7 @@ impl AssignedGroup {
             return Err(ErrorCode::UnreleasedInstanceId);
         }
         let old = self.remove(group, &previous, cx);
-        if old.is_none() && self.members.len() >= ASSIGNED_MEMBERS_MAX {
-            model::reached_limits::report("members per consumer group");
+        if old.is_none() && !cx.can_assign_another(self.members.len()) {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
         let is_new = old.is_none();

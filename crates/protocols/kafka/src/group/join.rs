@@ -10,8 +10,8 @@ use kafka_codec::{ErrorCode, Text};
 
 use super::context::{Context, ReplyTo};
 use super::limits::{
-    INSTANCE_ID_BYTES_MAX, MEMBER_BYTES_PER_GROUP_MAX, MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX,
-    NEW_MEMBER_JOIN_MAX, PROTOCOL_BYTES_MAX, PROTOCOLS_MAX,
+    INSTANCE_ID_BYTES_MAX, MEMBER_ID_PREFIX_BYTES_MAX, NEW_MEMBER_JOIN_MAX, PROTOCOL_BYTES_MAX,
+    PROTOCOLS_MAX,
 };
 use super::member::{JoinCommand, Member, ParkedRequest};
 use super::state::{Group, GroupState, PENDING_BYTES};
@@ -78,7 +78,7 @@ impl Group {
         if let Some(current) = current {
             return self.replace_static_member(&current, join, cx);
         }
-        if self.members.len() + self.pending.len() >= MEMBERS_MAX {
+        if self.members.len() + self.pending.len() >= cx.limits().max_group_members {
             model::reached_limits::report("members per consumer group");
             return Err(ErrorCode::GroupMaxSizeReached);
         }
@@ -143,10 +143,7 @@ impl Group {
 
     fn check_capacity(&self, new: usize, old: usize, cx: &Context<'_>) -> Result<(), ErrorCode> {
         let grown = new.saturating_sub(old);
-        if grown > 0
-            && (grown > cx.available_bytes
-                || self.member_bytes() + grown > MEMBER_BYTES_PER_GROUP_MAX)
-        {
+        if !cx.can_grow(self.member_bytes(), grown) {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
         Ok(())

@@ -17,9 +17,6 @@ pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
 
 /// The memory that must be available for a new group, in bytes.
 pub const NEW_GROUP_BYTES: usize = 4096;
-/// The maximum number of members of a consumer group or share group, whose assignments the
-/// coordinator computes again for each member that joins.
-pub const ASSIGNED_MEMBERS_MAX: usize = 2_000;
 /// The number of transactional ids in memory above which idle ones move to the disk.
 pub const RESIDENT_TRANSACTIONAL_IDS: usize = 5_000;
 /// The time after a request for which its transactional id stays in memory.
@@ -28,12 +25,6 @@ pub const TRANSACTIONAL_ID_IDLE_TIME: Duration = Duration::from_secs(1);
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
 /// The maximum memory of the partitions and offsets of one transaction, in bytes.
 pub const TRANSACTION_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The maximum number of members of a group, including pending members.
-pub const MEMBERS_MAX: usize = 10_000;
-/// The maximum total size of the metadata, assignments and names of a group's members, in bytes.
-pub const MEMBER_BYTES_PER_GROUP_MAX: usize = 32 * 1024 * 1024;
-/// The maximum number of committed offsets of a group.
-pub const OFFSETS_PER_GROUP_MAX: usize = 100_000;
 /// The maximum length of the metadata of a committed offset, in bytes
 /// (`offset.metadata.max.bytes`).
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;

@@ -11,7 +11,6 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 
 use super::context::{Context, ReplyTo};
-use super::limits::MEMBER_BYTES_PER_GROUP_MAX;
 use super::member::ParkedRequest;
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
@@ -134,7 +133,7 @@ impl Group {
         let grown = new.saturating_sub(old);
         // Members that were admitted must be able to get assignments of the usual size.
         let is_over = grown > cx.available_bytes && new > ASSIGNMENT_BYTES * self.members.len();
-        if is_over || self.member_bytes() + grown > MEMBER_BYTES_PER_GROUP_MAX {
+        if is_over || (grown > 0 && cx.is_too_large(self.member_bytes() + grown)) {
             return Err(ErrorCode::InvalidRequest);
         }
         self.assign(|id| {

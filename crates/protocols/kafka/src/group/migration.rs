@@ -15,7 +15,6 @@ use super::assigned::{AssignedGroup, AssignedMember, sorted_names};
 use super::assignor::Partitions;
 use super::context::Context;
 use super::join::new_member_id;
-use super::limits::{ASSIGNED_MEMBERS_MAX, MEMBER_BYTES_PER_GROUP_MAX};
 use super::member::{JoinCommand, Member};
 use super::state::{Group, GroupState};
 use super::timers::TimerKind;
@@ -200,10 +199,8 @@ impl Group {
             .and_then(|member| member.classic.as_ref())
             .map_or(0, Member::memory_bytes);
         let grown = 4 * classic.memory_bytes().saturating_sub(before);
-        if grown > 0
-            && (grown > cx.available_bytes
-                || assigned.memory_bytes() + grown > MEMBER_BYTES_PER_GROUP_MAX)
-            || (before == 0 && assigned.members.len() >= ASSIGNED_MEMBERS_MAX)
+        if !cx.can_grow(assigned.memory_bytes(), grown)
+            || (before == 0 && !cx.can_assign_another(assigned.members.len()))
         {
             return Err(ErrorCode::GroupMaxSizeReached);
         }

@@ -197,7 +197,8 @@ impl Group {
         let is_new = self.offsets.get(topic, at).is_none();
         let row_bytes = if is_new { row_memory(&self.id, topic, metadata_bytes) } else { 0 };
         let available_bytes = cx.available_bytes.saturating_sub(row_bytes);
-        if !self.offsets.has_capacity(topic, at, metadata_bytes, available_bytes) {
+        let max_offsets = cx.limits().max_group_offsets;
+        if !self.offsets.has_capacity(topic, at, metadata_bytes, available_bytes, max_offsets) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
         let entry =

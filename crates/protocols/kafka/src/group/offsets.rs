@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_codec::Text;
 
-use super::limits::{OFFSET_RETENTION, OFFSETS_PER_GROUP_MAX};
+use super::limits::OFFSET_RETENTION;
 
 const FORMAT: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
@@ -170,12 +170,13 @@ impl CommittedOffsets {
         partition: i32,
         metadata: usize,
         available_bytes: usize,
+        max_offsets: usize,
     ) -> bool {
         if let Some(old) = self.get(topic, partition) {
             return metadata.saturating_sub(old.metadata.len()) <= available_bytes;
         }
         let named = if self.topics.contains_key(topic) { 0 } else { TOPIC_BYTES + topic.len() };
-        if self.count >= OFFSETS_PER_GROUP_MAX {
+        if self.count >= max_offsets {
             model::reached_limits::report("committed offsets per group");
             return false;
         }

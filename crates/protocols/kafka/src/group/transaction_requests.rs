@@ -198,6 +198,7 @@ impl GroupCoordinator {
             }
         }
         // The commit cannot fail, so the limits of groups apply now.
+        let max_offsets = self.settings.read().node.get().limits.max_group_offsets;
         let has_room = match self.groups.get(&group) {
             Some(group) => offsets.iter().all(|((_, topic, at), offset)| {
                 group.offsets.has_capacity(
@@ -205,6 +206,7 @@ impl GroupCoordinator {
                     *at,
                     offset.metadata.len(),
                     self.memory_limit.saturating_sub(self.memory_bytes),
+                    max_offsets,
                 )
             }),
             None => self.memory_bytes + bytes <= self.memory_limit,

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use kafka_codec::messages::EndTxnResponse;
 use kafka_codec::{ErrorCode, Message, Text};
+use model::reached_limits::exceeds;
 
 use super::context::ReplyTo;
 use super::limits::{
@@ -286,7 +287,8 @@ impl Transactions {
     ) -> Result<&Transaction, ErrorCode> {
         let available_bytes = self.available_bytes;
         let transaction = self.current(id, producer)?;
-        if transaction.entry_bytes + bytes > TRANSACTION_BYTES_MAX {
+        if exceeds("bytes per transaction", transaction.entry_bytes + bytes, TRANSACTION_BYTES_MAX)
+        {
             return Err(ErrorCode::InvalidRequest);
         } else if bytes > available_bytes {
             model::reached_limits::report("memory for transactions");

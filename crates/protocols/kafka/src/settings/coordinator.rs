@@ -93,6 +93,7 @@ impl SettingsCoordinator {
         let growth = bytes.saturating_sub(memory(&resource.1, &old));
         let mut checked = check_combination(&self.settings.read(), resource.0, &resource.1);
         if growth > self.available_bytes || self.settings.read().resources.len() > RESOURCES_MAX {
+            model::reached_limits::report("groups and client ids with settings");
             let text = "too many groups and client ids have settings; remove unused ones";
             checked = Err((ErrorCode::PolicyViolation, text.to_owned()));
         }

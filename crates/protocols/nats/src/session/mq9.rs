@@ -10,6 +10,7 @@ use broker_api::{Close, Now, Outbox, Reply, RequestError, RequestId, ServiceCall
 use bytes::Bytes;
 use jetstream::Response;
 use model::filter::Filter;
+use model::reached_limits::exceeds;
 use model::record::{Header, Record};
 use nats_codec::encode;
 use nats_codec::headers::Headers;
@@ -183,7 +184,11 @@ impl NatsSession {
         out: &mut Outbox,
     ) {
         let state = self.mq9.get_or_insert_default();
-        if state.subscriptions.len() >= SUBSCRIPTIONS_MAX {
+        if exceeds(
+            "mailbox subscriptions per connection",
+            state.subscriptions.len() + 1,
+            SUBSCRIPTIONS_MAX,
+        ) {
             return encode::err(out.buffer(), "maximum subscriptions exceeded");
         }
         let rest = Bytes::copy_from_slice(&op.subject[SUBSCRIPTION_PREFIX.len()..]);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use broker_api::{ConnId, Effects, Requester};
+use model::reached_limits::exceeds;
 
 use crate::commands::{Event, Queue, Rejection, json};
 
@@ -69,7 +70,7 @@ impl Clients {
         out: &mut Effects,
     ) -> Result<(), Rejection> {
         let own = &mut self.connections.entry(conn).or_default().memberships;
-        if own.len() >= REGISTRATIONS_MAX {
+        if exceeds("groups per connection", own.len() + 1, REGISTRATIONS_MAX) {
             return Err(Rejection::Limit);
         }
         self.entries += usize::from(own.insert((group.to_owned(), client.clone())));
@@ -129,7 +130,7 @@ impl Clients {
 
     pub(super) fn add_producer(&mut self, conn: ConnId, owner: &str) -> Result<(), Rejection> {
         let own = &mut self.connections.entry(conn).or_default().owners;
-        if own.len() >= REGISTRATIONS_MAX {
+        if exceeds("groups per connection", own.len() + 1, REGISTRATIONS_MAX) {
             return Err(Rejection::Limit);
         }
         self.entries += usize::from(own.insert(owner.to_owned()));

@@ -242,6 +242,7 @@ impl Store {
         if mailbox.delayed_count() as u64 >= self.limits.messages_per_mailbox.div_ceil(2)
             || mailbox.delayed_bytes() + u64::from(bytes) > self.limits.bytes_per_mailbox / 2
         {
+            model::reached_limits::report("delayed messages per mailbox");
             let message = format!("delayed messages can fill only half of mailbox {address}");
             return Err(Error::new(ErrorKind::Limit, message));
         }

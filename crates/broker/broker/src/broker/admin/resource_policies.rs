@@ -4,6 +4,7 @@ use std::sync::{Arc, PoisonError, mpsc};
 
 use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyValue, ResourcePolicy};
 use bytes::Bytes;
+use model::reached_limits::exceeds;
 use security::{Action, ChangeError, FilterCoverage, ResourceKind, Symbol, UserError};
 use storage::{SubmitError, WriteBatch, WriteMode};
 
@@ -19,7 +20,7 @@ use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
 use crate::queues::declare::read_sizes;
 use crate::request_context::RequestContext;
-use crate::resource_policies::{MATCH_COST_KIB_MAX, POLICIES_MAX, ResourcePolicies};
+use crate::resource_policies::{MATCH_COST_KIB_MAX, ResourcePolicies};
 
 /// The number of queues or exchanges that are changed while the broker's lock is held.
 const SLICE: usize = 256;
@@ -57,8 +58,11 @@ impl Broker {
         if is_removal && after.all().len() == before.all().len() {
             return Err(ChangeError::NotFound(format!("policy {:?}", id.0)));
         }
-        if after.all().len() > POLICIES_MAX {
-            return Err(UserError::TooMany("policies", POLICIES_MAX).into());
+        let max = self.shared.node.get().limits.max_policies;
+        if after.all().len() > before.all().len()
+            && exceeds("policies per tenant", after.all().len(), max)
+        {
+            return Err(UserError::TooMany("policies (limits.max_policies)", max).into());
         }
         if !is_removal && after.match_cost() > MATCH_COST_KIB_MAX << 10 {
             let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";

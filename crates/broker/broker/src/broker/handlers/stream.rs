@@ -338,6 +338,7 @@ impl StreamHandler<'_> {
         }
         let mut retention = declaration.retention.clone();
         complete_retention(self.coordinators, &mut retention)?;
+        add_partitions::check_partitions(cx, declaration.partitions)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;
         self.check_stream_count(cx)?;

@@ -9,12 +9,13 @@ use admin_api::{
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{PARTITIONS_MAX, Page as BrokerPage, StreamSummary};
+use broker::{Page as BrokerPage, StreamSummary};
 use broker_api::{
     Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
     StreamDeclaration, StreamRef, StreamRequest, ViewDeclaration, WriteRequest,
 };
 use bytes::Bytes;
+use model::limits::PARTITIONS_MAX;
 use serde_json::{Map, Value};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};

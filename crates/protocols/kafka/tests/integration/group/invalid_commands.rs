@@ -3,7 +3,7 @@
 use broker_api::{Coordinator, Effects, RequestId, Requester};
 use bytes::Bytes;
 use kafka::group::GroupCoordinator;
-use kafka::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX};
+use kafka::group::limits::MEMBER_ID_PREFIX_BYTES_MAX;
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_codec::messages::{JoinGroupRequest, ListGroupsRequest};
 use kafka_codec::sample::Sampler;
@@ -152,7 +152,7 @@ fn join_code(
 #[test]
 fn group_member_count_is_limited() {
     let mut harness = TestCoordinator::new();
-    for _ in 0..MEMBERS_MAX {
+    for _ in 0..model::limits::Limits::default().max_group_members {
         assert_eq!(join_code(&mut harness, 0, 4, join("g", 0)), "MemberIdRequired");
     }
     assert_eq!(join_code(&mut harness, 0, 4, join("g", 0)), "GroupMaxSizeReached");

@@ -4,7 +4,6 @@
 //! write loses no record and needs no rollback.
 
 use broker_api::{AddPartitions, Declared, Reply, RequestError, StreamRef, StreamViolation};
-use catalog::PARTITIONS_MAX;
 use catalog::Stream;
 use catalog::memory::stream_memory;
 use storage::{LogId, Op, WriteMode};
@@ -74,7 +73,8 @@ impl StreamHandler<'_> {
         };
         let added = (add.total as usize).saturating_sub(stream.logs.len());
         let options = &stream.options;
-        if added == 0 || add.total > PARTITIONS_MAX {
+        check_partitions(cx, add.total)?;
+        if added == 0 {
             return Err(RequestError::InvalidNumber);
         } else if options.sealed {
             return Err(RequestError::Stream(StreamViolation::Sealed));
@@ -130,4 +130,12 @@ fn declared(cx: &RequestContext<'_>, stream: Stream) -> Reply {
     Reply::Declared(Declared::Stream(Box::new(
         StreamOrView::Stream(stream).status(&cx.shared.shards, requested),
     )))
+}
+
+/// Checks the number of partitions that a request asks for.
+pub(super) fn check_partitions(cx: &RequestContext<'_>, total: u32) -> Result<(), RequestError> {
+    match total as usize > cx.shared.node.get().limits.max_partitions {
+        true => Err(RequestError::Limit("partitions per stream")),
+        false => Ok(()),
+    }
 }

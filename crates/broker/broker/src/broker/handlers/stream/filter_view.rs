@@ -8,7 +8,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::Stream;
-use catalog::{PARTITIONS_MAX, is_stream_name};
+use catalog::{VIEW_PARTITIONS_MAX, is_stream_name};
 use model::filter::Filter;
 use model::limits::SizeLimit;
 use model::record::Address;
@@ -95,7 +95,7 @@ impl StreamHandler<'_> {
                 .filter(|stream| stream.captures_some(&filter))
                 .flat_map(|stream| &stream.logs),
         );
-        if logs.len() > PARTITIONS_MAX as usize {
+        if logs.len() > VIEW_PARTITIONS_MAX as usize {
             return Err(TOO_MANY_PARTITIONS);
         }
         let routes = index_memory(&filter);
