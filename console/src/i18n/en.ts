@@ -159,6 +159,7 @@ export const en = {
     deliveryRate: "Delivered per second",
     backlog: "Backlog",
     inQueues: "Ready in queues",
+    delayed: "Delayed messages",
     memory: "Memory",
     resident: "Resident",
     accounted: "Messages and state",
@@ -947,6 +948,7 @@ export const en = {
     bytesOut: "Bytes out",
     local: "Local disk",
     object: "Object tier",
+    delayedBytes: "Delayed bytes",
   },
   backups: {
     title: "Backups",

@@ -155,6 +155,7 @@ export const zh: typeof en = {
     deliveryRate: "每秒投递",
     backlog: "积压",
     inQueues: "队列待投递",
+    delayed: "延迟消息",
     memory: "内存",
     resident: "常驻内存",
     accounted: "消息与状态",
@@ -918,6 +919,7 @@ export const zh: typeof en = {
     bytesOut: "流出字节",
     local: "本地磁盘",
     object: "对象存储层",
+    delayedBytes: "延迟消息大小",
   },
   backups: {
     title: "备份",

@@ -23,6 +23,8 @@ const columns: Column<TenantUsage>[] = [
   size(text.bytesOut, ({ bytes_out }) => bytes_out),
   size(text.local, ({ local_bytes }) => local_bytes),
   size(text.object, ({ object_bytes }) => object_bytes),
+  countColumn(t.overview.delayed, ({ delayed_messages = 0 }) => delayed_messages),
+  size(text.delayedBytes, ({ delayed_bytes = 0 }) => delayed_bytes),
 ];
 
 export function Usage() {

@@ -25,7 +25,15 @@ export function Charts({ history }: { history: Sample[] }) {
       byProtocol((protocol) => rates(traffic(protocol, "from_live", "from_streams", "from_queues"))),
     ],
     [t.connections.title, "count", byProtocol((protocol) => history.map(traffic(protocol, "connections")))],
-    [text.backlog, "count", gauges([text.consumerLag, (s) => s.consumer_lag], [text.inQueues, (s) => s.queue_ready])],
+    [
+      text.backlog,
+      "count",
+      gauges(
+        [text.consumerLag, (s) => s.consumer_lag],
+        [text.inQueues, (s) => s.queue_ready],
+        [text.delayed, (s) => s.delayed_messages],
+      ),
+    ],
     [
       text.memory,
       "bytes",

@@ -18,6 +18,8 @@ pub(super) fn of_kernel(tenants: &Tenants) -> Vec<TenantUsage> {
             bytes_out: traffic.bytes_out,
             local_bytes: usage.stored.local,
             object_bytes: usage.stored.object,
+            delayed_messages: usage.delayed_messages,
+            delayed_bytes: usage.delayed_bytes,
         }
     };
     tenants.usage().into_iter().map(describe).collect()
@@ -37,6 +39,8 @@ pub(super) fn totals(parts: impl IntoIterator<Item = TenantUsage>) -> Vec<Tenant
         sum.bytes_out += part.bytes_out;
         sum.local_bytes += part.local_bytes;
         sum.object_bytes += part.object_bytes;
+        sum.delayed_messages += part.delayed_messages;
+        sum.delayed_bytes += part.delayed_bytes;
     }
     all.into_values().collect()
 }

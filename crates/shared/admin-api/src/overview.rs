@@ -41,6 +41,10 @@ pub struct Overview {
     pub queues: u64,
     /// Number of retained messages.
     pub retained_messages: u64,
+    /// Number of delayed messages that wait for their time, except those of mailboxes.
+    pub delayed_messages: u64,
+    /// Approximate size of the delayed messages in bytes.
+    pub delayed_bytes: u64,
     /// Number of queue messages that are ready for delivery.
     pub queue_ready: u64,
     /// Number of queue messages that are unacknowledged or delayed.

@@ -62,6 +62,12 @@ pub struct TenantUsage {
     pub local_bytes: u64,
     /// Bytes of records in the object tier. Recent records are in both tiers.
     pub object_bytes: u64,
+    /// Number of delayed messages that wait for their time, except those of mailboxes.
+    #[serde(default)]
+    pub delayed_messages: u64,
+    /// Approximate size of the delayed messages in bytes.
+    #[serde(default)]
+    pub delayed_bytes: u64,
 }
 
 /// Damage that the storage engine has found and quarantined.

@@ -13,6 +13,7 @@ use crate::broker::admin::clients::ClientInfo;
 use crate::broker::admin::lag::ConsumerLag;
 use crate::broker::admin::usage::ConsumerLoads;
 use crate::context::metrics::BrokerStats;
+use crate::context::reserved_logs::DELAYED;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 
 /// A value with the name of its tenant, which is empty for the default tenant.
@@ -65,6 +66,10 @@ pub struct TenantUsage {
     pub bytes_out: u64,
     /// The size of the stored batches in each tier.
     pub stored: storage::StoredBytes,
+    /// Number of delayed messages that wait for their time, except those of mailboxes.
+    pub delayed_messages: u64,
+    /// Approximate size of the delayed messages in bytes.
+    pub delayed_bytes: u64,
 }
 
 impl Tenants {
@@ -167,12 +172,15 @@ impl Tenants {
         let stored = self.engine.stored_bytes();
         let usage_of = |id: &TenantId, broker: &Arc<Broker>| {
             let stats = broker.shared.counters.read();
+            let delayed = broker.shared.engine.bounds(DELAYED).unwrap_or_default();
             let usage = TenantUsage {
                 messages_in: stats.messages_in,
                 bytes_in: stats.bytes_in,
                 messages_out: stats.deliveries + stats.fetched_records,
                 bytes_out: stats.bytes_out,
                 stored: stored.get(id).copied().unwrap_or_default(),
+                delayed_messages: delayed.records,
+                delayed_bytes: delayed.bytes,
             };
             (broker.tenant().clone(), usage)
         };

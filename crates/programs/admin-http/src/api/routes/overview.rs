@@ -82,6 +82,8 @@ async fn show(
         streams: stats.streams,
         queues: stats.queues,
         retained_messages: stats.retained_messages,
+        delayed_messages: stats.delayed_messages,
+        delayed_bytes: stats.delayed_bytes,
         queue_ready: tenants.ready,
         queue_pending: tenants.pending,
         consumer_lag: tenants.lag_records,

@@ -49,6 +49,8 @@ const USAGE: &[Column] = &[
     bytes("bytes_out"),
     bytes("local_bytes"),
     bytes("object_bytes"),
+    count("delayed_messages"),
+    bytes("delayed_bytes"),
 ];
 
 impl TenantCommand {
