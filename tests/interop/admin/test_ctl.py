@@ -14,6 +14,7 @@ import pytest
 from confluent_kafka import Consumer
 
 from harness import amqp, mqtt
+from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.config import PROTOCOLS
 from harness.ctl import Ctl
@@ -664,3 +665,13 @@ def test_profile_reports_function_names(ctl, tmp_path):
     stacks = (tmp_path / "stacks").read_text().splitlines()
     assert any(re.match(r"http;.*::.* \d+$", stack) for stack in stacks), stacks[:5]
     ctl.run("debug", "profile", "--for", "1h", code=2)
+
+
+def test_waiting_delayed_messages_are_shown(own_server, tmp_path):
+    with mqtt.Client(own_server.address("mqtt")) as client:
+        for _ in range(3):
+            client.publish("$delayed/3600/later", b"x" * 1_000, 1)
+    api = Api(own_server)
+    for shown in api.get("overview"), api.all("usage")[0]:
+        assert shown["delayed_messages"] == 3 and 3_000 < shown["delayed_bytes"] < 4_000
+    assert "DELAYED" in Ctl(tmp_path, own_server).run("tenant", "usage")

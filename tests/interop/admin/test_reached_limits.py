@@ -8,6 +8,7 @@ import json
 import os
 import re
 
+from harness import kafka, mqtt
 from harness.api import Api
 from harness.nats import RawClient
 from harness.paths import ROOT
@@ -41,8 +42,8 @@ FIXED = """
 ## Fixed limits
 
 These are the constants in the server's source whose names mark them as a limit. Most of them bound the size of one
-request, or divide work into steps that clients do not notice. Where a protocol checks such a limit itself, the client
-gets that protocol's error, and the metric does not count it.
+request, or divide work into steps that clients do not notice. A field that is too long is an invalid request, which
+the metric does not count.
 """
 
 CONSTANT = re.compile(r"^((?: *///.*\n)*) *(?:pub\S* )?const (\w+): ([^=]+?) =\s*([^;]+);\n", re.MULTILINE)
@@ -118,7 +119,35 @@ def test_reached_limits_are_logged_and_counted_with_their_settings(configured):
     assert Api(server).request("POST", "setup", {"user": "admin", "password": "admin-password"})[0] < 300
     admin = Api(server, "admin", "admin-password")
     assert "raise limits.max_tenants" in str(admin.request("PUT", "tenants/other", {}))
-    for limit in "groups per mailbox", "subscriptions per connection", "tenants":
+    assert_reported(server, "groups per mailbox", "subscriptions per connection", "tenants")
+
+
+def test_limits_of_groups_partitions_and_stream_subscriptions_are_settings(configured):
+    limits = "max_partitions = 1100\nmax_stream_subscriptions = 20\nmax_group_members = 1\nmax_group_offsets = 2\n"
+    server = configured("[limits]\n" + limits)
+    with kafka.RawClient(server.address("kafka")) as wire:
+        kafka.create_topic(wire, "small")
+        kafka.create_topic(wire, "large", 1_100)
+        assert kafka.produce(wire, "large", kafka.batch([(None, b"x", [])]), partition=1_099).error_code == 0
+        topics = [("large", 1_101, None)]
+        (result,) = wire.call("CreatePartitions", 1, topics=topics, timeout_ms=10_000, validate_only=False).results
+        assert "raise limits.max_partitions" in result.error_message
+
+        join = {"group_id": "members", "session_timeout_ms": 10_000, "protocol_type": "x", "protocols": [("x", b"")]}
+        member_id_required, group_max_size_reached = 79, 81
+        for code in member_id_required, group_max_size_reached:
+            assert wire.call("JoinGroup", 4, **join).error_code == code
+        topics = [("large", [(partition, 0, "") for partition in range(3)])]
+        (result,) = wire.call("OffsetCommit", 5, group_id="offsets", topics=topics).topics
+        assert [partition.error_code == 0 for partition in result.partitions] == [True, True, False]
+    with mqtt.Client(server.address("mqtt")) as client:
+        assert [client.subscribe(f"$stream/small/{n}").is_failure for n in range(21)] == [False] * 20 + [True]
+    assert_reported(server, "partitions per stream", "stream subscriptions per connection")
+    assert_reported(server, "members per consumer group", "committed offsets per group")
+
+
+def assert_reported(server, *limits):
+    for limit in limits:
         setting = dict(settings())[limit]
         assert f'robust_limits_reached_total{{limit="{limit}",setting="{setting}"}} 1\n' in server.http("/metrics")[1]
         line = f"limit of {limit} reached; use fewer or raise {setting}"

@@ -4,6 +4,7 @@ All five protocols publish to one subject, with random sizes and delays, while u
 A stream, three queues and an offline MQTT session have random limits. CONSERVATION_SEEDS sets the number of runs.
 """
 
+import collections
 import contextlib
 import os
 import random
@@ -30,15 +31,24 @@ def number_of(body):
     return int(body.rstrip(b"."))
 
 
+def counted_removals(server):
+    """Returns the number of records that streams have lost for each reason."""
+    samples = re.findall(r'robust_storage_removed_records_total{reason="(\w+)"} (\d+)', server.http("/metrics")[1])
+    return +collections.Counter({reason: int(count) for reason, count in samples})
+
+
 class Workload:
     """Each method that publishes returns True if the server has acknowledged its messages."""
 
     def __init__(self, server, seed):
         self.server, self.random = server, random.Random(seed)
         self.acknowledged, self.next_number = set(), 0
+        # The removals that the server had counted before its restarts.
+        self.earlier_removals = collections.Counter()
         self.limits = {
             "max_msgs": self.pick(-1, 5, 40),
             "max_bytes": self.pick(-1, 60_000, 200_000),
+            "max_msgs_per_subject": self.pick(-1, -1, 20),
             "discard": ("old", "new")[seed % 2],
         }
 
@@ -150,6 +160,7 @@ class Workload:
         return sum(map(int, re.findall(pattern, self.server.http("/metrics")[1], re.MULTILINE)))
 
     def restart(self):
+        self.earlier_removals += counted_removals(self.server)
         self.pick(self.server.kill, self.server.stop)()
         self.server.start()
 
@@ -190,8 +201,12 @@ def test_acknowledged_messages_are_conserved(configured, seed):
 
     removed, stored = workload.jetstream(read_stream)
     assert stored == published[removed:]
-    limits = workload.limits
-    assert not removed or (limits["discard"] == "old" and max(limits["max_msgs"], limits["max_bytes"]) > 0)
+    limits, counted = workload.limits, workload.earlier_removals + counted_removals(workload.server)
+    rules = {"max_per_subject": "max_msgs_per_subject"}
+    rules |= {"max_records": "max_msgs", "max_bytes": "max_bytes"} if limits["discard"] == "old" else {}
+    assert all(limits[rules[reason]] > 0 for reason in counted) and bool(counted) == bool(removed)
+    # A delayed message can remove records between the last sample and a restart.
+    assert counted.total() <= removed if restarts else counted.total() == removed
 
     kept, newest = workload.drain("dead-lettering"), workload.drain("dropping")
     wait_until(lambda: len(kept) + workload.length("dead") >= len(published), "all dead letters have arrived")
@@ -199,3 +214,26 @@ def test_acknowledged_messages_are_conserved(configured, seed):
     assert newest == published[len(published) - len(newest) :]
     # A restart resets the counters.
     assert restarts or workload.counted_drops() == 2 * len(published) - len(kept) - len(newest)
+
+
+def test_each_retention_rule_counts_its_removals(own_server):
+    cases = {
+        "max_records": ({"max_msgs": 1}, None),
+        "max_bytes": ({"max_bytes": 2_500}, None),
+        "max_per_subject": ({"max_msgs_per_subject": 3}, None),
+        "max_age": ({"max_age": 0.2, "duplicate_window": 0.1}, None),
+        "ttl": ({"allow_msg_ttl": True}, {"Nats-TTL": "1s"}),
+        "rollup": ({"allow_rollup_hdrs": True}, {"Nats-Rollup": "all"}),
+        "no_interest": ({"retention": "interest"}, None),
+    }
+
+    async def publish(client):
+        js = client.jetstream()
+        for name, (config, headers) in cases.items():
+            await js.add_stream(name=name, **config)
+            for _ in range(5):
+                await js.publish(name, b"x" * 1_000, headers=headers)
+
+    with_nats(own_server.address("nats"), publish)
+    expected = dict(zip(cases, [4, 3, 2, 5, 5, 4, 5], strict=True))
+    wait_until(lambda: counted_removals(own_server) == expected, f"the counts are {expected}")

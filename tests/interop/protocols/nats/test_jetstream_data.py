@@ -171,7 +171,7 @@ def test_limit_per_subject_applies_above_64_and_to_old_messages(own_server):
 
     def keeps(count):
         counts = {"s.a": count, "s.b": min(count, 20)}
-        wait_until(lambda: js.state("s", subjects_filter=">")["subjects"] == counts, f"{count} messages")
+        assert js.state("s", subjects_filter=">")["subjects"] == counts
 
     batch(js, "b", [("s.a", b"", {})] * 150 + [("s.b", b"", {})] * 20)
     keeps(100)

@@ -95,11 +95,14 @@ def test_message_without_interest_takes_no_space(server, token, limits):
     with_nats(server.address("nats"), scenario)
 
 
-def test_subject_at_high_limit_does_not_displace_other_subjects(server, token):
+@pytest.mark.parametrize("initial_limit", [1_030, 1_035, -1])
+def test_subject_at_high_limit_does_not_displace_other_subjects(server, token, initial_limit):
     async def scenario(client):
-        js = client.jetstream()
-        await js.add_stream(name=token, subjects=[f"{token}.*"], max_msgs=110, max_msgs_per_subject=100)
-        await burst(js, [f"{token}.quiet"] + [f"{token}.busy"] * 200, 10)
-        assert await first_and_count(js, token) == (1, 101)
+        js, config = client.jetstream(), {"name": token, "subjects": [f"{token}.*"], "max_msgs": 1_040}
+        await js.add_stream(**config, max_msgs_per_subject=initial_limit)
+        await burst(js, [f"{token}.quiet"] + [f"{token}.busy"] * 1_035, 10)
+        await js.update_stream(**config, max_msgs_per_subject=1_030)
+        await burst(js, [f"{token}.busy"] * 100, 10)
+        assert await first_and_count(js, token) == (1, 1_031)
 
     with_nats(server.address("nats"), scenario)

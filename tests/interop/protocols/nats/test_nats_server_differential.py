@@ -25,7 +25,7 @@ pytestmark = pytest.mark.differential
 
 FIRST_SEED = int(os.environ.get("NATS_FIRST_SEED", "0"))
 SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("NATS_SEEDS", "50")))
-GROUP_SEEDS, ROUND_STEPS = 50, 12
+GROUP_SEEDS, ROUND_STEPS = 50, 15
 # A consumer is named after the first token of its subjects. No consumer wants the last subject.
 CONSUMERS, SUBJECTS = "ab", ["a.1", "a.2", "a.3", "b.1", "b.2", "c.1"]
 SECOND = 10**9
@@ -134,13 +134,15 @@ class Scenario:
         self.history, self.consumers, self.published = [], set(), 0
         # The subject of each accepted message, the stored sequences, and those that must expire.
         self.subjects, self.stored, self.expiring = {}, [], set()
+        # These streams have more than a thousand messages of one subject.
+        self.is_large = seed % 5 == 4
         choice = self.random.choice
         self.config = {
             "name": self.name,
             "subjects": [f"{self.name}.>"],
             "retention": choice(["limits", "workqueue", "interest"]),
             "discard": choice(["old", "new"]),
-            "max_msgs_per_subject": choice([-1, -1, -1, 1, 2, 8]),
+            "max_msgs_per_subject": self.any_value("max_msgs_per_subject"),
             "max_msg_size": choice([-1, -1, 4000]),
             "allow_msg_ttl": choice([False, True]),
             "allow_rollup_hdrs": True,
@@ -156,8 +158,13 @@ class Scenario:
         values = {
             "max_msgs": [-1, -1, between(1, 10), between(10, 100)],
             "max_bytes": [-1, between(6_000, 10_000), between(6_000, 60_000)],
+            "max_msgs_per_subject": [-1, -1, -1, 1, 2, 8],
             "discard": ["old", "new"],
         }
+        if self.is_large:
+            values["max_msgs"] = [-1, between(1_100, 1_300)]
+            values["max_bytes"] = [-1, between(220_000, 400_000)]
+            values["max_msgs_per_subject"] = [-1, between(65, 600), between(1_025, 1_100), between(1_025, 1_100)]
         return self.random.choice(values[setting])
 
     def both(self, method, *arguments):
@@ -227,6 +234,14 @@ class Scenario:
         self.subjects |= {sequence: message.subject for sequence, message in zip(results, messages, strict=True)}
         return results
 
+    def fill_subject(self):
+        if self.is_large and len(self.stored) < 2_000:
+            subject = self.any_subject()
+            for _ in range(6):
+                results = self.both(Client.publish, [Message(subject, "filler", 200, None)] * 200)
+                self.subjects |= dict.fromkeys(results, subject)
+            self.compare_after_consumption()
+
     def publish(self):
         self.send(self.random.choice([1, 1, 5, 20, 60]))
         self.compare_after_consumption()
@@ -268,14 +283,15 @@ class Scenario:
         self.compare()
 
     def change_subject_limit(self):
-        """This step comes last, because RobustMQ applies a lowered limit to older messages in the background."""
-        if not self.config["discard_new_per_subject"]:
-            self.configure(max_msgs_per_subject=self.random.choice([-1, 1, 2, 8]))
+        limit = self.any_value("max_msgs_per_subject")
+        if limit > 0 or not self.config["discard_new_per_subject"]:
+            self.configure(max_msgs_per_subject=limit)
+            self.compare()
 
     def run_round(self):
         steps = [self.publish, self.acknowledge, self.delete, self.change_limit]
-        steps += [self.purge, self.roll_up, self.toggle_consumer]
-        for step in self.random.choices(steps, [12, 5, 2, 3, 1, 1, 1], k=ROUND_STEPS):
+        steps += [self.purge, self.roll_up, self.toggle_consumer, self.change_subject_limit, self.fill_subject]
+        for step in self.random.choices(steps, [12, 5, 2, 3, 1, 1, 1, 3, 3], k=ROUND_STEPS):
             step()
 
     def start_expiry(self):
@@ -321,6 +337,6 @@ def test_same_messages_survive_as_in_nats_server(own_server, tmp_path_factory, f
                 client.server.start()
                 client.connect()
             run(Scenario.verify)
-        run(Scenario.run_round, Scenario.change_subject_limit)
+        run(Scenario.run_round)
         run(Scenario.verify)
     assert not failures, "\n".join(failures)
