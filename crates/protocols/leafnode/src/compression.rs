@@ -8,7 +8,10 @@
 //! 0x80..  skipped
 //! ```
 //!
-//! Blocks are independent, so a link keeps no compression state.
+//! Blocks are independent, so a link keeps no compression state. Every Snappy block is a valid S2
+//! block, so a Snappy encoder writes them.
+
+mod block;
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -27,15 +30,20 @@ const FIRST_SKIPPED: u8 = 0x80;
 const HEADER_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 
+/// Returns the checksum of a chunk (Snappy framing format, section 3).
+fn masked_crc(plain: &[u8]) -> u32 {
+    crc32c::crc32c(plain).rotate_right(15).wrapping_add(0xa282_ead8)
+}
+
 /// Appends bytes to a stream.
 pub(crate) fn write(plain: &[u8], out: &mut BytesMut) {
+    let mut encoder = snap::raw::Encoder::new();
     for block in plain.chunks(BLOCK_BYTES) {
-        let encoded = minlz::encode(block);
-        let (kind, body) =
-            if encoded.len() < block.len() { (COMPRESSED, &encoded[..]) } else { (PLAIN, block) };
+        let encoded = encoder.compress_vec(block).ok().filter(|bytes| bytes.len() < block.len());
+        let (kind, body) = encoded.as_deref().map_or((PLAIN, block), |bytes| (COMPRESSED, bytes));
         out.put_u8(kind);
         out.put_uint_le((CHECKSUM_BYTES + body.len()) as u64, HEADER_BYTES - 1);
-        out.put_u32_le(minlz::crc::crc(block));
+        out.put_u32_le(masked_crc(block));
         out.put_slice(body);
     }
 }
@@ -61,20 +69,20 @@ pub(crate) fn read_chunk(
     let Some(body) = wire.get(HEADER_BYTES..HEADER_BYTES + length) else { return Ok(None) };
     let start = plain.len();
     if kind < FIRST_SKIPPED {
-        let (checksum, block) = body.split_first_chunk::<CHECKSUM_BYTES>().ok_or(MALFORMED)?;
+        let (checksum, mut block) = body.split_first_chunk::<CHECKSUM_BYTES>().ok_or(MALFORMED)?;
         match kind {
             PLAIN => plain.extend_from_slice(block),
             COMPRESSED => {
-                let (size, _) = minlz::decode_len(block).map_err(|_| MALFORMED)?;
+                let size = block::take_size(&mut block).ok_or(MALFORMED)?;
                 if size > block_max {
                     return Err(TOO_LARGE);
                 }
                 plain.resize(start + size, 0);
-                minlz::decode_into(&mut plain[start..], block).map_err(|_| MALFORMED)?;
+                block::decode(block, &mut plain[start..]).ok_or(MALFORMED)?;
             }
             _ => return Err(MALFORMED),
         }
-        if minlz::crc::crc(&plain[start..]) != u32::from_le_bytes(*checksum) {
+        if masked_crc(&plain[start..]) != u32::from_le_bytes(*checksum) {
             return Err("an S2 block has a wrong checksum");
         }
     }
