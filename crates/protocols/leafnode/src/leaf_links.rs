@@ -6,12 +6,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use broker_api::{ConnId, Seed};
+use broker_api::ConnId;
 
 use crate::options::Settings;
-
-/// The index of the seed's value that identifies the process.
-const INSTANCE_SEED_INDEX: u64 = 2;
 
 /// A link to another server.
 #[derive(Debug)]
@@ -103,8 +100,6 @@ pub struct LeafLinks {
     /// The counters of all links.
     pub totals: LeafLinkTotals,
     settings: OnceLock<Settings>,
-    /// Names the subject whose return over a link shows a loop.
-    instance: OnceLock<u128>,
     /// Locked before `open`.
     watchers: Mutex<Vec<Watcher>>,
     open: Mutex<BTreeMap<ConnId, Arc<LeafLink>>>,
@@ -166,11 +161,6 @@ impl LeafLinks {
 
     pub(crate) fn settings(&self) -> Settings {
         self.settings.get().copied().unwrap_or_default()
-    }
-
-    /// Returns a random value that is the same for all links of this process.
-    pub(crate) fn instance(&self, seed: Seed) -> u128 {
-        *self.instance.get_or_init(|| seed.value(INSTANCE_SEED_INDEX))
     }
 
     pub(crate) fn insert(&self, link: Arc<LeafLink>) {

@@ -3,12 +3,14 @@
 //! ```text
 //! handshake  INFO, compression, CONNECT and authentication
 //! inbound    LS+, LS- and messages from the other server, including JetStream requests
+//! loops      the markers that detect loops
 //! outbound   the broker's interest and deliveries
 //! sync       the requests of edge synchronization
 //! ```
 
 mod handshake;
 mod inbound;
+mod loops;
 mod outbound;
 mod sync;
 
@@ -21,13 +23,14 @@ use broker_api::{
     Close, Input, LeafLinkRequest, Notice, Now, Outbox, Peer, Reply, RequestError, RequestId,
     Session, SessionRequest, SessionStats,
 };
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use jetstream::JetStream;
 use model::record::Exchange;
 use nats_codec::leaf::{LeafDecoder, LeafOp};
 use nats_codec::{Limits, encode};
 
 use self::inbound::PendingAck;
+use self::loops::{LOOP_DELAY, LOOP_DETECTED};
 use crate::announcements::Announcements;
 use crate::compression;
 use crate::leaf_links::{LeafLink, LeafLinkCounters, LeafLinks};
@@ -53,12 +56,7 @@ const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
 const DECOMPRESSED_OPERATIONS_MAX: usize = 4_096;
 /// Maximum number of INFO operations before CONNECT. A leaf node needs one.
 const EARLY_INFOS_MAX: u8 = 2;
-/// The prefix of the subjects that servers subscribe to in order to detect loops.
-const LOOP_PREFIX: &str = "$LDS.";
-/// The start of the error that reports a loop. nats-server matches this text.
-const LOOP_DETECTED: &str = "Loop detected";
-/// The least time before the next attempt after a loop, and after the hub has refused the link.
-const LOOP_DELAY: Duration = Duration::from_secs(30);
+/// The least time before the next attempt after the hub has refused the link.
 const REFUSED_DELAY: Duration = Duration::from_secs(5);
 
 /// The ids of requests. Those from [`FIRST_PUBLISH`] on belong to publishes.
@@ -113,8 +111,6 @@ pub(crate) struct LeafLinkSession {
     link: Option<Arc<LeafLink>>,
     /// The other server's [`model::record::Forwarded::origin`].
     origin: u64,
-    /// The subject whose return over the link shows a loop.
-    loop_subject: Bytes,
     decoder: LeafDecoder,
     /// The decompressed input that is not decoded yet, if the link is compressed.
     decompressed: Option<BytesMut>,
@@ -158,7 +154,6 @@ impl LeafLinkSession {
             open_request: None,
             link: None,
             origin: 0,
-            loop_subject: Bytes::new(),
             decoder: LeafDecoder::default(),
             decompressed: None,
             unread_bytes: 0,
@@ -285,6 +280,7 @@ impl LeafLinkSession {
                 self.on_subscribe(&interest, weight, out)?;
             }
             (LeafOp::Subscribe(interest, _) | LeafOp::Unsubscribe(interest), Stage::Open) => {
+                self.withdraw_returned_marker(&interest);
                 self.subscriptions
                     .remove(&interest)
                     .into_iter()
@@ -340,6 +336,7 @@ impl LeafLinkSession {
             (FLUSH, _) => self.set_up(),
             (RequestId(sync::FIRST_SYNC_CALL..), reply) => self.on_sync_reply(id, &reply),
             (RequestId(FIRST_PUBLISH..), reply) => self.on_published(id, &reply),
+            (_, Reply::Error(RequestError::Exists)) => return Err(self.on_loop()),
             (_, Reply::Error(error)) => self.reject(format_args!("a subscription: {error}")),
             (_, _) => {}
         }

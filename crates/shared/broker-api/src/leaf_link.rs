@@ -35,6 +35,9 @@ pub struct OpenLeafLink {
     /// The subjects that servers subscribe to in order to detect loops. They are announced whatever
     /// the link's permissions are.
     pub markers: Filter,
+    /// The marker that is sent on this link only. If a link to another cluster subscribes to it, the
+    /// links form a loop, and that subscription fails with [`crate::RequestError::Exists`].
+    pub own_marker: Filter,
 }
 
 /// A subscription of the other server.

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import collections
 import json
+import random
 import re
 import socket
 import subprocess
@@ -299,6 +300,66 @@ def test_loop_of_three_servers_is_refused(network, middle):
     counts = [len(client.publish("end").until("end")) for client in reversed(clients)]
     assert counts[2] == 1
     assert max(counts) == 1
+
+
+@pytest.mark.parametrize("kinds", KINDS, ids=IDS)
+def test_leaf_node_cannot_close_other_links_with_their_markers(network, kinds):
+    hub = getattr(network, kinds[0])("hub")
+    proxy = network.proxy(hub.leaf_port)
+    leaf = getattr(network, kinds[1])("leaf", proxy.port)
+    clients = Client(leaf), Client(hub)
+    settle(*clients)
+
+    def connect(name):
+        raw = RawLink(hub.leaf_port).send(f'CONNECT {{"name":"{name}","headers":true}}\r\nPING\r\n')
+        return raw, [line for line in iter(raw.next_line, b"PONG") if line.startswith(b"LS+ $LDS.")]
+
+    # The hub's own marker can close the link that repeats it, so each marker gets a link.
+    spy, markers = connect("spy")
+    assert markers
+    attackers = [connect(number)[0].send(marker + b"\r\nPING\r\n") for number, marker in enumerate(markers)]
+    for attacker in attackers:
+        while attacker.next_line() not in (b"PONG", None):
+            pass
+    settle(*reversed(clients))
+    proxy.cut()
+    settle(*reversed(clients))
+    assert not LOOP.search(leaf.log())
+    spy.socket.close()
+
+
+def test_client_cannot_announce_a_marker(network):
+    hub = network.robustmq("hub")
+    raw = RawLink(hub.leaf_port).send('CONNECT {"name":"raw","headers":true}\r\nLS+ $LDS.raw\r\nPING\r\n')
+    list(iter(raw.next_line, b"PONG"))
+    client = Client(hub).send("SUB $LDS.raw 1\r\nSUB $LDS.raw q 2\r\nSUB $LDS.link-1 3\r\n").ping()
+    client.send("SUB end 4\r\n")
+    assert [line for line in iter(raw.next_line, b"LS+ end") if b"$LDS" in line] == []
+
+
+def test_nats_server_with_two_linked_hubs_detects_the_loop(network):
+    top = network.robustmq("top")
+    middle = network.robustmq("middle", top.leaf_port)
+    settle(Client(top), Client(middle))
+    leaf = network.nats("leaf", top.leaf_port, remote=f'url: "nats-leaf://{HOST}:{middle.leaf_port}"}}, {{')
+    wait_until(lambda: LOOP.search(leaf.log()), "the loop is reported")
+
+
+@pytest.mark.parametrize("mode", ["s2_fast", "s2_better", "s2_best"])
+def test_every_compression_level_of_nats_server_is_decoded(network, mode):
+    hub = network.robustmq("hub")
+    clients = Client(hub), Client(network.nats("leaf", hub.leaf_port, remote=f"compression: {mode}"))
+    source = random.Random(0)
+    words = [source.randbytes(source.randrange(1, 40)) for _ in range(500)]
+    payloads = [source.randbytes(size) * count for size in (1, 7, 300) for count in (20, 200, 2000)]
+    payloads += [source.randbytes(70_000) * 3, b"".join(source.choices(words, k=20_000))]
+    for subject, (subscriber, publisher) in {"up": clients, "down": clients[::-1]}.items():
+        settle(subscriber.send(f"SUB {subject} 1\r\n"), publisher)
+        for payload in payloads:
+            publisher.publish(subject, payload)
+            assert subscriber.message()[-1] == payload
+    (link,) = links(hub)
+    assert max(link["bytes_in"], link["bytes_out"]) < sum(map(len, payloads)) / 2
 
 
 def test_slow_link_keeps_pings_and_queue_members_exact_across_cuts(network):

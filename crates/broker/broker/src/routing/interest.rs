@@ -17,7 +17,7 @@ use security::Permissions;
 use super::target::is_private;
 
 /// The memory of a link in the table, without its names.
-const LINK_BYTES: usize = 384;
+const LINK_BYTES: usize = 512;
 /// The memory of one origin's share of a count.
 const SHARE_BYTES: usize = 96;
 
@@ -79,9 +79,25 @@ struct LeafLinkState {
 #[derive(Debug)]
 struct Watcher {
     name: LeafLinkName,
+    marker: Filter,
     origin: u64,
     permissions: Arc<Permissions>,
     next_sequence: u64,
+}
+
+impl Watcher {
+    fn memory(&self) -> usize {
+        heap_bytes(self.name.1.len()) + self.marker.memory()
+    }
+}
+
+/// The way in which the marker of an open link has come back (ADR 109).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReturnedMarker {
+    /// From the cluster that it was sent to. Any server on that side can cause this.
+    Echo,
+    /// From another cluster.
+    Loop,
 }
 
 /// The counts of all filters, and the links that watch them.
@@ -94,6 +110,8 @@ pub(crate) struct InterestTable {
     changed: HashMap<InterestKey, Previous>,
     links: HashMap<ConnId, LeafLinkState>,
     by_name: HashMap<LeafLinkName, ConnId>,
+    /// The origin that each open link has sent its marker to.
+    sent_markers: HashMap<Filter, u64>,
     /// The watchers of all interest, and those of local interest only.
     connected: HashMap<ConnId, Watcher>,
     isolated: HashMap<ConnId, Watcher>,
@@ -110,6 +128,7 @@ impl InterestTable {
             changed: HashMap::new(),
             links: HashMap::new(),
             by_name: HashMap::new(),
+            sent_markers: HashMap::new(),
             connected: HashMap::new(),
             isolated: HashMap::new(),
             memory: 0,
@@ -144,6 +163,12 @@ impl InterestTable {
         self.links.contains_key(&conn)
     }
 
+    /// Classifies a link's subscription if it is the marker of an open link.
+    pub(crate) fn returned_marker(&self, conn: ConnId, filter: &Filter) -> Option<ReturnedMarker> {
+        let is_echo = *self.sent_markers.get(filter)? == self.links.get(&conn)?.origin;
+        Some(if is_echo { ReturnedMarker::Echo } else { ReturnedMarker::Loop })
+    }
+
     /// Counts an entry that was added to the router or removed from it.
     pub(super) fn count(
         &mut self,
@@ -169,6 +194,10 @@ impl InterestTable {
             if is_private(filter) { *exchange == self.private } else { exchange.is_shared() };
         if is_carried {
             for filter in filter.portable() {
+                // A client must not be able to make another server report a loop.
+                if origin.is_none() && self.is_marker(&filter) {
+                    continue;
+                }
                 self.change((filter, entry.group.clone()), origin, entry.weight.into(), is_added);
             }
         }
@@ -217,7 +246,9 @@ impl InterestTable {
     ) -> LeafLinkOpened {
         let origin = self.by_name.hasher().hash_one((&user, &open.cluster));
         let name = (user.clone(), Bytes::copy_from_slice(&open.name));
-        let watcher = Watcher { name: name.clone(), origin, permissions, next_sequence: 0 };
+        let marker = open.own_marker.detached();
+        self.sent_markers.insert(marker.clone(), origin);
+        let watcher = Watcher { name: name.clone(), marker, origin, permissions, next_sequence: 0 };
         let visible = self.counts.iter().filter_map(|(key, counts)| {
             let count =
                 if open.is_isolated { counts.local } else { counts.total - counts.share(origin) };
@@ -225,7 +256,7 @@ impl InterestTable {
         });
         let mut interest: Vec<_> = visible.collect();
         interest.sort_by_key(|interest| !self.is_marker(&interest.filter));
-        self.memory += heap_bytes(name.1.len());
+        self.memory += watcher.memory();
         self.by_name.insert(name, conn);
         self.links
             .insert(conn, LeafLinkState { origin, is_isolated: open.is_isolated, entries: 0 });
@@ -238,7 +269,8 @@ impl InterestTable {
     pub(crate) fn close(&mut self, conn: ConnId) {
         if let Some(watcher) = self.connected.remove(&conn).or_else(|| self.isolated.remove(&conn))
         {
-            self.memory -= heap_bytes(watcher.name.1.len());
+            self.memory -= watcher.memory();
+            self.sent_markers.remove(&watcher.marker);
             self.by_name.remove(&watcher.name);
             self.release(conn);
         }

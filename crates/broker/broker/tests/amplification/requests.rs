@@ -597,7 +597,15 @@ pub fn link_subscriptions(step: &mut Step<'_>) -> Sent {
     let request = if step.number == 0 {
         let (name, markers) = (step.name(SHORT_STRING), filter("$marker/+"));
         let (cluster, private) = (name.clone(), Exchange::named("private"));
-        let open = broker_api::OpenLeafLink { name, cluster, is_isolated: false, private, markers };
+        let own_marker = markers.clone();
+        let open = broker_api::OpenLeafLink {
+            name,
+            cluster,
+            is_isolated: false,
+            private,
+            markers,
+            own_marker,
+        };
         broker_api::LeafLinkRequest::Open(open)
     } else {
         broker_api::LeafLinkRequest::Subscribe(broker_api::LeafLinkSubscribe {

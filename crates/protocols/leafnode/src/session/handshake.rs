@@ -24,7 +24,8 @@ use nats::NATS_SERVER_VERSION;
 use nats_codec::leaf::{self, LeafConnect, LeafInfo, LeafPermissions};
 use nats_codec::{ConnectText, encode};
 
-use super::{AUTHENTICATE, LOOP_PREFIX, LeafLinkSession, OPEN, REFUSED_DELAY, Stage};
+use super::loops::LOOP_PREFIX;
+use super::{AUTHENTICATE, LeafLinkSession, OPEN, REFUSED_DELAY, Stage};
 use crate::leaf_links::{LeafLink, LeafLinkCounters};
 use crate::rules::SubjectRules;
 
@@ -188,13 +189,14 @@ impl LeafLinkSession {
     }
 
     fn open_request(&self, name: String, cluster: String) -> Box<LeafLinkRequest> {
-        let markers = Filter::nats(format!("{LOOP_PREFIX}*").as_bytes());
+        let filter = |name: String| Filter::nats(name.as_bytes()).expect("a marker is a subject");
         Box::new(LeafLinkRequest::Open(OpenLeafLink {
             name: name.into(),
             cluster: cluster.into(),
             is_isolated: self.details.is_isolated,
             private: self.private.clone(),
-            markers: markers.expect("the prefix is a valid subject"),
+            markers: filter(format!("{LOOP_PREFIX}*")),
+            own_marker: filter(self.own_marker()),
         }))
     }
 
@@ -286,19 +288,6 @@ impl LeafLinkSession {
             return Err(self.violation(&format!("failed to open the link: {error}")));
         }
         let Reply::LinkOpened(opened) = reply else { return Err(Close::Done) };
-        let mut tenant = DefaultHasher::new();
-        opened.tenant.hash(&mut tenant);
-        // A loop can leave a cluster through one node and return through another.
-        let node = &self.peer.node;
-        let server = match node.topology.get() {
-            Some(_) => node
-                .cluster_id
-                .bytes()
-                .fold(0, |id: u128, byte| id.rotate_left(7) ^ u128::from(byte)),
-            None => self.links.instance(self.peer.seed),
-        };
-        let instance = server ^ u128::from(tenant.finish());
-        self.loop_subject = format!("{LOOP_PREFIX}{instance:032X}").into();
         let link = Arc::new(LeafLink {
             conn: self.peer.conn,
             tenant: opened.tenant.as_str().into(),
@@ -323,7 +312,8 @@ impl LeafLinkSession {
             let info = LeafInfo { connect_info: true, remote_account, ..self.info(mode) };
             leaf::info(&mut self.sender.control, &info);
         }
-        leaf::subscription(&mut self.sender.control, &self.loop_subject, None, 1);
+        let marker = self.own_marker();
+        leaf::subscription(&mut self.sender.control, marker.as_bytes(), None, 1);
         self.announce(&opened.interest);
         self.announce_domain();
         self.open_sync(out);

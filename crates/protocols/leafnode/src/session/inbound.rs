@@ -1,7 +1,6 @@
 //! The subscriptions and messages of the other server.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 
 use broker_api::{
     AckLevel, Close, LeafLinkRequest, Now, Outbox, Reply, Request, RequestError, RequestId,
@@ -15,10 +14,11 @@ use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Forwarded};
 use model::subject::Subject;
+use nats_codec::Publish;
 use nats_codec::leaf::LeafInterest;
-use nats_codec::{Publish, encode};
 
-use super::{FIRST_SUBSCRIBE, LOOP_DELAY, LOOP_DETECTED, LOOP_PREFIX, LeafLinkSession};
+use super::loops::LOOP_PREFIX;
+use super::{FIRST_SUBSCRIBE, LeafLinkSession};
 use crate::rules::is_local_only;
 
 /// A publish that a stream acknowledges if it captures the message.
@@ -42,9 +42,6 @@ impl LeafLinkSession {
         weight: u32,
         out: &mut Outbox,
     ) -> Result<(), Close> {
-        if interest.subject == self.loop_subject {
-            return Err(self.on_loop());
-        }
         let Ok(filter) = Filter::nats(&interest.subject) else {
             self.reject(format_args!("a subscription: its subject is not valid"));
             return Ok(());
@@ -75,20 +72,6 @@ impl LeafLinkSession {
             );
         }
         Ok(())
-    }
-
-    fn on_loop(&mut self) -> Close {
-        let text = format!(
-            "{LOOP_DETECTED} for leafnode account=\"$G\". Delaying attempt to reconnect for {}s",
-            LOOP_DELAY.as_secs()
-        );
-        encode::err(&mut self.sender.control, &text);
-        self.links.totals.loops.fetch_add(1, Ordering::Relaxed);
-        let reason = "the links between the servers form a loop; remove one of them";
-        let name = self.link.as_ref().map_or("", |link| &link.name);
-        tracing::error!(peer = %self.peer.remote, "closing the link to {name:?}: {reason}");
-        self.end = Some((reason.to_owned(), LOOP_DELAY));
-        Close::Rejected(reason.to_owned())
     }
 
     pub(super) fn on_message(

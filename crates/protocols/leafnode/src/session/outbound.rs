@@ -9,7 +9,8 @@ use model::filter::Filter;
 use model::render;
 use nats_codec::{Publish, leaf, subject};
 
-use super::{LOOP_PREFIX, LeafLinkSession};
+use super::LeafLinkSession;
+use super::loops::LOOP_PREFIX;
 use crate::rules::{SubjectRules, is_local_only};
 
 /// Maximum size of the names on a control line that is sent. nats-server accepts 64 KiB.
@@ -29,10 +30,12 @@ impl LeafLinkSession {
     pub(super) fn announce(&mut self, changes: &[Interest]) {
         for Interest { filter, group, weight } in changes {
             let Ok(name) = filter.to_nats() else { continue };
-            let is_marker = name.starts_with(LOOP_PREFIX.as_bytes());
-            let is_imported =
-                !is_local_only(&name) && self.imports().all(|rules| rules.allows_some(filter));
-            if (is_marker || is_imported)
+            let is_announced = if name.starts_with(LOOP_PREFIX.as_bytes()) {
+                group.is_none() && self.may_learn_marker(&name)
+            } else {
+                !is_local_only(&name) && self.imports().all(|rules| rules.allows_some(filter))
+            };
+            if is_announced
                 && name.len() + group.as_ref().map_or(0, Bytes::len) <= NAMES_BYTES_MAX
                 && group.as_deref().is_none_or(subject::is_queue)
             {

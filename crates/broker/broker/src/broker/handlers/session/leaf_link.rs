@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::context::sink::ReplyTo;
 use crate::request_context::RequestContext;
 use crate::routing::cost::CostEntry;
+use crate::routing::interest::ReturnedMarker;
 
 /// Maximum length of the name of a link in bytes.
 const NAME_MAX: usize = 512;
@@ -100,6 +101,18 @@ impl SessionHandler<'_> {
     ) -> Result<Reply, RequestError> {
         if !cx.shared.router.is_link(conn) {
             return Err(RequestError::NotFound);
+        }
+        let router = &cx.shared.router;
+        let returned =
+            router.read().interest().and_then(|table| table.returned_marker(conn, &filter));
+        match returned {
+            Some(ReturnedMarker::Echo) => return Ok(Reply::Subscribed),
+            Some(ReturnedMarker::Loop) => {
+                // The link's further subscriptions would let messages circulate.
+                close_link(cx, conn);
+                return Err(RequestError::Exists);
+            }
+            None => {}
         }
         let subscribe = Subscribe {
             number,
