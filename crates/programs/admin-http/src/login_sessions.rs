@@ -151,7 +151,8 @@ fn digest(secret: &[u8]) -> SecretDigest {
     Sha256::digest(secret).into()
 }
 
-fn random_secret() -> Result<String, getrandom::Error> {
+/// Returns a random value for a cookie or a token.
+pub(super) fn random_secret() -> Result<String, getrandom::Error> {
     let mut random = [0; SECRET_BYTES];
     getrandom::fill(&mut random)?;
     Ok(URL_SAFE_NO_PAD.encode(random))

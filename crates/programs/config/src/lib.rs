@@ -50,7 +50,9 @@ pub use secret::Secret;
 #[cfg(feature = "standard")]
 pub use sections::agents::AgentsConfig;
 pub use sections::alarms::{AlarmsConfig, Thresholds};
-pub use sections::auth::{AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, PasswordFileConfig};
+pub use sections::auth::{
+    AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, OidcConfig, PasswordFileConfig,
+};
 pub use sections::cluster::ClusterConfig;
 pub use sections::connector::ConnectorConfig;
 pub use sections::http::HttpConfig;

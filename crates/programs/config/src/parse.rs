@@ -321,7 +321,7 @@ fn is_section(sections: &[ProtocolSection], word: &str) -> bool {
 #[cfg(feature = "standard")]
 const DISABLED_AUTH_SECTIONS: &[&str] = &[];
 #[cfg(not(feature = "standard"))]
-const DISABLED_AUTH_SECTIONS: &[&str] = &["jwt", "http_auth", "ldap"];
+const DISABLED_AUTH_SECTIONS: &[&str] = &["jwt", "http_auth", "ldap", "oidc"];
 
 /// Returns the error message for a section that this build does not include.
 fn not_built_error(sections: &[ProtocolSection], section: &str) -> Option<String> {

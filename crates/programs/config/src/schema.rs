@@ -187,6 +187,8 @@ pub(super) const TRAILING_KEYS: &[&[Key<Config>]] = &[
     crate::HttpAuthConfig::KEYS,
     #[cfg(feature = "standard")]
     crate::LdapConfig::KEYS,
+    #[cfg(feature = "standard")]
+    crate::OidcConfig::KEYS,
     crate::TlsConfig::KEYS,
     crate::AlarmsConfig::KEYS,
     crate::JetStreamConfig::KEYS,

@@ -5,6 +5,7 @@
 //!  builtin        built-in users: passwords, tokens, nkeys and SCRAM
 //!  password_file  users of a file in the format of mosquitto_passwd
 //!  external       JWT, an HTTP service and LDAP; small builds omit them
+//!  single_sign_on OpenID Connect, for the console only; small builds omit it
 //!
 //!  pool      thread pools with bounded queues
 //!  cache     recently verified passwords, which need not be hashed again
@@ -24,6 +25,8 @@ mod external;
 mod external_disabled;
 mod password_file;
 mod pool;
+#[cfg(feature = "standard")]
+mod single_sign_on;
 mod throttle;
 
 use std::net::SocketAddr;
@@ -48,6 +51,10 @@ use password_file::PasswordFile;
 use pool::ThreadPool;
 
 pub use builtin::{credentials_of, random_password};
+#[cfg(feature = "standard")]
+pub use external::oidc::{OidcError, OidcFlow};
+#[cfg(feature = "standard")]
+pub use single_sign_on::SingleSignOn;
 pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, throttled_logins};
 
 /// Maximum duration of an authentication attempt.
@@ -170,6 +177,9 @@ struct AuthChain {
 
 /// The server's authenticator.
 pub struct AuthService {
+    /// Single sign-on for the console, if it is configured.
+    #[cfg(feature = "standard")]
+    pub single_sign_on: Option<SingleSignOn>,
     chain: Arc<AuthChain>,
     pool: ThreadPool<AuthAttempt>,
 }
@@ -229,7 +239,20 @@ impl AuthService {
             }
         };
         let pool = ThreadPool::start("login", 1, QUEUE_CAPACITY, check).map_err(system)?;
-        Ok(Arc::new(Self { chain, pool }))
+        Ok(Arc::new(Self {
+            #[cfg(feature = "standard")]
+            single_sign_on: SingleSignOn::start(&config.oidc, chain.clone())?,
+            chain,
+            pool,
+        }))
+    }
+
+    /// Returns `true` if single sign-on is configured.
+    pub fn has_single_sign_on(&self) -> bool {
+        #[cfg(feature = "standard")]
+        return self.single_sign_on.is_some();
+        #[cfg(not(feature = "standard"))]
+        false
     }
 
     /// Authenticates an HTTP request by the same rules as a protocol client.
@@ -263,6 +286,7 @@ impl Authenticator for AuthService {
 
     fn has_users(&self, policy: &AccessPolicy) -> bool {
         policy.has_users()
+            || self.has_single_sign_on()
             || self.chain.external.is_some()
             || self.chain.file.is_some()
             || self.chain.certificate != CertificateUser::None
@@ -389,27 +413,37 @@ impl AuthChain {
         }
     }
 
-    /// Accepts an externally authenticated user. A built-in user with a password or nkey can
-    /// authenticate only with those, so that an external backend cannot impersonate an
-    /// administrator. It cannot impersonate a service either.
     fn accept_external(&self, attempt: &AuthAttempt, external: ExternalUser) -> AuthResult {
-        let own = attempt.policy.user(&external.user);
+        match self.external_identity(&attempt.policy, external) {
+            Ok(identity) => AuthResult::Success(identity, Bytes::new()),
+            Err(user) => AuthResult::Failure(Some(user)),
+        }
+    }
+
+    /// Returns the identity of an externally authenticated user, or the name if it is refused. A
+    /// built-in user with a password or nkey can authenticate only with those, so that an external
+    /// backend cannot impersonate an administrator. It cannot impersonate a service either.
+    fn external_identity(
+        &self,
+        policy: &AccessPolicy,
+        external: ExternalUser,
+    ) -> Result<Identity, String> {
+        let own = policy.user(&external.user);
         if security::is_service_name(&external.user)
             || own.is_some_and(|user| user.has_local_credential())
         {
-            return AuthResult::Failure(Some(external.user));
+            return Err(external.user);
         }
         let tenant = own.map_or(&external.tenant, |user| &user.tenant);
         let roles = self.roles.iter().cloned().chain(external.roles).collect();
-        let identity = Identity {
+        Ok(Identity {
             tenant: tenant.as_str().into(),
             roles,
             grants: external.grants.into(),
             builtin: own.is_some(),
             expires_ms: external.expires_ms,
             ..Identity::builtin(&external.user)
-        };
-        AuthResult::Success(identity, Bytes::new())
+        })
     }
 
     /// Returns the user that a client certificate names.

@@ -100,7 +100,7 @@ pub use error::{ApiError, Code, ErrorResponse};
 pub use event::{Event, EventQuery, RATE, RATE_MAX};
 pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 pub use leaf_link::Link;
-pub use login::{Login, LoginSession, LoginStatus};
+pub use login::{Login, LoginSession, LoginStatus, OidcCallback, OidcRedirect};
 pub use mailbox::{
     Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority,
     MailboxSpec, NewMailboxMessage, SentMailboxMessage,

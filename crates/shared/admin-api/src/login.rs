@@ -30,6 +30,31 @@ pub struct LoginStatus {
     pub setup_required: bool,
     /// Whether the caller's requests without credentials are accepted as anonymous.
     pub anonymous: bool,
+    /// Whether single sign-on is configured.
+    pub single_sign_on: bool,
+}
+
+/// The start of a single sign-on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OidcRedirect {
+    /// The login page of the OpenID provider, which the browser opens next.
+    pub url: String,
+}
+
+/// The query parameters with which the OpenID provider has sent the browser back.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OidcCallback {
+    /// The authorization code.
+    pub code: String,
+    /// The value that ties the response to the browser's cookie.
+    pub state: String,
+}
+
+impl fmt::Debug for OidcCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OidcCallback").finish_non_exhaustive()
+    }
 }
 
 /// A login session.

@@ -21,11 +21,60 @@ const BACKGROUND: HeaderName = HeaderName::from_static("x-background");
 /// The header in which browsers state the relation of the requesting page to the server.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Returns the name of the session cookie. Browsers share cookies between the ports of a host, so
-/// the name contains a part of the cluster id.
-fn cookie_name(services: &Services) -> String {
-    let id = services.cluster_id.chars().filter(char::is_ascii_alphanumeric).take(8);
-    format!("robust_session_{}", id.collect::<String>())
+/// The cookie of a login session.
+pub(super) const SESSION_COOKIE: Cookie = Cookie { purpose: "session", max_age_seconds: None };
+
+/// A cookie that scripts cannot read and that other sites cannot send.
+pub(super) struct Cookie {
+    pub(super) purpose: &'static str,
+    /// Without a limit, the browser keeps the cookie until it closes.
+    pub(super) max_age_seconds: Option<u32>,
+}
+
+impl Cookie {
+    /// Browsers share cookies between the ports of a host, so the name contains a part of the
+    /// cluster id.
+    fn name(&self, services: &Services) -> String {
+        let id = services.cluster_id.chars().filter(char::is_ascii_alphanumeric).take(8);
+        format!("robust_{}_{}", self.purpose, id.collect::<String>())
+    }
+
+    /// Returns the values that a request has for the cookie.
+    pub(super) fn values<'a>(
+        &self,
+        services: &Services,
+        headers: &'a HeaderMap,
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let prefix = self.name(services) + "=";
+        let lines = headers.get_all(header::COOKIE).into_iter();
+        let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        pairs.filter_map(move |pair| pair.trim_ascii().strip_prefix(prefix.as_bytes()))
+    }
+
+    /// Returns the header that sets the cookie, or that deletes it if `value` is `None`.
+    pub(super) fn set(
+        &self,
+        services: &Services,
+        peer: Peer,
+        headers: &HeaderMap,
+        value: Option<&str>,
+    ) -> [(HeaderName, String); 1] {
+        let mut cookie = format!(
+            "{}={}; Path={ROOT}; HttpOnly; SameSite=Strict",
+            self.name(services),
+            value.unwrap_or_default()
+        );
+        // The origin shows whether a proxy terminates TLS.
+        let origin = headers.get(header::ORIGIN);
+        if peer.encrypted || origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://"))
+        {
+            cookie += "; Secure";
+        }
+        if let Some(seconds) = value.map_or(Some(0), |_| self.max_age_seconds) {
+            cookie += &format!("; Max-Age={seconds}");
+        }
+        [(header::SET_COOKIE, cookie)]
+    }
 }
 
 /// Returns the valid session that the request's cookie names. Other cookies are ignored.
@@ -34,10 +83,7 @@ pub(super) fn find_session(
     headers: &HeaderMap,
 ) -> Option<Arc<LoginSession>> {
     let services = status.services()?;
-    let prefix = cookie_name(services) + "=";
-    let lines = headers.get_all(header::COOKIE).into_iter();
-    let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    let mut values = pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(prefix.as_bytes()));
+    let mut values = SESSION_COOKIE.values(services, headers);
     values.find_map(|value| status.logins.find(value, &services.broker.policy(), read_clocks()))
 }
 
@@ -58,29 +104,6 @@ pub(super) fn use_session(session: &LoginSession, parts: &Parts) -> ApiResult<()
         session.touch(read_clocks());
     }
     Ok(())
-}
-
-/// Returns the header that sets the session cookie, or that deletes it if `value` is `None`.
-pub(super) fn set_cookie(
-    services: &Services,
-    peer: Peer,
-    headers: &HeaderMap,
-    value: Option<&str>,
-) -> [(HeaderName, String); 1] {
-    let mut cookie = format!(
-        "{}={}; Path={ROOT}; HttpOnly; SameSite=Strict",
-        cookie_name(services),
-        value.unwrap_or_default()
-    );
-    // The origin shows whether a proxy terminates TLS.
-    let origin = headers.get(header::ORIGIN);
-    if peer.encrypted || origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://")) {
-        cookie += "; Secure";
-    }
-    if value.is_none() {
-        cookie += "; Max-Age=0";
-    }
-    [(header::SET_COOKIE, cookie)]
 }
 
 /// Keeps responses out of caches, and keeps browsers from interpreting payloads as markup. A

@@ -42,6 +42,8 @@ mod roles;
 mod schemas;
 mod sessions;
 mod setup;
+#[cfg(feature = "standard")]
+mod single_sign_on;
 mod sites;
 mod storage;
 pub(super) mod streams;
@@ -89,6 +91,8 @@ pub(super) fn resources() -> Routes {
     let routes = routes.merge(buckets::routes());
     #[cfg(feature = "standard")]
     let routes = routes.merge(schemas::routes());
+    #[cfg(feature = "standard")]
+    let routes = routes.merge(single_sign_on::routes());
     let routes = routes.merge(sites::routes());
     routes
         .merge(node::routes())

@@ -1,4 +1,4 @@
-//! The sections of the authentication backends: password file, JWT, HTTP and LDAP.
+//! The sections of the authentication backends: password file, JWT, HTTP, LDAP and OpenID Connect.
 
 use crate::schema::section;
 use crate::{Config, ConfigDuration, Secret};
@@ -14,6 +14,8 @@ pub struct AuthConfig {
     pub http: HttpAuthConfig,
     /// `[ldap]`.
     pub ldap: LdapConfig,
+    /// `[oidc]`.
+    pub oidc: OidcConfig,
 }
 
 section! {
@@ -100,5 +102,40 @@ section! {
         pub group_filter: String = "(member={dn})".to_owned(),
         /// Mapping from a group's `cn` to a role, with items such as `"operators -> admin"`.
         pub roles: Vec<String> = Vec::new(),
+    }
+}
+
+section! {
+    /// `[oidc]`.
+    pub struct OidcConfig in "oidc" at Config.auth.oidc {
+        /// Issuer URL of the OpenID provider for single sign-on to the console, exactly as the
+        /// provider spells it. An empty value disables single sign-on.
+        pub issuer: String = String::new(),
+        /// PEM file with the CA certificates that verify the remote server. It is read at startup.
+        /// An empty value selects the system's CA certificates.
+        pub ca_file: String = String::new(),
+        /// Client id under which the console is registered at the provider.
+        pub client_id: String = String::new(),
+        /// Client secret. It is empty for a public client.
+        pub client_secret: Secret = Secret::default(),
+        /// Redirect URLs that are registered at the provider, one for each address of the console,
+        /// such as `https://mq.example/login/callback`.
+        pub redirect_urls: Vec<String> = Vec::new(),
+        /// Scopes that are requested in addition to `openid`. Some providers need `groups`.
+        pub scopes: Vec<String> = vec!["profile".to_owned(), "email".to_owned()],
+        /// Claim that contains the user name. Users must not be able to choose its value. The claim
+        /// `email` is accepted only with `email_verified`.
+        pub user_claim: String = "sub".to_owned(),
+        /// Claim that contains the user's groups.
+        pub groups_claim: String = "groups".to_owned(),
+        /// Claim that contains the tenant name, or `/` for the default tenant. A user without it is
+        /// refused. With an empty value, all users belong to the default tenant.
+        pub tenant_claim: String = String::new(),
+        /// Mapping from a group to a role, with items such as `"operators -> admin"`. A user in none
+        /// of these groups is refused. The others also get `security.external_roles`.
+        pub roles: Vec<String> = Vec::new(),
+        /// Time after which a user must log in again, so that changes at the provider take effect.
+        /// No login session lasts longer than 12 hours.
+        pub session_lifetime: ConfigDuration = ConfigDuration(3_600_000),
     }
 }

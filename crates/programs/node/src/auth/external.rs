@@ -4,14 +4,18 @@
 //!  jwt     JSON Web Tokens
 //!  http    an HTTP authentication service
 //!  ldap    an LDAP server
+//!  oidc    an OpenID provider, for single sign-on
 //!
-//!  client  the HTTP client of `jwt` and `http`
+//!  client       the HTTP client of `jwt`, `http` and `oidc`
+//!  group_roles  the roles of the groups of `ldap` and `oidc`
 //! ```
 
 mod client;
+mod group_roles;
 mod http;
 mod jwt;
 mod ldap;
+pub(super) mod oidc;
 
 use broker_api::Credentials;
 

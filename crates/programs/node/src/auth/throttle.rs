@@ -176,6 +176,14 @@ impl LoginThrottle {
         self.keys_of(address, Name::User(user.as_bytes()))
     }
 
+    /// Returns the keys of a single sign-on, which all users at an address share.
+    #[cfg(feature = "standard")]
+    pub(super) fn single_sign_on_keys(&self, address: IpAddr) -> ThrottleKeys {
+        let keys = self.keys_of(Some(address), Name::Token);
+        let key = self.hasher.hash_one(("single sign-on", keys.network));
+        ThrottleKeys { exemption: key, user_at_address: Counter { key, rate: ADDRESS }, ..keys }
+    }
+
     fn keys_of(&self, address: Option<IpAddr>, name: Name<'_>) -> ThrottleKeys {
         let (network, hasher) = (address.map(network), &self.hasher);
         let user = match name {

@@ -10,9 +10,10 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use broker_api::{Credentials, Secret};
 use driver::read_clocks;
+use security::{AccessPolicy, Identity};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::browser::{find_session, set_cookie, use_session};
+use crate::api::browser::{SESSION_COOKIE, find_session, use_session};
 use crate::api::context::{admit, anonymous_identity, authenticate};
 use crate::api::extract::Body;
 use crate::login_sessions::LoginSession;
@@ -39,6 +40,7 @@ fn view(
         }),
         setup_required: !services.has_users(),
         anonymous: anonymous_identity(services, peer, &parts.headers).is_ok(),
+        single_sign_on: services.auth.has_single_sign_on(),
     }
 }
 
@@ -82,17 +84,30 @@ async fn log_in(
         true => error.hint("check the user name and the password"),
         false => error,
     })?;
-    let cx = ApiContext::connect(&status, peer, identity.clone())?;
-    if let Some(previous) = find_session(&status, &parts.headers) {
+    start_session(&status, &parts, identity, &policy, "log in".to_owned()).await
+}
+
+/// Replaces the caller's login session with one for an identity that was authenticated against
+/// `policy`, and records `action` in the audit log.
+pub(super) async fn start_session(
+    status: &Arc<ServerStatus>,
+    parts: &Parts,
+    identity: Identity,
+    policy: &AccessPolicy,
+    action: String,
+) -> ApiResult<Response> {
+    let (services, peer) = admit(status, parts)?;
+    let cx = ApiContext::connect(status, peer, identity.clone())?;
+    if let Some(previous) = find_session(status, &parts.headers) {
         previous.end();
     }
     let now = read_clocks();
     status.logins.prune(&services.broker.policy(), now);
-    let started = status.logins.start(identity, &policy, services.session_idle_timeout, now);
+    let started = status.logins.start(identity, policy, services.session_idle_timeout, now);
     let (cookie, session) = started.map_err(|_| HttpError::unexpected_reply())?;
-    cx.audit("log in".to_owned()).await?;
-    let cookie = set_cookie(services, peer, &parts.headers, Some(&cookie));
-    Ok((cookie, Json(view(services, peer, &parts, Some(&session)))).into_response())
+    cx.audit(action).await?;
+    let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, Some(&cookie));
+    Ok((cookie, Json(view(services, peer, parts, Some(&session)))).into_response())
 }
 
 /// Ends the caller's login session, with its event streams, and deletes the cookie.
@@ -108,6 +123,6 @@ async fn log_out(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiRe
         use_session(&session, &parts)?;
         session.end();
     }
-    let cookie = set_cookie(services, peer, &parts.headers, None);
+    let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, None);
     Ok((StatusCode::NO_CONTENT, cookie).into_response())
 }

@@ -27,6 +27,9 @@ const FETCH_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 const ALGORITHMS: [Algorithm; 4] =
     [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA, Algorithm::HS256];
 
+/// The claims of a token.
+pub(super) type Claims = Map<String, Value>;
+
 /// Verifies tokens.
 pub(super) struct JwtAuthenticator {
     config: JwtConfig,
@@ -106,8 +109,19 @@ impl JwtAuthenticator {
         Ok(Some(Self { config: keys.clone(), secret, source, cache, fetch_done }))
     }
 
+    /// Creates a verifier that accepts only the public keys at a URL.
+    pub(super) fn with_remote_keys(config: JwtConfig, keys: HttpClient) -> Self {
+        let source = Some(JwksSource::Http(keys));
+        Self { config, secret: None, source, cache: Mutex::default(), fetch_done: Condvar::new() }
+    }
+
     /// Verifies a token and returns its user.
     pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
+        self.user(&self.verify(token, until)?)
+    }
+
+    /// Checks the signature, the issuer, the audience and the times of a token.
+    pub(super) fn verify(&self, token: &[u8], until: Instant) -> Result<Claims, JwtError> {
         if token.len() > TOKEN_MAX {
             return Err(JwtError::Invalid);
         }
@@ -125,12 +139,7 @@ impl JwtAuthenticator {
         self.claims(token, header.alg, &key.map_err(|_| JwtError::Invalid)?)
     }
 
-    fn claims(
-        &self,
-        token: &[u8],
-        alg: Algorithm,
-        key: &DecodingKey,
-    ) -> Result<ExternalUser, JwtError> {
+    fn claims(&self, token: &[u8], alg: Algorithm, key: &DecodingKey) -> Result<Claims, JwtError> {
         let mut rules = Validation::new(alg);
         rules.validate_nbf = true;
         rules.leeway = 5;
@@ -146,15 +155,15 @@ impl JwtAuthenticator {
             needed.push("aud");
         }
         rules.set_required_spec_claims(&needed);
-        let claims = match decode::<Map<String, Value>>(token, key, &rules) {
-            Ok(token) => token.claims,
-            Err(error) => {
-                if *error.kind() != ErrorKind::ExpiredSignature {
-                    tracing::debug!(%error, "rejected JSON Web Token");
-                }
-                return Err(JwtError::Invalid);
+        decode::<Claims>(token, key, &rules).map(|token| token.claims).map_err(|error| {
+            if *error.kind() != ErrorKind::ExpiredSignature {
+                tracing::debug!(%error, "rejected JSON Web Token");
             }
-        };
+            JwtError::Invalid
+        })
+    }
+
+    fn user(&self, claims: &Claims) -> Result<ExternalUser, JwtError> {
         let user = claims.get(&self.config.user_claim).and_then(Value::as_str);
         let user =
             user.filter(|user| security::check_name(user).is_ok()).ok_or(JwtError::Invalid)?;
@@ -210,7 +219,7 @@ impl JwtAuthenticator {
             match set {
                 Ok(set) => (cache.set, cache.fetched_at) = (Some(set), Some(Instant::now())),
                 Err(reason) => tracing::warn!(
-                    "jwt.jwks: failed to fetch the key set: {reason}; keeping the previous keys"
+                    "failed to fetch the key set (JWKS): {reason}; keeping the previous keys"
                 ),
             }
         } else if found.is_none() {
@@ -241,7 +250,7 @@ fn words(claim: Option<&Value>) -> Vec<String> {
 impl JwksSource {
     fn get(&self, until: Instant) -> Result<JwkSet, String> {
         let (origin, text) = match self {
-            Self::Http(client) => ("the response", client.get(until)?),
+            Self::Http(client) => ("the response", client.get(None, until)?),
             Self::File(path) => {
                 (&**path, std::fs::read(path).map_err(|error| format!("{path}: {error}"))?)
             }

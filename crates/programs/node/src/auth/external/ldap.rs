@@ -11,6 +11,7 @@ use ldap3::{
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 
+use super::group_roles::GroupRoles;
 use super::{AuthConfigError, BackendResult, ExternalUser};
 use crate::net::tls::load_ca_file;
 use config::LdapConfig;
@@ -26,6 +27,7 @@ const ENTRIES_MAX: i32 = 1000;
 /// The client of the LDAP server.
 pub(super) struct LdapAuthenticator {
     config: LdapConfig,
+    group_roles: GroupRoles,
     bind_password: String,
     /// The TLS configuration, if a CA file replaces the system's certificates.
     tls: Option<Arc<ClientConfig>>,
@@ -44,20 +46,13 @@ impl LdapAuthenticator {
                  uid={user},ou=people,dc=example,dc=org) and ldap.search_base";
             return Err(AuthConfigError::new("ldap.user_dn", message));
         }
-        for pair in &keys.roles {
-            if !pair.contains("->") {
-                return Err(AuthConfigError::new(
-                    "ldap.roles",
-                    "expected items such as GROUP -> ROLE",
-                ));
-            }
-        }
+        let group_roles = GroupRoles::parse("ldap.roles", &keys.roles)?;
         let password = keys.bind_password.read();
         let password =
             password.map_err(|reason| AuthConfigError::new("ldap.bind_password", &reason))?;
         let bind_password = String::from_utf8_lossy(&password.unwrap_or_default()).into_owned();
         let tls = (!keys.ca_file.is_empty()).then(|| tls_config(&keys.ca_file)).transpose()?;
-        Ok(Some(Self { config: keys.clone(), bind_password, tls }))
+        Ok(Some(Self { config: keys.clone(), group_roles, bind_password, tls }))
     }
 
     pub(super) fn authenticate(&self, user: &str, password: &str, until: Instant) -> BackendResult {
@@ -161,9 +156,7 @@ impl LdapAuthenticator {
             .filter_map(|entry| SearchEntry::construct(entry).attrs.remove("cn"))
             .flatten()
             .collect();
-        let pairs = self.config.roles.iter().filter_map(|pair| pair.split_once("->"));
-        let mine = pairs.filter(|(group, _)| groups.iter().any(|one| one == group.trim()));
-        Ok(mine.map(|(_, role)| role.trim().to_owned()).collect())
+        Ok(self.group_roles.of(&groups))
     }
 }
 

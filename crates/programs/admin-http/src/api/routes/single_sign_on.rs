@@ -1,0 +1,101 @@
+//! `/login/oidc`: single sign-on for the console with OpenID Connect (ADR 109).
+
+use std::sync::Arc;
+
+use admin_api::{Code, LoginStatus, OidcCallback, OidcRedirect};
+use axum::Json;
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use axum::response::{AppendHeaders, IntoResponse, Response};
+use node::auth::{OidcError, OidcFlow, SingleSignOn};
+
+use super::login::start_session;
+use super::{ApiResult, HttpError, Routes, routes};
+use crate::api::browser::Cookie;
+use crate::api::context::admit;
+use crate::api::extract::Body;
+use crate::login_sessions::random_secret;
+use crate::{Peer, ServerStatus, Services};
+
+/// Holds [`OidcFlow::secret`] while the user is at the provider.
+const FLOW_COOKIE: Cookie = Cookie { purpose: "oidc", max_age_seconds: Some(600) };
+/// Maximum length of that cookie and of the origin, which wait in a queue.
+const FLOW_VALUE_BYTES_MAX: usize = 512;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(begin)).routes(routes!(finish))
+}
+
+/// Begins a single sign-on: sets a cookie, and returns the login page of the OpenID provider. The
+/// `Origin` header selects one of `oidc.redirect_urls`. No authentication is required.
+#[utoipa::path(
+    post,
+    path = "/login/oidc",
+    tag = "access",
+    responses((status = 200, body = OidcRedirect))
+)]
+async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
+    let (services, peer) = admit(&status, &parts)?;
+    let secret = random_secret().map_err(|_| HttpError::unexpected_reply())?;
+    let flow = flow(Some(secret.as_bytes()), &parts.headers);
+    let url = configured(services)?.begin(peer.address.ip(), flow).await;
+    let url = url.map_err(|error| report(services, peer, error))?;
+    let cookie = FLOW_COOKIE.set(services, peer, &parts.headers, Some(&secret));
+    Ok((cookie, Json(OidcRedirect { url })).into_response())
+}
+
+/// Completes a single sign-on with the provider's response, and starts a login session.
+#[utoipa::path(
+    post,
+    path = "/login/oidc/callback",
+    tag = "access",
+    request_body = OidcCallback,
+    responses((status = 200, body = LoginStatus))
+)]
+async fn finish(
+    State(status): State<Arc<ServerStatus>>,
+    parts: Parts,
+    Body(callback): Body<OidcCallback>,
+) -> ApiResult<Response> {
+    let (services, peer) = admit(&status, &parts)?;
+    let flow = flow(FLOW_COOKIE.values(services, &parts.headers).next(), &parts.headers);
+    let policy = services.broker.policy();
+    let identity = configured(services)?.finish(peer.address.ip(), flow, callback, &policy).await;
+    let identity = identity.map_err(|error| report(services, peer, error))?;
+    let action = format!("log in through single sign-on with roles {}", identity.roles.join(", "));
+    let response = start_session(&status, &parts, identity, &policy, action).await?;
+    let deleted = FLOW_COOKIE.set(services, peer, &parts.headers, None);
+    Ok((AppendHeaders(deleted), response).into_response())
+}
+
+fn configured(services: &Services) -> ApiResult<&SingleSignOn> {
+    services.auth.single_sign_on.as_ref().ok_or_else(|| {
+        HttpError::new(Code::Unauthenticated, "single sign-on is not configured")
+            .hint("log in with a password, or set oidc.issuer")
+    })
+}
+
+fn flow(secret: Option<&[u8]>, headers: &HeaderMap) -> OidcFlow {
+    let origin = headers.get(header::ORIGIN).map(|origin| origin.as_bytes());
+    let [secret, origin] = [secret, origin]
+        .map(|value| value.filter(|value| value.len() <= FLOW_VALUE_BYTES_MAX).unwrap_or_default());
+    OidcFlow { secret: secret.to_vec(), origin: String::from_utf8_lossy(origin).into_owned() }
+}
+
+/// Audits or logs a failure, and returns its response.
+fn report(services: &Services, peer: Peer, error: OidcError) -> HttpError {
+    let address = peer.address.ip().to_canonical();
+    let (code, reason) = match error {
+        OidcError::Rejected { user, reason } => {
+            services.broker.deny_login(user.as_deref(), address, driver::read_clocks().unix_ms);
+            (Code::Unauthenticated, reason)
+        }
+        OidcError::Provider(reason) => {
+            tracing::warn!(%address, "single sign-on failed: {reason}");
+            (Code::Unavailable, "a request to the provider failed; the server's log has the reason")
+        }
+        OidcError::Busy => (Code::Unavailable, "there are too many attempts; retry later"),
+    };
+    HttpError::new(code, format!("single sign-on failed: {reason}"))
+}
