@@ -35,7 +35,7 @@ FAULTS ?= 20
 TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
 FULL_STEPS := lint-full interop-auth interop-jvm interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
-.PHONY: help run cluster test test-full fmt release-check bench build-notice console screenshots toolchain clients
+.PHONY: help run cluster test test-full fmt advisories release-check bench build-notice console screenshots toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
@@ -194,7 +194,10 @@ edge: toolchain clients ## build, measure and test the edge binary (MACHINE=aarc
 fuzz: toolchain ## run every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)
 
-release-check: clients ## before a release: build all packages and install them as documented
+advisories: toolchain ## check the dependencies against a local clone of the RustSec database (ADVISORY_DB)
+	@scripts/advisories.sh
+
+release-check: advisories clients ## before a release: check the advisories, build all packages and install them as documented
 	scripts/release.sh --snapshot
 	scripts/test-release.sh
 	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
