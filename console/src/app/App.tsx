@@ -1,5 +1,6 @@
 import { useGet } from "@/api/queries";
 import { IdentityContext, useLoginStatus } from "@/api/session";
+import { CALLBACK_PATH } from "@/api/singleSignOn";
 import { useUrl } from "@/lib/url";
 import { Loaded } from "@/ui/states";
 import { LoginPage } from "./LoginPage";
@@ -8,7 +9,7 @@ import { Shell } from "./Shell";
 /** Chooses between the login page and the console. */
 export function App() {
   const login = useLoginStatus();
-  const onLoginPage = useUrl().pathname === "/login";
+  const onLoginPage = ["/login", CALLBACK_PATH].includes(useUrl().pathname);
   return (
     <Loaded query={login}>
       {(status) => (!onLoginPage && (status.session || status.anonymous) ? <Console /> : <LoginPage status={status} />)}

@@ -1,5 +1,7 @@
 import { useMutation } from "@tanstack/react-query";
+import { useEffect, useRef } from "react";
 import { api, type Schema } from "@/api/client";
+import { beginSingleSignOn, CALLBACK_PATH, finishSingleSignOn } from "@/api/singleSignOn";
 import { t } from "@/i18n";
 import { Button } from "@/ui/Button";
 import { Form, type FormValues, TextField } from "@/ui/Form";
@@ -18,6 +20,24 @@ async function logIn(form: FormValues, setup: boolean) {
   // Loading the page again removes the previous user's data from memory.
   if (location.pathname === "/login") location.replace("/");
   else location.reload();
+}
+
+/** Begins a single sign-on, and completes it when the provider has sent the browser back. */
+function SingleSignOn() {
+  const { mutate, error, isPending } = useMutation({ mutationFn: (step: () => Promise<void>) => step() });
+  const started = useRef(false);
+  useEffect(() => {
+    if (location.pathname === CALLBACK_PATH && !started.current) mutate(finishSingleSignOn);
+    started.current = true;
+  }, [mutate]);
+  return (
+    <>
+      <Button onClick={() => mutate(beginSingleSignOn)} disabled={isPending}>
+        {t.login.singleSignOn}
+      </Button>
+      <ErrorNotice error={error} />
+    </>
+  );
 }
 
 /** Logs a user in, or creates the first user if none exists. */
@@ -61,6 +81,7 @@ export function LoginPage({ status }: { status: Schema<"LoginStatus"> }) {
         <Button type="submit" variant="primary" disabled={isPending || isSuccess}>
           {text.submit}
         </Button>
+        {status.single_sign_on && <SingleSignOn />}
         {status.anonymous && (
           <Link to="/" className="button quiet">
             {t.login.anonymous}

@@ -131,6 +131,8 @@ export const en = {
       description: "This user becomes the administrator of the server.",
       submit: "Create and log in",
     },
+    singleSignOn: "Log in with single sign-on",
+    refused: (code: string) => `The identity provider did not complete the login (${code}). Try again.`,
     repeat: "Repeat the password",
     mismatch: "The passwords differ. Enter the same password twice.",
     setupElsewhere: "No user exists yet. Run robust-ctl setup on the host of the server, and then log in here.",

@@ -127,6 +127,8 @@ export const zh: typeof en = {
       description: "该用户将成为此服务器的管理员。",
       submit: "创建并登录",
     },
+    singleSignOn: "使用单点登录",
+    refused: (code: string) => `身份提供方未完成登录（${code}），请重试。`,
     repeat: "确认密码",
     mismatch: "两次输入的密码不一致，请重新输入。",
     setupElsewhere: "还没有用户。请先在服务器所在主机上运行 robust-ctl setup，然后在此登录。",
