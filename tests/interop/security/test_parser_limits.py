@@ -1,0 +1,110 @@
+"""Schemas, expressions and payloads that are costly for a library cannot harm the server (ADR 106)."""
+
+import contextlib
+import json
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from harness.api import Api
+from harness.kafka import RawClient, batch, produce
+from harness.waiting import wait_until
+
+# Each message gets a copy of the package's name.
+MUCH_MEMORY = {
+    "format": "PROTOBUF",
+    "schema": f"package {'p' * 100_000};" + "".join(f"message M{n} {{}}" for n in range(4000)),
+}
+DOUBLING = "[payload]" + ".map(x, x + x)" * 29 + ".size() > 0"
+SLOW = {
+    "definition": 'name = "p"\nfrom = "in"\nto = "out"\nfilter = "[1]' + ".map(x, [x, x])" * 15 + '.size() == 0"',
+    "records": [{"subject": "in", "payload": "1"}] * 1000,
+}
+
+
+def children(server):
+    found = []
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(file.read_text().rpartition(")")[2].split()[1]) == server.process.pid:
+                found.append(file.parent.name)
+    return found
+
+
+def jobs(server, result):
+    prefix = f'robust_sandbox_jobs_total{{result="{result}"}} '
+    return next(int(line[len(prefix) :]) for line in server.http("/metrics")[1].splitlines() if line.startswith(prefix))
+
+
+def require(server, name, schema):
+    assert Api(server).request("POST", f"schemas/{name}", {"format": "JSON", "schema": json.dumps(schema)})[0] == 200
+    assert Api(server).request("PUT", f"streams/{name}", {"retention": {"schema": name}})[0] == 201
+
+
+def rejection_of(server, topic, *values):
+    records = [(None, json.dumps(value, separators=",:").encode(), []) for value in values]
+    with RawClient(server.address("kafka")) as wire:
+        return produce(wire, topic, batch(records)).error_message
+
+
+def test_a_map_entry_that_contains_itself_is_compared(own_server):
+    text = 'syntax="proto3"; message E {option map_entry=true; string key=1; E value=2;} message M {E e=1; %s}'
+    for added in ("", "int32 x=2;"):
+        assert Api(own_server).request("POST", "schemas/s", {"format": "PROTOBUF", "schema": text % added})[0] == 200
+
+
+@pytest.mark.parametrize("path", ["schemas/s", "pipelines/p/test"])
+def test_a_job_ends_at_its_memory_limit(own_server, path):
+    definition = f'name = "p"\nfrom = "in"\nto = "out"\nfilter = "{DOUBLING}"'
+    body = MUCH_MEMORY if path == "schemas/s" else {"definition": definition, "records": SLOW["records"][:1]}
+    status, answer = Api(own_server).request("POST", path, body)
+    assert status == 400 and "MiB of memory" in str(answer), answer
+    assert (jobs(own_server, "failed"), children(own_server)) == (1, [])
+    assert "a sandbox job failed" in own_server.log()
+
+
+@pytest.mark.performance
+def test_a_job_ends_at_its_time_limit(own_server):
+    status, answer = Api(own_server).request("POST", "pipelines/p/test", SLOW)
+    assert status == 400 and "CPU time" in str(answer), answer
+
+
+def test_a_user_has_one_job_which_ends_when_its_client_leaves(own_server):
+    body = json.dumps(SLOW)
+    head = "POST /api/v1/pipelines/p/test HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    with contextlib.ExitStack() as stack:
+        for _ in range(3):
+            client = stack.enter_context(socket.create_connection(own_server.address("http")))
+            client.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+        wait_until(lambda: children(own_server), "a job runs")
+        assert own_server.http("/schema-registry/subjects")[0] == 200
+        assert len(children(own_server)) == 1
+    wait_until(lambda: jobs(own_server, "canceled") and not children(own_server), "the job is canceled")
+    assert jobs(own_server, "failed") == 0
+
+
+def test_a_stored_schema_needs_no_job_after_a_restart(own_server):
+    schema = {"items": {"pattern": "^a"}}
+    require(own_server, "s", schema)
+    own_server.kill_and_restart()
+    assert rejection_of(own_server, "s", ["ab"]) is None and rejection_of(own_server, "s", ["b"])
+    assert Api(own_server).request("POST", "schemas/s", {"format": "JSON", "schema": json.dumps(schema)})[0] == 200
+    assert jobs(own_server, "completed") == 0
+
+
+def test_the_checks_of_a_batch_share_a_limit(server, token):
+    require(server, token, {"allOf": [{"minLength": 1}] * 500})
+    assert rejection_of(server, token, *["a" * 100_000] * 2) is None
+    assert "send smaller batches" in rejection_of(server, token, *["a" * 100_000] * 8)
+
+
+@pytest.mark.performance
+def test_unique_items_takes_linear_time_for_arrays_that_differ_only_in_nesting(server, token):
+    require(server, token, {"uniqueItems": True})
+    items = [[[[]] if number >> bit & 1 else [] for bit in range(14)] for number in range(1 << 14)]
+    began = time.monotonic()
+    assert rejection_of(server, token, items) is None
+    assert time.monotonic() - began < 2
+    assert rejection_of(server, token, [*items, items[7]])
