@@ -31,7 +31,7 @@ failed=0
 run() {
     local target=$1 artifacts=fuzz/artifacts/$1 corpus
     corpus=$(mktemp -d)
-    mkdir -p "$artifacts"
+    mkdir -p "$artifacts" "fuzz/seeds/$target"
     local status=0
     "$CARGO_TARGET_DIR/$host/release/$target" "$corpus" "fuzz/seeds/$target" \
         -max_total_time="$seconds" -max_len=8192 -timeout=10 -rss_limit_mb=1024 \

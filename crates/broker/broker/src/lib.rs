@@ -83,6 +83,7 @@ pub use routing::groups::SharedSubscriptionConfig;
 pub use routing::target::capture_exchange;
 pub use security::{Ban, BanTarget, Change, ChangeError, Quota};
 pub use sessions::listing::{SessionStatus, SubscriptionStatus};
+pub use sharding::shards::message::fuzz_frame;
 pub use sharding::shards::placement::is_routed_write;
 pub use shared::Protocols;
 pub use streams::reader::{OffsetMessages, PartitionReader};

@@ -90,6 +90,7 @@ pub use transport::certificate;
 pub use transport::listener::{Listener, ListenerInfo};
 #[cfg(feature = "memory-transport")]
 pub use transport::memory::MemoryPeer;
+pub use transport::proxy_protocol::fuzz_proxy_header;
 #[cfg(feature = "cluster")]
 pub use transport::shard_connection_stream::ShardConnectionStream;
 pub use transport::state::{BridgedPeer, Outgoing};

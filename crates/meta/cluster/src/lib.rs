@@ -48,6 +48,7 @@ mod view;
 pub use balance::DATA_SHARDS_MAX;
 pub use consensus::{Leadership, Timing};
 pub use message::Purpose;
+pub use message::fuzz_frame;
 pub use metrics::NodeMetrics;
 pub use node::{Node, NodeOptions, StartError};
 pub use operation::{Operation, OperationError};

@@ -84,3 +84,10 @@ pub(crate) struct ReportAnswer {
     /// sends no view. They do not report to each other.
     pub(crate) brokers: Vec<NodeView>,
 }
+
+/// Decodes arbitrary bytes as each message, for the fuzz target.
+pub fn fuzz_frame(frame: &bytes::Bytes) {
+    let _ = (wire::decode::<Hello>(frame), wire::decode::<Welcome>(frame));
+    let _ = (wire::decode::<ControlRequest>(frame), wire::decode::<ReportAnswer>(frame));
+    let _ = (wire::decode::<OperationResult>(frame), ShardTable::decode(frame));
+}

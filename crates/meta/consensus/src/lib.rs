@@ -43,6 +43,7 @@ mod transport;
 pub use error::ShardError;
 pub use futures_util::future::BoxFuture;
 pub use leadership::Leadership;
+pub use message::fuzz_frame;
 pub use shard::{Shard, ShardOptions};
 pub use status::{MemberStatus, ShardStatus};
 pub use timing::Timing;

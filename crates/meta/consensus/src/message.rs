@@ -185,3 +185,11 @@ pub(crate) fn from_wire((id, payload): (WireLogId, WirePayload)) -> io::Result<R
     };
     from_stored(Entry { id: entry_id(id.into()), payload })
 }
+
+/// Decodes arbitrary bytes as each message, for the fuzz target.
+pub fn fuzz_frame(frame: &Bytes) {
+    let _ = (decode::<Response>(frame), decode_membership(frame));
+    if let Ok(Request::Append { entries, .. }) = decode(frame) {
+        entries.into_iter().flat_map(from_wire).map(to_wire).for_each(drop);
+    }
+}

@@ -90,6 +90,12 @@ pub(crate) fn read_chunk(
     Ok(Some(plain.len() - start))
 }
 
+/// Reads arbitrary bytes as a stream, for the fuzz target.
+pub fn fuzz_compression(stream: &[u8]) {
+    let mut input = BytesMut::from(stream);
+    while let Ok(Some(_)) = read_chunk(&mut input, &mut BytesMut::new(), 1 << 20) {}
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

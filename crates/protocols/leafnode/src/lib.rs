@@ -30,6 +30,7 @@ use broker_api::{Now, Peer, Protocol, Session, ShardRouting};
 use bytes::{Bytes, BytesMut};
 use nats_codec::leaf::{LeafDecoder, LeafOp};
 
+pub use crate::compression::fuzz_compression;
 pub use crate::leaf_links::{
     LeafLink, LeafLinkCounters, LeafLinkEvent, LeafLinkTotals, LeafLinks, RemoteStatus,
 };

@@ -73,6 +73,7 @@ pub use metrics::{HistogramSummary, MetricsSnapshot, QueueStats};
 pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
+pub use raft_log::fuzz_entry;
 pub use repair::RepairError;
 pub use replica::{JournalReplica, detach};
 pub use uploader::{Uploader, UploaderHandle};

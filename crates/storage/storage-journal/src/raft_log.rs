@@ -276,3 +276,8 @@ fn make_durable(state: &mut State<BatchLocation>) {
         }
     }
 }
+
+/// Decodes arbitrary bytes as the content of a replicated entry, for the fuzz target.
+pub fn fuzz_entry(content: &Bytes) {
+    let _ = (ContentHeader::decode(content), decode_steps(content, 0));
+}

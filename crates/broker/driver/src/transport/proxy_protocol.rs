@@ -89,6 +89,17 @@ fn read_binary(bytes: &[u8]) -> ProxyHeader {
     ProxyHeader::Complete(total, addrs)
 }
 
+/// Reads arbitrary bytes as a header, for the fuzz target.
+///
+/// # Panics
+///
+/// Panics if the bytes after a header change its meaning.
+pub fn fuzz_proxy_header(bytes: &[u8]) {
+    if let header @ ProxyHeader::Complete(length, _) = read(bytes) {
+        assert_eq!(read(&bytes[..length]), header);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,8 @@ mod certificates;
 mod config;
 mod driver;
 mod fake_protocol;
+#[cfg(feature = "standard")]
+mod fuzz_seeds;
 mod http;
 mod lifecycle;
 #[cfg(feature = "standard")]

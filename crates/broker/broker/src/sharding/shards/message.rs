@@ -233,3 +233,8 @@ pub(crate) enum Answer {
         newer: Option<u64>,
     },
 }
+
+/// Decodes arbitrary bytes as a message of a shard channel, for the fuzz target.
+pub fn fuzz_frame(frame: &Bytes) {
+    let _ = Frame::decode(frame).map(|frame| frame.encode());
+}
