@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.api import Api
+from harness.ctl import Ctl
 from harness.kafka import RawClient, batch, produce
 from harness.waiting import wait_until
 
@@ -22,6 +23,12 @@ SLOW = {
     "definition": 'name = "p"\nfrom = "in"\nto = "out"\nfilter = "[1]' + ".map(x, [x, x])" * 15 + '.size() == 0"',
     "records": [{"subject": "in", "payload": "1"}] * 1000,
 }
+
+
+@pytest.fixture
+def admin(own_server, tmp_path):
+    Ctl(tmp_path, own_server).run("setup", "--password-stdin", text="admin-password\n")
+    return Api(own_server, "admin", "admin-password")
 
 
 def children(server):
@@ -56,30 +63,31 @@ def test_a_map_entry_that_contains_itself_is_compared(own_server):
 
 
 @pytest.mark.parametrize("path", ["schemas/s", "pipelines/p/test"])
-def test_a_job_ends_at_its_memory_limit(own_server, path):
+def test_a_job_ends_at_its_memory_limit(own_server, admin, path):
     definition = f'name = "p"\nfrom = "in"\nto = "out"\nfilter = "{DOUBLING}"'
     body = MUCH_MEMORY if path == "schemas/s" else {"definition": definition, "records": SLOW["records"][:1]}
-    status, answer = Api(own_server).request("POST", path, body)
+    status, answer = admin.request("POST", path, body)
     assert status == 400 and "MiB of memory" in str(answer), answer
     assert (jobs(own_server, "failed"), children(own_server)) == (1, [])
     assert "a sandbox job failed" in own_server.log()
 
 
 @pytest.mark.performance
-def test_a_job_ends_at_its_time_limit(own_server):
-    status, answer = Api(own_server).request("POST", "pipelines/p/test", SLOW)
+def test_a_job_ends_at_its_time_limit(admin):
+    status, answer = admin.request("POST", "pipelines/p/test", SLOW)
     assert status == 400 and "CPU time" in str(answer), answer
 
 
-def test_a_user_has_one_job_which_ends_when_its_client_leaves(own_server):
+def test_a_user_has_one_job_which_ends_when_its_client_leaves(own_server, admin):
     body = json.dumps(SLOW)
     head = "POST /api/v1/pipelines/p/test HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    head += f"Authorization: {admin.headers['Authorization']}\r\n"
     with contextlib.ExitStack() as stack:
         for _ in range(3):
             client = stack.enter_context(socket.create_connection(own_server.address("http")))
             client.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
         wait_until(lambda: children(own_server), "a job runs")
-        assert own_server.http("/schema-registry/subjects")[0] == 200
+        assert own_server.http("/schema-registry/subjects", admin.headers)[0] == 200
         assert len(children(own_server)) == 1
     wait_until(lambda: jobs(own_server, "canceled") and not children(own_server), "the job is canceled")
     assert jobs(own_server, "failed") == 0
