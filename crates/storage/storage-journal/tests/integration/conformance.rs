@@ -62,13 +62,13 @@ fn inline_journal_passes_conformance_suite() {
 
 #[test]
 fn state_survives_clean_restart() {
-    let disks: Vec<_> = (0..=11).map(SimFs::new).collect();
+    let disks: Vec<_> = (0..=12).map(SimFs::new).collect();
     suite::restart(|n| threaded(Arc::new(disks[n as usize].clone())));
 }
 
 #[test]
 fn state_survives_clean_restart_on_real_disk() {
-    let dirs: Vec<_> = (0..=11).map(|_| TempDir::new()).collect();
+    let dirs: Vec<_> = (0..=12).map(|_| TempDir::new()).collect();
     suite::restart(|n| threaded(dirs[n as usize].vfs()));
 }
 

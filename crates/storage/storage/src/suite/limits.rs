@@ -20,6 +20,7 @@ pub(super) const ALL: &[Case] = &[
     full_log_acknowledges_repeated_batch,
     unwanted_records_neither_remove_others_nor_fail,
     new_byte_limit_waits_for_sizes,
+    average_size_is_measured_after_a_delete,
     new_subject_limit_counts_older_records_before_other_limits_apply,
 ];
 
@@ -121,6 +122,17 @@ pub(super) fn measured_sizes_survive_restarts(reopen: impl Fn() -> Arc<dyn Engin
     commit_ok(engine.as_ref(), [sized("a", 13)]);
     assert_eq!((visible(engine.as_ref()), bytes(engine.as_ref())), (vec![4, 5, 6], 40));
     engine.close();
+}
+
+fn average_size_is_measured_after_a_delete(engine: &dyn Engine) {
+    open(engine, RetentionPolicy::default());
+    commit_ok(engine, [11, 70, 12, 70].map(|size| sized("a", size)));
+    open(engine, limit(1_000, DiscardPolicy::Old));
+    commit_ok(engine, [Op::SetSizes { log: LOG, runs: Vec::new() }]);
+    commit_ok(engine, [Op::Delete { log: LOG, ranges: ranges::of([1, 3]) }]);
+    open(engine, limit(40, DiscardPolicy::Old));
+    commit_ok(engine, Vec::from_iter(measure(engine, LOG)));
+    assert_eq!((visible(engine), bytes(engine)), (vec![0, 2], 23));
 }
 
 fn per_subject(limit: u32, max_records: u64) -> RetentionPolicy {
