@@ -595,6 +595,7 @@ impl WalWriter {
             let PlanStep::Batch { meta: mutation, payload, volatile } = step else { continue };
             if *volatile {
                 let bytes = payload.to_bytes(mutation.base);
+                let bytes = self.read_state.state().charge_volatile(mutation.log, &bytes);
                 batches.push(BatchLocation::Memory(Arc::new(bytes)));
                 continue;
             }

@@ -230,7 +230,9 @@ impl Writer {
                     put_step(&mut group, false, |out| parts::encode_mutation(out, mutation));
                 }
                 PlanStep::Batch { meta, payload, volatile: true } => {
-                    locations.push(BatchLocation::Memory(payload.to_bytes(meta.base)));
+                    let bytes = payload.to_bytes(meta.base);
+                    let bytes = self.shared.state().charge_volatile(meta.log, &bytes);
+                    locations.push(BatchLocation::Memory(bytes));
                 }
                 PlanStep::Batch { meta, payload, volatile: false } => {
                     let (key, bytes) =

@@ -615,6 +615,8 @@ pub struct IndexMemory {
     /// Queue references, record sizes, producers and deduplication ids. For tenant 0, it includes
     /// the logs and extents of all tenants.
     pub other: u64,
+    /// The batches of memory logs in an engine with a disk.
+    pub volatile: u64,
 }
 
 /// The size of a tenant's batches in each tier. A batch can be in both.

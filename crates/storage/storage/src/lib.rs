@@ -26,6 +26,7 @@ mod measure;
 pub mod memory;
 mod namespace;
 pub mod ranges;
+mod record_memory;
 mod removals;
 pub mod replica;
 pub mod sizes;

@@ -5,11 +5,9 @@
 //! them immediately.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
-use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
 
@@ -19,7 +17,7 @@ use crate::engine::{
     Table, WriteBatch,
 };
 
-use crate::namespace::tenant_of_log;
+use crate::record_memory::RecordMemory;
 use crate::removals::RemovalCounts;
 use crate::state::planner::{PlanStep, Planner};
 use crate::state::query::{BatchSource, FetchError, Query, Search};
@@ -33,57 +31,9 @@ pub struct MemoryEngine {
     /// Locked for a whole commit, so that callbacks run in offset order.
     committer: Mutex<Committer>,
     clock: fn() -> i64,
-    records: Option<RecordMemory>,
-}
-
-/// The approximate memory of a batch's index entry and allocations, in bytes.
-const BATCH_OVERHEAD: u64 = 192;
-
-/// The memory of the batches in an engine with a limit, in bytes.
-#[derive(Debug, Default)]
-struct RecordMemory {
-    limit: u64,
-    total: Arc<AtomicU64>,
-    tenants: Mutex<HashMap<u32, Arc<AtomicU64>>>,
-}
-
-impl RecordMemory {
-    fn of_tenant(&self, tenant: u32) -> Arc<AtomicU64> {
-        let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
-        tenants.entry(tenant).or_default().clone()
-    }
-
-    fn is_full(&self) -> bool {
-        self.total.load(Ordering::Relaxed) >= self.limit
-    }
-
-    /// Returns a copy of a batch that counts until its last reference is dropped.
-    fn charge(&self, log: LogId, batch: &[u8]) -> Bytes {
-        let counters = [self.total.clone(), self.of_tenant(tenant_of_log(log))];
-        for counter in &counters {
-            counter.fetch_add(batch.len() as u64 + BATCH_OVERHEAD, Ordering::Relaxed);
-        }
-        Bytes::from_owner(ChargedBatch { bytes: batch.into(), counters })
-    }
-}
-
-struct ChargedBatch {
-    bytes: Box<[u8]>,
-    counters: [Arc<AtomicU64>; 2],
-}
-
-impl AsRef<[u8]> for ChargedBatch {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for ChargedBatch {
-    fn drop(&mut self) {
-        for counter in &self.counters {
-            counter.fetch_sub(self.bytes.len() as u64 + BATCH_OVERHEAD, Ordering::Relaxed);
-        }
-    }
+    records: RecordMemory,
+    /// The limit on `records` in bytes. Without it, they are not counted.
+    limit: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -107,14 +57,20 @@ impl MemoryEngine {
 
     /// Creates an empty engine with the given monotonic millisecond clock.
     pub fn with_clock(clock: fn() -> i64) -> Self {
-        Self { state: RwLock::new(State::new()), committer: Mutex::default(), clock, records: None }
+        Self {
+            state: RwLock::new(State::new()),
+            committer: Mutex::default(),
+            clock,
+            records: RecordMemory::default(),
+            limit: None,
+        }
     }
 
     /// Makes the records a part of [`Engine::index_memory`], and rejects appends with
     /// [`SubmitError::Full`] while they take `bytes` or more.
     #[must_use]
     pub fn with_limit(self, bytes: u64) -> Self {
-        Self { records: Some(RecordMemory { limit: bytes, ..RecordMemory::default() }), ..self }
+        Self { limit: Some(bytes), ..self }
     }
 
     fn state(&self) -> RwLockReadGuard<'_, State<Bytes>> {
@@ -132,7 +88,7 @@ impl Engine for MemoryEngine {
         if committer.closed {
             return callback(Err(SubmitError::Poisoned));
         }
-        if self.records.as_ref().is_some_and(RecordMemory::is_full)
+        if self.limit.is_some_and(|limit| self.records.total_bytes() >= limit)
             && write.ops.iter().any(|op| matches!(op, Op::Append(_)))
         {
             return callback(Err(SubmitError::Full));
@@ -153,7 +109,7 @@ impl Engine for MemoryEngine {
                     PlanStep::Mutation(mutation) => state.apply(mutation),
                     PlanStep::Batch { meta, payload, .. } => {
                         let bytes = payload.to_bytes(meta.base);
-                        let charged = self.records.as_ref().map(|all| all.charge(meta.log, &bytes));
+                        let charged = self.limit.map(|_| self.records.charge(meta.log, &bytes));
                         state.apply_batch(meta, charged.unwrap_or(bytes));
                     }
                 }
@@ -286,9 +242,7 @@ impl Engine for MemoryEngine {
 
     fn index_memory(&self, tenant: u32) -> IndexMemory {
         let index = self.state().index_memory(tenant);
-        let records =
-            self.records.as_ref().map(|all| all.of_tenant(tenant).load(Ordering::Relaxed));
-        IndexMemory { other: index.other + records.unwrap_or(0), ..index }
+        IndexMemory { other: index.other + self.records.tenant_bytes(tenant), ..index }
     }
 
     fn stored_bytes(&self) -> std::collections::BTreeMap<u32, crate::engine::StoredBytes> {

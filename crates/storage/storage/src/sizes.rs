@@ -17,7 +17,7 @@ use model::packed::put_varint;
 const RECORD_OVERHEAD: u64 = 8;
 
 /// Returns the size of a single record with this key, value and headers.
-pub(crate) fn record_size(tail: &[u8]) -> u64 {
+pub fn record_size(tail: &[u8]) -> u64 {
     RECORD_OVERHEAD + tail.len() as u64
 }
 

@@ -126,6 +126,8 @@ pub struct State<P> {
     unresolved_logs: BTreeSet<LogId>,
     dirty: Dirty,
     usage: MemoryUsage,
+    /// The batches of memory logs.
+    volatile: crate::record_memory::RecordMemory,
     /// The retention policies that logs without other additional state share.
     policies: model::intern::Interner<log::Extra>,
     /// The LSN of the last applied group.
@@ -154,6 +156,7 @@ impl<P: Location> State<P> {
             unresolved_logs: BTreeSet::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
+            volatile: <_>::default(),
             policies: model::intern::Interner::default(),
             applied: 0,
             checkpoint_lsn: 0,

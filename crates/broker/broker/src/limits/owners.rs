@@ -147,7 +147,8 @@ impl ResourceOwners {
             tracing::warn!(
                 streams = streams.len(),
                 "publishing blocked to streams: the tenant has reached jetstream.max_memory_bytes \
-                 or jetstream.max_file_bytes; remove messages or raise the limit"
+                 or jetstream.max_file_bytes, or its memory streams use half of memory.budget or \
+                 of its memory quota; remove messages or raise the limit"
             );
         }
         self.full_streams = streams;

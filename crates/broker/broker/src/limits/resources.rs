@@ -28,6 +28,8 @@ use crate::context::Context;
 const HEALTHY_CHECKS: u8 = 5;
 /// The percentage of the memory quota that the subjects of stored messages can always use.
 const SUBJECTS_SHARE: u64 = 20;
+/// The percentage of the memory quota at which memory streams reject messages.
+const MEMORY_STREAMS_SHARE: u64 = 50;
 /// The reasons why publishing is blocked, as shown to the operator.
 pub(crate) const DISK_FULL: &str = "the disk of the data directory is full";
 pub(crate) const STORAGE_FAILED: &str = "a write or fsync in the data directory failed";
@@ -56,6 +58,8 @@ pub(crate) struct ResourceMonitor {
     owner_over_quota: AtomicBool,
     /// The storage engine's index has no memory for further subjects.
     subjects_full: AtomicBool,
+    /// The memory streams have reached their share of the memory quota.
+    memory_streams_full: AtomicBool,
     /// There is no memory for further rows of session state.
     session_state_full: AtomicBool,
     /// Whether clients have been told that publishing is blocked.
@@ -77,6 +81,7 @@ impl ResourceMonitor {
             over_quota: AtomicBool::new(false),
             owner_over_quota: AtomicBool::new(false),
             subjects_full: AtomicBool::new(false),
+            memory_streams_full: AtomicBool::new(false),
             session_state_full: AtomicBool::new(false),
             publishing_blocked: AtomicBool::new(false),
             next_sequence: AtomicU64::new(0),
@@ -208,7 +213,9 @@ impl ResourceMonitor {
     pub(crate) fn measure_index(&self, engine: &dyn Engine) {
         let (account, index) = (&self.budget, engine.index_memory(0));
         account.set_long_lived(MemoryClass::State, index.rows + index.subjects);
-        account.set_usage(MemoryClass::State, index.other);
+        account.set_usage(MemoryClass::State, index.other + index.volatile);
+        let streams_full = index.volatile > account.quota() / 100 * MEMORY_STREAMS_SHARE;
+        self.memory_streams_full.store(streams_full, Ordering::Relaxed);
         let subjects_full = index.subjects > account.quota() / 100 * SUBJECTS_SHARE
             && account.long_lived_usage() > account.quota() / 2;
         self.subjects_full.store(subjects_full, Ordering::Relaxed);
@@ -219,6 +226,11 @@ impl ResourceMonitor {
     /// Returns `true` if messages with a subject that their log does not have yet are rejected.
     pub(crate) fn are_subjects_full(&self) -> bool {
         self.subjects_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if memory streams reject messages.
+    pub(crate) fn are_memory_streams_full(&self) -> bool {
+        self.memory_streams_full.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if sessions cannot store further state.

@@ -1,6 +1,7 @@
 //! Estimates the memory used by the state. The counters are updated incrementally, so the estimate
 //! is cheap.
 
+use bytes::Bytes;
 use hashbrown::HashMap;
 
 use super::table::{TableRows, row_bytes};
@@ -52,6 +53,7 @@ impl EntryCounts {
             rows: self.row_bytes + cursors * CURSOR,
             subjects: subjects * SUBJECT,
             other: refs + sizes + producers * PRODUCER + dedup_ids * DEDUP_ID,
+            volatile: 0,
         }
     }
 }
@@ -112,18 +114,26 @@ impl MemoryUsage {
 impl<P: Location> State<P> {
     /// Estimates the memory used by the state in bytes, excluding the bytes of batches.
     pub fn memory_bytes(&self) -> u64 {
-        let IndexMemory { rows, subjects, other } = self.usage.total.memory();
+        let IndexMemory { rows, subjects, other, .. } = self.usage.total.memory();
         rows - self.saved_bytes() + subjects + other + self.shared_bytes()
     }
 
-    /// Estimates one tenant's part of [`State::memory_bytes`].
+    /// Returns a copy of a memory log's batch, which counts as [`IndexMemory::volatile`] until it is
+    /// dropped.
+    pub fn charge_volatile(&self, log: LogId, batch: &[u8]) -> Bytes {
+        self.volatile.charge(log, batch)
+    }
+
+    /// Estimates one tenant's part of [`State::memory_bytes`], and the batches of its memory logs.
     pub fn index_memory(&self, tenant: u32) -> IndexMemory {
+        let volatile = self.volatile.tenant_bytes(tenant);
         if tenant != 0 {
-            return self.usage.others.get(&tenant).map(EntryCounts::memory).unwrap_or_default();
+            let memory = self.usage.others.get(&tenant).map(EntryCounts::memory);
+            return IndexMemory { volatile, ..memory.unwrap_or_default() };
         }
         let memory = self.usage.first.memory();
         let (rows, other) = (memory.rows - self.saved_bytes(), memory.other + self.shared_bytes());
-        IndexMemory { rows, other, ..memory }
+        IndexMemory { rows, other, volatile, ..memory }
     }
 
     /// Returns the memory that the compression of row keys saves. Tenants share the pages, so it is

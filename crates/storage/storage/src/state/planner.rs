@@ -47,8 +47,8 @@ const OPEN_BATCH_BYTES_MAX: usize = 1 << 20;
 /// An open batch with several subjects is closed at this size in bytes, because a reader of one
 /// subject must load the whole batch.
 const MIXED_BATCH_BYTES_MAX: usize = 128 << 10;
-/// Maximum size of an open batch of a memory log with a byte limit, in bytes. One visible record keeps
-/// its whole batch in memory, and the limit counts only that record.
+/// Maximum size of an open batch of a memory log, in bytes. One visible record keeps its whole batch
+/// in memory.
 const VOLATILE_BATCH_BYTES_MAX: usize = 512;
 
 /// One step of a commit.
@@ -691,7 +691,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     .extend(batch_refs(targets.into_iter().map(at_index), &queue_offsets));
                 Appended { base, last: base, queue_offsets, ..Appended::default() }
             }
-            Body::Records(records) if targets.is_empty() && self.has_small_batches(log) => {
+            Body::Records(records) if targets.is_empty() && volatile => {
                 let (base, count) = (row.next, records.len() as u64);
                 for record in records {
                     let (body, targets) = (Body::Record(record), Vec::new());
@@ -823,9 +823,7 @@ impl<'a, P: Location> Planner<'a, P> {
     fn prepare_open_batch(&mut self, log: LogId, bytes: usize) -> u32 {
         let next = self.pending_log_mut(log).row.next;
         let is_too_large = |open_batch: &OpenBatch| {
-            open_batch.volatile
-                && open_batch.bytes + bytes > VOLATILE_BATCH_BYTES_MAX
-                && self.has_small_batches(log)
+            open_batch.volatile && open_batch.bytes + bytes > VOLATILE_BATCH_BYTES_MAX
         };
         match self.open_batches.get(&log) {
             Some(open_batch) if open_batch.can_append(next, bytes) && !is_too_large(open_batch) => {
@@ -838,12 +836,6 @@ impl<'a, P: Location> Planner<'a, P> {
             }
             None => 0,
         }
-    }
-
-    /// Returns `true` if [`VOLATILE_BATCH_BYTES_MAX`] applies to a log.
-    fn has_small_batches(&self, log: LogId) -> bool {
-        self.row(log).is_some_and(|row| row.mode == WriteMode::Memory)
-            && self.policy(log).is_some_and(|policy| policy.max_bytes.is_some())
     }
 
     /// Closes the open batch of a log.

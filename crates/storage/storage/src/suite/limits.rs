@@ -183,8 +183,7 @@ mod tests {
     fn memory_log_frees_the_neighbors_of_a_visible_record() {
         let engine = &crate::memory::MemoryEngine::new();
         let create = Op::CreateLog { log: LOG, mode: crate::engine::WriteMode::Memory, first: 0 };
-        let policy = limit(100_000, DiscardPolicy::Old);
-        commit_ok(engine, [create, Op::SetRetention { log: LOG, policy }]);
+        commit_ok(engine, [create]);
         commit_ok(engine, [70; 200].map(|size| sized("a", size)));
         commit_ok(engine, [Op::Delete { log: LOG, ranges: ranges::of(1..200) }]);
         assert!(engine.bounds(LOG).expect("the log exists").stored_bytes < 1_000);

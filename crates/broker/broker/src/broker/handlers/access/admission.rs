@@ -237,9 +237,10 @@ impl BrokerHandle {
         has_session_state: bool,
     ) -> Result<(), RequestError> {
         let resources = &cx.shared.resources;
-        let retained = if message.record.retain { message.record.size() } else { 0 };
+        // Retained messages and the records of memory streams stay in memory.
+        let size = message.record.size();
         let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
-        self.unmeasured_bytes += ROW_BYTES + 2 * subject + retained;
+        self.unmeasured_bytes += ROW_BYTES + 2 * subject + size;
         if self.unmeasured_bytes > UNMEASURED_BYTES_MAX {
             self.unmeasured_bytes = 0;
             resources.measure_index(cx.engine());

@@ -106,6 +106,13 @@ impl BrokerHandle {
         {
             return Some(rejection);
         }
+        // The sweep alone would let a fast publisher fill the whole budget.
+        if resources.are_memory_streams_full()
+            && options.due.is_none()
+            && shared.stream.as_ref().is_some_and(|stream| stream.is_volatile)
+        {
+            return Some(RequestError::OverQuota);
+        }
         if cx.shared.forwarding.has_rejections() && options.due.is_none() {
             let publisher = || Some(self.publisher_hash(routed.reply_to?.conn));
             let (log, _) = target_log(cx, &routed.message, shared, publisher);

@@ -145,7 +145,9 @@ pub(crate) fn full_streams(catalog: &Catalog, cx: &RequestContext<'_>) -> HashSe
                 .filter(move |stream| (stream.durability == Durability::Memory) == is_memory)
         };
         let used = || streams().map(|stream| stored_bytes(cx, stream)).sum::<u64>();
-        if limit.is_some_and(|limit| used() >= limit) {
+        if (is_memory && cx.shared.resources.are_memory_streams_full())
+            || limit.is_some_and(|limit| used() >= limit)
+        {
             full.extend(streams().map(|stream| stream.name.clone()));
         }
     }
