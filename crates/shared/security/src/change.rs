@@ -150,7 +150,7 @@ impl AccessPolicy {
                 })?;
                 self.put_checked(user)
             }
-            Change::RemoveUser(name) => match self.remove_user(&name) {
+            Change::RemoveUser(name) => match self.delete_user(&name) {
                 true => Ok(Grantee::User(name)),
                 false => Err(ChangeError::NotFound(Grantee::User(name).to_string())),
             },

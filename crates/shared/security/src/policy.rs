@@ -21,6 +21,8 @@ pub const EVERYONE: &str = "*";
 
 /// Maximum number of users, and of roles.
 const OBJECTS_MAX: usize = 1_000_000;
+/// The number of deleted users from which only those with a deny are remembered.
+const DELETED_USERS_MAX: usize = 10_000;
 
 /// The identity of a client after authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +105,8 @@ pub enum AccessPolicyError {
 #[derive(Clone, Debug, Default)]
 pub struct AccessPolicy {
     users: Arc<BTreeMap<String, Arc<User>>>,
+    /// The roles and denies of deleted users, for [`Self::identity_for_denies`].
+    deleted_users: Arc<BTreeMap<String, Arc<User>>>,
     roles: Arc<BTreeMap<String, Arc<Role>>>,
     quotas: Arc<BTreeMap<Grantee, Quota>>,
     /// The digests of all tokens and nkeys, with the names of their users.
@@ -195,6 +199,7 @@ impl AccessPolicy {
         if self.users.len() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
             return Err(AccessPolicyError::TooMany);
         }
+        self.set_deleted_user(&user.name, None);
         self.remove_digests(&user.name);
         let digests: Vec<_> = digests_of(&user).collect();
         if !digests.is_empty() {
@@ -209,6 +214,49 @@ impl AccessPolicy {
         self.put_quota(Grantee::User(name.to_owned()), Quota::default());
         self.remove_digests(name);
         self.users.contains_key(name) && Arc::make_mut(&mut self.users).remove(name).is_some()
+    }
+
+    /// Like [`Self::remove_user`], but remembers the user's roles and denies until its name is reused.
+    pub(crate) fn delete_user(&mut self, name: &str) -> bool {
+        let Some(user) = self.user(name) else { return false };
+        let is_deny = |grant: &Grant| grant.effect == crate::Effect::Deny;
+        let mut kept = User { credentials: Vec::new(), enabled: false, ..(**user).clone() };
+        kept.grants.retain(is_deny);
+        let can_deny = |role: &Arc<Role>| {
+            self.deleted_users.len() < DELETED_USERS_MAX || role.grants.iter().any(is_deny)
+        };
+        let mut roles = kept.roles.iter().filter_map(|role| self.roles.get(role));
+        if !kept.grants.is_empty() || roles.any(can_deny) {
+            self.set_deleted_user(name, Some(kept));
+        }
+        self.remove_user(name)
+    }
+
+    /// Returns the roles and denies of a deleted user, if they are remembered.
+    pub fn deleted_user(&self, name: &str) -> Option<&Arc<User>> {
+        self.deleted_users.get(name)
+    }
+
+    /// Sets the result of [`Self::deleted_user`].
+    pub fn set_deleted_user(&mut self, name: &str, user: Option<User>) {
+        if let Some(user) = user {
+            Arc::make_mut(&mut self.deleted_users).insert(name.to_owned(), Arc::new(user));
+        } else if self.deleted_users.contains_key(name) {
+            Arc::make_mut(&mut self.deleted_users).remove(name);
+        }
+    }
+
+    /// Returns an identity with the denies of a disabled or deleted user, for the messages and routes
+    /// that the user has left behind. Its allows must not be used.
+    pub fn identity_for_denies(&self, identity: &Identity) -> Identity {
+        let mut result = Identity { builtin: false, ..identity.clone() };
+        if let Some(user) = self.user(&identity.user).or_else(|| self.deleted_user(&identity.user))
+        {
+            result.tenant = user.tenant.as_str().into();
+            result.roles = identity.roles.iter().chain(&user.roles).cloned().collect();
+            result.grants = identity.grants.iter().chain(&user.grants).cloned().collect();
+        }
+        result
     }
 
     fn remove_digests(&mut self, name: &str) {
@@ -394,7 +442,8 @@ impl AccessPolicy {
     }
 }
 
-/// The encoding lists the users, roles and quotas. Decoding builds the indexes again.
+/// The encoding lists the users, roles and quotas. Decoding builds the indexes again. Deleted users
+/// are left out, because only kernels need them, and these read the stored rows.
 #[cfg(feature = "wire")]
 impl wire::Wire for AccessPolicy {
     fn encode(&self, out: &mut wire::Encoder) {

@@ -789,18 +789,12 @@ impl Authorizer {
         principal.encode(&self.permissions_of(stored))
     }
 
-    /// Returns the permissions whose denies apply to a message that was authorized earlier. A disabled
-    /// user keeps its denies, and those for everyone also apply to a deleted user.
+    /// Returns the permissions whose denies apply to a message or route that was authorized earlier.
+    /// A disabled or deleted user keeps its own denies and those of its roles.
     pub(crate) fn denies_of(&self, principal: &Option<Arc<Principal>>) -> Arc<Permissions> {
         self.read(|state| match principal.as_deref() {
             Some(Principal { identity, client, address }) if !state.policy.is_active(identity) => {
-                let user = state.policy.user(&identity.user);
-                let identity = Identity {
-                    builtin: false,
-                    roles: user.map(|user| user.roles.clone()).unwrap_or_default().into(),
-                    grants: user.map(|user| user.grants.clone()).unwrap_or_default().into(),
-                    ..(**identity).clone()
-                };
+                let identity = state.policy.identity_for_denies(identity);
                 Arc::new(state.captures.compile(&state.policy, &identity, client, *address))
             }
             Some(_) | None => state.permissions_of(principal),

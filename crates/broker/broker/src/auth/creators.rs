@@ -75,14 +75,14 @@ pub(crate) struct Creator {
 }
 
 impl Creator {
-    /// Returns the creator's current permissions.
+    /// Returns the permissions whose denies apply to the creator's routes, even if it was deleted.
     pub(crate) fn permissions(&self, authorizer: &Authorizer) -> Arc<Permissions> {
         let mut compiled = self.compiled.lock().expect("lock is not poisoned");
         let epoch = authorizer.epoch();
         match &*compiled {
             Some((known, permissions)) if *known == epoch => permissions.clone(),
             Some(_) | None => {
-                compiled.insert((epoch, authorizer.permissions_of(&self.principal))).1.clone()
+                compiled.insert((epoch, authorizer.denies_of(&self.principal))).1.clone()
             }
         }
     }

@@ -6,6 +6,7 @@ use storage::{Engine, Op};
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
 
 const USER: u8 = b'u';
+const DELETED_USER: u8 = b'd';
 const ROLE: u8 = b'r';
 /// Key prefixes of the quotas of users, roles and tenants.
 const QUOTA: u8 = b'v';
@@ -31,6 +32,7 @@ pub(crate) fn grantee_rows(policy: &AccessPolicy, grantee: &Grantee) -> Vec<Op> 
         Grantee::User(name) => {
             vec![
                 policy_row(USER, name, policy.user(name).map(|user| user.encode())),
+                policy_row(DELETED_USER, name, policy.deleted_user(name).map(|user| user.encode())),
                 policy_row(QUOTA, name, quota),
             ]
         }
@@ -54,6 +56,9 @@ pub(crate) fn restore_policy(engine: &dyn Engine) -> Result<AccessPolicy, OpenEr
 fn put_row(policy: &mut AccessPolicy, key: &[u8], value: &[u8]) -> bool {
     match key.split_first() {
         Some((&USER, _)) => User::decode(value).is_ok_and(|user| policy.put_user(user).is_ok()),
+        Some((&DELETED_USER, _)) => User::decode(value)
+            .map(|user| policy.set_deleted_user(&user.name.clone(), Some(user)))
+            .is_ok(),
         Some((&ROLE, _)) => Role::decode(value).is_ok_and(|role| policy.put_role(role).is_ok()),
         Some((kind, name)) => {
             let row = quota_owner(*kind, &String::from_utf8_lossy(name)).zip(Quota::decode(value));
@@ -86,6 +91,7 @@ pub(crate) fn refresh_policy<'a>(
         match (*kind, engine.get(table::SECURITY, key)) {
             (_, Some(value)) => put_row(&mut policy, key, &value).then_some(())?,
             (USER, None) => _ = policy.remove_user(name),
+            (DELETED_USER, None) => policy.set_deleted_user(name, None),
             (ROLE, None) => {
                 // The removal also clears the quota, which a built-in role can still have.
                 let grantee = Grantee::Role(name.to_owned());
