@@ -9,7 +9,10 @@ use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use storage::batch::{self, RecordView};
-use storage::{Append, Body, Engine, LogId, Op, ReadError, ReadLimits, StoredRecord, WriteMode};
+use storage::{
+    Append, Body, Engine, LogId, Op, ReadError, ReadLimits, RetentionPolicy, StoredRecord,
+    WriteMode,
+};
 
 /// The messages that wait in the scheduler.
 pub(crate) const DELAYED: LogId = LogId((1 << 40) - 1);
@@ -67,6 +70,15 @@ pub(crate) fn read(
         }
     }
     Ok(records)
+}
+
+/// Returns the operation that makes an existing log count the size of each record, unless it does so.
+/// Otherwise a deleted record would count as long as its batch has another one (ADR 100).
+pub(crate) fn count_sizes_op(engine: &dyn Engine, log: LogId) -> Option<Op> {
+    /// A byte limit that is never reached.
+    const BYTES_MAX: u64 = 1 << 62;
+    let policy = RetentionPolicy { max_bytes: Some(BYTES_MAX), ..RetentionPolicy::default() };
+    engine.retention(log)?.max_bytes.is_none().then_some(Op::SetRetention { log, policy })
 }
 
 /// Returns the size of a log's records in bytes.

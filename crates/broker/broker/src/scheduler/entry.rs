@@ -70,12 +70,16 @@ pub(super) fn sort_ops(mut entries: Vec<LogEntry>) -> Vec<Op> {
     let (mut ops, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
     entries.sort_unstable_by_key(|entry| entry.key);
     for (later, LogEntry { key, value, .. }) in (0..entries.len() as u64).rev().zip(entries) {
-        bytes += value.len();
-        batch.push((encode_key(&[key.at_ms.cast_unsigned(), key.sequence, later]), value));
-        if bytes >= BATCH_BYTES || later == 0 {
+        // The records of a batch count with equal sizes, so a large one must be alone.
+        if bytes + value.len() > BATCH_BYTES && !batch.is_empty() {
             ops.push(append_batch_op(DELAYED, batch.drain(..)));
             bytes = 0;
         }
+        bytes += value.len();
+        batch.push((encode_key(&[key.at_ms.cast_unsigned(), key.sequence, later]), value));
+    }
+    if !batch.is_empty() {
+        ops.push(append_batch_op(DELAYED, batch.into_iter()));
     }
     ops.push(Op::Delete { log: DELAYED, ranges });
     ops

@@ -13,6 +13,7 @@ use storage::{DiscardPolicy, LogId, Op, RemovalReason, RetentionPolicy, WriteMod
 use super::StreamEvent;
 use super::measurement::Measurement;
 use crate::context::EventContext;
+use crate::context::reserved_logs::{RESERVED_LOGS, count_sizes_op};
 use crate::context::tables::SPOOL;
 
 /// Maximum number of logs checked for age per tick.
@@ -72,6 +73,13 @@ impl AgeRetention {
         }
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
+        }
+        for log in RESERVED_LOGS {
+            let Some(bounds) = engine.bounds(log) else { continue };
+            unmeasured.extend(bounds.needs_measurement().then_some(log));
+            if let Some(op) = count_sizes_op(engine, log) {
+                cx.submit_detached(vec![op], WriteMode::Async);
+            }
         }
         if !unmeasured.is_empty() && !std::mem::replace(&mut self.is_measuring, true) {
             cx.post(cx.worker(), Measurement::start(unmeasured, None));
