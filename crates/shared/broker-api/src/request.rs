@@ -51,7 +51,7 @@ pub struct Publish {
     /// exhausted, the publish and its reply wait instead of failing, up to the connection's limit
     /// for blocked publishes.
     pub block_when_full: bool,
-    /// If `true`, the publish fails when any matching queue has no memory for the message. Otherwise
+    /// If `true`, the publish fails when any matching queue is full or has no memory. Otherwise
     /// it fails only if nothing else received the message.
     pub report_queue_drops: bool,
     /// The conditions and effects of the write, if a stream captures the message.

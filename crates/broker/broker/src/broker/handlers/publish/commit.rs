@@ -6,6 +6,7 @@ use broker_api::{Appended, Message, Overflow, Reply};
 use storage::{LogId, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
+use super::reorder::count_unreported_drop;
 use super::republish::CommittedRecord;
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
@@ -239,13 +240,13 @@ impl DeliveryHandler<'_> {
                 if options.is_some_and(|options| options.overflow == Overflow::RejectPublishDlx) {
                     self.queues.dead_letter_rejected(cx, self.timers, *queue, transient());
                 } else {
-                    add(&cx.counters().queue_length_dropped, 1);
+                    count_unreported_drop(cx);
                 }
                 continue;
             };
             // A producer cannot be told that one queue has rejected one record.
             if self.push(cx, *queue, entry) == PushResult::Rejected {
-                add(&cx.counters().queue_length_dropped, 1);
+                count_unreported_drop(cx);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
 
 use broker_api::ConnId;
+use model::log_throttle::LogThrottle;
 
 use super::reply::reply_to_publisher;
 use crate::broker::borrow::DeliveryHandler;
@@ -115,14 +116,31 @@ impl DeliveryHandler<'_> {
                 targets.retain(|target| self.queues.get(target.queue).is_some());
             }
         }
-        if is_dropped && pending.request_id().is_none() {
-            // No publisher learns of the rejection.
-            add(&cx.shared.counters.queue_length_dropped, 1);
-        }
-        // A publisher that does not address queues must not fail because one of them is full.
-        let elsewhere = taken
-            || stored.is_some()
+        // A publisher that does not address queues must not fail because one of them is full. Its
+        // retry would repeat the message for the stream and for the other receivers.
+        let is_received = taken
+            || pending.route.stream.is_some()
             || count_receivers(&pending.route, &pending.chained_routes, 0) > 0;
-        pending.rejected |= rejected || (full && (pending.report_queue_drops || !elsewhere));
+        let is_lost = !is_received && stored.is_none();
+        pending.rejected |= rejected || (full && (pending.report_queue_drops || is_lost));
+        if is_received && !pending.report_queue_drops && pending.reply_to.is_some() {
+            pending.rejected = false;
+        }
+        if is_dropped && !(pending.rejected && pending.request_id().is_some()) {
+            count_unreported_drop(cx);
+        }
+    }
+}
+
+/// Counts and logs a message that a full queue has rejected without the knowledge of its publisher.
+pub(super) fn count_unreported_drop(cx: &RequestContext<'_>) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    add(&cx.shared.counters.queue_length_dropped, 1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "a full queue has rejected a message, and its publisher is not told; consume faster, \
+             or raise the queue's length limit"
+        );
     }
 }

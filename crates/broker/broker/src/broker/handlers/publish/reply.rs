@@ -20,15 +20,15 @@ pub(super) fn reply_to_publisher(
     request_id: Option<RequestId>,
 ) {
     let (Some(conn), Some(request_id)) = (pending.conn(), request_id) else { return };
+    if let Some(reply) = stored_reply(pending) {
+        return cx.sink.reply(conn, request_id, reply);
+    }
     if pending.rejected {
         return reject_publish(
             cx,
             Some(ReplyTo { conn, request_id: Some(request_id) }),
             RequestError::Limit("messages per queue"),
         );
-    }
-    if let Some(reply) = stored_reply(pending) {
-        return cx.sink.reply(conn, request_id, reply);
     }
     let stream_queues = match &pending.atomic {
         Some(AtomicRole::Reply(result)) => {
