@@ -284,7 +284,7 @@ impl Queues {
         self.declared_bytes + self.client_bytes
     }
 
-    pub(crate) fn id(&self, name: &Bytes) -> Option<QueueId> {
+    pub(crate) fn id(&self, name: &[u8]) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
 

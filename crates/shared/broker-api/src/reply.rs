@@ -91,7 +91,8 @@ pub enum Reply {
     Acquired(crate::Acquired),
     /// Reply to `PublishAtomic`.
     AtomicPublished(crate::AtomicPublished),
-    /// Reply to `FindQueues`.
+    /// Reply to `FindQueues`. Each name is followed by its queue's id, so that it does not match a
+    /// later queue of that name.
     QueueNames(Vec<Bytes>),
     /// The request was not executed, because its partition is on this other shard. `None` stands for
     /// the tenant's home. A request without an id gets this reply with [`crate::RequestId::NONE`].

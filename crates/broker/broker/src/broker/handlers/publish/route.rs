@@ -197,20 +197,24 @@ impl BrokerHandle {
         let (ids, _) =
             resolve_header_bindings(&route, &publish.routing_headers, Some(&publish.record));
         let queues = &self.broker.lock().queues;
-        let names = ids.iter().filter_map(|id| Some(queues.get(*id)?.declaration.name.clone()));
-        cx.reply(
-            reply_to,
-            Reply::QueueNames(names.filter(|name| !is_shared_queue(name)).collect()),
-        );
+        let names = ids.iter().filter_map(|id| {
+            let name = &queues.get(*id)?.declaration.name;
+            (!is_shared_queue(name)).then(|| [&name[..], &id.0.to_be_bytes()[..]].concat().into())
+        });
+        cx.reply(reply_to, Reply::QueueNames(names.collect()));
     }
 
-    /// Returns the named queues that still exist, and the queues of shared subscriptions in `routed`.
+    /// Returns the found queues that still exist, and the queues of shared subscriptions in `routed`.
     pub(crate) fn with_found_queues(&self, routed: &[QueueId], names: &[Bytes]) -> Vec<QueueId> {
         let queues = &self.broker.lock().queues;
         let is_shared = |id: &QueueId| {
             queues.get(*id).is_some_and(|queue| is_shared_queue(&queue.declaration.name))
         };
-        let named = names.iter().filter_map(|name| queues.id(name));
+        // A new queue can reuse a name, and a new leader reuses the ids of transient queues.
+        let named = names.iter().filter_map(|found| {
+            let (name, id) = found.split_last_chunk()?;
+            queues.id(name).filter(|current| current.0 == u64::from_be_bytes(*id))
+        });
         routed.iter().copied().filter(is_shared).chain(named).collect()
     }
 
