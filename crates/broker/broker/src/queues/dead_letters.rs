@@ -307,11 +307,18 @@ impl Queues {
             return self.discard_dead_letter(cx, timers, &dead);
         };
         if queue.should_warn(cx.engine().clock_ms()) {
-            tracing::warn!(
-                "keeping the dead letters of queue {}: their destination is missing or full; bind \
-                 a queue to the dead-letter exchange, or purge this queue",
-                dead.name.escape_ascii()
-            );
+            let name = dead.name.escape_ascii();
+            if dead.is_for_stream {
+                tracing::warn!(
+                    "messages wait in queue {name}: its stream is full, sealed, over a quota or \
+                     denied to the queue's creator; purge the stream, or raise its limits"
+                );
+            } else {
+                tracing::warn!(
+                    "keeping the dead letters of queue {name}: their destination is missing or \
+                     full; bind a queue to the dead-letter exchange, or purge this queue"
+                );
+            }
         }
         dead.entry.evict();
         self.dead_letters.unrouted_count += 1;

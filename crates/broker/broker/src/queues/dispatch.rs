@@ -51,6 +51,8 @@ pub(crate) struct QueueTargets {
     pub(crate) dead_lettered: Vec<QueueId>,
     /// At least one full queue rejects the message.
     pub(crate) rejected: bool,
+    /// One of these queues would accept the message if it were empty.
+    pub(crate) can_fit_later: bool,
     /// The message or one of the queues has a TTL.
     pub(crate) has_ttl: bool,
     /// Earlier messages of the same publisher have not entered their queues yet.
@@ -125,6 +127,7 @@ impl Queues {
             let options = queue.declaration.options();
             if queue.would_reject(bytes) {
                 targets.rejected = true;
+                targets.can_fit_later |= !queue.is_over(1, bytes);
                 if options.overflow == broker_api::Overflow::RejectPublishDlx {
                     targets.dead_lettered.push(*id);
                 }

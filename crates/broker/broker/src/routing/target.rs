@@ -30,6 +30,8 @@ pub(crate) struct TargetStream {
     pub(crate) is_volatile: bool,
     /// The stream's maximum message size, if it sets one.
     pub(crate) max_message_bytes: Option<usize>,
+    /// The byte limit of each partition, if it rejects new records.
+    pub(crate) capacity_bytes: Option<u64>,
     /// A rule can reject or change an individual record, so publishes cannot share a write.
     pub(crate) checks_each_record: bool,
     /// The predecessor log, if some of the subjects were stored elsewhere before the stream was
@@ -130,6 +132,14 @@ pub(crate) fn append_rules(stream: &Stream) -> Option<Box<AppendRules>> {
     (can_replace || rules != AppendRules::default()).then(|| Box::new(rules))
 }
 
+/// Returns `true` if a stream rejects new records at a limit on their number or total size.
+pub(crate) fn rejects_at_limit(stream: &Stream) -> bool {
+    let retention = &stream.retention;
+    retention.discard_new
+        && retention.cleanup.expires()
+        && retention.max_records.or(retention.max_bytes).is_some()
+}
+
 /// Returns a hash of a connection id.
 pub(crate) fn connection_hash(conn: ConnId) -> u64 {
     u64::from(conn.slot) ^ (u64::from(conn.worker) << 20) ^ (u64::from(conn.generation) << 32)
@@ -161,6 +171,7 @@ pub(crate) fn target_stream_of(stream: &Stream) -> TargetStream {
         single_subject: stream.single_subject().is_some(),
         is_volatile: stream.durability == Durability::Memory,
         max_message_bytes: stream.retention.max_message_bytes.map(|bytes| bytes as usize),
+        capacity_bytes: stream.retention.max_bytes.filter(|_| rejects_at_limit(stream)),
         checks_each_record: stream.retention.discard_new
             || stream.options.counter
             || stream.options.transform.is_some()

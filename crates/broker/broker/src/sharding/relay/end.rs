@@ -195,10 +195,10 @@ impl RelayEnd {
     }
 
     /// Counts a sweep, and returns `true` if the other end has taken none of the unsent records for
-    /// a long time. A stream that is at its own limit is not a fault.
+    /// a long time. That includes a full partition, because the records are acknowledged.
     pub(crate) fn check_stall(&mut self, has_unsent: bool) -> bool {
         let has_moved = std::mem::replace(&mut self.swept_position, self.position) != self.position;
-        let is_waiting = has_unsent && !has_moved && !self.is_peer_full;
+        let is_waiting = has_unsent && !has_moved;
         self.waiting_sweeps = if is_waiting { self.waiting_sweeps.saturating_add(1) } else { 0 };
         self.waiting_sweeps >= STALLED_SWEEPS
     }

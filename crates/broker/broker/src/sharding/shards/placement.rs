@@ -9,7 +9,7 @@ use storage::{LogId, Op};
 use super::Shards;
 use super::message::CopiedTable;
 use crate::context::tables::table;
-use crate::routing::target::is_queue_stream;
+use crate::routing::target::{is_queue_stream, rejects_at_limit};
 
 /// The key of a catalog row, and its placement if its stream or view has one.
 pub(crate) type PlacedRow = (Bytes, Option<StreamPlacement>);
@@ -56,6 +56,8 @@ impl Shards {
             || stream.options.first_offset > 0
             || security::is_service_stream(&stream.name)
             || is_queue_stream(stream)
+// A relay log would acknowledge records for which the partition has no room.
+|| rejects_at_limit(stream)
             || home_setting(stream).is_some();
         if stays { Vec::new() } else { self.extend(&[], stream.logs.len()) }
     }

@@ -5,6 +5,7 @@ use model::record::Address;
 use storage::{Op, WriteMode};
 
 use super::due::{drop_due, is_storage_failure};
+use super::record_rules::check_can_fit;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::connections::ConnectionStates;
@@ -67,6 +68,7 @@ impl BrokerHandle {
             && let Some(stream) = cx.shared.router.target_stream(subject)
         {
             self.apply_record_rules(cx, &stream, &mut publish.record.clone())?;
+            check_can_fit(cx, &stream, &publish.to, &publish.record)?;
         }
         Ok(())
     }

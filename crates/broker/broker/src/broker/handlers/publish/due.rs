@@ -120,6 +120,10 @@ impl BrokerHandle {
                 self.deliver_unstored(cx, &message, &route, &chained_routes);
             }
             RouteOutcome::Persist(routed, options) if reaches_nothing(&routed) => {
+                if routed.targets.rejected && !routed.targets.can_fit_later {
+                    let reason = "it alone exceeds the length limits of its queues";
+                    return drop_due(cx, &routed.message.address, options.due, &reason);
+                }
                 let rejection = match routed.targets.rejected {
                     true => RequestError::Limit("messages per queue"),
                     false => RequestError::Unmatched,

@@ -9,7 +9,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
-use model::record::Record;
+use model::record::{Address, Record};
 use security::{Action, Permissions, ResourceKind};
 use storage::batch::{self, CheckLimits, CheckedBatch};
 use storage::compression::Codec;
@@ -156,6 +156,20 @@ fn check_payload(
             false => "the stream requires a schema that is not registered",
         })
     })
+}
+
+/// Checks that an empty partition of a stream would have room for a record. This must precede any
+/// wait for room, because that wait would never end.
+pub(crate) fn check_can_fit(
+    cx: &RequestContext<'_>,
+    stream: &TargetStream,
+    to: &Address,
+    record: &Record,
+) -> Result<(), RequestError> {
+    let size = || storage::sizes::record_size(&storage::record::encode(to, record));
+    let Some(max) = stream.capacity_bytes.filter(|max| size() > *max) else { return Ok(()) };
+    let bytes = usize::try_from(max).unwrap_or(usize::MAX);
+    Err(too_large(cx, SizeLimit { bytes, setting: "max_bytes of the stream" }))
 }
 
 /// Checks the rules that apply only to the writes of Kafka producers. `timestamps` has the oldest

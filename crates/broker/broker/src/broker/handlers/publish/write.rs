@@ -8,6 +8,7 @@ use broker_api::{AckLevel, ConnId, RequestError, Rollup};
 use storage::{Committed, LogId, SubmitError};
 
 use super::builder::{Placement, REFERENCES_MAX, WriteBuilder};
+use super::record_rules::check_can_fit;
 use super::route::{RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
@@ -95,6 +96,13 @@ impl BrokerHandle {
             && let Some((conn, stream)) = conn.zip(stream)
         {
             self.check_purge(cx, conn, stream).map_err(RequestError::Stream)?;
+        }
+        // Any other message learns of a full stream from its write.
+        if let Some((stream, log)) = stream.zip(log)
+            && stream.capacity_bytes.is_some()
+            && (options.due.is_some() || cx.shared.shards.is_relay_log(log))
+        {
+            check_can_fit(cx, stream, &message.address, &message.record)?;
         }
         let queues = routed.targets.accepted.len();
         if !write.records.is_empty() && write.references + queues > REFERENCES_MAX {

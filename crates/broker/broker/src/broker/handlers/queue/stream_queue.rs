@@ -22,6 +22,7 @@ use storage::{LogId, Op};
 
 use crate::broker::borrow::{PermissionHandler, StreamHandler};
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::publish::record_rules::check_can_fit;
 use crate::broker::handlers::publish::route::RoutedPublish;
 use crate::broker::handlers::stream::register_capture;
 use crate::context::message::detach;
@@ -235,12 +236,14 @@ impl BrokerHandle {
         let Some(stream) = route.stream.clone() else { return Ok(None) };
         let mut record = stream_record(original, cx.now.unix_ms);
         self.apply_record_rules(cx, &stream, &mut record)?;
+        let address = Address::shared(subject);
+        check_can_fit(cx, &stream, &address, &record)?;
         if cx.shared.resources.any_owner_over_quota() {
             self.broker.lock().owners.check_bytes(&stream.name)?;
         }
         Ok(Some(RoutedPublish {
             reply_to: None,
-            message: Arc::new(Message::new(Address::shared(subject), record, original.publisher)),
+            message: Arc::new(Message::new(address, record, original.publisher)),
             route,
             targets: QueueTargets::default(),
             chained_routes: Vec::new(),
