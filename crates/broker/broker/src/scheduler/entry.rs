@@ -47,6 +47,11 @@ impl LogEntry {
         Self { key: DueKey::of(record), offset: record.offset, value }
     }
 
+    /// Returns the time for which this attempt was planned, on the engine's clock.
+    pub(crate) fn attempt_ms(&self) -> i64 {
+        self.key.at_ms
+    }
+
     /// Returns the operation that removes the message.
     pub(crate) fn remove_op(&self) -> Op {
         delete_op(DELAYED, self.offset)

@@ -72,14 +72,22 @@ impl BrokerHandle {
     fn publish_entry(
         &mut self,
         cx: &mut RequestContext<'_>,
-        entry: LogEntry,
+        mut entry: LogEntry,
         growth: &mut RoundGrowth,
     ) {
-        let Some((delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
+        let Some((mut delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
             add(&cx.shared.counters.delayed_messages_dropped, 1);
             tracing::error!("dropped a delayed message: its stored form cannot be decoded");
             return scheduler::submit(cx, vec![entry.remove_op()]);
         };
+        // The expiry starts at the first attempt, even if that is late. Retries keep that time.
+        if entry.attempt_ms() == delayed.at_ms
+            && let Some(properties) = &mut delayed.publish.record.properties
+            && let Some(expiry) = &mut properties.expires_at_ms
+        {
+            *expiry = expiry.saturating_add(cx.engine().clock_ms().saturating_sub(delayed.at_ms));
+            entry.value = delayed.encode(publisher).unwrap_or(entry.value);
+        }
         let DelayedMessage { mut publish, principal, at_ms, is_will } = delayed;
         // The stored form has neither the extra addresses nor the routing headers.
         let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
@@ -87,13 +95,6 @@ impl BrokerHandle {
         let route = self.route_with(cx, &message.address, &publish.extra_addresses);
         publish.routing_headers = routing_headers_of(cx, &route, &message);
         publish.record = message.record;
-        // The TTL of a message for queues starts when it enters them, even if that is late.
-        if is_for_declared_exchange(&publish.to)
-            && let Some(properties) = &mut publish.record.properties
-            && let Some(expiry) = &mut properties.expires_at_ms
-        {
-            *expiry = expiry.saturating_add(cx.engine().clock_ms().saturating_sub(at_ms));
-        }
         let entry = DueEntry { entry, at_ms, partition: publish.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
