@@ -250,8 +250,8 @@ pub(crate) fn send_once(
     cx: &mut Context<'_>,
 ) {
     let Delivery { message, tag, .. } = delivery;
-    if !message.record.is_expired(cx.now.unix_ms)
-        && !send(message, options, PublishQos::AtMostOnce, false, aliases, writer, cx)
+    if message.record.is_expired(cx.now.unix_ms)
+        || !send(message, options, PublishQos::AtMostOnce, false, aliases, writer, cx)
     {
         cx.out.dropped.push(Arc::clone(message));
     }
@@ -544,6 +544,7 @@ impl Outbound {
             let tag = outgoing.tag;
             if outgoing.message.record.is_expired(cx.now.unix_ms) && !outgoing.dup {
                 // The message may have expired while it was queued [MQTT-3.3.2-5].
+                cx.out.dropped.push(Arc::clone(&outgoing.message));
                 tag.into_iter().for_each(|tag| cx.settle(tag));
             } else if outgoing.options.is_unacknowledged() {
                 let aliases = self.aliases.as_deref_mut();

@@ -133,6 +133,8 @@ counters! {
     dead_lettered,
     /// Dead letters dropped because they had no destination.
     dead_letters_lost,
+    /// Messages that expired before a durable session could receive them.
+    session_messages_expired,
     /// Offline sessions that expired.
     sessions_expired,
     /// Changes of streams or permissions that were answered before a data shard had applied them.

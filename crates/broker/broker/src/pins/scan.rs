@@ -31,6 +31,7 @@ use super::{PinEvent, PinLimit, PinLimiter, PinTimer};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
+use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::shared_router::SharedRouter;
@@ -189,6 +190,8 @@ pub(crate) struct UnpinScan {
     remembered: usize,
     /// The number of sessions that this step has looked up.
     looked_at: usize,
+    /// The number of deliveries that this step has given up, because their messages have expired.
+    expired: usize,
     needed_bytes: u64,
     /// The totals per session so far.
     needed: HashMap<SessionId, RecordTotals>,
@@ -209,7 +212,7 @@ impl UnpinScan {
         let batches = engine.read(self.log, self.at, limits)?;
         let from = self.at;
         let step = cache.decode(&batches, from, DECODE_LIMITS);
-        self.looked_at = 0;
+        (self.looked_at, self.expired) = (0, 0);
         self.at = step.next.unwrap_or(self.upper).min(self.upper);
         let mut needed = Vec::new();
         for (offset, message) in step.messages {
@@ -246,18 +249,21 @@ impl UnpinScan {
         // Sessions skip at-most-once messages and expired messages whose delivery has not started.
         // For exactly-once messages only the protocol session knows whether it has started.
         let record = &message.record;
-        let is_passed = match record.guarantee {
-            DeliveryGuarantee::AtMostOnce => true,
-            DeliveryGuarantee::AtLeastOnce => record.is_expired(self.began_ms),
-            DeliveryGuarantee::ExactlyOnce => false,
-        };
-        if !is_passed && let Some((exchange, subject)) = matched_in(message) {
+        let is_expired =
+            record.guarantee == DeliveryGuarantee::AtLeastOnce && record.is_expired(self.began_ms);
+        if record.guarantee != DeliveryGuarantee::AtMostOnce
+            && let Some((exchange, subject)) = matched_in(message)
+        {
             let key = (exchange, subject.clone());
             if !self.matching.contains_key(&key) {
                 self.cache_matching_sessions(router, &key);
             }
             let matching = self.matching.get_mut(&key);
-            is_needed |= matching.is_some_and(|matching| matching.add_record(offset, bytes));
+            if !is_expired {
+                is_needed |= matching.is_some_and(|matching| matching.add_record(offset, bytes));
+            } else if let Some(matching) = matching.filter(|_| !is_needed) {
+                self.expired += matching.sessions.partition_point(|one| one.from <= offset);
+            }
         }
         self.needed_bytes += if is_needed { bytes } else { 0 };
         is_needed
@@ -434,6 +440,7 @@ impl PinLimiter {
             matching: HashMap::new(),
             remembered: 0,
             looked_at: 0,
+            expired: 0,
             needed_bytes: 0,
             needed: HashMap::new(),
             largest: Vec::new(),
@@ -539,6 +546,7 @@ impl PinLimiter {
         };
         let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.at).copied());
         let unpinned = ranges::subtract(&unmatched, &in_flight);
+        add(&cx.counters().session_messages_expired, scan.expired);
         scanner.scan = Some(scan);
         if unpinned.is_empty() {
             return self.continue_scan(cx, timers, commits, sessions);

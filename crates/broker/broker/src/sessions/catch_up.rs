@@ -29,6 +29,7 @@ use crate::connections::ConnectionStates;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
+use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
@@ -273,7 +274,6 @@ fn deliver_batch(
         let returned = cursor.returned.contains(&offset);
         let begun = guarantee == DeliveryGuarantee::ExactlyOnce || returned;
         let skip = guarantee == DeliveryGuarantee::AtMostOnce
-            || (!begun && message.record.is_expired(cx.now().unix_ms))
             || ranges::contains(&cursor.done, offset)
             || cursor.inflight.contains(&offset);
 
@@ -283,12 +283,15 @@ fn deliver_batch(
         let skip = skip || !allowed(&message);
         // A started delivery is completed even if its subscription no longer exists.
         let no_subscription = || returned.then(|| Matched::Many(Box::default()));
-        let numbers = if skip {
+        let mut numbers = if skip {
             None
         } else {
             matching_subscriptions(router, session, &plan, offset, &message)
                 .or_else(no_subscription)
         };
+        if numbers.take_if(|_| !begun && message.record.is_expired(cx.now().unix_ms)).is_some() {
+            add(&cx.counters().session_messages_expired, 1);
+        }
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
         cursor.is_sparse &= numbers.is_none();

@@ -54,7 +54,7 @@ totals! {
     /// Deliveries of messages that were delivered before.
     redeliveries: "Deliveries of messages that were delivered before.",
     /// Deliveries dropped because the client is too slow or the message exceeds its size limit.
-    dropped_deliveries: "Deliveries dropped because the client is too slow or the message is too large for it.",
+    dropped_deliveries: "Deliveries dropped because the client is too slow, or the message is too large or has expired.",
     /// Messages rejected by their announced size, before they reached the broker.
     oversized_messages: "Messages rejected by their announced size, before they reached the broker.",
     /// Times that a publisher was slowed down for a subscriber that does not keep up.

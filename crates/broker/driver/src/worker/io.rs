@@ -194,7 +194,8 @@ impl<R: BrokerApi> Worker<R> {
             self.table.on_dropped(
                 slot,
                 &message,
-                "it exceeds the client's size limit, its queue is full or its channel has closed",
+                "it has expired or exceeds the client's size limit, its queue is full or its \
+                 channel has closed",
             );
         }
         if let Some(limit) = out.oversized.take() {
