@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AckLevel, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply, Request, RequestError,
-    Retention, SessionRequest, Settlement, StreamRequest, Subscribe, WriteRequest,
+    AckLevel, Alter, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply, Request,
+    RequestError, Retention, SessionRequest, Settlement, StreamRequest, Subscribe, WriteRequest,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Properties};
@@ -37,6 +37,16 @@ impl Relay {
     pub fn with(retention: Retention, config: fn() -> TestConfig) -> Self {
         let mut relay = Self::without_stream(config);
         relay.cluster.declare(declaration("t", "t", retention));
+        relay
+    }
+
+    /// Gives the stream its limits after it was spread.
+    fn altered(retention: Retention) -> Self {
+        let mut relay = Self::new();
+        let alter =
+            Alter { stream: name("t"), retention, filters: None, options: None, dry_run: false };
+        let reply = relay.cluster.request(HOME, conn(4), StreamRequest::Alter(alter));
+        assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
         relay
     }
 
@@ -318,9 +328,29 @@ fn full_relay_log_blocks_or_rejects_publishes_until_it_is_forwarded() {
 }
 
 #[test]
-fn full_stream_rejects_new_publishes_and_loses_no_accepted_one() {
+fn new_stream_that_rejects_at_a_limit_acknowledges_only_what_fits() {
     let retention = Retention { max_records: Some(2), discard_new: true, ..Retention::default() };
     let mut relay = Relay::with(retention, TestConfig::default);
+    relay.cluster.isolate(PARTITION);
+    let accepted = ["a", "b", "c"].map(|value| is_published(relay.publish(value).as_ref()));
+    assert_eq!(accepted, [true, true, false]);
+}
+
+#[test]
+fn message_above_the_byte_limit_does_not_enter_the_relay_log() {
+    let retention =
+        Retention { max_bytes: Some(10_000), discard_new: true, ..Retention::default() };
+    let mut relay = Relay::altered(retention);
+    let reply = relay.publish(&"x".repeat(9_999));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::TooLarge(10_000)))), "{reply:?}");
+    assert!(is_published(relay.publish("a").as_ref()));
+    assert_eq!(relay.stored(), ["a"]);
+}
+
+#[test]
+fn full_stream_rejects_new_publishes_and_loses_no_accepted_one() {
+    let retention = Retention { max_records: Some(2), discard_new: true, ..Retention::default() };
+    let mut relay = Relay::altered(retention);
     relay.cluster.isolate(PARTITION);
     for value in ["a", "b", "c"] {
         assert!(is_published(relay.publish(value).as_ref()));
@@ -328,6 +358,8 @@ fn full_stream_rejects_new_publishes_and_loses_no_accepted_one() {
     relay.cluster.heal();
     assert_eq!(relay.stored(), ["a", "b"]);
     assert!(matches!(relay.publish("d"), Some(Reply::Error(RequestError::Limit(_)))));
+    relay.cluster.advance_seconds(17);
+    assert_eq!(relay.cluster.kernels[HOME].stats().relays_stalled, 1);
     let selector = PurgeSelector::Below(None);
     let purge = PurgeStream { stream: name("t"), partition: 0, selector };
     relay.cluster.request(PARTITION, conn(3), WriteRequest::Purge(purge)).unwrap();
