@@ -9,6 +9,7 @@ import pytest
 from harness import amqp, kafka, mqtt
 from harness.management import Management
 from harness.nats import with_nats
+from harness.tier import metric
 from harness.waiting import let_time_pass, wait_until
 
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
@@ -92,6 +93,17 @@ def test_full_queue_dead_letters_the_records_of_kafka_batches(robustmq, token):
     assert drain(robustmq, token) == [b"kept"]
 
 
+def test_transaction_does_not_reach_a_new_queue_of_the_same_name(robustmq, token):
+    declare(robustmq, token, token)
+    with open_channel(robustmq) as channel:
+        channel.tx_select()
+        channel.basic_publish("amq.topic", token, b"secret", PERSISTENT)
+        channel.queue_delete(token)
+        declare(robustmq, token)
+        channel.tx_commit()
+    assert drain(robustmq, token) == []
+
+
 def test_transaction_uses_the_bindings_at_the_time_of_the_publish(robustmq, token):
     old, new = f"{token}.old", f"{token}.new"
     declare(robustmq, old)
@@ -152,7 +164,7 @@ def test_new_limit_in_bytes_counts_the_messages_from_before_a_restart(own_server
     assert drain(own_server, "latest") == [b"second", b"third"]
 
 
-def test_ttl_of_a_delayed_message_starts_when_it_enters_its_queue(own_server):
+def test_ttl_of_a_delayed_message_starts_when_it_is_published(own_server):
     declare(own_server, "reminders")
     with open_channel(own_server) as channel:
         channel.exchange_declare("later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"})
@@ -160,7 +172,17 @@ def test_ttl_of_a_delayed_message_starts_when_it_enters_its_queue(own_server):
         channel.confirm_delivery()
         properties = pika.BasicProperties(delivery_mode=2, expiration="3000", headers={"x-delay": 2000})
         channel.basic_publish("later", "", b"late", properties)
+    session = {"client_id": "offline", "clean": False, "expiry": 60}
+    with mqtt.Client(own_server.address("mqtt"), **session) as client:
+        client.subscribe("a", 1)
+    with mqtt.Client(own_server.address("mqtt")) as client:
+        for topic, qos in [("a", 1), ("a", 2), ("unmatched", 1), ("$delayed/2/a", 1)]:
+            client.publish(topic, topic, qos, MessageExpiryInterval=3)
     own_server.kill()
     let_time_pass(5, "the delay and the TTL would both have ended")
     own_server.start()
     assert wait_until(lambda: drain(own_server, "reminders"), "the message has arrived") == [b"late"]
+    with mqtt.Client(own_server.address("mqtt"), **session) as client:
+        assert client.next().payload == b"$delayed/2/a"
+    assert metric(own_server, "broker_session_messages_expired_total") == 1
+    assert metric(own_server, 'dropped_deliveries_total{protocol="mqtt"}') == 1

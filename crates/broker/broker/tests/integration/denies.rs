@@ -94,6 +94,33 @@ fn delayed_publish_outlives_its_user_and_its_allow_but_not_a_deny_for_everyone()
 }
 
 #[test]
+fn deleted_user_keeps_its_denies_and_those_of_its_roles_after_a_restart() {
+    let (mut broker, ada) = setup();
+    for subject in ["own", "role", "allowed"] {
+        bind(&mut broker, conn(8), subject);
+        let publish = Publish { delay_ms: 1_000, ..message(subject, subject, STORED) };
+        broker.request(ada, Request::Publish(publish));
+    }
+    bind(&mut broker, ada, "bound");
+    let grants = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
+    let role = |grants| Change::PutRole(security::Role { name: "r".to_owned(), grants });
+    let user = security::User {
+        roles: vec!["r".to_owned()],
+        grants: grants(&["deny publish subject own"]),
+        ..security::User::new("ada")
+    };
+    for change in [role(Vec::new()), Change::PutUser(user), Change::RemoveUser("ada".to_owned())] {
+        broker.inner.change_policy(change, "root", 1).unwrap();
+    }
+    let mut broker = broker.restarted();
+    let change = role(grants(&["deny publish subject role", "deny consume subject bound"]));
+    broker.inner.change_policy(change, "root", 1).unwrap();
+    broker.advance(Duration::from_secs(2));
+    broker.publish(conn(8), "bound", "bound", STORED);
+    assert_eq!(drain(&mut broker, "q"), ["allowed"]);
+}
+
+#[test]
 fn view_is_denied_with_the_stream_that_stores_it() {
     let purge = |view| {
         let selector = PurgeSelector::Below(None);

@@ -1,0 +1,102 @@
+"""A message without room is rejected, waits or is counted as dropped, and removed messages take no room."""
+
+import contextlib
+
+import pika
+import pytest
+
+from harness import amqp, mqtt
+from harness.bucket import RawBucket
+from harness.nats import with_nats
+from harness.tier import metric
+from harness.waiting import wait_until
+
+
+@pytest.fixture
+def channel(own_server):
+    with amqp.connect(own_server.address("amqp")) as connection:
+        yield connection.channel()
+
+
+def jetstream(server, call):
+    with_nats(server.address("nats"), lambda client: call(client.jetstream(timeout=10)))
+
+
+def publish(server, topic, size=1):
+    with mqtt.Client(server.address("mqtt")) as client:
+        return not client.publish(topic, b"x" * size, 1).is_failure
+
+
+def wait_for_metric(server, name, value):
+    wait_until(lambda: metric(server, f"broker_{name}") == value, f"{name} is {value}")
+
+
+def test_memory_stream_frees_replaced_values(own_server):
+    with contextlib.closing(RawBucket(own_server, storage="memory")) as bucket:
+        for number in range(20):
+            bucket.put([number] + ["hot"] * 20, 1_000)
+        assert bucket.state()["bytes"] < 30_000
+
+
+def test_memory_streams_stop_at_half_of_the_budget(configured):
+    server = configured('[memory]\nbudget = "64MiB"\n')
+    with contextlib.closing(RawBucket(server, storage="memory")) as bucket:
+        with pytest.raises(AssertionError, match="quota"):
+            for number in range(200):
+                bucket.put([number], 250_000)
+        assert 30 << 20 < bucket.state()["bytes"] < 34 << 20
+        assert publish(server, "other")
+        bucket.purge(">")
+
+        def is_accepted():
+            bucket.send_requests(["$KV.app.next"], "x")
+            return b'"error"' not in bucket.message()[4]
+
+        wait_until(is_accepted, "the purge has freed the memory")
+
+
+def test_delivered_messages_do_not_count_as_delayed(own_server, channel):
+    channel.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+    # A transaction stores its messages in one batch.
+    channel.tx_select()
+    for delay, size in [(3_600_000, 1), (1, 100_000)]:
+        channel.basic_publish("later", "", b"x" * size, pika.BasicProperties(headers={"x-delay": delay}))
+    channel.tx_commit()
+    wait_until(lambda: 0 < metric(own_server, "broker_delayed_bytes") < 1_000, "only the small message counts")
+
+
+def test_stored_message_is_acknowledged_although_a_queue_is_full(own_server, channel):
+    jetstream(own_server, lambda js: js.add_stream(name="jobs"))
+    channel.queue_declare("full", arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
+    channel.queue_bind("full", "amq.topic", "*")
+    jetstream(own_server, lambda js: js.publish("jobs", b"x"))
+    assert publish(own_server, "jobs")
+    assert not publish(own_server, "uncaptured")
+    wait_for_metric(own_server, "queue_length_dropped_total", 2)
+
+
+def test_delayed_message_that_cannot_fit_its_stream_is_rejected_or_dropped(own_server):
+    assert publish(own_server, "$delayed/2/small", 2_000)
+    jetstream(own_server, lambda js: js.add_stream(name="small", max_bytes=1_000, discard="new"))
+    assert not publish(own_server, "$delayed/1/small", 2_000)
+    wait_for_metric(own_server, "delayed_messages_dropped_total", 1)
+
+
+def test_retries_for_a_queue_end_if_the_message_expires_or_cannot_fit(own_server, channel):
+    channel.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+    channel.queue_declare("full", arguments={"x-max-length-bytes": 1, "x-overflow": "reject-publish"})
+    channel.queue_bind("full", "later")
+    channel.basic_publish("", "full", b"x")
+    for body, expiration in [(b"x", "300"), (b"large", None), (b"x", None)]:
+        channel.basic_publish("later", "", body, pika.BasicProperties(expiration=expiration, headers={"x-delay": 1}))
+    wait_for_metric(own_server, "delayed_messages_dropped_total", 2)
+    wait_for_metric(own_server, "delayed_messages", 1)
+
+
+def test_stream_queue_drops_a_message_that_cannot_fit_its_stream(own_server, channel):
+    jetstream(own_server, lambda js: js.add_stream(name="small", max_bytes=1_000, discard="new"))
+    channel.queue_declare("small", durable=True, arguments={"x-queue-type": "stream"})
+    channel.queue_bind("small", "amq.topic", "in")
+    assert publish(own_server, "in", 2_000)
+    wait_for_metric(own_server, "dead_letters_lost_total", 1)
+    wait_until(lambda: "max_bytes of the stream" in own_server.log(), "the log names the limit")
