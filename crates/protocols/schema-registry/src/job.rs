@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::avro::AvroSchema;
 use crate::format::{Format, Source, Steps, parse_json, shorten};
 use crate::json::JsonSchema;
-use crate::json_payload;
 use crate::protobuf::ProtobufSchema;
 
 /// Maximum size of all schemas in a job, in bytes.
@@ -140,7 +139,7 @@ impl Parsed {
     fn validator_bytes(&self) -> usize {
         match self {
             Self::Avro(schema) => schema.memory,
-            Self::Json(schema) => schema.rules.as_ref().map_or(0, |rules| rules.memory),
+            Self::Json(schema) => schema.memory,
             Self::Protobuf(schema) => schema.types.memory,
         }
     }
@@ -162,10 +161,7 @@ impl Parsed {
         let (steps, mut json) = (&mut Steps::for_payload(payload.len()), String::new());
         match self {
             Self::Avro(schema) => schema.read(payload, steps, Some(&mut json)).map(|()| json),
-            Self::Json(schema) => {
-                json_payload::check(schema.rules.as_ref()?, payload, steps)?;
-                parse_json(&String::from_utf8_lossy(payload)).map(|value| value.to_string())
-            }
+            Self::Json(schema) => schema.read(payload, steps).map(|value| value.to_string()),
             Self::Protobuf(schema) => schema.to_json(payload, is_framed, steps),
         }
     }

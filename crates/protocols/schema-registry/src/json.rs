@@ -1,28 +1,59 @@
 //! JSON Schema, drafts 4 to 2020-12.
 //!
 //! Every `$ref` is rewritten to an absolute pointer into the schema or one of its references, and
-//! `$id` is ignored. The library checks the schema, and `json_payload` checks payloads.
+//! `$id` is ignored. The library cannot be interrupted, so the work of a validation is counted
+//! first, by following every keyword that could apply.
 
+use std::collections::HashMap;
 use std::error::Error;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use model::json_memory::parsed_bytes;
 use serde_json::Value;
 
-use crate::format::parse_json;
-use crate::json_rules::JsonRules;
-use crate::pattern::{self, PatternCompiler};
+use crate::format::{Steps, parse_json};
+use crate::pattern::{self, AUTOMATA_BYTES_MAX};
 
 /// The address of a document is this prefix followed by its index. The schema itself is the last.
 const BASE: &str = "registry:///";
+/// Each thread that matches a pattern has its own copy of the automata.
+const MATCHING_THREADS: usize = 4;
+/// The library compiles in quadratic time, and stores the pointer of each subschema. A worker compiles
+/// only schemas up to this weight, in which a subschema counts this much more than its pointer.
+const WEIGHT_MAX: usize = 4 << 20;
+const SUBSCHEMA_BYTES: usize = 1_024;
+/// Maximum memory of a parsed payload in bytes.
+const PARSED_BYTES_MAX: usize = 32 << 20;
+/// The steps of applying one subschema to one value.
+const VISIT_STEPS: usize = 4;
+/// The library's errors can be far larger than the payload. A rejection is explained only up to this
+/// number of steps.
+const EXPLAINED_STEPS_MAX: usize = 10_000;
 /// Keywords whose values map names to schemas, and keywords whose values are data.
 const MAPS: [&str; 6] =
     ["properties", "patternProperties", "definitions", "$defs", "dependentSchemas", "dependencies"];
 const DATA: [&str; 4] = ["const", "enum", "default", "examples"];
 
-#[derive(Debug)]
 pub(crate) struct JsonSchema {
     documents: Vec<Value>,
-    /// The rules for payloads, or the reason why the schema can only be stored and compared.
-    pub(crate) rules: Result<JsonRules, String>,
+    /// The validator, or the reason why the schema can only be stored and compared.
+    compiled: Result<Compiled, String>,
+    /// The estimated memory of the validator in bytes.
+    pub(crate) memory: usize,
+}
+
+struct Compiled {
+    schemas: boon::Schemas,
+    root: boon::SchemaIndex,
+    /// The root below two `not` keywords, where the library builds no errors.
+    silent: boon::SchemaIndex,
+}
+
+impl std::fmt::Debug for JsonSchema {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JsonSchema").field("documents", &self.documents).finish_non_exhaustive()
+    }
 }
 
 struct NoLoader;
@@ -37,25 +68,42 @@ struct Rewriter<'a> {
     imports: &'a [(&'a str, &'a str)],
     /// The index and the `$id` of the current document.
     own: (usize, String),
-    /// It is `None` after a pattern that is not supported or did not fit.
-    patterns: Option<PatternCompiler>,
+    /// The size of the automata of all patterns so far, or the first pattern that did not fit.
+    automata_bytes: Result<usize, String>,
+    /// See [`WEIGHT_MAX`].
+    weight: usize,
 }
 
 impl Rewriter<'_> {
-    fn measure(&mut self, text: &str) {
-        self.patterns.take_if(|patterns| patterns.compile(text).is_err());
+    fn measure(&mut self, text: &str, is_supported: bool) {
+        let Ok(used) = self.automata_bytes else { return };
+        let own = pattern::automata_bytes(text, AUTOMATA_BYTES_MAX - used).filter(|_| is_supported);
+        self.automata_bytes = own.map(|own| used + own).ok_or_else(|| {
+            let text: String = text.chars().take(80).collect();
+            format!(
+                "the schema cannot check payloads: the pattern {text:?} is invalid or too complex"
+            )
+        });
     }
 
-    fn rewrite(&mut self, schema: &mut Value) -> Result<(), String> {
+    /// Rewrites a subschema, or a list of them, whose JSON pointer has `pointer_bytes`.
+    fn rewrite(&mut self, schema: &mut Value, pointer_bytes: usize) -> Result<(), String> {
+        if schema.is_object() || schema.is_boolean() {
+            // The metaschema requires distinct values in an enumeration.
+            self.weight += SUBSCHEMA_BYTES + 4 * pointer_bytes + uniqueness_steps(&schema["enum"]);
+        }
         if let Some(items) = schema.as_array_mut() {
-            return items.iter_mut().try_for_each(|item| self.rewrite(item));
+            return items.iter_mut().try_for_each(|item| self.rewrite(item, pointer_bytes + 4));
         }
         let Some(object) = schema.as_object_mut() else { return Ok(()) };
         object.retain(|key, value| !(matches!(key.as_str(), "$id" | "id") && value.is_string()));
         let named = object.get("patternProperties").and_then(Value::as_object).into_iter();
-        named.flat_map(|map| map.keys()).for_each(|name| self.measure(name));
+        for name in named.flat_map(|map| map.keys()) {
+            // A name cannot be rewritten, so its word boundaries would be those of Unicode.
+            self.measure(name, !name.contains(r"\b") && !name.contains(r"\B"));
+        }
         if let Some(Value::String(text)) = object.get_mut("pattern") {
-            self.measure(text);
+            self.measure(text, true);
             *text = pattern::with_ascii_escapes(text);
         }
         for (key, value) in object.iter_mut().filter(|(key, _)| !DATA.contains(&key.as_str())) {
@@ -65,9 +113,11 @@ impl Rewriter<'_> {
                 *value = self.absolute(target)?.into();
             } else if let Some(map) = value.as_object_mut().filter(|_| MAPS.contains(&key.as_str()))
             {
-                map.values_mut().try_for_each(|item| self.rewrite(item))?;
+                for (name, item) in map {
+                    self.rewrite(item, pointer_bytes + key.len() + name.len())?;
+                }
             } else {
-                self.rewrite(value)?;
+                self.rewrite(value, pointer_bytes + key.len())?;
             }
         }
         Ok(())
@@ -95,30 +145,48 @@ impl Rewriter<'_> {
 }
 
 impl JsonSchema {
+    /// Parses and checks a client's schema. The work has no limit, so only a sandbox job calls this.
     pub(crate) fn parse(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        Self::compile(text, imports, usize::MAX)
+    }
+
+    /// Compiles a registered schema on a worker.
+    pub(crate) fn build(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+        Self::compile(text, imports, WEIGHT_MAX)
+    }
+
+    fn compile(text: &str, imports: &[(&str, &str)], weight_max: usize) -> Result<Self, String> {
         let mut compiler = boon::Compiler::new();
         compiler.use_loader(Box::new(NoLoader));
         compiler.set_default_draft(boon::Draft::V7);
         let mut rewriter =
-            Rewriter { imports, own: (0, String::new()), patterns: Some(PatternCompiler::new()) };
-        let mut documents = Vec::new();
+            Rewriter { imports, own: (0, String::new()), automata_bytes: Ok(0), weight: 0 };
+        let (mut documents, mut memory) = (Vec::new(), 0);
         for (index, text) in imports.iter().map(|(_, text)| *text).chain([text]).enumerate() {
             let mut document = parse_json(text)?;
             let id = document["$id"].as_str().unwrap_or_default().trim_end_matches('#');
             rewriter.own = (index, id.to_owned());
-            rewriter.rewrite(&mut document)?;
+            rewriter.rewrite(&mut document, 0)?;
+            memory += parsed_bytes(text.as_bytes());
             let added = compiler.add_resource(&format!("{BASE}{index}"), document.clone());
             added.map_err(|error| error.to_string())?;
             documents.push(document);
         }
-        // The library would reject patterns that clients can use, such as those with lookahead.
-        if rewriter.patterns.is_some() {
-            let root = format!("{BASE}{}", imports.len());
-            compiler
-                .compile(&root, &mut boon::Schemas::new())
-                .map_err(|error| format!("{error:#}"))?;
+        if rewriter.weight > weight_max {
+            return Err("it has too many subschemas; the limit is about 3,500".to_owned());
         }
-        Ok(Self { documents, rules: JsonRules::new(text, imports) })
+        match rewriter.automata_bytes {
+            Ok(bytes) => memory += MATCHING_THREADS * bytes + rewriter.weight.min(WEIGHT_MAX),
+            Err(reason) => return Ok(Self { documents, compiled: Err(reason), memory }),
+        }
+        let (root, silent) = (format!("{BASE}{}", imports.len()), format!("{BASE}silent"));
+        let negated = serde_json::json!({ "not": { "not": { "$ref": root } } });
+        compiler.add_resource(&silent, negated).map_err(|error| error.to_string())?;
+        let mut schemas = boon::Schemas::new();
+        let mut compile =
+            |address| compiler.compile(address, &mut schemas).map_err(|error| format!("{error:#}"));
+        let (root, silent) = (compile(&root)?, compile(&silent)?);
+        Ok(Self { documents, compiled: Ok(Compiled { schemas, root, silent }), memory })
     }
 
     pub(crate) fn root(&self) -> &Value {
@@ -134,6 +202,161 @@ impl JsonSchema {
         };
         find().map(Some).ok_or_else(|| format!("$ref {target:?} cannot be resolved"))
     }
+
+    /// Checks a payload, and returns its value.
+    pub(crate) fn read(&self, payload: &[u8], steps: &mut Steps) -> Result<Value, String> {
+        let Compiled { schemas, root, silent } = self.compiled.as_ref().map_err(String::clone)?;
+        let bytes = parsed_bytes(payload);
+        if bytes > PARSED_BYTES_MAX {
+            return Err("it has too many objects and values to check".to_owned());
+        }
+        steps.add_finished(bytes / 32);
+        let value =
+            serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
+        self.count_work(self.root(), &value, steps, 0)?;
+        let is_explained = steps.taken() <= EXPLAINED_STEPS_MAX;
+        let check = || match schemas.validate(&value, if is_explained { *root } else { *silent }) {
+            Ok(()) => Ok(()),
+            Err(error) if is_explained => {
+                Err(format!("{:.200}", error.causes.first().unwrap_or(&error).to_string()))
+            }
+            Err(_) => Err("it does not conform, and is too large for an explanation".to_owned()),
+        };
+        // A string that makes the library panic must not stop a worker.
+        catch_unwind(AssertUnwindSafe(check)).map_err(|_| "the validator has failed")??;
+        Ok(value)
+    }
+
+    /// Takes an upper bound on the steps of validating `value` against a schema or a list of them.
+    fn count_work(
+        &self,
+        schema: &Value,
+        value: &Value,
+        steps: &mut Steps,
+        depth: usize,
+    ) -> Result<(), String> {
+        if let Some(all) = schema.as_array() {
+            return all.iter().try_for_each(|one| self.count_work(one, value, steps, depth));
+        }
+        let Some(keywords) = schema.as_object() else { return steps.take(VISIT_STEPS, depth) };
+        let (items, members) = (value.as_array(), value.as_object());
+        let length = value.as_str().map_or(0, str::len);
+        let size = length / 16
+            + items.map_or(0, Vec::len)
+            + members.into_iter().flatten().map(|(name, _)| 1 + name.len() / 16).sum::<usize>();
+        steps.take(VISIT_STEPS + keywords.len() + size, depth)?;
+        let mut visit =
+            |schema: &Value, value: &Value| self.count_work(schema, value, steps, depth + 1);
+        let (items, members) = (|| items.into_iter().flatten(), || members.into_iter().flatten());
+        let mut extra = 0;
+        for (keyword, child) in keywords {
+            let children = || child.as_object().into_iter().flat_map(|map| map.values());
+            match keyword.as_str() {
+                "$ref" => {
+                    extra += child.as_str().map_or(0, str::len) / 4;
+                    self.target(schema)?.map_or(Ok(()), |target| visit(target, value))?
+                }
+                "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => {
+                    visit(child, value)?
+                }
+                "dependentSchemas" | "dependencies" | "dependentRequired" => {
+                    extra += count_values(child);
+                    children().try_for_each(|child| visit(child, value))?;
+                }
+                "items" | "prefixItems" if child.is_array() => {
+                    child
+                        .as_array()
+                        .into_iter()
+                        .flatten()
+                        .zip(items())
+                        .try_for_each(|(child, item)| visit(child, item))?;
+                }
+                "items" | "additionalItems" | "unevaluatedItems" | "contains" => {
+                    items().try_for_each(|item| visit(child, item))?;
+                }
+                "properties" => {
+                    members().try_for_each(|(name, member)| visit(&child[name], member))?
+                }
+                "patternProperties" => {
+                    let names: usize = members().map(|(name, _)| name.len()).sum();
+                    extra += names * children().count() / 8;
+                    members().try_for_each(|(_, member)| {
+                        children().try_for_each(|child| visit(child, member))
+                    })?;
+                }
+                "additionalProperties" | "unevaluatedProperties" => {
+                    let is_named = |name: &str| schema["properties"].get(name).is_some();
+                    members()
+                        .filter(|(name, _)| !is_named(name))
+                        .try_for_each(|(_, member)| visit(child, member))?;
+                }
+                "propertyNames" => {
+                    members().try_for_each(|(name, _)| visit(child, &name.as_str().into()))?
+                }
+                // The checks of these formats take quadratic time.
+                "format"
+                    if ["regex", "idn-hostname", "idn-email"]
+                        .iter()
+                        .any(|format| child == format) =>
+                {
+                    let escapes = value.as_str().map_or(0, |text| text.matches('\\').count());
+                    extra += length.saturating_mul(8 + length / 16 + 16 * escapes);
+                }
+                "pattern" => extra += length / 2,
+                "format" => extra += 4 * length,
+                "uniqueItems" => extra += uniqueness_steps(value),
+                "enum" | "const" | "required" => extra += count_values(child) / 2,
+                "$dynamicRef" | "$recursiveRef" => {
+                    return Err(format!("{keyword} is not supported"));
+                }
+                _ => {}
+            }
+        }
+        steps.take(extra, depth)
+    }
+}
+
+/// Returns an upper bound on the steps of finding equal items. The library compares all items with the
+/// same hash, and its hash ignores the nesting of arrays and the types of the smallest values.
+fn uniqueness_steps(array: &Value) -> usize {
+    fn hash_leaves(value: &Value, state: &mut DefaultHasher) {
+        match value {
+            Value::Array(items) => items.iter().for_each(|item| hash_leaves(item, state)),
+            Value::Object(members) if !members.is_empty() => {
+                let hash = |(name, member): (&String, _)| {
+                    let mut state = DefaultHasher::new();
+                    name.hash(&mut state);
+                    hash_leaves(member, &mut state);
+                    state.finish()
+                };
+                state.write_u64(members.iter().map(hash).fold(0, u64::wrapping_add));
+            }
+            Value::String(text) if !text.is_empty() => text.hash(state),
+            Value::Number(number) => {
+                number
+                    .as_f64()
+                    .into_iter()
+                    .filter(|it| it.is_normal())
+                    .for_each(|it| state.write_u64(it.to_bits()));
+            }
+            Value::Null | Value::Bool(_) | Value::String(_) | Value::Object(_) => {}
+        }
+    }
+    let mut counts = HashMap::<u64, usize>::new();
+    let steps = |item| {
+        let mut state = DefaultHasher::new();
+        hash_leaves(item, &mut state);
+        let earlier = counts.entry(state.finish()).and_modify(|count| *count += 1).or_default();
+        (8 + *earlier) * count_values(item)
+    };
+    array.as_array().into_iter().flatten().map(steps).sum()
+}
+
+fn count_values(value: &Value) -> usize {
+    let members = value.as_object().into_iter().flat_map(|map| map.values());
+    let children = value.as_array().into_iter().flatten().chain(members);
+    let names: usize = value.as_object().into_iter().flatten().map(|(name, _)| name.len()).sum();
+    1 + value.as_str().map_or(names, str::len) / 16 + children.map(count_values).sum::<usize>()
 }
 
 #[cfg(test)]
@@ -146,7 +369,9 @@ mod tests {
             r#"{"items":{"$ref":"n.json"}}"#,
             &[("n.json", r#"{"type":"number"}"#)],
         );
-        assert!(schema.unwrap().rules.is_ok());
+        let schema = schema.unwrap();
+        assert_eq!(schema.read(b"[1,2]", &mut steps()).err(), None);
+        assert!(schema.read(b"[1,\"x\"]", &mut steps()).is_err());
         for text in [r#"{"$ref":"file:///etc/hostname"}"#, r#"{"$schema":"file:///etc/hostname"}"#]
         {
             assert!(JsonSchema::parse(text, &[]).is_err(), "{text}");
@@ -154,8 +379,77 @@ mod tests {
     }
 
     #[test]
-    fn json_schema_with_unsupported_pattern_checks_no_payload() {
-        let schema = JsonSchema::parse(r#"{"patternProperties":{"(?=a)":{}}}"#, &[]).unwrap();
-        assert!(schema.rules.unwrap_err().contains("invalid or too complex"));
+    fn json_schema_with_exponential_work_is_stopped() {
+        let level = |n: u32| {
+            format!(
+                r##""d{n}":{{"allOf":[{{"$ref":"#/$defs/d{0}"}},{{"$ref":"#/$defs/d{0}"}}]}}"##,
+                n + 1
+            )
+        };
+        let levels = (0..30).map(level).collect::<Vec<_>>().join(",");
+        let text = format!(r##"{{"$ref":"#/$defs/d0","$defs":{{{levels},"d30":true}}}}"##);
+        assert!(
+            JsonSchema::parse(&text, &[])
+                .unwrap()
+                .read(b"1", &mut steps())
+                .unwrap_err()
+                .contains("complex")
+        );
+    }
+
+    #[test]
+    fn json_schema_with_costly_pattern_checks_no_payload() {
+        let cheap = JsonSchema::parse(r#"{"pattern":"^\\w+\\b$"}"#, &[]).unwrap();
+        assert_eq!(cheap.read(b"\"a_1\"", &mut steps()).err(), None);
+        assert!(cheap.read("\"é\"".as_bytes(), &mut steps()).is_err() && cheap.memory > 0);
+        for text in [r#"{"pattern":"a[ab]{2000}c"}"#, r#"{"patternProperties":{"(?=a)":{}}}"#] {
+            let error =
+                JsonSchema::parse(text, &[]).unwrap().read(b"{}", &mut steps()).unwrap_err();
+            assert!(error.contains("too complex"), "{error}");
+        }
+    }
+
+    #[test]
+    fn json_long_string_is_not_checked_as_regex() {
+        let schema = JsonSchema::parse(r#"{"format":"regex"}"#, &[]).unwrap();
+        let payload = format!("\"{}\"", r"\\d".repeat(100_000));
+        assert!(schema.read(payload.as_bytes(), &mut steps()).unwrap_err().contains("complex"));
+    }
+
+    fn steps() -> Steps {
+        Steps::for_payload(0)
+    }
+
+    #[test]
+    fn json_check_is_refused_if_the_library_would_take_quadratic_time() {
+        use serde_json::json;
+        let check = |schema: Value, payload: Value| {
+            let payload = payload.to_string();
+            JsonSchema::build(&schema.to_string(), &[])?
+                .read(payload.as_bytes(), &mut Steps::for_payload(payload.len()))
+        };
+        let unique = || json!({ "uniqueItems": true });
+        assert!(check(unique(), (0..9_000).collect()).is_ok());
+        assert!(
+            check(unique(), (0..9_000).chain([7]).collect()).unwrap_err().contains("not conform")
+        );
+        for pair in [[json!([]), json!([[]])], [json!(0), json!(false)]] {
+            let item = |number: usize| {
+                Value::from_iter((0..12).map(|bit| pair[(number >> bit) & 1].clone()))
+            };
+            assert!(
+                check(unique(), (0..4_096).map(item).collect()).unwrap_err().contains("complex")
+            );
+        }
+        assert!(
+            check(json!({ "format": "regex" }), r"\d".repeat(1_000).into())
+                .unwrap_err()
+                .contains("complex")
+        );
+        assert!(
+            check(json!({ "allOf": vec![true; 5_000] }), json!(1))
+                .unwrap_err()
+                .contains("subschemas")
+        );
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! format                              the formats and their limits
-//! pattern, json_value, json_format    the regular expressions, values and formats of JSON Schema
-//! json_rules, json_payload            the rules of a JSON schema, and the check of a payload
+//! pattern                             the regular expressions of JSON Schema
 //! protobuf_imports                    built-in files
 //! protobuf_types, protobuf_payload    the message types of a schema, and the check of a payload
 //! avro, protobuf, json, json_subset   parsing and compatibility
@@ -21,11 +20,7 @@ mod avro;
 mod format;
 mod job;
 mod json;
-mod json_format;
-mod json_payload;
-mod json_rules;
 mod json_subset;
-mod json_value;
 mod pattern;
 mod protobuf;
 mod protobuf_imports;

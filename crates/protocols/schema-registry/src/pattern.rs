@@ -1,19 +1,22 @@
-//! The regular expressions of a JSON schema.
+//! Measures the regular expressions of a JSON schema.
 //!
-//! The library's matchers cannot be interrupted, and a short pattern can take seconds for one
-//! string. This module therefore simulates the library's NFA itself (Thompson's algorithm).
+//! The matcher builds a DFA while it runs. If the complete DFA fits into its cache, a match takes
+//! constant time per byte and known memory. Otherwise a short pattern can take seconds for one string.
 
-use regex_automata::nfa::thompson::{Compiler, Config, NFA, State, WhichCaptures};
+use std::collections::BTreeSet;
 
-use crate::format::Steps;
+use regex_automata::hybrid::dfa::DFA;
+use regex_automata::nfa::thompson::{Compiler, Config, NFA, WhichCaptures};
+use regex_automata::util::start;
+use regex_automata::{Anchored, MatchKind};
 
-/// Maximum size of the automata of a schema in bytes.
-const AUTOMATA_BYTES_MAX: usize = 2_000_000;
+/// Maximum size of the automata of a schema in bytes. It is below the cache size of the matcher.
+pub(crate) const AUTOMATA_BYTES_MAX: usize = 2_000_000;
 /// Maximum length of a pattern in bytes.
 const PATTERN_BYTES_MAX: usize = 1_024;
 /// The work of parsing can leave no trace in an automaton, as in `\pL{0}`. It counts as this many
 /// bytes: for a pattern, for a Unicode class, and for the case folding of a large class.
-const PATTERN_COST: usize = 2_048;
+const PATTERN_COST: usize = 4_096;
 const UNICODE_CLASS_COST: usize = 8_192;
 const CASE_FOLDING_COST: usize = 200_000;
 
@@ -56,93 +59,52 @@ fn parsing_cost(pattern: &str) -> usize {
         + folded * CASE_FOLDING_COST
 }
 
-/// Compiles the patterns of one schema, within a limit for all of them.
-#[derive(Debug)]
-pub(crate) struct PatternCompiler {
-    compiler: Compiler,
-    used_bytes: usize,
+/// Returns the bytes that matching can need, or `None` if the pattern needs more than `limit` or
+/// has no DFA, as with lookahead and backreferences.
+pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return None;
+    }
+    let pattern = with_ascii_escapes(pattern);
+    let parsing = parsing_cost(&pattern);
+    let limit = limit.checked_sub(parsing)?;
+    let compile = |is_reverse| {
+        let config = Config::new().which_captures(WhichCaptures::None).reverse(is_reverse);
+        Compiler::new().configure(config.nfa_size_limit(Some(limit))).build(&pattern).ok()
+    };
+    let forward = compile(false)?;
+    let is_anchored = forward.is_always_start_anchored();
+    let mut bytes = dfa_bytes(forward, limit)?;
+    if !is_anchored {
+        // The matcher can also search backward, from the end or from a literal.
+        bytes += dfa_bytes(compile(true)?, limit.checked_sub(bytes)?)?;
+    }
+    (bytes <= limit).then_some(bytes + parsing)
 }
 
-impl PatternCompiler {
-    pub(crate) fn new() -> Self {
-        Self { compiler: Compiler::new(), used_bytes: 0 }
-    }
-
-    pub(crate) fn used_bytes(&self) -> usize {
-        self.used_bytes
-    }
-
-    /// Compiles a pattern. Lookaround and backreferences are not supported.
-    pub(crate) fn compile(&mut self, text: &str) -> Result<Pattern, String> {
-        let nfa = (text.len() <= PATTERN_BYTES_MAX).then(|| self.build(&with_ascii_escapes(text)));
-        nfa.flatten()
-            .map(Pattern)
-            .ok_or_else(|| format!("the pattern `{text:.80}` is invalid or too complex"))
-    }
-
-    fn build(&mut self, pattern: &str) -> Option<NFA> {
-        self.used_bytes += parsing_cost(pattern);
-        let limit = AUTOMATA_BYTES_MAX.checked_sub(self.used_bytes)?;
-        let config = Config::new().which_captures(WhichCaptures::None).nfa_size_limit(Some(limit));
-        let nfa = self.compiler.configure(config).build(pattern).ok()?;
-        self.used_bytes += nfa.memory_usage();
-        Some(nfa)
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct Pattern(NFA);
-
-impl Pattern {
-    /// Returns whether the pattern matches anywhere in a text. It fails if the steps run out.
-    pub(crate) fn is_match(&self, text: &str, steps: &mut Steps) -> Result<bool, String> {
-        let (nfa, bytes) = (&self.0, text.as_bytes());
-        steps.take(4 + nfa.states().len() / 128, 0)?;
-        // Each state has the last position at which it was reached, plus one.
-        let mut reached = vec![0_u32; nfa.states().len()];
-        let (mut current, mut next) = (vec![nfa.start_unanchored()], Vec::new());
-        for (at, stamp) in (0..=bytes.len()).zip(1..) {
-            let (byte, mut visits) = (bytes.get(at).copied(), 1);
-            while let Some(id) = current.pop() {
-                visits += 1;
-                if std::mem::replace(&mut reached[id.as_usize()], stamp) == stamp {
-                    continue;
-                }
-                let target = match nfa.state(id) {
-                    State::Match { .. } => return steps.take(visits / 2, 0).map(|()| true),
-                    State::ByteRange { trans } => trans.matches(bytes, at).then_some(trans.next),
-                    State::Sparse(ranges) => {
-                        visits += ranges.transitions.len() / 8;
-                        byte.and_then(|byte| ranges.matches_byte(byte))
-                    }
-                    State::Dense(table) => byte.and_then(|byte| table.matches_byte(byte)),
-                    State::Fail => None,
-                    State::Look { look, .. } if !nfa.look_matcher().matches(*look, bytes, at) => {
-                        None
-                    }
-                    State::Look { next, .. } | State::Capture { next, .. } => {
-                        current.push(*next);
-                        None
-                    }
-                    State::BinaryUnion { alt1, alt2 } => {
-                        current.extend_from_slice(&[*alt1, *alt2]);
-                        None
-                    }
-                    State::Union { alternates } => {
-                        current.extend_from_slice(alternates);
-                        None
-                    }
-                };
-                next.extend(target);
+/// Builds every state that a search can reach before its first match.
+fn dfa_bytes(nfa: NFA, limit: usize) -> Option<usize> {
+    // Building a state takes time for each class of bytes, so many classes count more.
+    let weight = nfa.byte_classes().alphabet_len().div_ceil(64);
+    let (nfa_bytes, is_reverse) = (nfa.memory_usage(), nfa.is_reverse());
+    let config = DFA::config()
+        .match_kind(if is_reverse { MatchKind::All } else { MatchKind::LeftmostFirst })
+        .cache_capacity(limit.checked_sub(nfa_bytes)? / weight)
+        .minimum_cache_clear_count(Some(0));
+    let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok()?;
+    let mut cache = dfa.create_cache();
+    let anchored = if is_reverse { Anchored::Yes } else { Anchored::No };
+    let first = dfa.start_state(&mut cache, &start::Config::new().anchored(anchored)).ok()?;
+    let (mut seen, mut open) = (BTreeSet::from([first]), vec![first]);
+    while let Some(state) = open.pop() {
+        for byte in dfa.byte_classes().representatives(..).filter_map(|unit| unit.as_u8()) {
+            let next = dfa.next_state(&mut cache, state, byte).ok()?;
+            if !next.is_dead() && (is_reverse || !next.is_match()) && seen.insert(next) {
+                open.push(next);
             }
-            steps.take(visits / 2, 0)?;
-            if next.is_empty() {
-                break;
-            }
-            std::mem::swap(&mut current, &mut next);
         }
-        Ok(false)
     }
+    Some(nfa_bytes + cache.memory_usage() * weight)
 }
 
 #[cfg(test)]
@@ -150,26 +112,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn common_patterns_match_within_the_allowance() {
-        let cases = [
-            (r"^[\w.%+-]+@[\w.-]+\.[A-Za-z]{2,63}$", "a.b@example.com", "é@example.com"),
-            (r"^.{1,255}$", "é", ""),
-            (r"^\p{L}+$", "éa", "a1"),
-            (r"\bfoo\b", "éfoo.", "afoo"),
-            (r"\d{4}-\d{2}", "in 2026-12", "2026-1"),
-            (r"(?i)^[^a]b$", "xB", "Ab"),
-        ];
-        for (text, good, bad) in cases {
-            let pattern = PatternCompiler::new().compile(text).unwrap();
-            let found = [good, bad].map(|text| pattern.is_match(text, &mut Steps::for_payload(0)));
-            assert_eq!(found, [Ok(true), Ok(false)], "{text}");
+    fn common_patterns_fit() {
+        let email = r"^[\w.%+-]+@[\w.-]+\.[A-Za-z]{2,63}$";
+        for pattern in [email, r"^.{1,255}$", r"^\p{L}+$", r"\bfoo\b", r"\d{4}-\d{2}", ""] {
+            assert!(automata_bytes(pattern, AUTOMATA_BYTES_MAX).is_some(), "{pattern}");
         }
     }
 
     #[test]
-    fn pattern_that_is_costly_to_compile_is_refused() {
-        for text in ["(a{1000}){1000}", &r"(?i)\p{Any}{0}".repeat(20), "(?=a)b"] {
-            assert!(PatternCompiler::new().compile(text).is_err(), "{text}");
+    fn pattern_with_large_or_no_automaton_is_refused() {
+        for pattern in ["a[ab]{2000}c", "[ab]{20}a[ab]*$", r"\p{L}{190}", "(?=a)b"] {
+            assert_eq!(automata_bytes(pattern, 200_000), None, "{pattern}");
         }
     }
 }

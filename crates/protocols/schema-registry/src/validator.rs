@@ -1,10 +1,9 @@
-//! Checks the payloads of a stream. This runs on workers, so it uses none of the schema libraries'
-//! parsers or validators: building takes linear time, and checking counts its steps (ADR 106).
+//! Checks the payloads of a stream. This runs on workers, so the work of building a validator has
+//! a limit, and a check counts its steps (ADR 106).
 
 use crate::avro::AvroSchema;
 use crate::format::{Format, Steps, shorten};
-use crate::json_payload;
-use crate::json_rules::JsonRules;
+use crate::json::JsonSchema;
 use crate::protobuf_payload;
 use crate::protobuf_types::MessageTypes;
 
@@ -15,7 +14,7 @@ const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 #[derive(Debug)]
 pub(crate) enum Validator {
     Avro(AvroSchema),
-    Json(JsonRules),
+    Json(JsonSchema),
     Protobuf(MessageTypes),
 }
 
@@ -28,7 +27,7 @@ impl Validator {
     ) -> Result<Self, String> {
         let built = match format {
             Format::Avro => AvroSchema::build(canonical, imports).map(Self::Avro),
-            Format::Json => JsonRules::new(canonical, imports).map(Self::Json),
+            Format::Json => JsonSchema::build(canonical, imports).map(Self::Json),
             Format::Protobuf => MessageTypes::decode(canonical, imports).map(Self::Protobuf),
         };
         built.map_err(|reason| format!("the schema cannot check payloads: {}", shorten(reason)))
@@ -38,7 +37,7 @@ impl Validator {
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Avro(schema) => schema.memory,
-            Self::Json(rules) => rules.memory,
+            Self::Json(schema) => schema.memory,
             Self::Protobuf(types) => types.memory,
         }
     }
@@ -52,7 +51,7 @@ impl Validator {
         let mut steps = Steps::for_payload(payload.len());
         let checked = match self {
             Self::Avro(schema) => schema.read(payload, &mut steps, None),
-            Self::Json(rules) => json_payload::check(rules, payload, &mut steps),
+            Self::Json(schema) => schema.read(payload, &mut steps).map(drop),
             Self::Protobuf(types) => protobuf_payload::check(types, payload, is_framed, &mut steps),
         };
         checked.map(|()| steps.taken()).map_err(shorten)
