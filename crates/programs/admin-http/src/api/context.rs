@@ -363,10 +363,13 @@ impl ApiContext {
         self.has_token
     }
 
-    /// Returns `true` if an external backend has given the caller grants for this login. A local
-    /// credential would not have them, so it could escape a deny.
+    /// Returns `true` if an external backend has given the caller grants, or a role with a deny. A
+    /// local credential would not have them, so it could escape a deny.
     pub(super) fn has_external_grants(&self) -> bool {
+        let policy = self.broker().policy();
+        let mut roles = self.identity.roles.iter().filter_map(|name| policy.role(name));
         !self.identity.grants.is_empty()
+            || roles.any(|role| role.grants.iter().any(|it| it.effect == security::Effect::Deny))
     }
 
     /// Returns `true` if the caller can read this admin area. A denial is not audited.
