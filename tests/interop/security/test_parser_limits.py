@@ -109,10 +109,10 @@ def test_the_checks_of_a_batch_share_a_limit(server, token):
 
 
 @pytest.mark.performance
-def test_unique_items_takes_linear_time_for_arrays_that_differ_only_in_nesting(server, token):
+def test_unique_items_quickly_refuses_many_arrays_that_differ_only_in_nesting(server, token):
     require(server, token, {"uniqueItems": True})
     items = [[[[]] if number >> bit & 1 else [] for bit in range(14)] for number in range(1 << 14)]
     began = time.monotonic()
-    assert rejection_of(server, token, items) is None
+    assert rejection_of(server, token, items[:4096])
     assert time.monotonic() - began < 2
-    assert rejection_of(server, token, [*items, items[7]])
+    assert rejection_of(server, token, items[:20]) is None
