@@ -15,6 +15,8 @@ const TEXT_MAX: usize = 4096;
 const COMPILED_MAX: usize = 256 << 10;
 /// Like [`COMPILED_MAX`], for an expression that is matched against many names at once.
 const SMALL_COMPILED_MAX: usize = 32 << 10;
+/// Maximum number of groups that remain capturing. A match needs memory for each in every state.
+const CAPTURES_MAX: usize = 4;
 
 /// A regular expression that matches anywhere in a name, unless it is anchored. The empty expression
 /// matches nothing. The only supported lookaround is a leading `^(?!...)`.
@@ -115,10 +117,7 @@ impl NameRegex {
         if text.len() > TEXT_MAX {
             return Err(RegexError(format!("it is longer than {TEXT_MAX} bytes")));
         }
-        let compile = |text: &str| {
-            let built = RegexBuilder::new(text).size_limit(size_limit).build();
-            built.map(Some).map_err(|error| RegexError(error.to_string()))
-        };
+        let compile = |text: &str| build(text, size_limit).map(Some);
         let (excluded, included) = match split_lookahead(text) {
             Some((excluded, rest)) => {
                 (compile(&format!("^(?:{excluded})"))?, compile(&format!("^{rest}"))?)
@@ -128,6 +127,44 @@ impl NameRegex {
         };
         Ok(Self(Arc::new(Compiled { text: text.to_owned(), excluded, included })))
     }
+}
+
+fn build(text: &str, size_limit: usize) -> Result<Regex, RegexError> {
+    let build = |text: &str| RegexBuilder::new(text).size_limit(size_limit).build();
+    let regex = build(text).map_err(|error| RegexError(error.to_string()))?;
+    let captures = regex.captures_len() - 1;
+    if captures <= CAPTURES_MAX {
+        return Ok(regex);
+    }
+    // The library's counts prove that every group was changed, and nothing else.
+    let (plain, changed) = without_captures(text);
+    let plain = build(&plain).ok().filter(|plain| changed == captures && plain.captures_len() == 1);
+    plain.ok_or_else(|| {
+        RegexError(format!("it has more than {CAPTURES_MAX} groups; write them as (?:...)"))
+    })
+}
+
+/// Replaces the start of each capturing group with `(?:`, and returns the number of replacements.
+fn without_captures(mut rest: &str) -> (String, usize) {
+    let (mut plain, mut changed, mut classes) = (String::new(), 0, 0_usize);
+    while let Some(letter) = rest.chars().next() {
+        let mut after = rest[letter.len_utf8()..].chars();
+        plain.push(letter);
+        let is_named = rest.starts_with("(?<") || rest.starts_with("(?P<");
+        match letter {
+            '\\' => plain.extend(after.next()),
+            '[' => classes += 1,
+            ']' => classes = classes.saturating_sub(1),
+            '(' if classes == 0 && (is_named || !rest.starts_with("(?")) => {
+                while is_named && after.next().is_some_and(|letter| letter != '>') {}
+                plain.push_str("?:");
+                changed += 1;
+            }
+            _ => {}
+        }
+        rest = after.as_str();
+    }
+    (plain, changed)
 }
 
 /// Splits `^(?!A)B` into `A` and `B`, unless `B` has alternatives that the lookahead does not cover.
@@ -186,6 +223,14 @@ mod tests {
 
     fn matches(regex: &str, name: &str) -> bool {
         regex.parse::<NameRegex>().expect(regex).is_match(name.as_bytes())
+    }
+
+    #[test]
+    fn many_groups_do_not_capture() {
+        let text = r"^(a)(?<n>b)(?:c)\([[:digit:](](é|e)".to_owned() + &"()".repeat(1_000);
+        assert_eq!(build(&text, COMPILED_MAX).unwrap().captures_len(), 1);
+        assert!(matches(&text, "abc((é") && !matches(&text, "abc(?é"));
+        assert!(build("()()()()()[](]", COMPILED_MAX).is_err());
     }
 
     #[test]
