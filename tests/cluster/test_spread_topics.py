@@ -156,3 +156,19 @@ def test_relay_keeps_an_amqp_transaction_and_raises_an_alarm_while_the_shard_is_
         cluster.settle()
         wait_until(lambda: read_all(cluster, "orders", 1) == [values], "the partition has the records", SETTLE_TIMEOUT)
         wait_until(lambda: is_reported(0, 0), "the backlog is gone", SETTLE_TIMEOUT, interval=0.2)
+
+
+def test_new_limit_per_subject_applies_on_a_data_shard(sharded):
+    node, config = sharded.nodes[0], {"name": "history", "subjects": ["history.>"], "max_msgs": 6}
+    operations.nats_request(node, "$JS.API.STREAM.CREATE.history", json.dumps(config))
+    assert shards_of(node, "history") != [0]
+    for subject in ["history.quiet"] + ["history.busy"] * 5:
+        operations.nats_request(node, subject, "x")
+    operations.nats_request(node, "$JS.API.STREAM.UPDATE.history", json.dumps(config | {"max_msgs_per_subject": 2}))
+    operations.nats_request(node, "history.busy", "x")
+
+    def first_and_count():
+        state = operations.nats_request(node, "$JS.API.STREAM.INFO.history", "")["state"]
+        return state["first_seq"], state["messages"]
+
+    wait_until(lambda: first_and_count() == (1, 3), "only the busy subject has lost messages", TIMEOUT)
