@@ -106,3 +106,19 @@ def test_subject_at_high_limit_does_not_displace_other_subjects(server, token, i
         assert await first_and_count(js, token) == (1, 1_031)
 
     with_nats(server.address("nats"), scenario)
+
+
+def test_long_history_needs_memory_for_subjects(configured):
+    async def scenario(client):
+        js = client.jetstream(timeout=10)
+        for name, limit in ("short", 64), ("long", 65):
+            await js.add_stream(name=name, subjects=[f"{name}.*"], max_msgs_per_subject=limit)
+            await js.publish(f"{name}.a", b"")
+        with pytest.raises(APIError, match="memory for the subjects"):
+            for number in range(10_000):
+                await js.publish(f"short.{number:03000}", b"")
+        await js.publish("short.a", b"")
+        with pytest.raises(APIError, match="memory for the subjects"):
+            await js.publish("long.a", b"")
+
+    with_nats(configured('[memory]\nbudget = "32MiB"\n').address("nats"), scenario)

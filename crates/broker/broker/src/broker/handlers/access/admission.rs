@@ -35,6 +35,9 @@ const MATCH_STEPS_MAX: u64 = 1_600_000;
 const BULK_MATCH_STEPS_MAX: u64 = 400_000;
 /// Maximum number of a connection's subscriptions that can match one subject.
 const OVERLAP_MAX: usize = 4_096;
+/// The highest limit per subject under which existing subjects accept records while the memory for
+/// subjects is full. It is the longest history of a bucket.
+const SHORT_HISTORY_MAX: u32 = 64;
 /// The growth of the engine's index after which a worker measures it.
 const UNMEASURED_BYTES_MAX: usize = 256 * 1024;
 
@@ -228,7 +231,8 @@ impl SessionHandler<'_> {
 
 impl BrokerHandle {
     /// Checks that the engine's index has memory for the entries of a publish: a subject that is
-    /// new in `log`, and a row of session state. It takes no lock unless memory is short.
+    /// new in `log` or has a long history, and a row of session state. It takes no lock unless
+    /// memory is short.
     pub(crate) fn admit_stored(
         &mut self,
         cx: &RequestContext<'_>,
@@ -245,15 +249,19 @@ impl BrokerHandle {
             self.unmeasured_bytes = 0;
             resources.measure_index(cx.engine());
         }
-        let is_new = |(log, subject)| !views::has_subject(cx.engine(), log, subject);
-        let limit =
-            if resources.are_subjects_full() && log.zip(message.subject()).is_some_and(is_new) {
-                "memory for the subjects of stored messages"
-            } else if has_session_state && resources.is_session_state_full() {
-                "memory for session state"
-            } else {
-                return Ok(());
-            };
+        let needs_memory = |(log, subject)| {
+            let limit = cx.engine().retention(log).and_then(|policy| policy.max_per_subject);
+            limit > Some(SHORT_HISTORY_MAX) || !views::has_subject(cx.engine(), log, subject)
+        };
+        let limit = if resources.are_subjects_full()
+            && log.zip(message.subject()).is_some_and(needs_memory)
+        {
+            "memory for the subjects of stored messages"
+        } else if has_session_state && resources.is_session_state_full() {
+            "memory for session state"
+        } else {
+            return Ok(());
+        };
         add(&cx.shared.counters.state_requests_rejected, 1);
         Err(RequestError::Limit(limit))
     }
