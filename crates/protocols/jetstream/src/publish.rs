@@ -193,7 +193,8 @@ pub(crate) fn store_error(error: &RequestError, invalid: Option<&ErrorCode>) -> 
     } else if *error == RequestError::Limit("bytes per write") {
         Some(failed.with("the message is too large, or its condition matches over 4,096 subjects"))
     } else {
-        (*error == RequestError::OverQuota).then(|| failed.with(error))
+        let is_full = *error == RequestError::Limit("memory for the subjects of stored messages");
+        (is_full || *error == RequestError::OverQuota).then(|| failed.with(error))
     }
 }
 
