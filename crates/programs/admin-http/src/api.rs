@@ -96,6 +96,7 @@ pub use sandbox::serve_sandbox_job;
 
 /// The prefix of all paths.
 const ROOT: &str = "/api/v1";
+const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 
 /// Returns the router of the admin API.
 #[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "only a cluster needs it"))]

@@ -13,7 +13,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 pub(super) use utoipa_axum::routes;
 
-use super::{ROOT, ServerStatus, resources};
+use super::{OPENAPI_PATH, ROOT, ServerStatus, resources};
 
 /// Routes and their part of the document.
 pub(super) type Routes = OpenApiRouter<Arc<ServerStatus>>;
@@ -26,7 +26,7 @@ fn parts(resources: Routes) -> (Router<Arc<ServerStatus>>, OpenApi) {
 
 /// Returns a router for the resources and for the document.
 pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
-    parts(resources).0.route("/api/v1/openapi.json", get(document))
+    parts(resources).0.route(OPENAPI_PATH, get(document))
 }
 
 /// Returns the OpenAPI document, which is also stored in `docs/reference/openapi.json`.

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::fair_pool::{FairPool, UserCharge};
-use super::{ApiResult, HttpError, RequestLimits};
+use super::{ApiResult, HttpError, OPENAPI_PATH, RequestLimits};
 
 /// The limit for unsent responses, relative to the memory budget. A single one can exceed it.
 const UNSENT_PERCENT: u64 = 12;
@@ -91,6 +91,8 @@ pub(crate) async fn charge_response(
     next: Next,
 ) -> Result<Response, HttpError> {
     let limits = request.extensions().get::<RequestLimits>().cloned();
+    // The document is static and needs no login, so it must not take the memory of other responses.
+    let limits = limits.filter(|_| request.uri().path() != OPENAPI_PATH);
     let is_get = request.method() == Method::GET;
     let response = next.run(request).await;
     // A forwarded response is charged where it is built.
