@@ -12,7 +12,8 @@ from harness import mqtt
 from harness.api import Api
 from harness.ctl import Ctl
 from harness.kafka import kcat
-from harness.server import run_cli
+from harness.server import run_cli, shifted_clock
+from harness.sync import Network
 from harness.tasks import headers, payloads, records, send, stream, table, wait_for_status
 from harness.waiting import wait_until
 
@@ -222,3 +223,37 @@ def test_factory_load_within_the_edge_budget(configured):
     rss = server.rss_bytes(peak=True) >> 20
     print(f"{50_000 / seconds:.0f} messages/s, alert p50 {median:.1f} ms, p99 {p99:.1f} ms, peak RSS {rss} MiB")
     assert seconds < 5.5 and median < 5 and rss < 64
+
+
+def test_readings_are_aggregated_after_the_clock_of_a_site_steps_back(tmp_path):
+    def counts(name, source, **keys):
+        keys |= {"window": "100ms", "idle_timeout": "100ms", "aggregate": {"n": "count()"}}
+        return stream(name) + table("pipeline", name=name, from_=source, to=f"{name}/n", **keys)
+
+    def await_total(server, name, total):
+        wait_until(
+            lambda: sum(json.loads(text)["n"] for text in payloads(server, name)) == total,
+            f"{name} has {total} readings",
+        )
+
+    def set_clock(offset):
+        (tmp_path / "next").write_text(offset)
+        (tmp_path / "next").replace(tmp_path / "clock")
+
+    environment = shifted_clock("") | {"FAKETIME_TIMESTAMP_FILE": str(tmp_path / "clock"), "FAKETIME_NO_CACHE": "1"}
+    del environment["FAKETIME"]
+    with Network(tmp_path) as network:
+        hub = network.hub(stream("sites") + counts("central", "sites/#"))
+        site = network.site(more=counts("stamped", "store/#") + counts("measured", "store/#", time="value.t"))
+        for total, (offset, restarts) in enumerate([("+0", True), ("-120", False), ("-240", True)], 1):
+            if restarts:
+                site.stop()
+            set_clock(offset)
+            if restarts:
+                site.start(environment)
+            # The device's clock stays right.
+            send(site, [("store/temp", {"t": time.time() * 1000})])
+            for server, name in [(site, "stamped"), (site, "measured"), (hub, "central")]:
+                await_total(server, name, total)
+        first, second, third = (json.loads(text)["start"] for text in payloads(site, "stamped"))
+        assert first > second > third

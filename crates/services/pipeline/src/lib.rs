@@ -10,6 +10,7 @@
 //! task        reads the input, and commits position, state and output together
 //! ```
 
+mod clock;
 mod definition;
 mod expression;
 mod plan;

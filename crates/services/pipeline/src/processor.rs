@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use service::task::{InputRecord, Rejected};
 
+use crate::clock::{ClockSteps, GroupClock};
 use crate::expression::{Scope, parse_payload};
 use crate::plan::{Plan, WINDOW_FIELDS, WindowPlan};
 use crate::window::{Accumulator, ClosedWindow, Function, Windows};
@@ -26,10 +27,7 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const GROUP_BYTES_MAX: usize = 1 << 10;
 const STORED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The estimated memory of a group or batch without its texts, including its timer.
-const ENTRY_BYTES: usize = 224;
-/// Maximum time by which an event time can be ahead of the server's clock. One record from the far
-/// future would otherwise make all further records of its group late.
-const CLOCK_SKEW_MS_MAX: i64 = 60_000;
+const ENTRY_BYTES: usize = 272;
 
 /// The records that a processor has produced since the last commit.
 #[derive(Debug, Default)]
@@ -81,6 +79,8 @@ struct Group {
     last: Option<(String, i64)>,
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     windows: Option<Windows>,
+    #[serde(rename = "c", default, skip_serializing_if = "GroupClock::is_unused")]
+    clock: GroupClock,
     /// The time of the group's timer. It can be earlier than the group's deadline.
     #[serde(skip)]
     timer_ms: Option<i64>,
@@ -114,6 +114,8 @@ struct Batch {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct State {
     clock_ms: i64,
+    #[serde(default)]
+    steps: ClockSteps,
     groups: BTreeMap<String, Group>,
     /// The incomplete batches by output subject.
     batches: BTreeMap<String, Batch>,
@@ -168,6 +170,29 @@ impl Processor {
         self.timers.first().map(|(ms, _)| *ms)
     }
 
+    /// Registers a reading of the wall clock. `expected_ms` is the time that it would show without a
+    /// step, which is unknown for the first reading after a start.
+    pub(crate) fn observe_clock(&mut self, expected_ms: Option<i64>, now_ms: i64) {
+        let expected_ms = expected_ms.unwrap_or_else(|| self.state.clock_ms.max(now_ms));
+        self.state.steps.observe(expected_ms, now_ms);
+    }
+
+    /// Moves the input clock and all deadlines back, if the wall clock is behind the input clock.
+    /// There must be no backlog, because its timestamps would make the deadlines pass.
+    pub(crate) fn rewind(&mut self, now_ms: i64) {
+        let back_ms = self.state.clock_ms - now_ms;
+        if back_ms <= 0 {
+            return;
+        }
+        let mut state = State { clock_ms: now_ms, ..std::mem::take(&mut self.state) };
+        for group in state.groups.values_mut() {
+            (group.seen_ms, group.timer_ms, group.bytes) = (group.seen_ms - back_ms, None, 0);
+            group.last.iter_mut().for_each(|(_, passed_ms)| *passed_ms -= back_ms);
+        }
+        state.batches.values_mut().for_each(|batch| batch.due_ms -= back_ms);
+        *self = Self::new(self.plan.clone(), state);
+    }
+
     /// Moves the input clock forward, and closes the windows and batches that are due. Returns
     /// `false` if the output is full; the call must then be repeated after a commit.
     pub(crate) fn advance(&mut self, clock_ms: i64, output: &mut Output) -> bool {
@@ -195,7 +220,7 @@ impl Processor {
         })
     }
 
-    /// An error leaves the state and the output unchanged.
+    /// An error leaves the windows, the batches and the output unchanged.
     fn process(
         &mut self,
         input: &InputRecord,
@@ -213,8 +238,8 @@ impl Processor {
         let computed = plan.group_by.as_ref().map(|group_by| group_by.text(&scope)).transpose()?;
         let group = computed.as_deref().unwrap_or(&subject);
         if let Some(window) = &plan.window {
-            let time = event_time(window, &scope, input, now_ms)?;
-            return self.aggregate(window, &scope, group, time, output);
+            let time = event_time(window, &scope, input, self.state.steps.latest_event_ms(now_ms))?;
+            return self.aggregate(window, &scope, input, group, time, output);
         }
         let to = self.output_subject(&subject, group)?;
         let mut record = if plan.select.is_empty() {
@@ -300,6 +325,7 @@ impl Processor {
         &mut self,
         plan: &WindowPlan,
         scope: &Scope,
+        input: &InputRecord,
         name: &str,
         time: i64,
         output: &mut Output,
@@ -320,14 +346,19 @@ impl Processor {
         if !self.state.groups.contains_key(name) {
             self.output_subject("", name)?;
         }
-        let clock_ms = self.state.clock_ms;
+        let State { clock_ms, steps, .. } = self.state;
         let group = self.group(name)?;
         let windows = group.windows.get_or_insert_default();
-        if windows.is_late(plan.geometry, time) {
+        let (is_late, mut closed) = (windows.is_late(plan.geometry, time), Vec::new());
+        if group.clock.observe(steps, input, is_late) {
+            let mut old = std::mem::take(windows);
+            closed.extend(std::iter::from_fn(|| old.close_next(plan.geometry, &plan.functions)));
+        } else if is_late {
+            self.on_group_changed(name);
             let reason = || format!("the record is late: the window of time {time} is closed");
             return if plan.drop_late { Ok(Outcome::Dropped) } else { Err(reason()) };
         }
-        let closed = windows.add(plan.geometry, &plan.functions, time, values);
+        closed.extend(windows.add(plan.geometry, &plan.functions, time, values));
         group.seen_ms = clock_ms;
         self.on_group_changed(name);
         for window in closed {
@@ -342,7 +373,8 @@ impl Processor {
         let Some(group) = self.state.groups.get_mut(name) else { return };
         let bytes = entry_bytes(name)
             + group.last.as_ref().map_or(0, |(value, _)| value.len())
-            + group.windows.as_ref().map_or(0, Windows::memory);
+            + group.windows.as_ref().map_or(0, Windows::memory)
+            + group.clock.memory();
         self.state_bytes = self.state_bytes + bytes - std::mem::replace(&mut group.bytes, bytes);
         let deadline_ms = group.deadline_ms(&self.plan);
         if group.timer_ms.is_none_or(|timer_ms| deadline_ms < timer_ms) {
@@ -446,13 +478,13 @@ fn event_time(
     plan: &WindowPlan,
     scope: &Scope,
     input: &InputRecord,
-    now_ms: i64,
+    latest_ms: i64,
 ) -> Result<i64, String> {
     let time = match &plan.time {
         Some(time) => time.number(scope)? as i64,
         None => input.record.timestamp_ms,
     };
-    if !(0..=now_ms.saturating_add(CLOCK_SKEW_MS_MAX)).contains(&time) {
+    if !(0..=latest_ms).contains(&time) {
         return Err(format!(
             "the event time {time} is negative or more than a minute ahead of the server's clock; \
              expected milliseconds since the Unix epoch"

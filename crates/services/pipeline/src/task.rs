@@ -93,6 +93,8 @@ struct Attempt {
     committed_at: Instant,
     /// The time after `committed_at` for which results wait.
     pause: Duration,
+    /// The last reading of the wall clock, and its monotonic time.
+    clock: Option<(i64, Instant)>,
 }
 
 impl Attempt {
@@ -141,6 +143,7 @@ impl Attempt {
             committed: None,
             committed_at: Instant::now(),
             pause: Duration::ZERO,
+            clock: None,
             plan,
             monitor,
             client,
@@ -165,9 +168,10 @@ impl Attempt {
         self.commit().await?;
         self.monitor.set_state(StreamTaskState::Running);
         loop {
-            let checked_ms = now_ms();
+            let checked_ms = self.read_clock();
             let is_caught_up = self.plan.has_state() && self.reader.is_caught_up().await?;
             if is_caught_up {
+                self.processor.rewind(checked_ms);
                 self.advance(checked_ms).await?;
             }
             if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
@@ -188,6 +192,15 @@ impl Attempt {
         }
     }
 
+    /// Returns the wall clock, and tells the processor about its steps.
+    fn read_clock(&mut self) -> i64 {
+        let (now_ms, now) = (now_ms(), Instant::now());
+        let previous = self.clock.replace((now_ms, now));
+        let expected_ms = previous.map(|(ms, at)| ms + (now - at).as_millis() as i64);
+        self.processor.observe_clock(expected_ms, now_ms);
+        now_ms
+    }
+
     async fn advance(&mut self, clock_ms: i64) -> Result<(), TaskError> {
         while !self.processor.advance(clock_ms, &mut self.output) {
             self.commit().await?;
@@ -196,7 +209,7 @@ impl Attempt {
     }
 
     async fn process_buffered(&mut self) -> Result<(), TaskError> {
-        let (now_ms, mut began) = (now_ms(), Instant::now());
+        let (now_ms, mut began) = (self.read_clock(), Instant::now());
         let (mut received, mut filtered, mut late) = (0, 0, 0);
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
             // A commit in here must not include the next record in its position.
