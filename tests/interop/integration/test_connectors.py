@@ -226,6 +226,34 @@ def test_webhook_retries_failures_and_dead_letters_rejected_records(configured):
     assert letter["value"]["text"] == "poison" and "422" in headers(letter)["Robust-Error"]
 
 
+@pytest.mark.parametrize(("status", "keys"), [(500, {}), (404, {"format": "raw", "batch_size": 1})])
+def test_webhook_passes_failing_records_once_a_later_one_is_accepted(configured, status, keys):
+    accepted = []
+    with Receiver() as receiver:
+        receiver.answer = lambda body: status if b"poison" in body else accepted.append(body) or 204
+        server = configured(
+            stream("out") + stream("dead") + sink(url("http", receiver.server_address), dead_letter="dead/a", **keys)
+        )
+        send(server, [("out/a", "good"), ("out/a", "poison 1"), ("out/a", "poison 2")])
+        wait_for_status(server, "connectors/sink", state="retrying", sent=1, dead_lettered=0)
+        send(server, [("out/a", "fine")])
+        wait_for_status(server, "connectors/sink", state="running", received=4, sent=2, dead_lettered=2, backlog=0)
+    assert len(accepted) == 2 and b"good" in accepted[0] and b"fine" in accepted[1]
+    assert payloads(server, "dead") == ["poison 1", "poison 2"]
+
+
+def test_webhook_that_fails_for_all_records_loses_none(configured):
+    with Receiver() as receiver:
+        receiver.answer = lambda _: 500
+        server = configured(stream("out") + sink(url("http", receiver.server_address)))
+        send(server, numbers(0, 3))
+        wait_until(lambda: wait_for_status(server, "connectors/sink")["failures"] > 3, "all records have failed")
+        server.kill()
+        receiver.answer = lambda _: 204
+        server.start()
+        wait_for_status(server, "connectors/sink", sent=3, backlog=0)
+
+
 def test_webhook_sends_raw_payloads_with_a_client_certificate(configured, authority):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(*authority.sign("server", "localhost", "IP:127.0.0.1"))

@@ -6,16 +6,30 @@ use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};
 use service::task::{InputRecord, TaskError};
 use ureq::Agent;
-use ureq::http::HeaderValue;
+use ureq::http::{HeaderValue, StatusCode};
 
-use crate::sink::{Outgoing, Rejections, Sink};
+use crate::sink::{Outgoing, Rejections, Sink, UNDECIDED_RECORDS_MAX, Undecided};
 use crate::{Remote, WebhookFormat};
 
-/// The statuses that blame the content of a request. Every other failure is retried, because it can
-/// be fixed at the receiver or in the configuration.
+/// The statuses that blame the content of a request.
 const REJECTING_STATUSES: [u16; 4] = [400, 413, 415, 422];
+/// The statuses that never depend on the content, so that the request is retried without a limit.
+const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 425, 429, 502, 503, 504];
+/// The number of times that a record fails before the records after it are tried.
+const ORDERED_ATTEMPTS: u32 = 3;
+/// The number of times that a record must fail after a later one was accepted, to count as rejected.
+const CONFIRMING_ATTEMPTS: u32 = 8;
 /// The part of a response body that is read, so that the connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+/// The answer of an available receiver.
+enum Answer {
+    Accepted,
+    /// The receiver will never accept the content.
+    Rejected(StatusCode),
+    /// The cause can be the content or the receiver. Only other records can show which (ADR 112).
+    Failed(StatusCode),
+}
 
 /// Posts records to a URL.
 #[derive(Debug)]
@@ -23,6 +37,9 @@ pub(crate) struct WebhookSink<'a> {
     remote: &'a Remote,
     format: WebhookFormat,
     agent: Agent,
+    /// The number of consecutive attempts that have left records undecided.
+    failures: u32,
+    undecided: Option<Undecided>,
 }
 
 impl<'a> WebhookSink<'a> {
@@ -36,11 +53,11 @@ impl<'a> WebhookSink<'a> {
         if let Some(tls) = &remote.tls {
             config = config.tls_config(tls.http.clone());
         }
-        Self { remote, format, agent: config.build().new_agent() }
+        Self { remote, format, agent: config.build().new_agent(), failures: 0, undecided: None }
     }
 
-    /// Sends one request. Returns the reason if the receiver rejects its content.
-    async fn post(&self, batch: &[Outgoing]) -> Result<Option<String>, TaskError> {
+    /// Sends one request. Fails if the receiver is not available.
+    async fn post(&self, batch: &[Outgoing]) -> Result<Answer, TaskError> {
         let remote = self.remote;
         let mut request = self.agent.post(format!("{remote}{}", remote.path));
         let basic = remote.login.as_ref().map(|login| {
@@ -71,16 +88,40 @@ impl<'a> WebhookSink<'a> {
             let _ = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
             Ok::<_, ureq::Error>(response.status())
         });
-        let operation = format!("post to {remote}");
-        let status = exchange.await.map_err(|error| TaskError::failed(&operation, error))?;
-        let status = status.map_err(|error| TaskError::failed(&operation, error))?;
+        let status = exchange.await.map_err(|error| self.error(error))?;
+        let status = status.map_err(|error| self.error(error))?;
         if status.is_success() {
-            Ok(None)
+            Ok(Answer::Accepted)
         } else if REJECTING_STATUSES.contains(&status.as_u16()) {
-            Ok(Some(format!("{remote} rejected the record with HTTP status {status}")))
+            Ok(Answer::Rejected(status))
+        } else if status.is_redirection() || UNAVAILABLE_STATUSES.contains(&status.as_u16()) {
+            Err(self.error(format!("HTTP status {status}")))
         } else {
-            Err(TaskError::failed(operation, format!("HTTP status {status}")))
+            Ok(Answer::Failed(status))
         }
+    }
+
+    /// Repeats a failed record after the receiver has accepted a later one. Returns the reason if it
+    /// still fails.
+    async fn confirm(&self, record: &Outgoing) -> Result<Option<String>, TaskError> {
+        let mut attempts = 1;
+        loop {
+            match self.post(std::slice::from_ref(record)).await? {
+                Answer::Accepted => return Ok(None),
+                Answer::Failed(_) if attempts < CONFIRMING_ATTEMPTS => attempts += 1,
+                Answer::Failed(status) | Answer::Rejected(status) => {
+                    return Ok(Some(self.rejection(status)));
+                }
+            }
+        }
+    }
+
+    fn rejection(&self, status: StatusCode) -> String {
+        format!("{} rejected the record with HTTP status {status}", self.remote)
+    }
+
+    fn error(&self, cause: impl std::fmt::Display) -> TaskError {
+        TaskError::failed(format!("post to {}", self.remote), cause)
     }
 }
 
@@ -92,18 +133,44 @@ impl Sink for WebhookSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let mut rejections = Vec::new();
         if batch.len() > 1
+            && self.failures == 0
             && self.format == WebhookFormat::Json
-            && self.post(batch).await?.is_none()
+            && matches!(self.post(batch).await?, Answer::Accepted)
         {
             return Ok(rejections);
         }
-        // A rejected batch is repeated record by record, to find the cause.
+        // The batch is repeated record by record, to find the cause. The records from `first` on are
+        // neither accepted nor rejected.
+        let (mut first, mut error) = (0, None);
+        let lookahead = if self.failures < ORDERED_ATTEMPTS { 0 } else { UNDECIDED_RECORDS_MAX };
         for index in 0..batch.len() {
-            if let Some(reason) = self.post(&batch[index..=index]).await? {
-                rejections.push((index, reason));
+            if index > first + lookahead {
+                break;
+            }
+            match self.post(&batch[index..=index]).await? {
+                Answer::Accepted => {
+                    for (failed, record) in (first..).zip(&batch[first..index]) {
+                        rejections
+                            .extend(self.confirm(record).await?.map(|reason| (failed, reason)));
+                    }
+                    (first, error) = (index + 1, None);
+                }
+                Answer::Rejected(status) if index == first => {
+                    rejections.push((index, self.rejection(status)));
+                    first += 1;
+                }
+                Answer::Rejected(status) | Answer::Failed(status) => {
+                    error.get_or_insert_with(|| self.error(format!("HTTP status {status}")));
+                }
             }
         }
+        self.failures = if error.is_some() { self.failures.saturating_add(1) } else { 0 };
+        self.undecided = error.map(|error| Undecided { first, error });
         Ok(rejections)
+    }
+
+    fn take_undecided(&mut self) -> Option<Undecided> {
+        self.undecided.take()
     }
 }
 

@@ -98,6 +98,15 @@ impl TaskMonitor {
         }
     }
 
+    /// Counts, logs and shows a failure after which the task waits for `delay`.
+    pub fn report_failure(&self, error: TaskError, delay: Duration) {
+        tracing::warn!("{}: {error}; retrying in {} ms", self.label, delay.as_millis());
+        self.update(|status| {
+            (status.state, status.error) = (StreamTaskState::Retrying, Some(error.0));
+            status.failures += 1;
+        });
+    }
+
     /// Ends the delay before the next attempt, if the task is in one.
     pub fn retry_now(&self) {
         self.retry.notify_waiters();
@@ -157,11 +166,7 @@ impl TaskMonitor {
             }
             // The jitter keeps many servers from reconnecting at the same moment.
             let delay = backoff.next_delay().mul_f64(0.75 + (now_ms() % 250) as f64 / 1000.0);
-            tracing::warn!("{}: {error}; retrying in {} ms", self.label, delay.as_millis());
-            self.update(|status| {
-                (status.state, status.error) = (StreamTaskState::Retrying, Some(error.0));
-                status.failures += 1;
-            });
+            self.report_failure(error, delay);
             if tokio::time::timeout(delay, self.retry.notified()).await.is_ok() {
                 backoff.reset();
             }
