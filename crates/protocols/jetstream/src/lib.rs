@@ -10,6 +10,7 @@
 //! streams    $JS.API.STREAM
 //! messages   $JS.API.STREAM.MSG and $JS.API.DIRECT.GET
 //! publish    the headers and the acknowledgement of a published message
+//! held_acks  the acknowledgements that wait for the reply of a service
 //! ingest     atomic batches, fast batches and counters
 //! transfers  snapshots and restores
 //! archive    the format of a snapshot
@@ -35,6 +36,7 @@ mod cluster;
 mod consumers;
 mod domain;
 mod error;
+mod held_acks;
 mod ingest;
 mod json;
 mod messages;
@@ -53,6 +55,7 @@ pub use call::{Connection, Response};
 pub use consumers::output::{consumer_advisory, output_headers, output_size, write_reply_subject};
 pub use domain::{domain_alias, domain_interest};
 pub use error::{ApiError, ErrorCode};
+pub use held_acks::HeldAcks;
 pub use ingest::IncomingMessage;
 pub use json::{Timestamp, nanos_to_ms, parse_filter};
 pub use name::{StreamName, offset, sequence};

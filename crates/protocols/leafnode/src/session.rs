@@ -24,7 +24,7 @@ use broker_api::{
     Session, SessionRequest, SessionStats,
 };
 use bytes::BytesMut;
-use jetstream::JetStream;
+use jetstream::{HeldAcks, JetStream};
 use model::record::Exchange;
 use nats_codec::leaf::{LeafDecoder, LeafOp};
 use nats_codec::{Limits, encode};
@@ -125,6 +125,7 @@ pub(crate) struct LeafLinkSession {
     /// The publishes whose acknowledgement the peer waits for.
     acks: HashMap<RequestId, PendingAck>,
     ack_bytes: usize,
+    held_acks: HeldAcks,
     next_publish: u64,
     /// The number of the site's sync requests that the service has not answered.
     sync_calls: u8,
@@ -163,6 +164,7 @@ impl LeafLinkSession {
             jetstream: None,
             acks: HashMap::new(),
             ack_bytes: 0,
+            held_acks: HeldAcks::default(),
             next_publish: FIRST_PUBLISH,
             sync_calls: 0,
             early_infos: 0,
@@ -335,7 +337,7 @@ impl LeafLinkSession {
             (OPEN, reply) => self.on_opened(now, reply, out)?,
             (FLUSH, _) => self.set_up(),
             (RequestId(sync::FIRST_SYNC_CALL..), reply) => self.on_sync_reply(id, &reply),
-            (RequestId(FIRST_PUBLISH..), reply) => self.on_published(id, &reply),
+            (RequestId(FIRST_PUBLISH..), reply) => self.on_published(now, id, &reply),
             (_, Reply::Error(RequestError::Exists)) => return Err(self.on_loop()),
             (_, Reply::Error(error)) => self.reject(format_args!("a subscription: {error}")),
             (_, _) => {}
@@ -383,6 +385,9 @@ impl LeafLinkSession {
 
     fn on_timeout(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
         self.is_yielding = false;
+        while let Some(ack) = self.held_acks.take_due(now.instant) {
+            self.respond(ack);
+        }
         if now.instant < self.tick_at {
             return Ok(());
         }
@@ -487,7 +492,7 @@ impl Session for LeafLinkSession {
     fn deadline(&self) -> Option<Instant> {
         let resume = self.is_yielding.then_some(self.heard_at);
         let paced = self.sender.deadline().filter(|_| !self.announcements.has_gap());
-        [Some(self.tick_at), resume, paced].into_iter().flatten().min()
+        [Some(self.tick_at), resume, paced, self.held_acks.deadline()].into_iter().flatten().min()
     }
 
     fn on_read_delayed(&mut self, now: Now) {
@@ -502,6 +507,7 @@ impl Session for LeafLinkSession {
             + self.subscriptions.memory()
             + self.announcements.memory()
             + self.ack_bytes
+            + self.held_acks.memory()
             + self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory())
     }
 

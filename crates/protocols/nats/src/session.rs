@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "jetstream")]
-use ::jetstream::JetStream;
+use ::jetstream::{HeldAcks, JetStream};
 use broker_api::{
     AccessRequest, Authenticate, Close, Input, Notice, Now, Outbox, Peer, Publish, Reply, Request,
     RequestError, RequestId, SendRetained, Session, SessionRequest, SessionStats, Subscribe,
@@ -77,6 +77,8 @@ pub(crate) struct NatsSession {
     /// The state of the JetStream API, once the client has used it.
     #[cfg(feature = "jetstream")]
     jetstream: Option<Box<JetStream>>,
+    #[cfg(feature = "jetstream")]
+    held_acks: HeldAcks,
     /// The calls to the mq9 service, once the client has used it.
     #[cfg(feature = "mq9")]
     mq9: Option<Box<mq9::Mq9Calls>>,
@@ -161,6 +163,8 @@ impl NatsSession {
             activity: Activity::new(now),
             #[cfg(feature = "jetstream")]
             jetstream: None,
+            #[cfg(feature = "jetstream")]
+            held_acks: HeldAcks::default(),
             #[cfg(feature = "mq9")]
             mq9: None,
         }
@@ -610,6 +614,10 @@ impl NatsSession {
         if let Some(api) = &mut self.jetstream {
             api.on_timeout(now);
         }
+        #[cfg(feature = "jetstream")]
+        while let Some(ack) = self.held_acks.take_due(now.instant) {
+            self.respond(now, ack, out);
+        }
         if now.instant < self.deadline {
             return Ok(());
         }
@@ -729,6 +737,8 @@ impl Session for NatsSession {
             Input::Reply(token, reply) => self.reply(now, token, &reply, out)?,
             Input::Deliveries(deliveries) => {
                 self.activity.on_deliveries(now, deliveries.len());
+                #[cfg(feature = "jetstream")]
+                self.held_acks.on_deliveries(deliveries, !self.pending.is_empty());
                 let receiver = Receiver { private: &self.private, headers: self.options.headers };
                 receiver.deliver(now, deliveries, &mut self.subscriptions, out);
             }
@@ -758,7 +768,13 @@ impl Session for NatsSession {
 
     fn deadline(&self) -> Option<Instant> {
         #[cfg(feature = "jetstream")]
-        if let Some(at) = self.jetstream.as_ref().and_then(|api| api.deadline()) {
+        if let Some(at) = self
+            .jetstream
+            .iter()
+            .filter_map(|api| api.deadline())
+            .chain(self.held_acks.deadline())
+            .min()
+        {
             return Some(at.min(self.deadline));
         }
         Some(self.deadline)
@@ -770,7 +786,8 @@ impl Session for NatsSession {
 
     fn memory(&self) -> usize {
         #[cfg(feature = "jetstream")]
-        let api = self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory());
+        let api = self.jetstream.as_ref().map_or(0, |api| size_of::<JetStream>() + api.memory())
+            + self.held_acks.memory();
         #[cfg(not(feature = "jetstream"))]
         let api = 0;
         #[cfg(feature = "mq9")]

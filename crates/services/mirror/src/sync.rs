@@ -17,6 +17,7 @@ mod download;
 mod frame;
 mod hub;
 mod position;
+mod retained;
 mod schedule;
 mod site;
 mod uplink;

@@ -507,6 +507,8 @@ pub struct ConsumedRecord {
     pub omitted_bytes: Option<u64>,
     /// The pin that the receiver must send with its next pull requests.
     pub pin: Option<u64>,
+    /// The retain flag of the stored record. The message to the consumer's inbox never has it.
+    pub retain: bool,
 }
 
 /// The reason why a pull request has ended.

@@ -132,7 +132,10 @@ pub use stream::{
     StreamWrite,
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
-pub use sync::{SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE};
+pub use sync::{
+    Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
+    SYNC_UP_STREAM, is_site_stream,
+};
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, Task};
 pub use topology::{ClusterNode, CurrentTopology, NodeEndpoint, ReplicaKind, Topology};

@@ -54,6 +54,9 @@ pub struct Publish {
     /// If `true`, the publish fails when any matching queue is full or has no memory. Otherwise
     /// it fails only if nothing else received the message.
     pub report_queue_drops: bool,
+    /// If `true`, the message only sets or clears the retained message of its subject: no subscriber,
+    /// queue or stream gets it. It needs the retain flag, and can be neither delayed nor blocked.
+    pub retain_only: bool,
     /// The conditions and effects of the write, if a stream captures the message.
     pub stream_write: Option<Box<StreamWrite>>,
     /// Further addresses whose queues get the message, each queue once: other queues, or other
@@ -75,6 +78,7 @@ impl Publish {
             mandatory: false,
             block_when_full: false,
             report_queue_drops: false,
+            retain_only: false,
             stream_write: None,
             extra_addresses: Vec::new(),
         }

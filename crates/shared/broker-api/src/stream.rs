@@ -205,6 +205,9 @@ pub struct Stored {
     /// `true` if the position must not be sent to the message's reply address, because the
     /// subscribers of the subject answer there.
     pub no_ack: bool,
+    /// The subscribers whose reply takes the place of the acknowledgement. They are reported for the
+    /// streams of a site, unless the message has an id.
+    pub responders: Option<crate::Responders>,
 }
 
 /// The rule of a stream that a request has violated.

@@ -15,3 +15,24 @@ pub const SYNC_REQUEST: &str = "request";
 /// The first token of the subject of a response. An empty response means that the hub did not
 /// execute the request.
 pub const SYNC_RESPONSE: &str = "response";
+/// The name of the stream in which a site buffers its uploads.
+pub const SYNC_UP_STREAM: &str = "sync-up";
+/// The name of the stream in which a site stores the downloads that no other stream captures.
+pub const SYNC_DOWN_STREAM: &str = "sync-down";
+
+/// Returns `true` for the streams that a site creates. No client has asked for them, so they must
+/// not answer requests in place of a service (ADR 112).
+#[must_use]
+pub fn is_site_stream(name: &[u8]) -> bool {
+    name == SYNC_UP_STREAM.as_bytes() || name == SYNC_DOWN_STREAM.as_bytes()
+}
+
+/// Identifies the subscribers that have received a message and may reply to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct Responders {
+    /// A hash of the matching subscriptions.
+    pub subscribers: u32,
+    /// A hash of the message's subject.
+    pub subject: u32,
+}

@@ -79,7 +79,8 @@ pub enum CopyOrigin {
 pub struct NewRecord {
     /// The subject.
     pub to: Address,
-    /// The content. Its timestamp is kept, unless it is 0. It does not become a retained message.
+    /// The content. Its timestamp is kept, unless it is 0. It keeps its retain flag, but only
+    /// [`crate::Publish::retain_only`] makes it a retained message.
     pub record: Record,
     /// The offset, for all records of a [`WriteTarget::Copy`] or for none. The offsets must ascend,
     /// and skipped ones count as deleted. An offset below the end of the partition fails with

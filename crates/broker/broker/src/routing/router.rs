@@ -1,7 +1,7 @@
 //! The router finds the receivers of a message. Each exchange has one filter index, which holds
 //! subscriptions, durable sessions, bindings and stream captures.
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -158,9 +158,34 @@ pub(crate) struct Route {
     pub(crate) subject: Option<Subject>,
     /// The router epoch in which the route was computed.
     pub(crate) epoch: u64,
+    /// The route stays without receivers. See [`broker_api::Publish::retain_only`].
+    pub(crate) is_retain_only: bool,
 }
 
 impl Route {
+    /// Returns the route of a message that is only retained. The stream's rules for records apply,
+    /// but the stream does not store the message, because the route is not `shared`.
+    pub(crate) fn for_retaining(&self) -> Self {
+        Self { stream: self.stream.clone(), is_retain_only: true, ..Self::default() }
+    }
+
+    /// Identifies the subscribers of a message to `subject`, if it has any.
+    pub(crate) fn responders(&self, subject: &Subject) -> Option<broker_api::Responders> {
+        fn hash(value: impl Hash) -> u32 {
+            (BuildHasherDefault::<DefaultHasher>::default().hash_one(value) >> 32) as u32
+        }
+        let live = self.live.iter().map(|target| hash((target.conn, target.matched.as_slice())));
+        let groups = self.groups.iter().map(|group| hash(&group.name));
+        let sessions = self.sessions.iter().map(|(session, _)| hash(session));
+        (self.receivers() > 0).then(|| broker_api::Responders {
+            subscribers: live
+                .chain(groups)
+                .chain(sessions)
+                .fold(hash(self.receivers()), u32::wrapping_add),
+            subject: hash(subject.as_bytes()),
+        })
+    }
+
     /// Returns `true` if the stream's acknowledgement answers a request, so that no later reader of
     /// the record needs its reply address.
     pub(crate) fn answers_requests(&self) -> bool {

@@ -166,7 +166,7 @@ impl LeafLinkSession {
         out.send_request(id, Request::Publish(publish));
     }
 
-    pub(super) fn on_published(&mut self, id: RequestId, reply: &Reply) {
+    pub(super) fn on_published(&mut self, now: Now, id: RequestId, reply: &Reply) {
         let Some(pending) = self.acks.remove(&id) else { return };
         self.ack_bytes -= pending.memory();
         if self.acks.is_empty() {
@@ -174,7 +174,10 @@ impl LeafLinkSession {
         }
         match (PublishAck::new(reply, pending.invalid, &self.peer.node), reply) {
             (PublishAck::Json(payload), _) => {
-                self.respond(Response { to: pending.to, payload, ..Response::default() });
+                let ack = Response { to: pending.to, payload, ..Response::default() };
+                if let Some(ack) = self.held_acks.admit(now.instant, reply, ack) {
+                    self.respond(ack);
+                }
             }
             (_, Reply::Error(RequestError::PermissionDenied)) => {
                 self.reject(format_args!("a message: permission denied"));

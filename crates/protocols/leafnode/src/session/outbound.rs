@@ -58,6 +58,7 @@ impl LeafLinkSession {
     /// Sends each message once, with the queue groups that it was chosen for.
     pub(super) fn deliver(&mut self, now: Now, deliveries: &[Delivery], out: &mut Outbox) {
         self.last_activity_ms = now.unix_ms;
+        self.held_acks.on_deliveries(deliveries, !self.acks.is_empty());
         for same in deliveries.chunk_by(|one, next| Arc::ptr_eq(&one.message, &next.message)) {
             let message = &same[0].message;
             if self.send_sync_request(message) {

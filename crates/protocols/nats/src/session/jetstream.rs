@@ -82,7 +82,10 @@ impl NatsSession {
     ) {
         match PublishAck::new(reply, invalid, &self.peer.node) {
             PublishAck::Json(payload) => {
-                self.respond(now, Response { to, payload, ..Response::default() }, out);
+                let ack = Response { to, payload, ..Response::default() };
+                if let Some(ack) = self.held_acks.admit(now.instant, reply, ack) {
+                    self.respond(now, ack, out);
+                }
             }
             PublishAck::Silent => {}
             PublishAck::NotCaptured => self.on_request_routed(subject, &to, reply, out),

@@ -114,6 +114,9 @@ impl Plan {
         }
         if !self.is_mirror {
             set_origin(&mut record, origin_text(&self.source, original));
+        }
+        // A site uploads every record that its streams have accepted, and two streams can use one id.
+        if !self.is_mirror && !broker_api::is_site_stream(&self.target_name) {
             write.message_id =
                 record.properties.as_ref().and_then(|properties| properties.message_id.clone());
         }

@@ -8,6 +8,7 @@ use broker_api::{
     Reply, Request, StreamRef,
 };
 use bytes::Bytes;
+use model::record::Record;
 use model::subject::Subject;
 use service::PendingReply;
 
@@ -124,7 +125,7 @@ impl Reader for LocalReader<'_> {
                 OriginRecord {
                     offset: delivery.offset,
                     subject: delivery.subject.clone(),
-                    record: message.record.clone(),
+                    record: Record { retain: delivery.retain, ..message.record.clone() },
                 },
                 ConsumerState { sequence: delivery.sequence, backlog: delivery.backlog },
                 Receipt::Record(delivery.offset),

@@ -9,6 +9,7 @@ use model::record::Address;
 use service::LocalClient;
 
 use super::frame::{DownloadPosition, Entry, Operation, ResponseHead};
+use super::retained::set_retained;
 use super::uplink::Uplink;
 use crate::error::{CopyError, TOO_MANY_HEADERS};
 use crate::requests::{Stored, capturing_stream, stable_hash};
@@ -69,6 +70,7 @@ pub(super) async fn publish_fitting<T>(
 where
     T: serde::Serialize + serde::de::DeserializeOwned + Default,
 {
+    set_retained(client, entries).await?;
     let (mut limit, mut headers_max) = (usize::MAX, usize::MAX);
     loop {
         let fitting = entries.iter().filter(|(_, record)| {

@@ -35,6 +35,7 @@ const SITE_NAME_BYTES_MAX: usize = 64;
 const IS_TEXT: u64 = 1 << 2;
 const HAS_EXPIRY: u64 = 1 << 3;
 const HAS_PRIORITY: u64 = 1 << 4;
+const IS_RETAINED: u64 = 1 << 5;
 
 /// Returns `true` if a text can name a site: it has 1 to 64 letters, digits, `-` and `_`.
 pub fn is_site_name(name: &str) -> bool {
@@ -173,6 +174,7 @@ pub(super) fn encode<'a>(
             DeliveryGuarantee::ExactlyOnce => 2,
         };
         let flags = (u64::from(properties.text) * IS_TEXT)
+            | (u64::from(record.retain) * IS_RETAINED)
             | (u64::from(properties.expires_at_ms.is_some()) * HAS_EXPIRY)
             | (u64::from(properties.priority.is_some()) * HAS_PRIORITY);
         put_number(&mut out, guarantee | flags);
@@ -275,8 +277,8 @@ impl Records {
             headers.push(Header { name: self.bytes()?, value: self.optional()? });
         }
         let properties = (properties != Properties::default()).then(|| Box::new(properties));
-        let record =
-            Record { key, value, headers, timestamp_ms, guarantee, retain: false, properties };
+        let retain = flags & IS_RETAINED != 0;
+        let record = Record { key, value, headers, timestamp_ms, guarantee, retain, properties };
         Ok((subject, record))
     }
 
@@ -335,6 +337,7 @@ mod tests {
             headers: vec![Header { name: "h".into(), value: None }],
             timestamp_ms: 1_700_000_000_000,
             guarantee: DeliveryGuarantee::ExactlyOnce,
+            retain: true,
             ..Record::default()
         };
         let properties = full.properties_mut();

@@ -312,8 +312,12 @@ impl Hub {
         let has_route_denies = [ResourceKind::Queue, ResourceKind::Exchange]
             .into_iter()
             .any(|kind| caller.permissions.has_deny(Action::Publish, kind));
-        let own =
-            (has_route_denies && !entries.is_empty()).then(|| self.connect(caller)).transpose()?;
+        // A retained message is delivered only while its publisher has the permission.
+        let own = entries
+            .iter()
+            .any(|(_, record)| has_route_denies || record.retain)
+            .then(|| self.connect(caller))
+            .transpose()?;
         let (client, count) = (own.as_ref().unwrap_or(&tenant.client), entries.len() as u64);
         let after = |skipped| before.after(&upload, count + unnamed, skipped + unnamed);
         let skipped = unnamed + publish_fitting(client, &mut stored, &entries, after).await?;

@@ -25,9 +25,11 @@ use crate::error::CopyError;
 use crate::requests::{capturing_stream, find_partition, lock};
 
 /// The name of the stream that stores the downloads that no other stream captures.
-const DOWNLOAD_STREAM: &str = "sync-down";
+const DOWNLOAD_STREAM: &str = broker_api::SYNC_DOWN_STREAM;
 /// The size limit of that stream in bytes, when it is created.
 const DOWNLOAD_STREAM_BYTES: u64 = 64 << 20;
+/// The time for which the streams of a site remember message ids. It is the default of JetStream.
+const DEDUP_WINDOW_MS: u64 = 120_000;
 /// The streams that a site creates.
 const OWN_STREAMS: [&str; 2] = [BUFFER_STREAM, DOWNLOAD_STREAM];
 
@@ -312,6 +314,9 @@ async fn put_stream(
     }
     let old = new.clone();
     set_limits(&mut new.retention, is_new);
+    if new.options.dedup_window_ms == 0 {
+        new.options.dedup_window_ms = DEDUP_WINDOW_MS;
+    }
     new.options.no_capture = filters.is_empty();
     new.options.sources = (!sources.is_empty())
         .then(|| Box::new(StreamSources { sources, ..StreamSources::default() }));
@@ -320,11 +325,11 @@ async fn put_stream(
         let sources = declaration.options.sources.iter().flat_map(|sources| &sources.sources);
         sources.map(StreamSource::key).collect::<Vec<_>>()
     };
-    if !is_new
+    let is_usable = !is_new
         && filters == old.filters
         && new.retention == old.retention
-        && keys(&new) == keys(&old)
-    {
+        && keys(&new) == keys(&old);
+    if is_usable && new.options.dedup_window_ms == old.options.dedup_window_ms {
         return Ok(());
     }
     let request = match is_new {
@@ -342,6 +347,10 @@ async fn put_stream(
     let reply = client.send(request);
     find_partition(client, StreamRef::Name(name.into()), 0).await?;
     match reply.now_or_never() {
+        Some(Err(error)) if is_usable => {
+            tracing::warn!("the stream {name} ignores message ids until the next start: {error}");
+            Ok(())
+        }
         Some(Err(error)) => {
             Err(CopyError::other(format_args!("failed to set up the stream {name}: {error}")))
         }

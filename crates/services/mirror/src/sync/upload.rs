@@ -25,13 +25,14 @@ use super::frame::{
     self, HEADERS_MAX, Operation, Progress, RECORDS_MAX, Report, ResponseHead, Upload, size_bound,
 };
 use super::position::{Drops, Position};
+use super::retained::unmark_superseded;
 use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
 use crate::requests::{Stored, find_partition, lock, stream_id};
 
 /// The name of the stream that buffers the uploads.
-pub(super) const BUFFER_STREAM: &str = "sync-up";
+pub(super) const BUFFER_STREAM: &str = broker_api::SYNC_UP_STREAM;
 
 /// The size of the first batch on a link, and the bounds of later ones, in bytes.
 const BATCH_BYTES_FIRST: usize = 8 << 10;
@@ -425,6 +426,8 @@ impl Uploader {
             let next = batch.extend(found, range, bytes_max);
             batch.position.advance_backlog(next);
         }
+        unmark_superseded(&self.uplink.client, &self.buffer_ref(), &mut batch.records[live..])
+            .await?;
         batch.from_backlog = batch.records.len() - live;
         let highest = batch.records.iter().max_by_key(|found| found.offset);
         if let Some(found) = highest.filter(|found| Some(found.offset) > before.last) {

@@ -509,12 +509,13 @@ impl Consumer {
         let Candidate { offset, message, backlog } = candidate;
         let subject = message.subject().unwrap_or(&to.subject).clone();
         let mut record = Arc::try_unwrap(message).map_or_else(|m| m.record.clone(), |m| m.record);
-        record.retain = false;
+        let retain = std::mem::take(&mut record.retain);
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
         }
         let omitted = self.config.headers_only.then(|| record.value.take().unwrap_or_default());
         let delivery = ConsumedRecord {
+            retain,
             subject,
             offset,
             sequence: self.sequence + 1,

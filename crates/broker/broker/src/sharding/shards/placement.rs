@@ -56,8 +56,10 @@ impl Shards {
             || stream.options.first_offset > 0
             || security::is_service_stream(&stream.name)
             || is_queue_stream(stream)
-// A relay log would acknowledge records for which the partition has no room.
-|| rejects_at_limit(stream)
+            // Only the home knows the subscribers that may answer a request.
+            || broker_api::is_site_stream(&stream.name)
+            // A relay log would acknowledge records for which the partition has no room.
+            || rejects_at_limit(stream)
             || home_setting(stream).is_some();
         if stays { Vec::new() } else { self.extend(&[], stream.logs.len()) }
     }

@@ -145,6 +145,8 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         mandatory: false,
         block_when_full: _,
         report_queue_drops: _,
+        // It needs the retain flag.
+        retain_only: _,
         stream_write: None,
         extra_addresses,
     } = publish

@@ -268,7 +268,8 @@ impl BrokerHandle {
             state.commits.advance(log, offset);
         }
         let matched = count_receivers(&route, &[], 0);
-        let position = reports_position.then(|| position_reply(&route, log, offset, false));
+        let position =
+            reports_position.then(|| position_reply(&route, &message, log, offset, false));
         match position.flatten() {
             Some(reply) => cx.reply(reply_to, reply),
             None => acknowledge(cx, reply_to, stored, Published { matched, queues: 0 }),

@@ -95,6 +95,9 @@ impl BrokerHandle {
             .then(|| (message.clone(), pending.principal.clone()));
         let router = cx.shared.router.read();
         cx.shared.retained.set(exchange, subject, pending.retained_order, value);
+        if pending.route.is_retain_only {
+            return pending.route.clone();
+        }
         let mut route = router.route(exchange, subject);
         cx.shared.authorizer.filter_route(subject, &mut route);
         Arc::new(route)

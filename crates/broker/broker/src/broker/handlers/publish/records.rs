@@ -345,7 +345,7 @@ impl BrokerHandle {
         if new.offset.is_some() {
             return Err(RequestError::InvalidRecord("only a copied record can have an offset"));
         }
-        let mut message = Message::new(new.to, Record { retain: false, ..new.record }, Some(conn));
+        let mut message = Message::new(new.to, new.record, Some(conn));
         let (route, log) = self.route_record(cx, &mut message)?;
         let accepts_any_key = is_given && to.stream.single_subject;
         if log != to.log && !(accepts_any_key && to.stream.logs.contains(&log)) {

@@ -1,6 +1,6 @@
 //! Replies to publishers.
 
-use broker_api::{Published, Reply, RequestError, RequestId, Stored};
+use broker_api::{Message, Published, Reply, RequestError, RequestId, Stored, is_site_stream};
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use storage::LogId;
@@ -68,18 +68,21 @@ pub(super) fn acknowledge(
 pub(super) fn stored_reply(pending: &PendingPublish) -> Option<Reply> {
     let appended = pending.reports_position.then(|| pending.appended())??;
     let route = shared_route(&pending.route, &pending.chained_routes);
-    position_reply(route, pending.log, appended.base, appended.duplicate)
+    position_reply(route, &pending.message, pending.log, appended.base, appended.duplicate)
 }
 
 /// Returns the reply with the position of a record in the stream of its route.
 pub(super) fn position_reply(
     route: &Route,
+    message: &Message,
     log: LogId,
     offset: u64,
     duplicate: bool,
 ) -> Option<Reply> {
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
+    let has_id = || message.record.properties.as_ref().is_some_and(|own| own.message_id.is_some());
+    let request = message.subject().filter(|_| is_site_stream(&stream.name) && !has_id());
     Some(Reply::Stored(Stored {
         stream: stream.name.clone(),
         partition: u32::try_from(partition).ok()?,
@@ -87,6 +90,7 @@ pub(super) fn position_reply(
         offset,
         duplicate,
         no_ack: stream.options.no_ack,
+        responders: request.and_then(|subject| route.responders(subject)),
     }))
 }
 

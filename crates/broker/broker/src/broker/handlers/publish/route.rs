@@ -83,7 +83,10 @@ impl BrokerHandle {
         let conn = reply_to.map(|to| to.conn);
         let mut message = Message::new(publish.to, publish.record, conn);
         self.create_reply_alias(cx, &message, &options.principal);
-        let route = self.route_with(cx, &message.address, &publish.extra_addresses);
+        let mut route = self.route_with(cx, &message.address, &publish.extra_addresses);
+        if publish.retain_only {
+            route = Arc::new(route.for_retaining());
+        }
         if reply_to.is_some()
             && found.is_none()
             && let Err(rejection) = self.check_exchange(&route, &message.address)

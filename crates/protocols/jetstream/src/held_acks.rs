@@ -1,0 +1,168 @@
+//! Lets a service answer a request whose subject a stream of edge sync captures (ADR 112).
+//!
+//! A request and a JetStream publish look the same, and a client takes the first response. If the
+//! message has subscribers, its acknowledgement is therefore held, and is sent only if none of them
+//! replies. The connection remembers the result, so that it waits only once for the same subscribers.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::time::{Duration, Instant};
+
+use broker_api::{Delivery, Reply, Responders};
+use bytes::Bytes;
+use model::budget::heap_bytes;
+use model::render;
+use model::subject::Subject;
+
+use crate::call::Response;
+
+/// The time for which an acknowledgement is held. Some clients wait only two seconds for it.
+const HOLD_TIME: Duration = Duration::from_millis(1_500);
+/// Maximum number of acknowledgements that a connection holds. Beyond it, the oldest is sent.
+const HELD_ACKS_MAX: usize = 1_024;
+/// Maximum number of services, and of sets of subscribers that do not reply, that a connection
+/// remembers.
+const REMEMBERED_MAX: usize = 64;
+
+/// A message that its subscribers may answer.
+#[derive(Clone, Copy, Debug)]
+struct SentMessage {
+    /// The hash of the reply subject.
+    inbox: u64,
+    responders: Responders,
+}
+
+#[derive(Debug)]
+struct HeldAck {
+    message: SentMessage,
+    due: Instant,
+    response: Response,
+}
+
+impl HeldAck {
+    fn heap_bytes(&self) -> usize {
+        heap_bytes(self.response.to.len()) + heap_bytes(self.response.payload.len())
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    held: VecDeque<HeldAck>,
+    held_bytes: usize,
+    /// The subjects whose subscribers have replied.
+    services: VecDeque<Responders>,
+    /// The last acknowledged message of each set of subscribers that has not replied in time.
+    unanswered: VecDeque<SentMessage>,
+}
+
+impl State {
+    /// Removes the subscribers from `unanswered`, and returns `true` if they were listed.
+    fn take_unanswered(&mut self, responders: Responders) -> bool {
+        let before = self.unanswered.len();
+        self.unanswered.retain(|known| known.responders.subscribers != responders.subscribers);
+        self.unanswered.len() < before
+    }
+
+    fn on_answered(&mut self, responders: Responders) {
+        self.take_unanswered(responders);
+        self.held.retain(|ack| ack.message.responders != responders);
+        self.held_bytes = self.held.iter().map(HeldAck::heap_bytes).sum();
+        remember(&mut self.services, responders);
+    }
+
+    fn release_oldest(&mut self) -> Option<HeldAck> {
+        self.held.pop_front().inspect(|ack| self.held_bytes -= ack.heap_bytes())
+    }
+}
+
+/// The acknowledgements of one connection that wait for the reply of a subscriber.
+#[derive(Debug, Default)]
+pub struct HeldAcks {
+    /// The hash of the last inbox that got a message while a publish was in flight. A reply from
+    /// another worker can overtake the result of its request.
+    early_inbox: u64,
+    state: Option<Box<State>>,
+}
+
+impl HeldAcks {
+    /// Takes the acknowledgement for the broker's reply to a publish. Returns the one to send now.
+    pub fn admit(&mut self, now: Instant, reply: &Reply, mut ack: Response) -> Option<Response> {
+        let Reply::Stored(stored) = reply else { return Some(ack) };
+        let Some(responders) = stored.responders else { return Some(ack) };
+        let Ok(inbox) = render::nats::parse(&ack.to) else { return Some(ack) };
+        let message = SentMessage { inbox: hash(&inbox), responders };
+        let state = self.state.get_or_insert_default();
+        if state.services.contains(&responders) {
+            return None;
+        }
+        if message.inbox == self.early_inbox {
+            self.early_inbox = 0;
+            state.on_answered(responders);
+            return None;
+        }
+        if state.take_unanswered(responders) {
+            remember(&mut state.unanswered, message);
+            return Some(ack);
+        }
+        // The subject would keep the read buffer alive.
+        ack.to = Bytes::copy_from_slice(&ack.to);
+        let held = HeldAck { message, due: now + HOLD_TIME, response: ack };
+        let is_full = state.held.len() == HELD_ACKS_MAX;
+        let oldest = if is_full { state.release_oldest() } else { None };
+        state.held_bytes += held.heap_bytes();
+        state.held.push_back(held);
+        oldest.map(|ack| ack.response)
+    }
+
+    /// Finds the replies among the messages for the connection. `is_publishing` is `true` while the
+    /// broker has not answered all of its publishes.
+    pub fn on_deliveries(&mut self, deliveries: &[Delivery], is_publishing: bool) {
+        let plain = deliveries.iter().filter(|delivery| delivery.message.envelope.is_none());
+        let subjects = plain.filter_map(|delivery| delivery.message.subject());
+        if is_publishing && let Some(inbox) = subjects.clone().rfind(|subject| subject.is_inbox()) {
+            self.early_inbox = hash(inbox);
+        }
+        let Some(state) = &mut self.state else { return };
+        for inbox in subjects.map(hash) {
+            let mut sent = state.held.iter().map(|ack| &ack.message).chain(&state.unanswered);
+            if let Some(&message) = sent.find(|message| message.inbox == inbox) {
+                state.on_answered(message.responders);
+            }
+        }
+    }
+
+    /// Returns the time at which [`Self::take_due`] has an acknowledgement.
+    pub fn deadline(&self) -> Option<Instant> {
+        Some(self.state.as_ref()?.held.front()?.due)
+    }
+
+    /// Returns the next acknowledgement whose message no subscriber has answered in time.
+    pub fn take_due(&mut self, now: Instant) -> Option<Response> {
+        self.deadline().filter(|due| *due <= now)?;
+        let state = self.state.as_mut()?;
+        let HeldAck { message, response, .. } = state.release_oldest()?;
+        state.take_unanswered(message.responders);
+        remember(&mut state.unanswered, message);
+        Some(response)
+    }
+
+    /// Returns the approximate heap memory in bytes.
+    pub fn memory(&self) -> usize {
+        self.state.as_ref().map_or(0, |state| {
+            size_of::<State>()
+                + state.held_bytes
+                + state.held.capacity() * size_of::<HeldAck>()
+                + state.services.capacity() * size_of::<Responders>()
+                + state.unanswered.capacity() * size_of::<SentMessage>()
+        })
+    }
+}
+
+fn remember<T>(list: &mut VecDeque<T>, item: T) {
+    list.truncate(REMEMBERED_MAX - 1);
+    list.push_front(item);
+}
+
+fn hash(subject: &Subject) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(subject.as_bytes())
+}
