@@ -20,6 +20,7 @@
 
 mod blocking;
 mod conditions;
+mod downloads;
 pub mod engine;
 mod format;
 mod measure;
@@ -40,6 +41,7 @@ pub use blocking::{
     spend_remote_wait,
 };
 pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
+pub use downloads::{DownloadGuard, Downloads};
 pub use engine::*;
 pub use format::{batch, compression, record};
 pub use measure::measure;

@@ -86,6 +86,12 @@ pub trait BatchSource<P> {
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, FetchError>;
 
+    /// Returns `true` if [`BatchSource::read`] would have to download more than `max_bytes`. A read
+    /// that already has batches ends there.
+    fn exceeds(&self, _extent: &Extent, _from: Offset, _max_bytes: usize) -> bool {
+        false
+    }
+
     /// Returns the first visible matching offset of an extent at or after `from`.
     ///
     /// # Errors
@@ -269,6 +275,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         loop {
             let log_part = self.state().readable(log, &mut at, from, &page)?;
             let result = match &log_part {
+                LogPart::Extent(extent, _)
+                    if !page.batches.is_empty()
+                        && self.source.exceeds(extent, at, page.remaining_bytes()) =>
+                {
+                    return Ok(page.batches);
+                }
                 LogPart::Extent(extent, hidden) => {
                     self.source.read(extent, at, page.remaining_bytes()).and_then(|batches| {
                         page.add_extent_batches(batches, hidden, &mut at, extent.last)
