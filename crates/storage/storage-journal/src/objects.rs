@@ -65,6 +65,15 @@ pub struct ObjectInfo {
     pub length: u64,
 }
 
+/// The end of the name of an object with small blocks.
+pub(crate) const SMALL_BLOCKS_SUFFIX: &str = ".4k.pack";
+
+/// Returns the size of the blocks in which a store verifies the object with a name. A range read
+/// downloads whole blocks, so packs have small ones, unless an earlier version has written them.
+pub fn block_bytes(name: &str) -> u64 {
+    if name.ends_with(SMALL_BLOCKS_SUFFIX) { 4 << 10 } else { 64 << 10 }
+}
+
 /// A store of immutable objects. It returns only content that it has verified.
 pub trait ObjectStore: Debug + Send + Sync {
     /// Stores an object atomically and durably.

@@ -7,18 +7,22 @@
 //! ```
 
 mod cache;
+mod download;
 mod lost;
+mod read_ahead;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use storage::{LogId, Metric, Offset};
+use storage::{LogId, Metric, Offset, StoredBatch};
 
 use self::cache::ChunkCache;
+pub(crate) use self::cache::Prefetch;
 pub use self::lost::LostObject;
 use self::lost::LostObjects;
+use self::read_ahead::ReadAhead;
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
 
 /// The time for which a failed read counts as a fault, unless a later read succeeds.
@@ -76,6 +80,7 @@ pub struct ObjectTier {
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) options: TierOptions,
     cache: ChunkCache,
+    read_ahead: Mutex<ReadAhead>,
     /// The work for the uploader, in the order of the logs.
     backlog: Mutex<Vec<PendingRange>>,
     has_backlog: Condvar,
@@ -100,6 +105,7 @@ impl ObjectTier {
     pub fn new(store: Arc<dyn ObjectStore>, options: TierOptions) -> Self {
         Self {
             cache: ChunkCache::new(store.clone(), options.cache_bytes, options.retry_interval),
+            read_ahead: Mutex::default(),
             store,
             options,
             backlog: Mutex::default(),
@@ -161,8 +167,8 @@ impl ObjectTier {
         self.cache.bytes()
     }
 
-    /// Reads a range of an object through the cache. Returns `None` if the thread must not block
-    /// and the range is not cached.
+    /// Reads a range of an object through the cache. Returns `None` if the range is not cached and
+    /// the thread must not block, or collects [`storage::Downloads`].
     pub(crate) fn read(
         &self,
         id: u64,
@@ -170,6 +176,24 @@ impl ObjectTier {
         range: Range<u64>,
     ) -> Option<Result<Vec<u8>, ObjectError>> {
         self.cache.read(id, object, range)
+    }
+
+    /// Starts to download a range of an object into the cache. Returns `false` if the cache has no
+    /// room for this purpose. It does not block.
+    pub(crate) fn prefetch(
+        &self,
+        id: u64,
+        object: &ObjectInfo,
+        range: &Range<u64>,
+        purpose: Prefetch,
+    ) -> bool {
+        self.cache.prefetch(id, object, range, purpose)
+    }
+
+    /// Records a read of a log, and returns the number of bytes after it that are read ahead now.
+    pub(crate) fn read_ahead(&self, log: LogId, from: Offset, batches: &[StoredBatch]) -> usize {
+        let window = lock(&self.read_ahead).advance(log, from, batches);
+        window.min((self.options.cache_bytes / 8) as usize)
     }
 
     pub(crate) fn is_deletion_held(&self) -> bool {
@@ -217,7 +241,7 @@ impl ObjectTier {
             metric("tier_cache_bytes", "Size of the cache for objects.", self.cached_bytes()),
             metric(
                 "tier_waiting_reads",
-                "Number of reads that wait for the object store.",
+                "Number of threads that wait for the object store.",
                 self.cache.waiting() as u64,
             ),
         ]

@@ -6,12 +6,14 @@
 //! ```text
 //!  start   list the objects -> commit a new epoch -> delete the orphans of older epochs
 //!  upload  build packs in memory -> commit their ids -> put them under new names -> commit their rows
+//!  rewrite copy extents from objects into a new pack -> put it -> commit the exchange of their rows
 //!  delete  commit the removal of an object's extents -> wait -> delete it -> remove its row
 //! ```
 //!
 //! After any failure the next step starts a new epoch, which cleans up what the failure has left.
 
 mod garbage;
+mod merge;
 mod object;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,12 +23,12 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
-use storage::{Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
+use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
 
 use self::garbage::{GarbageScan, Verdict};
+use self::merge::MergeScan;
 use self::object::{BuiltObject, ObjectBuilder};
-use crate::format::tier_rows::{self, ObjectRow, TierEpoch, TierRowError, extent_key};
+use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
 use crate::objects::{ObjectError, ObjectInfo, PendingRequest};
 use crate::read_state::ReadState;
 use crate::tier::{ObjectTier, PendingRange};
@@ -75,6 +77,14 @@ struct CurrentEpoch {
     began_ms: i64,
 }
 
+/// The upload of an object that takes over extents of others, and the write that follows it.
+#[derive(Debug)]
+struct Replacement {
+    /// The id and the request, or `None` if no live record is left.
+    upload: Option<(u64, PendingRequest<()>)>,
+    ops: Vec<Op>,
+}
+
 /// Maintains the objects of one journal.
 #[derive(Debug)]
 pub struct Uploader {
@@ -86,6 +96,7 @@ pub struct Uploader {
     number: u32,
     pending: VecDeque<PendingRange>,
     garbage: GarbageScan,
+    merges: MergeScan,
 }
 
 /// The thread of an uploader. Dropping the handle ends it after its current step, without waiting.
@@ -101,9 +112,8 @@ impl Drop for UploaderHandle {
 impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
-        let (tier, pending, garbage) =
-            (read_state.tier()?, VecDeque::new(), GarbageScan::default());
-        Some(Self { tier, read_state, engine, epoch: None, number: 0, pending, garbage })
+        let (tier, (pending, garbage, merges)) = (read_state.tier()?, Default::default());
+        Some(Self { tier, read_state, engine, epoch: None, number: 0, pending, garbage, merges })
     }
 
     /// Runs the uploader on a thread.
@@ -164,7 +174,10 @@ impl Uploader {
             },
         };
         let has_uploaded = self.upload(epoch)? | self.replace_lost(epoch, now_ms)?;
-        Ok(self.collect_garbage(epoch, now_ms)? || has_uploaded)
+        if has_uploaded {
+            self.merges.invalidate();
+        }
+        Ok(self.collect_garbage(epoch, now_ms)? | self.merge(epoch)? | has_uploaded)
     }
 
     fn begin_epoch(
@@ -258,7 +271,11 @@ impl Uploader {
             for mut range in local {
                 builder.copy_range(&mut range, u64::MAX)?;
             }
-            self.replace(epoch, &row, now_ms, builder)?;
+            self.finish_replacement(self.start_replacement(
+                epoch,
+                builder,
+                self.release(&row, now_ms)?,
+            )?)?;
             tracing::warn!("{error}; its records were uploaded again from the disk");
             lost.note(id, None);
             has_replaced = true;
@@ -266,20 +283,67 @@ impl Uploader {
         Ok(has_replaced)
     }
 
-    /// Uploads an object that takes over the live records of another, which is deleted at a time.
-    fn replace(
+    /// Starts the upload of an object that replaces the extents that `ops` remove.
+    fn start_replacement(
         &self,
         epoch: TierEpoch,
-        old: &ObjectRow,
-        delete_at_ms: i64,
         builder: ObjectBuilder,
-    ) -> Result<(), UploadError> {
-        let mut ops: Vec<_> = release(old, delete_at_ms).collect();
+        mut ops: Vec<Op>,
+    ) -> Result<Replacement, UploadError> {
+        let mut upload = None;
         if let Some(mut object) = builder.finish(true)? {
-            self.put(epoch, &mut object)?.wait()?;
+            upload = Some((object.row.id, self.put(epoch, &mut object)?));
             ops.extend(object.ops());
         }
-        Ok(self.commit(ops)?)
+        Ok(Replacement { upload, ops })
+    }
+
+    fn finish_replacement(&self, replacement: Replacement) -> Result<(), UploadError> {
+        if let Some((id, request)) = replacement.upload {
+            request.wait()?;
+            self.tier.lost().note(id, None);
+        }
+        Ok(self.commit(replacement.ops)?)
+    }
+
+    /// Copies the live records of sorted extents, which `ops` remove, and starts their upload.
+    fn rewrite(
+        &mut self,
+        epoch: TierEpoch,
+        extents: &[ObjectExtent],
+        ops: Vec<Op>,
+    ) -> Result<Replacement, UploadError> {
+        let mut builder = self.builder(epoch);
+        builder.copy_objects(self.tier, extents)?;
+        self.merges.invalidate();
+        self.start_replacement(epoch, builder, ops)
+    }
+
+    /// Merges the next small extents. Their old objects are left to the garbage scan. Returns `true`
+    /// if more can be due.
+    fn merge(&mut self, epoch: TierEpoch) -> Result<bool, UploadError> {
+        if !self.merges.resume() {
+            return Ok(false);
+        }
+        let mut replacements = Vec::new();
+        while replacements.len() < self.tier.options.upload_concurrency {
+            let extents =
+                self.merges.next_object(self.tier, &self.read_state, WRITE_EXTENTS_MAX)?;
+            if extents.is_empty() {
+                break;
+            }
+            let ops = extents.iter().map(ObjectExtent::remove).collect();
+            replacements.push(self.rewrite(epoch, &extents, ops)?);
+        }
+        replacements.into_iter().try_for_each(|one| self.finish_replacement(one))?;
+        Ok(self.merges.resume())
+    }
+
+    /// Returns the operations that remove the extents of an object and schedule its deletion.
+    fn release(&self, row: &ObjectRow, delete_at_ms: i64) -> Result<Vec<Op>, TierRowError> {
+        let extents = row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))?;
+        let released = ObjectRow { delete_at_ms: Some(delete_at_ms), extents: Vec::new(), ..*row };
+        Ok(extents.iter().map(ObjectExtent::remove).chain([released.put()]).collect())
     }
 
     fn builder(&mut self, epoch: TierEpoch) -> ObjectBuilder {
@@ -339,12 +403,12 @@ impl Uploader {
             match verdict {
                 Verdict::Delete if self.tier.is_deletion_held() => continue,
                 Verdict::Delete => due.push(row),
-                Verdict::Release => ops.extend(release(&row, delete_at_ms)),
+                Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),
                 Verdict::Rewrite(_) if self.tier.lost().contains(row.id) => continue,
                 Verdict::Rewrite(extents) => {
-                    let mut builder = self.builder(epoch);
-                    extents.iter().try_for_each(|extent| builder.copy_object(extent))?;
-                    self.replace(epoch, &row, delete_at_ms, builder)?;
+                    let released = self.release(&row, delete_at_ms)?;
+                    let replacement = self.rewrite(epoch, &extents, released)?;
+                    self.finish_replacement(replacement)?;
                 }
             }
             has_changed = true;
@@ -379,14 +443,4 @@ impl Uploader {
         self.engine.submit(write, Box::new(move |result| drop(sender.send(result))));
         receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
     }
-}
-
-/// Returns the operations that remove the extents of an object and schedule its deletion.
-fn release(row: &ObjectRow, delete_at_ms: i64) -> impl Iterator<Item = Op> {
-    let remove = |(log, last): &(LogId, Offset)| {
-        let key = Bytes::copy_from_slice(&extent_key(*log, *last));
-        Op::Remove { table: tier_rows::EXTENTS, key }
-    };
-    let released = ObjectRow { delete_at_ms: Some(delete_at_ms), extents: Vec::new(), ..*row };
-    row.extents.iter().map(remove).chain([released.put()])
 }

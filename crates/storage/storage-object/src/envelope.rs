@@ -1,7 +1,7 @@
 //! The stored form of an object: blocks that can be verified and decrypted one by one.
 //!
 //! ```text
-//! object  (block)+                                         64 KiB of content each, or the rest
+//! object  (block)+                                         block_bytes() of content each, or the rest
 //! block   [key id: u32][nonce: 12 bytes][content][tag: 16 bytes]
 //! ```
 //!
@@ -15,13 +15,11 @@ use std::ops::Range;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
-use storage_journal::objects::ObjectInfo;
+use storage_journal::objects::{ObjectInfo, block_bytes};
 
-const BLOCK_BYTES: u64 = 64 << 10;
 const HEADER_BYTES: usize = 4 + NONCE_LEN;
 const TAG_BYTES: usize = 16;
 const OVERHEAD: u64 = (HEADER_BYTES + TAG_BYTES) as u64;
-const STORED_BLOCK_BYTES: u64 = BLOCK_BYTES + OVERHEAD;
 /// The minimum length of a configured key.
 const SECRET_BYTES_MIN: usize = 32;
 /// The key id of a block that is not encrypted.
@@ -107,8 +105,8 @@ impl Keys {
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, String> {
         let key = self.current.as_ref().map(|key| key.for_object(name)).transpose()?;
         let length = content.len() as u64;
-        let mut out = Vec::with_capacity(stored_length(length) as usize);
-        for (number, block) in (0..).zip(content.chunks(BLOCK_BYTES as usize)) {
+        let mut out = Vec::with_capacity(stored_length(name, length) as usize);
+        for (number, block) in (0..).zip(content.chunks(block_bytes(name) as usize)) {
             let (context, mut nonce) = (context(number, length), [0; NONCE_LEN]);
             if key.is_some() {
                 aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "failed to get random bytes")?;
@@ -135,14 +133,15 @@ impl Keys {
         range: &Range<u64>,
         stored: &[u8],
     ) -> Result<Vec<u8>, String> {
-        let expected = stored_range(object.length, range);
+        let expected = stored_range(object, range);
         if stored.len() as u64 != expected.end - expected.start {
             return Err("it is truncated".to_owned());
         }
         let mut out = Vec::with_capacity(stored.len());
         let mut object_key = None;
-        let first = range.start / BLOCK_BYTES;
-        for (number, block) in (first..).zip(stored.chunks(STORED_BLOCK_BYTES as usize)) {
+        let block_bytes = block_bytes(&object.name);
+        let first = range.start / block_bytes;
+        for (number, block) in (first..).zip(stored.chunks((block_bytes + OVERHEAD) as usize)) {
             let corrupt = || format!("block {number} is corrupt");
             let (id, rest) = block.split_first_chunk().ok_or_else(corrupt)?;
             let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(corrupt)?;
@@ -166,7 +165,7 @@ impl Keys {
                 .map_err(|_| corrupt())?;
             object_key = Some((id, key));
         }
-        out.drain(..out.len().min((range.start % BLOCK_BYTES) as usize));
+        out.drain(..out.len().min((range.start % block_bytes) as usize));
         out.truncate((range.end - range.start) as usize);
         Ok(out)
     }
@@ -207,19 +206,20 @@ fn checksum(name: &str, context: &[u8], content: &[u8]) -> [u8; TAG_BYTES] {
     u128::from(crc).to_le_bytes()
 }
 
-fn stored_length(length: u64) -> u64 {
-    length + length.div_ceil(BLOCK_BYTES) * OVERHEAD
+fn stored_length(name: &str, length: u64) -> u64 {
+    length + length.div_ceil(block_bytes(name)) * OVERHEAD
 }
 
 /// Returns the length of the content of a stored object.
-pub(crate) fn content_length(stored: u64) -> u64 {
-    stored.saturating_sub(stored.div_ceil(STORED_BLOCK_BYTES) * OVERHEAD)
+pub(crate) fn content_length(name: &str, stored: u64) -> u64 {
+    stored.saturating_sub(stored.div_ceil(block_bytes(name) + OVERHEAD) * OVERHEAD)
 }
 
-/// Returns the stored blocks that contain a range of an object of `length` bytes.
-pub(crate) fn stored_range(length: u64, range: &Range<u64>) -> Range<u64> {
-    let end = (range.end.div_ceil(BLOCK_BYTES) * STORED_BLOCK_BYTES).min(stored_length(length));
-    (range.start / BLOCK_BYTES * STORED_BLOCK_BYTES).min(end)..end
+/// Returns the stored blocks that contain a range of an object.
+pub(crate) fn stored_range(object: &ObjectInfo, range: &Range<u64>) -> Range<u64> {
+    let (block, length) = (block_bytes(&object.name), stored_length(&object.name, object.length));
+    let end = (range.end.div_ceil(block) * (block + OVERHEAD)).min(length);
+    (range.start / block * (block + OVERHEAD)).min(end)..end
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -234,6 +234,7 @@ fn digit(value: u8) -> Option<char> {
 mod tests {
     use super::*;
 
+    const BLOCK_BYTES: u64 = 64 << 10;
     const OLD: &[u8] = &[b'a'; 32];
     const NEW: &[u8] = &[b'b'; 32];
 
@@ -242,10 +243,11 @@ mod tests {
     }
 
     fn read(keys: &Keys, name: &str, stored: &[u8], range: Range<u64>) -> Result<Vec<u8>, String> {
-        let length = content_length(stored.len() as u64);
-        let part = stored_range(length, &range);
+        let length = content_length(name, stored.len() as u64);
+        let object = ObjectInfo { name: name.to_owned(), length };
+        let part = stored_range(&object, &range);
         let stored = &stored[part.start as usize..part.end as usize];
-        keys.open(&ObjectInfo { name: name.to_owned(), length }, &range, stored)
+        keys.open(&object, &range, stored)
     }
 
     fn both() -> [Keys; 2] {
@@ -256,13 +258,15 @@ mod tests {
     fn envelope_returns_any_range() {
         let content = content();
         let edges = [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, content.len() as u64];
-        for keys in both() {
-            let stored = keys.seal("a", &content).unwrap();
+        let layouts = [("a.pack", 3), ("a.4k.pack", 33)].into_iter();
+        for (keys, (name, blocks)) in layouts.flat_map(|layout| both().map(|keys| (keys, layout))) {
+            let stored = keys.seal(name, &content).unwrap();
+            assert_eq!(stored.len(), content.len() + blocks * OVERHEAD as usize);
             let is_readable = stored.windows(64).any(|window| window == &content[..64]);
             assert_eq!(is_readable, keys.current_id().is_none());
             for (start, end) in edges.iter().flat_map(|a| edges.map(|b| (*a, b))) {
                 if start < end {
-                    let read = read(&keys, "a", &stored, start..end).unwrap();
+                    let read = read(&keys, name, &stored, start..end).unwrap();
                     assert!(read == content[start as usize..end as usize], "{start}..{end}");
                 }
             }
@@ -271,7 +275,7 @@ mod tests {
 
     #[test]
     fn envelope_rejects_changed_moved_and_removed_blocks() {
-        let block = STORED_BLOCK_BYTES as usize;
+        let block = (BLOCK_BYTES + OVERHEAD) as usize;
         for keys in both() {
             let stored = keys.seal("a", &content()).unwrap();
             for at in [0, HEADER_BYTES, block / 2, block - 1] {

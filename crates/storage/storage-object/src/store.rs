@@ -193,8 +193,7 @@ impl ObjectStore for RemoteStore {
         let (keys, object) = (self.keys.clone(), object.clone());
         let request = async move {
             let path = Path::from(object.name.as_str());
-            let stored =
-                backend.get_range(&path, envelope::stored_range(object.length, &range)).await;
+            let stored = backend.get_range(&path, envelope::stored_range(&object, &range)).await;
             let stored = stored.map_err(|error| convert(&object.name, &error))?;
             add(&counters.received_bytes, stored.len());
             let wrong_key = |reason| ObjectError::WrongKey { name: object.name.clone(), reason };
@@ -222,7 +221,7 @@ impl ObjectStore for RemoteStore {
         let (backend, directory) = (self.backend.clone(), directory.to_owned());
         let request = async move {
             let objects = backend.list(Some(&Path::from(directory.as_str()))).map_ok(|meta| {
-                let length = envelope::content_length(meta.size);
+                let length = envelope::content_length(meta.location.as_ref(), meta.size);
                 ObjectInfo { name: meta.location.to_string(), length }
             });
             objects.try_collect::<Vec<_>>().await.map_err(|error| convert(&directory, &error))

@@ -17,7 +17,7 @@ use storage::{Offset, ReadError, StoredBatch};
 
 use crate::files::FileId;
 use crate::files::data_file::{
-    self, DamageSink, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch,
+    self, DamageSink, DataFile, DataFileError, DataFileKind, ExtentIndex, FlushedBatch, ReadRanges,
     RecordFilter,
 };
 use crate::fs::vfs::Vfs;
@@ -220,6 +220,16 @@ impl ExtentQueries<'_> {
         self.with(extent, |open| open.read(from, max_bytes))
     }
 
+    /// Returns the byte ranges that [`Self::read`] reads. Only the index is read for this.
+    pub(crate) fn ranges(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<ReadRanges, FetchError> {
+        self.with(extent, |open| Ok(open.ranges(from, max_bytes)))
+    }
+
     pub(crate) fn next(
         &self,
         extent: &Extent,
@@ -285,7 +295,7 @@ impl ExtentQueries<'_> {
         clock_ms: i64,
     ) -> Result<Offset, FetchError> {
         let first = self.with(extent, |open| {
-            Ok(open.first_appended_since(clock_ms).unwrap_or(extent.last + 1))
+            Ok(open.first_batch_appended_since(clock_ms)?.unwrap_or(extent.last + 1))
         })?;
         Ok(first.max(extent.base))
     }
@@ -317,6 +327,11 @@ fn stored(batch: FlushedBatch) -> StoredBatch {
 }
 
 fn unreadable(error: &DataFileError) -> FetchError {
+    if let DataFileError::Io { source, .. } = error
+        && source.kind() == std::io::ErrorKind::WouldBlock
+    {
+        return FetchError::Failed(ReadError::NotResident);
+    }
     read_failure(|| match error {
         DataFileError::Io { source, .. } => format!("{error}: {source}"),
         DataFileError::Corrupt(_) | DataFileError::TooNew { .. } => error.to_string(),

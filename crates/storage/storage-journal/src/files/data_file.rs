@@ -85,6 +85,7 @@ mod writer;
 pub use extent_index::ExtentIndex;
 pub use open::DataFile;
 pub use reader::ExtentReader;
+pub(crate) use reader::ReadRanges;
 pub use verify::verify;
 pub use writer::DataFileWriter;
 

@@ -12,15 +12,15 @@
 //! ```
 //!
 //! Integers in keys are big-endian, and those in values little-endian. An object is a
-//! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.pack`. The
-//! extents of a log in objects do not overlap.
+//! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.4k.pack`, or
+//! without `.4k` from earlier versions. The extents of a log in objects do not overlap.
 
 use bytes::{Buf, BufMut, Bytes};
 use storage::state::Extent;
 use storage::{Engine, LogId, Offset, Op, Table};
 
 use crate::format::codec::{EntryError, FieldReader, put_length};
-use crate::objects::ObjectInfo;
+use crate::objects::{ObjectInfo, SMALL_BLOCKS_SUFFIX};
 
 pub(crate) const EPOCH: Table = "tier";
 pub(crate) const EPOCH_KEY: &[u8] = b"epoch";
@@ -31,6 +31,8 @@ pub(crate) const EXTENTS: Table = "tier.extents";
 const VERSION: u8 = 1;
 /// The bit that distinguishes the id of an object from the id of a local file.
 const OBJECT_BIT: u64 = 1 << 63;
+/// The bit in the number of an object that has [small blocks](crate::objects::block_bytes).
+const SMALL_BLOCKS_BIT: u32 = 1 << 31;
 
 /// A row of the object tier is invalid, or a newer version has written it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,20 +94,24 @@ impl TierEpoch {
 
     /// Returns the id of the object with a number in this epoch.
     pub(crate) fn object_id(&self, number: u32) -> u64 {
-        OBJECT_BIT | u64::from(self.epoch) << 32 | u64::from(number)
+        OBJECT_BIT | u64::from(self.epoch) << 32 | u64::from(SMALL_BLOCKS_BIT | number)
     }
 
     /// Returns the name and the length of an object of any epoch.
     pub fn object(&self, id: u64, length: u64) -> ObjectInfo {
-        let name = format!("{}/{:010}-{:010}.pack", self.directory(), epoch_of(id), id as u32);
+        let number = id as u32 & !SMALL_BLOCKS_BIT;
+        let suffix = if number == id as u32 { ".pack" } else { SMALL_BLOCKS_SUFFIX };
+        let name = format!("{}/{:010}-{number:010}{suffix}", self.directory(), epoch_of(id));
         ObjectInfo { name, length }
     }
 
     /// Returns the id of the object with a name, or `None` if no uploader creates this name.
     pub(crate) fn parse_name(&self, name: &str) -> Option<u64> {
-        let (epoch, number) = name.rsplit_once('/')?.1.strip_suffix(".pack")?.split_once('-')?;
+        let (epoch, number) = name.rsplit_once('/')?.1.split_once('.')?.0.split_once('-')?;
         let id = Self { epoch: epoch.parse().ok()?, ..*self }.object_id(number.parse().ok()?);
-        (self.object(id, 0).name == name).then_some(id)
+        [id, id & !u64::from(SMALL_BLOCKS_BIT)]
+            .into_iter()
+            .find(|id| self.object(*id, 0).name == name)
     }
 }
 
@@ -138,7 +144,8 @@ pub struct ObjectRow {
     pub delete_at_ms: Option<i64>,
     /// `true` if the object replaces one with expired records.
     pub(crate) is_rewritten: bool,
-    /// The log and the last offset of each extent.
+    /// The log and the last offset of each extent at the time of the upload. Merges move extents to
+    /// other objects, so only [`Self::current_extents`] tells which ones the object still serves.
     pub(crate) extents: Vec<(LogId, Offset)>,
 }
 
@@ -198,6 +205,18 @@ impl ObjectRow {
         Op::Put { table: OBJECTS, key: self.key(), value: value.into() }
     }
 
+    /// Returns the extents that refer to this object. `get` reads a row of [`EXTENTS`].
+    pub(crate) fn current_extents(
+        &self,
+        get: impl Fn(&[u8]) -> Option<Bytes>,
+    ) -> Result<Vec<ObjectExtent>, TierRowError> {
+        let keys = self.extents.iter().map(|(log, last)| extent_key(*log, *last));
+        let rows = keys.filter_map(|key| Some((Bytes::copy_from_slice(&key), get(&key)?)));
+        let mut extents = rows.map(ObjectExtent::decode).collect::<Result<Vec<_>, _>>()?;
+        extents.retain(|found| found.extent.file == self.id);
+        Ok(extents)
+    }
+
     pub(crate) fn key(&self) -> Bytes {
         Bytes::copy_from_slice(&self.id.to_be_bytes())
     }
@@ -255,5 +274,10 @@ impl ObjectExtent {
         value.put_u64_le(self.live_records);
         let key = Bytes::copy_from_slice(&extent_key(self.log, last));
         Op::Put { table: EXTENTS, key, value: value.into() }
+    }
+
+    pub(crate) fn remove(&self) -> Op {
+        let key = Bytes::copy_from_slice(&extent_key(self.log, self.extent.last));
+        Op::Remove { table: EXTENTS, key }
     }
 }

@@ -11,17 +11,20 @@ use std::sync::Arc;
 use model::filter::Filter;
 use storage::state::query::{FetchError, Search};
 use storage::state::{DeletedOffsets, Extent, State};
-use storage::{LogId, Offset, StoredBatch, StoredBytes};
+use storage::{Downloads, LogId, NonBlocking, Offset, ReadError, StoredBatch, StoredBytes};
 
 use super::ReadState;
 use crate::files::FileId;
 use crate::files::cache::{ExtentQueries, read_failure};
-use crate::files::data_file::DataFile;
+use crate::files::data_file::{DataFile, ReadRanges};
 use crate::format::tier_rows::{self, ObjectExtent, TierEpoch, TierRowError, extent_key};
 use crate::fs::vfs::VfsFile;
 use crate::objects::ObjectInfo;
-use crate::tier::ObjectTier;
+use crate::tier::{ObjectTier, Prefetch};
 use crate::wal::BatchLocation;
+
+/// The maximum number of extents of one log that are downloaded at the same time.
+const PREFETCH_EXTENTS_MAX: usize = 64;
 
 /// Iterates over the extents of a log in objects that end at or after `from`.
 pub(crate) fn object_extents(
@@ -63,6 +66,17 @@ struct ObjectFile {
     tier: &'static ObjectTier,
     id: u64,
     object: ObjectInfo,
+}
+
+impl ObjectFile {
+    fn prefetch(&self, range: &Range<u64>, purpose: Prefetch) -> bool {
+        self.tier.prefetch(self.id, &self.object, range, purpose)
+    }
+
+    fn prefetch_index(&self, extent: &Extent, purpose: Prefetch) -> bool {
+        let (position, length) = extent.section;
+        self.prefetch(&(position..position + u64::from(length)), purpose)
+    }
 }
 
 impl VfsFile for ObjectFile {
@@ -109,15 +123,122 @@ fn invalid_row(error: TierRowError) -> FetchError {
 impl<'a> EvictedQueries<'a> {
     /// Returns the queries on the object of an extent. This sends no request.
     pub(crate) fn open(&self, found: &ObjectExtent) -> Result<ExtentQueries<'a>, FetchError> {
+        let file = Arc::new(self.file(found)?);
+        let pack = DataFile::from_pack(FileId(file.id), file.object.name.clone(), file);
+        Ok(self.read_state.data_files.object_queries(pack))
+    }
+
+    fn file(&self, found: &ObjectExtent) -> Result<ObjectFile, FetchError> {
         let tier = self.read_state.tier().ok_or_else(|| {
             read_failure(|| "they are in the object tier, which is not configured".to_owned())
         })?;
         let row = self.read_state.state().get(tier_rows::EPOCH, tier_rows::EPOCH_KEY);
         let epoch = row.ok_or(TierRowError).and_then(TierEpoch::decode).map_err(invalid_row)?;
         let id = found.extent.file;
-        let object = epoch.object(id, found.object_length);
-        let (name, file) = (object.name.clone(), Arc::new(ObjectFile { tier, id, object }));
-        Ok(self.read_state.data_files.object_queries(DataFile::from_pack(FileId(id), name, file)))
+        Ok(ObjectFile { tier, id, object: epoch.object(id, found.object_length) })
+    }
+
+    /// Returns the next extent in an object, if its records are not on the disk.
+    fn next_evicted(&self, from: Offset) -> Option<ObjectExtent> {
+        let state = self.read_state.state();
+        state.extent_from(self.log, from).filter(Extent::is_evicted)?;
+        object_extents(&state, self.log, from).next()?.ok()
+    }
+
+    /// Returns the byte ranges of a read, if the index of the extent is in memory.
+    fn ranges(&self, found: &ObjectExtent, from: Offset, max_bytes: usize) -> Option<ReadRanges> {
+        let _scope = NonBlocking::enter();
+        self.open(found).ok()?.ranges(&found.extent, from, max_bytes).ok()
+    }
+
+    /// See [`storage::state::query::BatchSource::exceeds`].
+    pub(super) fn exceeds(&self, from: Offset, max_bytes: usize) -> bool {
+        let ranges = self.next_evicted(from).and_then(|found| self.ranges(&found, from, max_bytes));
+        ranges.is_some_and(|ranges| ranges.bytes() > max_bytes)
+    }
+
+    /// Starts the download of about `max_bytes` of an extent, or that of its index, which must
+    /// arrive first. Returns the size of these batches and the offset after them, or `None` if the
+    /// cache has no room.
+    pub(crate) fn prefetch_extent(
+        &self,
+        found: &ObjectExtent,
+        from: Offset,
+        max_bytes: usize,
+        purpose: Prefetch,
+    ) -> Option<(usize, Offset)> {
+        let (file, end) = (self.file(found).ok()?, found.extent.last + 1);
+        let Some(ranges) = self.ranges(found, from, max_bytes) else {
+            let bytes = max_bytes.min(found.extent.bytes as usize);
+            return file.prefetch_index(&found.extent, purpose).then_some((bytes, end));
+        };
+        (file.prefetch(&ranges.batches, purpose) && file.prefetch(&ranges.columns, purpose))
+            .then(|| (ranges.bytes(), ranges.next.unwrap_or(end)))
+    }
+
+    /// Starts the downloads for the next `max_bytes` of the log, in any number of objects. Returns
+    /// the size of their batches.
+    fn prefetch(&self, mut from: Offset, max_bytes: usize, purpose: Prefetch) -> usize {
+        let mut total = 0;
+        for _ in 0..PREFETCH_EXTENTS_MAX {
+            let rest = max_bytes.saturating_sub(total);
+            if rest == 0 || (total > 0 && self.exceeds(from, rest)) {
+                break;
+            }
+            let found = self.next_evicted(from);
+            let started = found.and_then(|found| self.prefetch_extent(&found, from, rest, purpose));
+            let Some((bytes, next)) = started else { break };
+            (total, from) = (total + bytes, next);
+        }
+        total
+    }
+
+    /// Reads batches of one object. If they are not cached, the rest of the reply is downloaded in
+    /// parallel with them.
+    fn read_object(
+        &self,
+        found: &ObjectExtent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, FetchError> {
+        let queries = self.open(found)?;
+        let scope = NonBlocking::enter();
+        let cached = queries.read(&found.extent, from, max_bytes);
+        drop(scope);
+        if cached.is_ok() || !storage::may_block() {
+            return cached;
+        }
+        if let Some(downloads) = Downloads::current() {
+            let max_bytes = max_bytes.min(downloads.remaining_bytes());
+            let read = queries.read(&found.extent, from, max_bytes);
+            if matches!(read, Err(FetchError::Failed(ReadError::NotResident))) {
+                downloads.spend(self.prefetch(from, max_bytes, Prefetch::Reply));
+            }
+            return read;
+        }
+        // The first round requests the indexes, and the second one the batches that they locate.
+        self.prefetch(from, max_bytes, Prefetch::Reply);
+        queries.ranges(&found.extent, from, max_bytes)?;
+        self.prefetch(from, max_bytes, Prefetch::Reply);
+        queries.read(&found.extent, from, max_bytes)
+    }
+
+    /// Like [`Self::open`], for a search that has passed `visited` extents. As many indexes are
+    /// requested ahead, so that a long search does not wait for each one.
+    fn open_next(
+        &self,
+        found: &ObjectExtent,
+        visited: &mut usize,
+    ) -> Result<ExtentQueries<'a>, FetchError> {
+        if *visited > 0 && storage::may_block() && self.ranges(found, 0, 0).is_none() {
+            let following = |one: &ObjectExtent| self.next_evicted(one.extent.last + 1);
+            let extents = std::iter::successors(Some(*found), following);
+            for next in extents.take(PREFETCH_EXTENTS_MAX.min(*visited + 1)) {
+                self.file(&next)?.prefetch_index(&next.extent, Prefetch::Reply);
+            }
+        }
+        *visited += 1;
+        self.open(found)
     }
 
     /// Returns the first extent in an object that overlaps `range`. Fails if the range has a
@@ -162,11 +283,16 @@ impl<'a> EvictedQueries<'a> {
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, FetchError> {
         let batches = self.find_map(extent, from, |found, part| {
-            let mut batches = self.open(found)?.read(&found.extent, part.start, max_bytes)?;
+            let mut batches = self.read_object(found, part.start, max_bytes)?;
             batches.retain(|batch| batch.base < part.end);
             Ok(Some(batches).filter(|batches| !batches.is_empty()))
         });
-        Ok(batches?.unwrap_or_default())
+        let batches = batches?.unwrap_or_default();
+        if let Some((tier, last)) = self.read_state.tier().zip(batches.last()) {
+            let window = tier.read_ahead(self.log, from, &batches);
+            self.prefetch(last.last + 1, window, Prefetch::ReadAhead);
+        }
+        Ok(batches)
     }
 
     pub(super) fn next(
@@ -176,8 +302,14 @@ impl<'a> EvictedQueries<'a> {
         from: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
+        let mut visited = 0;
         self.find_map(extent, from.max(hidden.first), |found, part| {
-            let next = self.open(found)?.next(&found.extent, filter, part.start, hidden)?;
+            let next = self.open_next(found, &mut visited)?.next(
+                &found.extent,
+                filter,
+                part.start,
+                hidden,
+            )?;
             Ok(next.filter(|next| part.contains(next)))
         })
     }
@@ -210,14 +342,18 @@ impl<'a> EvictedQueries<'a> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<Vec<Offset>, FetchError> {
-        let mut all = Vec::new();
+        let (mut all, mut visited) = (Vec::new(), 0);
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let range = part.start..part.end.min(search.range.end);
             if range.is_empty() || all.len() >= search.limit {
                 return Ok(Some(()));
             }
             let search = Search { range, limit: search.limit - all.len(), filter: search.filter };
-            all.extend(self.open(found)?.offsets(&found.extent, &search, hidden)?);
+            all.extend(self.open_next(found, &mut visited)?.offsets(
+                &found.extent,
+                &search,
+                hidden,
+            )?);
             Ok(None)
         })?;
         Ok(all)
@@ -229,13 +365,13 @@ impl<'a> EvictedQueries<'a> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<u64, FetchError> {
-        let mut count = 0;
+        let (mut count, mut visited) = (0, 0);
         self.find_map(extent, search.range.start.max(hidden.first), |found, part| {
             let search = Search { range: part.start..part.end.min(search.range.end), ..*search };
             if search.range.is_empty() {
                 return Ok(Some(()));
             }
-            count += self.open(found)?.count(&found.extent, &search, hidden)?;
+            count += self.open_next(found, &mut visited)?.count(&found.extent, &search, hidden)?;
             Ok(None)
         })?;
         Ok(count)

@@ -214,6 +214,10 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         self.read_state.io_budget.read(max_bytes, |bytes| self.extents().read(extent, from, bytes))
     }
 
+    fn exceeds(&self, extent: &Extent, from: Offset, max_bytes: usize) -> bool {
+        extent.is_evicted() && self.evicted.exceeds(from, max_bytes)
+    }
+
     fn next(
         &self,
         extent: &Extent,

@@ -1,158 +1,143 @@
-//! A bounded cache of the chunks of objects, with read-ahead.
+//! A bounded cache of the ranges of objects that readers have asked for (ADR 115).
 //!
-//! A chunk enters the cache when its request starts, so concurrent readers share one request. A
-//! failure stays for the retry interval, so that retries do not flood the store.
+//! A chunk enters the cache before its request starts, so concurrent readers share one request. A
+//! failure stays for the retry interval, so that retries do not flood the store. Chunks that nobody
+//! has read yet are evicted last, and their size limits further prefetching.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use hashbrown::HashMap;
+use storage::Downloads;
 
+use super::download::{Chunk, ChunkKey, Downloader};
 use super::lock;
 use super::lost::LostObjects;
 use crate::objects::{self, ObjectError, ObjectInfo, ObjectStore};
 
-/// The unit of caching.
-const CHUNK_BYTES: u64 = 1 << 20;
-/// The number of chunks in one request that reads ahead.
-const READ_AHEAD_CHUNKS: u64 = 4;
-/// The time for which a chunk that was read ahead is evicted only after all others.
-const READ_AHEAD_LIFETIME: Duration = Duration::from_secs(10);
-/// The least weight of a chunk, which limits the number of entries.
-const WEIGHT_MIN: u64 = 64 << 10;
+/// The maximum size of the unit of eviction. It is a multiple of every block size.
+const CHUNK_BYTES_MAX: u64 = 64 << 10;
+/// The memory of a chunk without its content.
+const ENTRY_BYTES: u64 = 384;
+/// The time after its arrival for which an unread chunk is evicted only after all others.
+const UNREAD_LIFETIME: Duration = Duration::from_secs(10);
 /// The maximum number of threads that wait for the store. Further reads fail and are retried.
 const WAITING_MAX: usize = 64;
-/// The interval at which a thread with a limit of waiting looks for the result.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The id of an object and the number of a chunk in it.
-type ChunkKey = (u64, u64);
-/// The object, the error and the time of a failed request.
-type Failure = Option<(u64, ObjectError, Instant)>;
+/// The reason for a download that no read waits for yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Prefetch {
+    /// A sequential reader will probably ask for the range.
+    ReadAhead,
+    /// The range belongs to the reply to a current request.
+    Reply,
+    /// The uploader copies the range next. It takes at most a quarter of the cache at a time.
+    Rewrite,
+}
 
 #[derive(Debug)]
-struct Chunk {
-    key: ChunkKey,
-    length: u64,
-    requested: Instant,
-    is_used: AtomicBool,
-    /// The result of the request, and the time of its arrival.
-    content: OnceLock<(Result<Bytes, ObjectError>, Instant)>,
-}
-
-impl Chunk {
-    fn weight(&self) -> u64 {
-        self.length.max(WEIGHT_MIN)
-    }
-
-    /// Waits for the result. Returns `false` if the thread has reached its limit of waiting first.
-    fn wait(&self) -> bool {
-        while self.content.get().is_none() {
-            match storage::spend_remote_wait(POLL_INTERVAL) {
-                Some(Duration::ZERO) => return false,
-                Some(_) => std::thread::sleep(POLL_INTERVAL),
-                None => {
-                    self.content.wait();
-                }
-            }
-        }
-        true
-    }
-
-    /// Returns `true` if the chunk was read ahead and its reader can still arrive.
-    fn is_awaited(&self) -> bool {
-        !self.is_used.load(Ordering::Relaxed) && self.requested.elapsed() < READ_AHEAD_LIFETIME
-    }
-}
-
-/// The consecutive chunks of one request. Dropping it fails those that have no result.
-struct Request(Vec<Arc<Chunk>>);
-
-impl Request {
-    fn complete(&self, mut result: Result<Bytes, ObjectError>) {
-        for chunk in &self.0 {
-            let part = match &mut result {
-                Ok(rest) => Ok(rest.split_to(rest.len().min(chunk.length as usize))),
-                Err(error) => Err(error.clone()),
-            };
-            let _ = chunk.content.set((part, Instant::now()));
-        }
-    }
-}
-
-impl Drop for Request {
-    fn drop(&mut self) {
-        self.complete(Err(objects::cancelled()));
-    }
+struct Entry {
+    chunk: Arc<Chunk>,
+    /// The key in [`Chunks::read`] or [`Chunks::unread`].
+    sequence: u64,
 }
 
 #[derive(Debug, Default)]
 struct Chunks {
-    by_key: HashMap<ChunkKey, Arc<Chunk>>,
-    /// The same chunks, oldest first.
-    order: VecDeque<Arc<Chunk>>,
+    /// The chunks, which do not overlap.
+    by_key: BTreeMap<ChunkKey, Entry>,
+    /// The chunks that have been read, least recently used first.
+    read: BTreeMap<u64, ChunkKey>,
+    /// The other chunks, oldest first.
+    unread: BTreeMap<u64, ChunkKey>,
+    sequence: u64,
     bytes: u64,
+    unread_bytes: u64,
+}
+
+fn weight(chunk: &Chunk) -> u64 {
+    chunk.length() + ENTRY_BYTES
 }
 
 impl Chunks {
-    fn remove_at(&mut self, at: usize) {
-        if let Some(chunk) = self.order.remove(at) {
-            self.by_key.remove(&chunk.key);
-            self.bytes -= chunk.weight();
-        }
+    fn remove(&mut self, key: ChunkKey) {
+        let Some(Entry { chunk, sequence }) = self.by_key.remove(&key) else { return };
+        self.bytes -= weight(&chunk);
+        self.read.remove(&sequence);
+        self.unread_bytes -= self.unread.remove(&sequence).map_or(0, |_| weight(&chunk));
     }
 
-    /// Returns a chunk, unless it is absent or its failure is old enough for another request.
-    fn get(&mut self, key: ChunkKey, retry_interval: Duration) -> Option<Arc<Chunk>> {
-        let chunk = self.by_key.get(&key)?.clone();
+    fn mark_read(&mut self, key: ChunkKey) {
+        let Some(Entry { chunk, sequence }) = self.by_key.get_mut(&key) else { return };
+        self.read.remove(sequence);
+        self.unread_bytes -= self.unread.remove(sequence).map_or(0, |_| weight(chunk));
+        self.sequence += 1;
+        *sequence = self.sequence;
+        self.read.insert(self.sequence, key);
+    }
+
+    /// Returns the size of the unread chunks whose readers can still arrive.
+    fn awaited_bytes(&mut self) -> u64 {
+        while let Some((_, &key)) = self.unread.first_key_value()
+            && let Some((result, at)) = self.by_key[&key].chunk.content.get()
+            && (result.is_err() || at.elapsed() >= UNREAD_LIFETIME)
+        {
+            self.mark_read(key);
+        }
+        self.unread_bytes
+    }
+
+    /// Returns the chunk at a position, unless its failure is old enough for another request.
+    fn get(&mut self, (id, position): ChunkKey, retry_interval: Duration) -> Option<Arc<Chunk>> {
+        let (_, Entry { chunk, .. }) = self.by_key.range((id, 0)..=(id, position)).next_back()?;
+        let chunk = chunk.range.contains(&position).then(|| chunk.clone())?;
         if let Some((Err(_), at)) = chunk.content.get()
             && at.elapsed() >= retry_interval
         {
-            let at = self.order.iter().position(|other| other.key == key)?;
-            self.remove_at(at);
+            self.remove(chunk.key());
             return None;
         }
         Some(chunk)
     }
 
-    fn insert(&mut self, key: ChunkKey, object: &ObjectInfo, limit: u64) -> Arc<Chunk> {
-        let chunk = Arc::new(Chunk {
-            key,
-            length: (object.length - key.1 * CHUNK_BYTES).min(CHUNK_BYTES),
-            requested: Instant::now(),
-            is_used: AtomicBool::new(false),
-            content: OnceLock::new(),
-        });
-        while self.bytes + chunk.weight() > limit && !self.order.is_empty() {
-            let at = self.order.iter().position(|old| !old.is_awaited());
-            self.remove_at(at.unwrap_or(0));
+    /// Adds a chunk for the start of a range. Chunks that a request or a reader refers to are not
+    /// evicted, because that would free no memory.
+    fn insert(&mut self, id: u64, range: Range<u64>, limit: u64) -> Arc<Chunk> {
+        let end = range.end.min(range.start + CHUNK_BYTES_MAX);
+        let next = self.by_key.range((id, range.start)..(id, end)).next();
+        let chunk = Chunk::new(id, range.start..next.map_or(end, |((_, start), _)| *start));
+        self.bytes += weight(&chunk);
+        self.unread_bytes += weight(&chunk);
+        while self.bytes > limit {
+            let mut keys = self.read.values().chain(self.unread.values()).copied();
+            let unused = keys.find(|key| Arc::strong_count(&self.by_key[key].chunk) == 1);
+            let Some(key) = unused else { break };
+            self.remove(key);
         }
-        self.bytes += chunk.weight();
-        self.by_key.insert(key, chunk.clone());
-        self.order.push_back(chunk.clone());
+        self.sequence += 1;
+        self.unread.insert(self.sequence, chunk.key());
+        self.by_key.insert(chunk.key(), Entry { chunk: chunk.clone(), sequence: self.sequence });
         chunk
     }
 }
 
 #[derive(Debug)]
 pub(super) struct ChunkCache {
-    store: Arc<dyn ObjectStore>,
+    downloader: Arc<Downloader>,
     limit: u64,
     retry_interval: Duration,
     chunks: Mutex<Chunks>,
     waiting: AtomicUsize,
-    failure: Arc<Mutex<Failure>>,
     pub(super) lost: LostObjects,
 }
 
 impl ChunkCache {
     pub(super) fn new(store: Arc<dyn ObjectStore>, limit: u64, retry_interval: Duration) -> Self {
-        let (chunks, waiting, failure, lost) = Default::default();
-        Self { store, limit, retry_interval, chunks, waiting, failure, lost }
+        let (chunks, waiting, lost) = Default::default();
+        let downloader = Downloader::new(store, LostObjects::clone(&lost));
+        Self { downloader, limit, retry_interval, chunks, waiting, lost }
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -165,11 +150,10 @@ impl ChunkCache {
 
     /// Returns the last failure that no later request has disproved.
     pub(super) fn last_failure(&self) -> Option<(ObjectError, Instant)> {
-        lock(&self.failure).clone().map(|(_, error, at)| (error, at))
+        self.downloader.last_failure()
     }
 
-    /// Reads the part of `range` that lies within the object. Returns `None` if the thread must
-    /// not block and a chunk is not cached.
+    /// See [`super::ObjectTier::read`].
     pub(super) fn read(
         &self,
         id: u64,
@@ -180,128 +164,120 @@ impl ChunkCache {
         if range.is_empty() {
             return Some(Ok(Vec::new()));
         }
-        let numbers = range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES);
-        let may_wait = storage::may_block()
-            && self.waiting() < WAITING_MAX
-            && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
-        let chunks = self.find(id, object, numbers, may_wait);
-        let is_complete = |chunks: &[Arc<Chunk>]| chunks.iter().all(|c| c.content.get().is_some());
-        let Some(chunks) = chunks.filter(|chunks| may_wait || is_complete(chunks)) else {
-            let reason = "it is too slow, or too many reads wait for it; retry later".to_owned();
-            return storage::may_block().then_some(Err(ObjectError::Unavailable(reason)));
+        let find = |may_request| self.find(id, object, &range, may_request);
+        let is_complete = |chunks: &Vec<Arc<Chunk>>| chunks.iter().all(|chunk| chunk.is_complete());
+        let chunks = if let Some(chunks) = find(false).filter(is_complete) {
+            chunks
+        } else if !storage::may_block() {
+            return None;
+        } else if let Some(downloads) = Downloads::current() {
+            let chunks = find(self.admit(&downloads))?;
+            chunks.iter().for_each(|chunk| chunk.add_to(&downloads));
+            Some(chunks).filter(is_complete)?
+        } else {
+            let may_wait = self.waiting() < WAITING_MAX
+                && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
+            let Some(chunks) = find(may_wait).filter(|chunks| may_wait && self.wait(chunks)) else {
+                let reason = "it is too slow, or too many reads wait for it; retry later";
+                return Some(Err(ObjectError::Unavailable(reason.to_owned())));
+            };
+            chunks
         };
-        if !is_complete(&chunks) {
-            self.waiting.fetch_add(1, Ordering::Relaxed);
-            storage::begin_remote_wait();
-            let has_arrived = chunks.iter().all(|chunk| chunk.wait());
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
-            if !has_arrived {
-                return Some(Err(ObjectError::Unavailable("it is too slow".to_owned())));
-            }
-        }
         let mut out = Vec::with_capacity((range.end - range.start) as usize);
         for chunk in chunks {
+            lock(&self.chunks).mark_read(chunk.key());
             let content = match &chunk.content.get()?.0 {
                 Ok(content) => content,
                 Err(error) => return Some(Err(error.clone())),
             };
-            let start = chunk.key.1 * CHUNK_BYTES;
-            let from = range.start.saturating_sub(start) as usize;
-            let to = (range.end - start).min(content.len() as u64) as usize;
+            let from = range.start.saturating_sub(chunk.range.start) as usize;
+            let to = (range.end - chunk.range.start).min(content.len() as u64) as usize;
             out.extend_from_slice(content.get(from..to).unwrap_or_default());
         }
         Some(Ok(out))
     }
 
-    /// Returns the chunks with these numbers, and reads ahead. Missing chunks are requested if
-    /// `may_request` is set; otherwise the result is then `None`.
+    /// See [`super::ObjectTier::prefetch`].
+    pub(super) fn prefetch(
+        &self,
+        id: u64,
+        object: &ObjectInfo,
+        range: &Range<u64>,
+        purpose: Prefetch,
+    ) -> bool {
+        if range.is_empty() {
+            return true;
+        }
+        let Some(chunks) = self.find(id, object, range, self.has_room(purpose)) else {
+            return false;
+        };
+        if let Some(downloads) = Downloads::current().filter(|_| purpose == Prefetch::Reply) {
+            let running = chunks.iter().filter(|chunk| !chunk.is_complete());
+            running.for_each(|chunk| chunk.add_to(&downloads));
+        }
+        true
+    }
+
+    fn has_room(&self, purpose: Prefetch) -> bool {
+        let awaited = lock(&self.chunks).awaited_bytes();
+        match purpose {
+            Prefetch::ReadAhead => awaited < self.limit / 4,
+            Prefetch::Reply => awaited < self.limit / 2,
+            Prefetch::Rewrite => true,
+        }
+    }
+
+    /// Returns `true` if a read that does not wait can start a download. Each request gets one
+    /// download or waits for that of another, so that unread chunks cannot stop it.
+    fn admit(&self, downloads: &Downloads) -> bool {
+        if downloads.remaining_bytes() == 0 {
+            return false;
+        }
+        if !downloads.is_empty() {
+            return self.has_room(Prefetch::Reply);
+        }
+        let other = self.downloader.oldest_if_behind(self.limit / 2);
+        other.inspect(|chunk| chunk.add_to(downloads)).is_none()
+    }
+
+    /// Waits for chunks. Returns `false` if the thread has reached its limit of waiting first.
+    fn wait(&self, chunks: &[Arc<Chunk>]) -> bool {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        storage::begin_remote_wait();
+        let has_arrived = chunks.iter().all(|chunk| chunk.wait());
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        has_arrived
+    }
+
+    /// Returns the chunks that cover a range. Missing blocks are requested if `may_request` is set;
+    /// otherwise the result is then `None`.
     fn find(
         &self,
         id: u64,
         object: &ObjectInfo,
-        numbers: Range<u64>,
+        range: &Range<u64>,
         may_request: bool,
     ) -> Option<Vec<Arc<Chunk>>> {
+        let block = objects::block_bytes(&object.name);
+        let mut position = range.start / block * block;
+        let end = range.end.div_ceil(block).saturating_mul(block).min(object.length);
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         let mut chunks = lock(&self.chunks);
-        let previous = numbers.start.checked_sub(1);
-        let is_sequential = previous.is_none_or(|number| chunks.by_key.contains_key(&(id, number)));
-        for number in numbers.clone() {
-            let chunk = match chunks.get((id, number), self.retry_interval) {
+        while position < end {
+            let chunk = match chunks.get((id, position), self.retry_interval) {
                 Some(chunk) => chunk,
                 None if may_request => {
-                    let chunk = chunks.insert((id, number), object, self.limit);
+                    let chunk = chunks.insert(id, position..end, self.limit);
                     missing.push(chunk.clone());
                     chunk
                 }
                 None => return None,
             };
-            chunk.is_used.store(true, Ordering::Relaxed);
+            position = chunk.range.end;
             found.push(chunk);
         }
-        let ahead = match is_sequential {
-            true => self.plan_read_ahead(&mut chunks, id, object, numbers.end),
-            false => Vec::new(),
-        };
         drop(chunks);
-        let runs = missing.chunk_by(|one, next| one.key.1 + 1 == next.key.1);
-        runs.chain([&ahead[..]]).for_each(|run| self.request(object, run));
+        self.downloader.submit(object, missing);
         Some(found)
     }
-
-    /// Adds the next chunks of a sequential reader when fewer than two are ahead of it. Chunks that
-    /// wait for their readers take at most half of the cache.
-    fn plan_read_ahead(
-        &self,
-        chunks: &mut Chunks,
-        id: u64,
-        object: &ObjectInfo,
-        next: u64,
-    ) -> Vec<Arc<Chunk>> {
-        let end = object.length.div_ceil(CHUNK_BYTES);
-        let is_absent = |number: &u64| !chunks.by_key.contains_key(&(id, *number));
-        let Some(first) = (next..end.min(next + 2)).find(is_absent) else { return Vec::new() };
-        let numbers: Vec<_> =
-            (first..end.min(first + READ_AHEAD_CHUNKS)).take_while(is_absent).collect();
-        let awaited = chunks.order.iter().filter(|chunk| chunk.is_awaited());
-        let awaited: u64 = awaited.map(|chunk| chunk.weight()).sum();
-        if awaited + READ_AHEAD_CHUNKS * CHUNK_BYTES > self.limit / 2 {
-            return Vec::new();
-        }
-        numbers.into_iter().map(|number| chunks.insert((id, number), object, self.limit)).collect()
-    }
-
-    fn request(&self, object: &ObjectInfo, run: &[Arc<Chunk>]) {
-        let Some(&(id, first)) = run.first().map(|chunk| &chunk.key) else { return };
-        let start = first * CHUNK_BYTES;
-        let range = start..start + run.iter().map(|chunk| chunk.length).sum::<u64>();
-        let (request, failure) = (Request(run.to_vec()), self.failure.clone());
-        let lost = self.lost.clone();
-        let done = move |result: Result<Bytes, ObjectError>| {
-            // Other parts of a corrupt object can be intact, so a success proves nothing.
-            if let Err(error) = &result {
-                lost.note(id, Some(error));
-            }
-            note_result(&mut lock(&failure), id, result.as_ref().err());
-            request.complete(result);
-        };
-        self.store.get(object, range, Box::new(done));
-    }
-}
-
-/// Records and logs a failure, or clears one that a successful request has disproved.
-fn note_result(failure: &mut Failure, id: u64, error: Option<&ObjectError>) {
-    let Some(error) = error else {
-        failure.take_if(|(failed, error, _)| match error {
-            ObjectError::Unavailable(_) | ObjectError::Denied(_) => true,
-            ObjectError::NotFound(_) | ObjectError::WrongKey { .. } => *failed == id,
-            // Other parts of a corrupt object can be intact.
-            ObjectError::Corrupt { .. } => false,
-        });
-        return;
-    };
-    if failure.as_ref().is_none_or(|(failed, ..)| *failed != id) {
-        tracing::error!("failed to read from the object tier: {error}");
-    }
-    *failure = Some((id, error.clone(), Instant::now()));
 }

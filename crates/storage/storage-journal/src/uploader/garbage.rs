@@ -6,7 +6,7 @@
 use hashbrown::HashMap;
 use storage::Engine;
 
-use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError, extent_key};
+use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError};
 use crate::read_state::ReadState;
 
 /// The number of objects, and the approximate number of their extents, that one step examines.
@@ -83,15 +83,18 @@ impl GarbageScan {
             return Ok((now_ms >= at_ms).then_some(Verdict::Delete));
         }
         let (mut live_extents, mut bytes, mut live_bytes) = (Vec::new(), 0, 0);
-        for (log, last) in &row.extents {
-            let (state, key) = (read_state.state(), extent_key(*log, *last));
-            let value = state.get(tier_rows::EXTENTS, &key).ok_or(TierRowError)?;
-            let found = ObjectExtent::decode((key.to_vec().into(), value))?;
-            let live = state.live_in(*log, found.extent.base, *last);
+        let current = row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))?;
+        // Nothing tracks the deletion of records that a merge has moved, so they count as deleted.
+        let has_moved_extents = current.len() < row.extents.len();
+        for found in current {
+            let live = read_state.state().live_in(found.log, found.extent.base, found.extent.last);
             let (size, held) = (u128::from(found.extent.bytes), found.live_records.max(1));
             bytes += size;
             live_bytes += size * u128::from(live.min(held)) / u128::from(held);
             live_extents.extend((live > 0).then_some(found));
+        }
+        if has_moved_extents {
+            bytes = row.length.into();
         }
         if live_bytes == bytes {
             return Ok(None);

@@ -12,14 +12,16 @@ use storage::{LogId, Offset, Op};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
-use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError, extent_key};
+use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError};
 use crate::fs::vfs::VfsFile;
 use crate::maintenance::{flush, merge};
 use crate::read_state::{ReadState, object_extents};
-use crate::tier::PendingRange;
+use crate::tier::{ObjectTier, PendingRange, Prefetch};
 
 /// The number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
+/// The estimated size of the blocks that are downloaded with an extent in addition to its batches.
+const EXTENT_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The maximum number of lookups after merges have moved an extent.
 const MOVES_MAX: u32 = 20;
 
@@ -101,10 +103,9 @@ pub(super) fn live_ranges(
     row: &ObjectRow,
 ) -> Result<(Vec<PendingRange>, LogRanges), TierRowError> {
     let (mut local, mut evicted) = (Vec::new(), Vec::new());
-    for (log, last) in row.extents.iter().copied() {
-        let (state, key) = (read_state.state(), extent_key(log, last));
-        let value = state.get(tier_rows::EXTENTS, &key).ok_or(TierRowError)?;
-        let base = ObjectExtent::decode((key.to_vec().into(), value))?.extent.base;
+    for found in row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))? {
+        let (state, log) = (read_state.state(), found.log);
+        let (base, last) = (found.extent.base, found.extent.last);
         if state.live_in(log, base, last) == 0 {
             continue;
         }
@@ -189,8 +190,42 @@ impl ObjectBuilder {
         Ok(true)
     }
 
-    /// Copies the records of an extent in another object.
-    pub(super) fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
+    /// Copies the records of extents in other objects. Those of one log become one extent. The
+    /// extents that fit into a quarter of the cache are downloaded in parallel.
+    pub(super) fn copy_objects(
+        &mut self,
+        tier: &ObjectTier,
+        mut extents: &[ObjectExtent],
+    ) -> io::Result<()> {
+        let window = tier.options.cache_bytes / 4;
+        while !extents.is_empty() {
+            let mut bytes = 0;
+            let fitting = extents.iter().take_while(|found| {
+                bytes += u64::from(found.extent.bytes) + EXTENT_OVERHEAD_BYTES;
+                bytes <= window
+            });
+            let (part, rest) = extents.split_at(fitting.count().max(1));
+            self.download(part, window as usize).map_err(failed)?;
+            part.iter().try_for_each(|found| self.copy_object(found))?;
+            extents = rest;
+        }
+        Ok(())
+    }
+
+    /// Downloads the indexes of extents, and starts to download up to `max_bytes` of each.
+    fn download(&self, extents: &[ObjectExtent], max_bytes: usize) -> Result<(), FetchError> {
+        let evicted = |found: &ObjectExtent| self.read_state.reader(found.log).evicted;
+        for found in extents {
+            evicted(found).prefetch_extent(found, 0, max_bytes, Prefetch::Rewrite);
+        }
+        for found in extents {
+            evicted(found).open(found)?.ranges(&found.extent, 0, max_bytes)?;
+            evicted(found).prefetch_extent(found, 0, max_bytes, Prefetch::Rewrite);
+        }
+        Ok(())
+    }
+
+    fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
         let read_state = self.read_state.clone();
         let queries = read_state.reader(found.log).evicted.open(found).map_err(failed)?;
         let mut from = found.extent.base;

@@ -15,6 +15,8 @@ use super::{DamageSink, DataFile, DataFileError, ExtentIndex, FlushedBatch};
 
 /// The maximum size of one read, regardless of the requested size.
 const READ_BYTES_MAX: usize = 8 << 20;
+/// A block that expires within this many milliseconds is not worth a read of its column.
+const EXPIRY_LAG_MS: i64 = 10_000;
 
 /// A reader for one extent of a data file.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +33,23 @@ pub(super) struct Chunk {
     pub(super) blocks: Range<usize>,
     start: u64,
     bytes: Bytes,
+}
+
+/// The byte ranges of one read of an extent.
+#[derive(Debug, Default)]
+pub(crate) struct ReadRanges {
+    /// Empty if the index contains the columns.
+    pub(crate) columns: Range<u64>,
+    pub(crate) batches: Range<u64>,
+    /// The offset at which the next read starts, or `None` at the end of the extent.
+    pub(crate) next: Option<Offset>,
+}
+
+impl ReadRanges {
+    /// Returns the size of the batches.
+    pub(crate) fn bytes(&self) -> usize {
+        (self.batches.end - self.batches.start) as usize
+    }
 }
 
 impl ExtentReader<'_> {
@@ -55,6 +74,19 @@ impl ExtentReader<'_> {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Returns the byte ranges that [`Self::read`] reads.
+    pub(crate) fn ranges(&self, from: Offset, max_bytes: usize) -> ReadRanges {
+        let blocks = self.blocks_from(from, max_bytes.min(READ_BYTES_MAX));
+        let (start, end) = self.byte_range(&blocks, |block| (block.column, block.column_length));
+        let columns = match self.index.columns {
+            ColumnsLocation::Inline(_) => 0..0,
+            ColumnsLocation::At(position) => position + start..position + end,
+        };
+        let (start, end) = self.byte_range(&blocks, |block| (block.position, block.length));
+        let next = self.index.blocks.get(blocks.end).map(|block| block.base);
+        ReadRanges { columns, batches: start..end, next }
     }
 
     /// Returns the result of a read of one block, or `None` if the block is damaged and skipped.
@@ -162,6 +194,26 @@ impl ExtentReader<'_> {
         let blocks = &self.index.blocks;
         let first = blocks.partition_point(|block| block.appended_so_far_ms < clock_ms);
         blocks.get(first).map(|block| block.base)
+    }
+
+    /// Like [`Self::first_appended_since`], but finds the batch within the block. Merges keep adding
+    /// batches to the block of a quiet log, which must not postpone the expiry of its older ones.
+    pub(crate) fn first_batch_appended_since(
+        &self,
+        clock_ms: i64,
+    ) -> Result<Option<Offset>, DataFileError> {
+        let Some(base) = self.first_appended_since(clock_ms) else { return Ok(None) };
+        let at = self.index.block_at(base);
+        let lag_ms =
+            self.index.blocks.get(at).map_or(0, |block| block.appended_ms.saturating_sub(clock_ms));
+        if lag_ms <= EXPIRY_LAG_MS && matches!(self.index.columns, ColumnsLocation::At(_)) {
+            return Ok(Some(base));
+        }
+        let mut entries =
+            self.skip_damage(at, || self.column(at))?.into_iter().flat_map(|column| column.entries);
+        Ok(Some(
+            entries.find(|entry| entry.appended_ms >= clock_ms).map_or(base, |entry| entry.base),
+        ))
     }
 
     /// Returns the block that contains or follows `from`, and as many more as fit into `max_bytes`.
