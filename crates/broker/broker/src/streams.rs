@@ -79,6 +79,8 @@ pub(crate) enum StreamEvent {
     OffsetLookupLoaded(u64, Box<LoadedStep>),
     /// A load has read the partitions of the delayed fetch with this id.
     FetchLoaded(u64, FetchResult),
+    /// The object store has answered the requests of the delayed fetch with this id.
+    FetchDownloaded(u64),
     /// A load has read the next messages of a tail reader.
     TailLoaded(TailKey, Box<TailRead>),
     /// A load has read the first messages of a reread request.

@@ -549,6 +549,7 @@ impl BrokerHandle {
             StreamEvent::OffsetLookupLoaded(id, step) => {
                 self.read_handler().on_lookup_loaded(cx, id, *step)
             }
+            StreamEvent::FetchDownloaded(id) => self.read_handler().on_fetch_downloaded(cx, id),
             StreamEvent::FetchLoaded(id, result) => {
                 self.read_handler().on_fetch_loaded(cx, id, result)
             }

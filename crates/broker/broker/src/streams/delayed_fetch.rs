@@ -7,7 +7,7 @@ use std::time::Instant;
 use broker_api::{ConnId, ReadItem, ReadOutcome, RequestError, RequestId};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
-use storage::LogId;
+use storage::{Downloads, LogId};
 
 use super::StreamTimer;
 use super::offset_lookup::OffsetLookup;
@@ -24,13 +24,19 @@ pub(crate) struct FetchResult {
     pub(crate) bytes: usize,
     /// A partition failed or has more data than fits in the reply, so waiting is pointless.
     pub(crate) is_final: bool,
-    /// A partition is not resident, so the outcomes are incomplete.
-    pub(crate) needs_load: bool,
+    /// The index of the first partition that is not resident, and whose outcome is incomplete.
+    pub(crate) first_missing: Option<usize>,
+    /// The downloads that a load has started for such partitions.
+    pub(crate) downloads: Option<Downloads>,
     /// The wrapping sum of the end offsets that the logs had before they were read.
     pub(crate) log_ends: u64,
 }
 
 impl FetchResult {
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.first_missing.is_some()
+    }
+
     pub(crate) fn is_enough(&self, min_bytes: usize) -> bool {
         self.is_final || self.bytes >= min_bytes.max(1)
     }
@@ -51,10 +57,22 @@ pub(crate) struct DelayedFetch {
     /// A load is reading the partitions. No other attempt starts until it has completed.
     is_loading: bool,
     /// The maximum wait has elapsed, so the next complete read is the reply.
-    pub(crate) is_expired: bool,
+    is_expired: bool,
+    /// The next read is the reply, even if all its records are still in the object store.
+    is_ended: bool,
+    /// The downloads after which the fetch is tried again.
+    pub(crate) downloads: Option<Downloads>,
+    /// The number of times that its downloads have ended.
+    pub(crate) download_rounds: u32,
 }
 
 impl DelayedFetch {
+    /// Returns `true` if the result of an attempt is the reply.
+    pub(crate) fn accepts(&self, result: &FetchResult) -> bool {
+        let awaits_store = result.bytes == 0 && result.is_incomplete();
+        result.is_enough(self.min_bytes) || self.is_ended || (self.is_expired && !awaits_store)
+    }
+
     /// Returns the distinct logs that can wake the fetch.
     fn logs(&self) -> BTreeSet<LogId> {
         let sources = self.items.iter().filter_map(|(_, source)| source.as_ref().ok());
@@ -179,6 +197,9 @@ impl DelayedFetches {
                 timer,
                 is_loading: false,
                 is_expired: false,
+                is_ended: false,
+                downloads: None,
+                download_rounds: 0,
             },
         );
         id
@@ -186,6 +207,10 @@ impl DelayedFetches {
 
     pub(crate) fn get(&self, id: u64) -> Option<&DelayedFetch> {
         self.map.get(&id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut DelayedFetch> {
+        self.map.get_mut(&id)
     }
 
     /// Returns the id and connection of every delayed fetch.
@@ -205,6 +230,13 @@ impl DelayedFetches {
     pub(crate) fn expire(&mut self, id: u64) {
         if let Some(fetch) = self.map.get_mut(&id) {
             fetch.is_expired = true;
+        }
+    }
+
+    /// Records that a fetch must wait neither for new records nor for the object store.
+    pub(crate) fn end(&mut self, id: u64) {
+        if let Some(fetch) = self.map.get_mut(&id) {
+            fetch.is_ended = true;
         }
     }
 
@@ -262,6 +294,9 @@ mod tests {
             timer: (Instant::now(), 0),
             is_loading: false,
             is_expired: false,
+            is_ended: false,
+            downloads: None,
+            download_rounds: 0,
         };
         let mut fetches = DelayedFetches::default();
         fetches.insert(7, fetch);

@@ -43,7 +43,11 @@ pub(crate) fn read(
     };
     let (mut out, mut bytes) = (Vec::new(), 0);
     for _ in 0..STEPS_MAX {
-        let Some((stored, next)) = candidates(engine, log, filter, from)? else { break };
+        let found = match candidates(engine, log, filter, from) {
+            Err(ReadError::NotResident) if !out.is_empty() => break,
+            found => found?,
+        };
+        let Some((stored, next)) = found else { break };
         for part in stored.iter().filter_map(|one| matching(one, filter, add_header)) {
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);

@@ -58,7 +58,11 @@ pub(crate) fn read(
     let mut bytes = 0;
     let mut from = range.start;
     for _ in 0..STEPS_MAX {
-        let Some((parts, next)) = step(engine, log, subject, from..range.end)? else { break };
+        let found = match step(engine, log, subject, from..range.end) {
+            Err(ReadError::NotResident) if !out.is_empty() => break,
+            found => found?,
+        };
+        let Some((parts, next)) = found else { break };
         for part in parts {
             if !out.is_empty() && bytes + part.len() > max_bytes {
                 return Ok(out);

@@ -1,5 +1,8 @@
 //! The fetch path: reads batches from streams and views, immediately or as a long poll on several
 //! partitions.
+//!
+//! A fetch waits for the object store as it waits for new records, without a thread. Its other
+//! partitions can complete it meanwhile, and the next fetch finds the downloads in the cache (ADR 115).
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use bytes::Bytes;
 use catalog::Catalog;
 use security::Action;
 use storage::batch::BatchHeader;
-use storage::{Engine, LogId, ReadError, batch};
+use storage::{Downloads, Engine, LogId, ReadError, batch};
 
 use super::renew_capture_lease;
 use crate::broker::Broker;
@@ -20,7 +23,7 @@ use crate::broker::handlers::access::admission::Lifetime;
 use crate::broker::state::BrokerState;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
-use crate::event::EventKind;
+use crate::event::{BrokerEvent, EventKind};
 use crate::partitions::WokenReaders;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
@@ -39,6 +42,11 @@ const ITEMS_MAX: usize = 100_000;
 const READ_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of one reply as a percentage of the memory budget. A reply always has one batch.
 const READ_SHARE: u64 = 3;
+/// The time for which a fetch without a maximum wait waits for the object store, in milliseconds.
+const STORE_WAIT_MS: u64 = 500;
+/// The number of download rounds after which a fetch without records waits on a reader thread. Each
+/// round repeats the read, so a search that exceeds the cache would never end.
+const DOWNLOAD_ROUNDS_MAX: u32 = 16;
 /// An upper bound of a stored record's size without its key, value and headers.
 pub(crate) const RECORD_BYTES: usize = 100;
 
@@ -101,24 +109,25 @@ impl ReadHandler<'_> {
         }
         let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
         let first = read_partitions(self.broker, &items, max_bytes);
-        if !first.needs_load && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
+        if !first.is_incomplete() && (read.wait_ms == 0 || first.is_enough(read.min_bytes)) {
             return cx.reply(reply_to, read_reply(self.broker, first));
         }
         let mut guard = self.broker.lock();
         // Without memory to wait, the fetch returns what there is and the client asks again.
         if guard.admission().admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
             drop(guard);
-            if !first.needs_load {
+            if !first.is_incomplete() {
                 return cx.reply(reply_to, read_reply(self.broker, first));
             }
             let (broker, bytes) = (self.broker.clone(), reply_bytes(&items, max_bytes));
             return cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
-                let reply = read_reply(&broker, read_partitions(&broker, &items, max_bytes));
+                let reply = read_reply(&broker, load_partitions(&broker, &items, max_bytes, true));
                 EventKind::Reply { reply_to, reply }
             });
         }
         let state = &mut *guard;
-        let at = cx.now.instant + Duration::from_millis(read.wait_ms.min(3_600_000));
+        let wait_ms = if read.wait_ms == 0 { STORE_WAIT_MS } else { read.wait_ms.min(3_600_000) };
+        let at = cx.now.instant + Duration::from_millis(wait_ms);
         let min_bytes = read.min_bytes.max(1);
         let id = state.fetches.delay(
             cx,
@@ -136,11 +145,11 @@ impl ReadHandler<'_> {
         // A commit between the first read and the registration has woken no fetch.
         let has_grown =
             |fetch: &DelayedFetch| log_ends(cx.engine(), &fetch.items) != first.log_ends;
-        let is_due = !first.needs_load
+        let is_due = !first.is_incomplete()
             && (state.fetches.get(id).is_some_and(has_grown)
                 || state.fetches.end_attempt(id, first.bytes));
         drop(guard);
-        if first.needs_load {
+        if first.is_incomplete() {
             self.load_fetch(cx, id);
         } else if is_due {
             self.try_complete_fetch(cx, id);
@@ -179,7 +188,7 @@ impl ReadHandler<'_> {
                 (fetch.items.clone(), fetch.max_bytes)
             };
             let result = read_partitions(self.broker, &items, max_bytes);
-            if result.needs_load {
+            if result.is_incomplete() {
                 return self.load_fetch(cx, id);
             }
             if !self.finish_fetch_attempt(cx, id, result) {
@@ -198,9 +207,18 @@ impl ReadHandler<'_> {
     ) -> bool {
         let mut state = self.broker.lock();
         let BrokerState { fetches, timers, .. } = &mut *state;
-        let Some(fetch) = fetches.get(id) else { return false };
-        if !fetch.is_expired && !result.is_enough(fetch.min_bytes) {
-            return fetches.end_attempt(id, result.bytes);
+        let Some(fetch) = fetches.get_mut(id) else { return false };
+        if !fetch.accepts(&result) {
+            fetch.downloads.clone_from(&result.downloads);
+            let is_due = fetches.end_attempt(id, result.bytes);
+            drop(state);
+            if let Some(downloads) = result.downloads {
+                let (events, worker) = (cx.shared.events.clone(), cx.worker);
+                downloads.on_complete(move || {
+                    events.post(worker, BrokerEvent(StreamEvent::FetchDownloaded(id).into()));
+                });
+            }
+            return is_due;
         }
         let Some(fetch) = fetches.take(id, timers) else { return false };
         drop(state);
@@ -209,7 +227,7 @@ impl ReadHandler<'_> {
     }
 
     /// Reads all partitions of a delayed fetch in a load. Replying with the resident ones alone
-    /// would starve the others.
+    /// would starve those on the disk.
     fn load_fetch(&self, cx: &RequestContext<'_>, id: u64) {
         let bytes = {
             let mut state = self.broker.lock();
@@ -219,9 +237,12 @@ impl ReadHandler<'_> {
         let broker = self.broker.clone();
         cx.load(bytes, move |_, _| {
             // The client may have disconnected while the load was waiting.
-            let fetch = broker.lock().fetches.get(id).map(|f| (f.items.clone(), f.max_bytes));
-            let result =
-                fetch.map(|(items, max_bytes)| read_partitions(&broker, &items, max_bytes));
+            let fetch = broker.lock().fetches.get(id).map(|fetch| {
+                (fetch.items.clone(), fetch.max_bytes, fetch.download_rounds >= DOWNLOAD_ROUNDS_MAX)
+            });
+            let result = fetch.map(|(items, max_bytes, must_wait)| {
+                load_partitions(&broker, &items, max_bytes, must_wait)
+            });
             StreamEvent::FetchLoaded(id, result.unwrap_or_default())
         });
     }
@@ -237,6 +258,14 @@ impl ReadHandler<'_> {
         if self.finish_fetch_attempt(cx, id, result) {
             self.try_complete_fetch(cx, id);
         }
+    }
+
+    /// Continues a delayed fetch whose downloads have ended.
+    pub(crate) fn on_fetch_downloaded(&self, cx: &mut RequestContext<'_>, id: u64) {
+        if let Some(fetch) = self.broker.lock().fetches.get_mut(id) {
+            fetch.download_rounds += 1;
+        }
+        self.try_complete_fetch(cx, id);
     }
 
     /// Authorizes and resolves each requested partition. Denials are recorded in the audit log.
@@ -266,13 +295,20 @@ impl ReadHandler<'_> {
     pub(crate) fn end_read(&self, cx: &mut RequestContext<'_>, conn: ConnId, id: RequestId) {
         let found = self.broker.lock().fetches.find(conn, id);
         if let Some(id) = found {
-            self.on_fetch_timeout(cx, id);
+            self.broker.lock().fetches.end(id);
+            self.try_complete_fetch(cx, id);
         }
     }
 
-    /// Completes a delayed fetch whose maximum wait has elapsed.
+    /// Completes a delayed fetch whose maximum wait has elapsed. If it has no records yet and the
+    /// object store has begun to answer, it waits for the rest.
     pub(crate) fn on_fetch_timeout(&self, cx: &mut RequestContext<'_>, id: u64) {
-        self.broker.lock().fetches.expire(id);
+        let mut state = self.broker.lock();
+        match state.fetches.get(id).is_some_and(|fetch| fetch.download_rounds > 0) {
+            true => state.fetches.expire(id),
+            false => state.fetches.end(id),
+        }
+        drop(state);
         self.try_complete_fetch(cx, id);
     }
 }
@@ -369,18 +405,43 @@ fn log_ends(engine: &dyn Engine, items: &FetchItems) -> u64 {
     sources.map(|source| source.max_read_offset(engine)).fold(0, u64::wrapping_add)
 }
 
+/// Reads the partitions on a reader thread, and starts the downloads of those in the object store.
+/// With `must_wait`, it waits for the first of them unless another partition has records.
+fn load_partitions(
+    broker: &Broker,
+    items: &FetchItems,
+    max_bytes: usize,
+    must_wait: bool,
+) -> FetchResult {
+    let (mut result, downloads) =
+        Downloads::collect(max_bytes.max(1), || read_partitions(broker, items, max_bytes));
+    let Some(at) = result.first_missing else { return result };
+    if must_wait && result.bytes == 0 {
+        let mut awaited = read_partitions(broker, &items[at..=at], max_bytes);
+        result.outcomes[at..=at].swap_with_slice(&mut awaited.outcomes);
+        result.bytes = awaited.bytes;
+    }
+    result.is_final |= must_wait;
+    FetchResult { downloads: Some(downloads), ..result }
+}
+
 fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> FetchResult {
     let mut result = FetchResult::default();
-    for (item, source) in items {
-        let max_len = if result.needs_load {
+    for (at, (item, source)) in items.iter().enumerate() {
+        // A worker leaves the remaining partitions to the load.
+        let max_len = if result.is_incomplete() && !storage::may_block() {
             0
         } else if result.bytes == 0 {
             max_bytes.min(item.max_bytes).max(1)
         } else {
             max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
         };
-        let outcome = read_item(broker, item, source, max_len, &mut result);
-        result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
+        let (outcome, is_resident) = read_item(broker, item, source, max_len, &mut result);
+        if is_resident {
+            result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
+        } else {
+            result.first_missing.get_or_insert(at);
+        }
         result.bytes += outcome.batches.iter().map(Bytes::len).sum::<usize>();
         result.outcomes.push(outcome);
     }
@@ -421,13 +482,14 @@ fn read_batches(
     }
 }
 
+/// Reads one partition. The flag is `false` if its records or its bounds are not resident.
 fn read_item(
     broker: &Broker,
     item: &ReadItem,
     source: &Result<PartitionSource, RequestError>,
     max_len: usize,
     result: &mut FetchResult,
-) -> ReadOutcome {
+) -> (ReadOutcome, bool) {
     let first = result.bytes == 0;
     let engine = &*broker.shared.engine;
     let mut outcome = ReadOutcome {
@@ -443,7 +505,7 @@ fn read_item(
         Ok(source) => source,
         Err(rejection) => {
             outcome.error = Some(rejection.clone());
-            return outcome;
+            return (outcome, true);
         }
     };
     let log_end = source.max_read_offset(engine);
@@ -451,9 +513,8 @@ fn read_item(
     let (start, end) = match source.bounds(engine) {
         Ok(bounds) => bounds,
         Err(error) => {
-            result.needs_load |= error == ReadError::NotResident;
             outcome.error = Some(read_error(&error));
-            return outcome;
+            return (outcome, error != ReadError::NotResident);
         }
     };
     // A reader whose offset is past the last record of a view is treated as being at its end.
@@ -470,11 +531,11 @@ fn read_item(
     outcome.end = end;
     if from < start || item.offset > end + outcome.unstable {
         outcome.error = Some(RequestError::OutOfRange);
-        return outcome;
+        return (outcome, true);
     }
     let end = readable_end(item, &outcome);
     if from >= end || max_len == 0 {
-        return outcome;
+        return (outcome, true);
     }
     match read_batches(engine, item, source, from, max_len) {
         // All records from here to the end were deleted. An empty control batch moves the reader
@@ -483,6 +544,9 @@ fn read_item(
             outcome.batches.push(batch::control_filler(from..=end - 1));
         }
         Ok(batches) => {
+            if let Some(downloads) = Downloads::current() {
+                downloads.spend(batches.iter().map(Bytes::len).sum());
+            }
             let mut bytes = 0;
             for batch in batches {
                 if (bytes > 0 || !first) && bytes + batch.len() > max_len {
@@ -495,10 +559,10 @@ fn read_item(
         }
         // The records expired after the start offset was read. The next fetch reports it if needed.
         Err(ReadError::OutOfRange { first, .. }) if first > from => {}
-        Err(ReadError::NotResident) => result.needs_load = true,
+        Err(ReadError::NotResident) => return (outcome, false),
         Err(error) => outcome.error = Some(read_error(&error)),
     }
-    outcome
+    (outcome, true)
 }
 
 /// Removes the records below `start` from a batch. A reader that asked for a lower offset would
