@@ -38,9 +38,19 @@ impl Node {
     }
 
     fn with_local_age(disk: &SimFs, store: &SimStore, seed: u64, age_ms: Option<u64>) -> Self {
+        Self::with_object_bytes(disk, store, seed, age_ms, 10_000)
+    }
+
+    fn with_object_bytes(
+        disk: &SimFs,
+        store: &SimStore,
+        seed: u64,
+        age_ms: Option<u64>,
+        object_bytes: u64,
+    ) -> Self {
         let tier = TierOptions {
             local_max_age_ms: age_ms,
-            object_bytes: 10_000,
+            object_bytes,
             upload_concurrency: 2,
             cache_bytes: 1 << 20,
             delete_delay: Duration::ZERO,
@@ -219,7 +229,9 @@ fn tier_keeps_every_record_through_crashes_and_outages() {
             drop(node);
             store.recover();
             disk = disk.crash(if random.chance(50) { CrashModel::Power } else { CrashModel::Kill });
-            node = Node::open(&disk, &store, 2 + round);
+            // With larger objects, the extents count as small and are merged.
+            let object_bytes = [10_000, 10_000, 100_000, 1_000_000][seed as usize % 4];
+            node = Node::with_object_bytes(&disk, &store, 2 + round, Some(0), object_bytes);
             let found: BTreeMap<_, _> = LOGS.map(|log| (log, node.offsets(log).unwrap())).into();
             assert!(found == model || Some(&found) == alternative.as_ref(), "seed {seed}");
             model = found;
@@ -267,6 +279,23 @@ fn deleted_records_leave_the_objects_and_the_size_of_their_log() {
     assert!(stored_bytes(&store) < before.0 / 4);
     assert!(node.journal.bounds(LOG).unwrap().bytes < before.1 / 2);
     assert!(node.offsets(LOG).unwrap().into_iter().eq((0..1_000).step_by(10)));
+    node.assert_no_orphans(&store);
+}
+
+#[test]
+fn small_extents_are_merged_around_a_lost_object() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store).fill());
+    let (count, bytes) = (store.objects().len(), stored_bytes(&store));
+    let (name, content) = store.objects().into_iter().nth(20).unwrap();
+    store.set(&name, None);
+    let mut node =
+        Node::with_object_bytes(&disk.crash(CrashModel::Kill), &store, 2, Some(0), 16 << 20);
+    node.settle();
+    assert!(store.objects().len() < count / 8 && stored_bytes(&store) < bytes * 3 / 2);
+    assert!(matches!(node.offsets(LOG), Err(ReadError::Unreadable(_))));
+    store.set(&name, Some(content));
+    check_queries(&node, LOG, &Vec::from_iter(0..1_000), &mut Random::new(1));
     node.assert_no_orphans(&store);
 }
 

@@ -281,3 +281,22 @@ impl ObjectExtent {
         Op::Remove { table: EXTENTS, key }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_of_earlier_versions_keep_their_names_and_blocks() {
+        let epoch = TierEpoch { namespace: 1, epoch: 2 };
+        for (id, end, block_bytes) in [
+            (0x8000_0002_0000_0003, "/0000000002-0000000003.pack", 64 << 10),
+            (epoch.object_id(3), "/0000000002-0000000003.4k.pack", 4 << 10),
+        ] {
+            let name = epoch.object(id, 0).name;
+            assert!(name.ends_with(end), "{name}");
+            assert_eq!(epoch.parse_name(&name), Some(id));
+            assert_eq!(crate::objects::block_bytes(&name), block_bytes);
+        }
+    }
+}

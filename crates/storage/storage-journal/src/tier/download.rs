@@ -24,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The id of an object and the position of a chunk in it.
 pub(super) type ChunkKey = (u64, u64);
+/// Chunks that are consecutive in one object.
+type ChunkRun = Vec<Arc<Chunk>>;
 /// The object, the error and the time of a failed request.
 type Failure = Option<(u64, ObjectError, Instant)>;
 
@@ -103,7 +105,7 @@ struct Queue {
 
 impl Queue {
     /// Takes the chunks of the next request, if one can start.
-    fn next_request(&mut self) -> Option<(Arc<ObjectInfo>, Range<u64>, Vec<Arc<Chunk>>)> {
+    fn next_request(&mut self) -> Option<(Arc<ObjectInfo>, Range<u64>, ChunkRun)> {
         if self.running.len() >= REQUESTS_MAX {
             return None;
         }

@@ -11,7 +11,7 @@ use crate::tier::ObjectTier;
 /// The number of extents from which the end of a log is merged.
 const TAIL_EXTENTS_MIN: usize = 8;
 /// The result of such a merge has at least this multiple of the size of its largest input.
-const GROWTH_MIN: u64 = 6;
+const GROWTH_MIN: u64 = 5;
 /// The number of small extents from which they are merged if no further one can join them.
 const CLOSED_EXTENTS_MIN: usize = 3;
 /// The maximum number of extents that are merged into one.
@@ -53,21 +53,34 @@ impl MergeScan {
         max_extents: usize,
     ) -> Result<Vec<ObjectExtent>, TierRowError> {
         let Some(from) = self.from.take() else { return Ok(Vec::new()) };
-        let object_bytes = tier.options.object_bytes;
-        let is_mergeable = |found: &ObjectExtent| {
-            size(found) < object_bytes / 4 && !tier.lost().contains(found.extent.file)
+        let can_join = |one: &ObjectExtent, next: &ObjectExtent| {
+            let gap = one.extent.last + 1..next.extent.base;
+            [one, next].iter().all(|found| !tier.lost().contains(found.extent.file))
+                && (gap.is_empty()
+                    || read_state.state().live_in(one.log, gap.start, gap.end - 1) == 0)
         };
+        self.select(rows_from(read_state, from), tier.options.object_bytes, max_extents, can_join)
+    }
+
+    fn select(
+        &mut self,
+        rows: impl Iterator<Item = Result<ObjectExtent, TierRowError>>,
+        object_bytes: u64,
+        max_extents: usize,
+        can_join: impl Fn(&ObjectExtent, &ObjectExtent) -> bool,
+    ) -> Result<Vec<ObjectExtent>, TierRowError> {
+        let is_large = |found: &ObjectExtent| size(found) >= object_bytes / 4;
         let (mut selected, mut selected_bytes) = (Vec::<ObjectExtent>::new(), 0);
-        let mut rows = rows_from(read_state, from).enumerate().peekable();
+        let mut rows = rows.enumerate().peekable();
         while let Some((examined, first)) = rows.next() {
             let first = first?;
             let (mut run, mut bytes, mut last) = (vec![first], size(&first), first);
-            let mut is_closed = !is_mergeable(&first);
+            let mut is_closed = is_large(&first);
             while !is_closed
                 && let Some(&(_, Ok(next))) = rows.peek()
                 && next.log == first.log
             {
-                is_closed = !is_mergeable(&next) || !are_adjacent(read_state, &last, &next);
+                is_closed = is_large(&next) || !can_join(&last, &next);
                 if !is_closed {
                     rows.next();
                     run.push(next);
@@ -101,12 +114,6 @@ fn size(found: &ObjectExtent) -> u64 {
     found.extent.bytes.into()
 }
 
-/// Returns `true` if no live record lies between two extents of a log.
-fn are_adjacent(read_state: &ReadState, one: &ObjectExtent, next: &ObjectExtent) -> bool {
-    let gap = one.extent.last + 1..next.extent.base;
-    gap.is_empty() || read_state.state().live_in(one.log, gap.start, gap.end - 1) == 0
-}
-
 /// Returns the longest end of a log that is worth a merge. It is smaller than `max_bytes`, so that
 /// it can be merged again.
 fn due_tail(run: &[ObjectExtent], max_bytes: u64) -> &[ObjectExtent] {
@@ -131,4 +138,59 @@ fn rows_from(
         Some(scan(&[&page.last()?.0[..], &[0]].concat()))
     });
     pages.flatten().map(ObjectExtent::decode)
+}
+
+#[cfg(test)]
+mod tests {
+    use storage::LogId;
+    use storage::state::Extent;
+
+    use super::*;
+    use crate::random::Random;
+
+    /// One of 10,000 partitions has 100 MB of a TB. `bench/storage/cold_reads.py` relies on the bound.
+    #[test]
+    fn partition_of_100_mb_has_at_most_30_extents_and_is_copied_at_most_four_times() {
+        let mut random = Random::new(1);
+        for upload_bytes in [13_000, 27_000, 300_000, 3_000_000] {
+            let (mut rows, mut stored, mut copied) = (Vec::new(), 0, 0);
+            while stored < 100_000_000 {
+                let bytes = upload_bytes / 2 + random.below(upload_bytes);
+                rows.push(extent(stored, bytes));
+                stored += bytes;
+                loop {
+                    let all = rows.iter().copied().map(Ok);
+                    let due =
+                        MergeScan::default().select(all, 16 << 20, 8_192, |_, _| true).unwrap();
+                    let Some(at) = rows.iter().position(|row| Some(row) == due.first()) else {
+                        break;
+                    };
+                    let merged = extent(due[0].extent.base, due.iter().map(size).sum());
+                    rows.splice(at..at + due.len(), [merged]);
+                    copied += size(&merged);
+                }
+                assert!(rows.len() <= 30, "{} extents with uploads of {upload_bytes}", rows.len());
+            }
+            assert!(copied <= 4 * stored, "{copied} bytes copied with uploads of {upload_bytes}");
+        }
+    }
+
+    fn extent(base: u64, bytes: u64) -> ObjectExtent {
+        let extent = Extent {
+            base,
+            last: base + bytes - 1,
+            file: 1,
+            section: (0, 0),
+            bytes: bytes as u32,
+            max_timestamp_ms: 0,
+            appended_ms: 0,
+        };
+        ObjectExtent {
+            log: LogId(1),
+            extent,
+            object_length: 0,
+            oldest_appended_ms: 0,
+            live_records: 0,
+        }
+    }
 }
