@@ -27,8 +27,8 @@ section! {
         pub object_bytes: ByteSize = ByteSize(16 << 20),
         /// Number of objects that are uploaded at the same time.
         pub upload_concurrency: u32 = 4,
-        /// Size of the memory cache for objects. Each partition that is read at the same time needs
-        /// about 8MiB for reading ahead.
+        /// Size of the memory cache for objects. A quarter of it is used for reading ahead, with up
+        /// to 8MiB for each sequential reader.
         pub cache_bytes: ByteSize = ByteSize(64 << 20),
         /// Time between the expiry of an object's last record and the deletion of the object. An
         /// object in which most records have expired is rewritten after the same time.
