@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from nats.js.api import ConsumerConfig
 
-from harness import kafka, librdkafka, tier
+from harness import cold_reads, kafka, librdkafka, tier
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.config import render
@@ -260,18 +260,64 @@ def test_waiting_for_the_store_does_not_delay_local_reads(s3, tiered):
 
     def fetch(topic):
         with kafka.RawClient(server.address("kafka")) as wire:
-            wire.socket.settimeout(60)
             return kafka.fetch(wire, topic).records
 
+    def get_message():
+        return tier.with_jetstream(server, lambda js: js.get_msg("events", 1)).data
+
     with ThreadPoolExecutor(24) as pool:
-        cold = [pool.submit(fetch, "events") for _ in range(24)]
+        cold = [pool.submit(get_message) for _ in range(24)]
         try:
             waiting = lambda: "tier_waiting_reads 24" in server.http("/metrics", api.headers)[1]  # noqa: E731
             wait_until(waiting, "more reads wait than there are reader threads")
             assert value(0) in fetch("hot") and not any(one.done() for one in cold)
+            check_mixed_fetch(s3, server)
         finally:
             s3.resume()
         assert all(value(0) in one.result() for one in cold)
+
+
+def check_mixed_fetch(s3, server):
+    """Fetches an evicted and a local partition together, while the store is paused and after that."""
+
+    def send(hot_offset, wait_ms=600_000):
+        topics = [kafka.fetch_topic("events", [(0, 0)]), kafka.fetch_topic("hot", [(0, hot_offset)])]
+        return wire.send("Fetch", 11, **kafka.fetch_fields(topics, wait_ms))
+
+    def has_records(request):
+        partitions = [topic.partitions[0] for topic in wire.receive(request).responses]
+        assert not any(partition.error_code for partition in partitions)
+        return [bool(partition.records) for partition in partitions]
+
+    with kafka.RawClient(server.address("kafka")) as wire:
+        assert has_records(send(0)) == [False, True]
+        assert has_records(send(COUNT, wait_ms=10)) == [False, False]
+        waiting = send(COUNT)
+        Writer(server, "hot").write(1)
+        assert has_records(waiting) == [False, True]
+        waiting = send(COUNT + 1)
+        s3.resume()
+        assert has_records(waiting) == [True, False]
+
+
+@pytest.mark.parametrize("uploads", [2, pytest.param(20, marks=pytest.mark.performance)])
+def test_cold_reads_download_what_they_return(tiered, uploads):
+    server = tiered(cold_reads.SETTINGS)
+    quiet, busy = cold_reads.Topic(server, "quiet", 200), cold_reads.Topic(server, "busy", 40, 30_000)
+    for _ in range(uploads):
+        quiet.append(3)
+        busy.append()
+        cold_reads.await_upload(server)
+    cold_reads.await_merges(server)
+    costs = quiet.read()
+    assert costs["downloaded_per_stored_byte"] <= 1.5 and costs["requests"] < 100 * uploads, costs
+
+    before = metric(server, cold_reads.RECEIVED)
+    fields = kafka.fetch_fields([kafka.fetch_topic("busy", [(number, 0) for number in range(40)])], 30_000)
+    with kafka.RawClient(server.address("kafka")) as wire:
+        reply = wire.call("Fetch", 11, **fields | {"max_bytes": 200_000})
+    assert any(partition.records for partition in reply.responses[0].partitions)
+    assert metric(server, cold_reads.RECEIVED) - before < 400_000
 
 
 @pytest.mark.parametrize("damage", ["missing", "corrupt"])
@@ -285,9 +331,9 @@ def test_damaged_object_stops_readers_until_it_is_back(s3, tiered, damage):
     else:
         s3.put(key, content[:200_000] + bytes([content[200_000] ^ 1]) + content[200_001:])
     with kafka.RawClient(server.address("kafka")) as wire:
-        failed = kafka.fetch(wire, "events", 36)
+        failed = kafka.fetch(wire, "events", 36, wait_ms=30_000)
         assert failed.error_code == 56 and not failed.records
-        assert value(100) in kafka.fetch(wire, "events", 100).records
+        assert value(100) in kafka.fetch(wire, "events", 100, wait_ms=30_000).records
     with contextlib.closing(tier.kafka_reader(server, "events")) as consumer, ThreadPoolExecutor() as pool:
         pulled = pool.submit(check_jetstream, server, "events", COUNT)
         message = wait_until(lambda: alarm(server), "the alarm is raised")
@@ -322,7 +368,7 @@ def test_objects_are_encrypted_and_keys_rotate(s3, tiered):
     restart_with(server, {"object_store.encryption_key": NEW_KEY})
     assert "unknown key" in wait_until(lambda: alarm(server), "the wrong key is noticed without a reader")
     with kafka.RawClient(server.address("kafka")) as wire:
-        assert kafka.fetch(wire, "events").error_code == 56
+        assert kafka.fetch(wire, "events", wait_ms=30_000).error_code == 56
     assert "previous_encryption_keys" in Api(server).get("storage")["tier"]["fault"]
     restart_with(server, {"object_store.previous_encryption_keys": KEY})
     writer.write(COUNT)
