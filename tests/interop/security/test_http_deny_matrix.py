@@ -89,7 +89,7 @@ def create_stores(target):
         admin("PUT", f"streams/{name}", {"filters": [f"{name}/#"]} | settings)
         publish(f"{name} stream", subject=f"{name}/x", retain=True)
         add(f"{name} stream", "stream", name, f"{name}/x")
-    for kind, name, subject in (("default stream", "default", "uncaptured/x"), ("view", "viewed", "durable/view")):
+    for kind, name, subject in (("default stream", "_default", "uncaptured/x"), ("view", "viewed", "durable/view")):
         publish(kind, subject=subject)
         add(kind, "stream", name, subject)
     admin("PUT", "views/viewed", {"filter": "durable/view"})
