@@ -62,7 +62,8 @@ fn written(files: Result<usize, String>) -> ExitCode {
 
 /// Returns the root directory of the repository.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    // Clones that share a build cache also share this program, so the path is read at run time.
+    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("Cargo runs this program"))
         .parent()
         .expect("xtask is a directory of the repository")
         .to_path_buf()
