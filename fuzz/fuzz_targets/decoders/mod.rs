@@ -42,7 +42,7 @@ pub(crate) fn log_entries(data: &[u8]) {
     let _ = (security::User::decode(data), security::Role::decode(data));
     let _ = (security::Ban::decode(data), security::Quota::decode(data));
     // The first byte is the length of the key.
-    let Some((length, rest)) = data.split_first() else { return };
+    let Some((length, rest)) = bytes.split_first() else { return };
     let Some((key, value)) = rest.split_at_checked(usize::from(*length)) else { return };
     let _ = parts::decode_row(&bytes.slice_ref(key), bytes.slice_ref(value));
     let _ = catalog::StreamRow::decode(key, bytes.slice_ref(value));

@@ -89,7 +89,7 @@ fn message_expiry_drops_expired_and_reports_remaining_time() {
         Delivery { message: message("a", record), ..stored("a", AtLeastOnce, place) }
     };
     let output = script.deliver(&[until(1_000_000, 1), until(1_009_001, 2)]);
-    assert_eq!(output, "PUBLISH a q1 #1 expires=10; settle 1");
+    assert_eq!(output, "PUBLISH a q1 #1 expires=10; drop a; settle 1");
 }
 
 // covers: [MQTT-3.3.4-9] [MQTT-3.3.4-10] [MQTT-4.9.0-1] [MQTT-4.9.0-2] [MQTT-4.9.0-3]

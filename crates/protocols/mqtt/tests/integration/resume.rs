@@ -177,7 +177,10 @@ fn inflight_message_does_not_expire() {
     script.wait(5);
     let output =
         script.deliver(&[redelivered(once), redelivered(twice), until(1_001_000, ExactlyOnce, 3)]);
-    assert_eq!(output, "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; settle 3");
+    assert_eq!(
+        output,
+        "PUBLISH a q2 #1 dup expires=0; PUBLISH a q1 #2 dup expires=0; drop a; settle 3"
+    );
 }
 
 // covers: [MQTT-3.10.4-3] [MQTT-4.4.0-1] [MQTT311-3.10.4-3] [MQTT311-4.4.0-1]

@@ -170,5 +170,5 @@ fn stream_subscription_skips_expired_messages() {
     let old = Record { properties: Some(Box::new(own)), ..record(AtLeastOnce) };
     let messages = vec![(at(0), message("s/a", old))];
     let answer = Reply::TailBatch(TailBatch { number: 0, messages, next_offsets: vec![at(1)] });
-    assert_eq!(script.reply(answer), "tail 0 o # 0:1");
+    assert_eq!(script.reply(answer), "drop s/a; tail 0 o # 0:1");
 }
