@@ -9,19 +9,23 @@ use model::transform::SubjectTransform;
 use crate::row::{DecodeError, Reader, Writer};
 
 pub(crate) fn write_sources(sources: &StreamSources) -> Bytes {
-    let row = Writer::default().flags(&[sources.is_mirror, sources.serves_origin]);
+    let row = Writer::default().flags(&[
+        sources.is_mirror,
+        sources.serves_origin,
+        sources.has_private_copies,
+    ]);
     let row = write_filters(row, &sources.renamed_filters);
     sources.sources.iter().fold(row, |row, source| row.bytes(&write_source(source))).finish()
 }
 
 pub(crate) fn read_sources(bytes: Bytes) -> Result<StreamSources, DecodeError> {
     let mut row = Reader::new(bytes)?;
-    let [is_mirror, serves_origin] = row.flags()?;
+    let [is_mirror, serves_origin, has_private_copies] = row.flags()?;
     let (renamed_filters, mut sources) = (read_filters(&mut row)?, Vec::new());
     while !row.is_done() {
         sources.push(read_source(row.bytes()?)?);
     }
-    Ok(StreamSources { sources, is_mirror, serves_origin, renamed_filters })
+    Ok(StreamSources { sources, is_mirror, serves_origin, renamed_filters, has_private_copies })
 }
 
 fn write_source(source: &StreamSource) -> Bytes {
@@ -123,6 +127,7 @@ mod tests {
             sources: vec![full, plain],
             is_mirror: false,
             serves_origin: true,
+            has_private_copies: true,
             renamed_filters: vec![filter],
         };
         assert_eq!(read_sources(write_sources(&sources)), Ok(sources));

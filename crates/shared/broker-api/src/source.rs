@@ -35,6 +35,9 @@ pub struct StreamSources {
     /// The original subjects of the records that were copied under other subjects. A deny for one of
     /// them covers the whole stream. The broker sets this field, and never removes a filter.
     pub renamed_filters: Vec<Filter>,
+    /// `true` if records of a stream queue or a service were copied, which no grant for subjects
+    /// covers. The broker sets this field, and never clears it.
+    pub has_private_copies: bool,
 }
 
 /// The header that names the origin of a sourced record.

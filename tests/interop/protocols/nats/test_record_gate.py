@@ -68,6 +68,8 @@ def test_subject_browser_shows_only_records_that_were_published_to_their_subject
 
     assert shown(site.admin) == {"mail", "payroll", "job", "open"}
     assert shown(site.eve) == {"open"}
+    channel.queue_delete("jobs")
+    assert "job" in shown(site.admin) and shown(site.eve) == {"open"}
 
 
 def test_restore_needs_the_permission_to_publish_its_subjects(site, tmp_path):
@@ -165,3 +167,25 @@ def test_policy_routes_dead_letters_with_the_permissions_of_its_author(site):
             channel.basic_publish("", queue, queue.encode())
         assert wait_until(lambda c=channel: c.basic_get("mine", auto_ack=True)[2], "a dead letter") == b"jobs2"
         assert channel.basic_get("mine")[2] is None
+
+
+@pytest.mark.parametrize("deny", ["deny consume exchange orders", "deny publish exchange mine"])
+def test_alternate_exchange_is_suspended_while_its_creator_is_denied(site, deny):
+    def is_routed():
+        channel = site.channel("admin")
+        channel.basic_publish("orders", "unmatched", b"order")
+        return channel.basic_get("mine", auto_ack=True)[2] == b"order"
+
+    site.grant("allow all exchange **")
+    site.channel("eve").exchange_declare("orders", durable=True, arguments={"alternate-exchange": "mine"})
+    channel = site.channel("admin")
+    channel.exchange_declare("mine", "fanout", durable=True)
+    channel.queue_declare("mine", durable=True)
+    channel.queue_bind("mine", "mine")
+    assert is_routed()
+    site.grant("allow all exchange **", deny)
+    assert not is_routed()
+    site.server.kill_and_restart()
+    assert not is_routed()
+    site.grant("allow all exchange **")
+    assert is_routed()

@@ -1,4 +1,4 @@
-//! The creators of bindings, dead-letter routes, republish rules and subject transforms (ADR 38).
+//! The creators of bindings, exchange options, dead-letter routes, republish rules and subject transforms (ADR 38).
 //!
 //! They move messages on behalf of their creator after it has disconnected, so its deny grants must
 //! still apply to them. Nothing is recorded for anonymous clients while no user exists.
@@ -22,7 +22,8 @@ use super::denies::has_deny;
 use super::principal::Principal;
 use crate::context::tables::{OpenError, each_row, table};
 
-/// Identifies a binding, the dead-letter route of a queue, a policy, or a rule of a stream.
+/// Identifies a binding, the dead-letter route of a queue, the options of an exchange, a policy,
+/// or a rule of a stream.
 #[derive(Debug)]
 pub(crate) struct RouteKey(Bytes);
 
@@ -39,6 +40,10 @@ impl RouteKey {
 
     pub(crate) fn dead_letters(queue: &[u8]) -> Self {
         Self::named(b"d", queue)
+    }
+
+    pub(crate) fn exchange(name: &[u8]) -> Self {
+        Self::named(b"e", name)
     }
 
     pub(crate) fn republish(stream: &[u8]) -> Self {
@@ -212,14 +217,16 @@ impl Creators {
         self.by_key.get(&key.0).map(|(creator, _)| creator)
     }
 
-    /// Returns `true` if a creator has deny grants and its permissions have changed since the last
-    /// call, so that the bindings must be checked again.
+    /// Returns `true` if a creator has or had deny grants and its permissions have changed since
+    /// the last call, so that the routes must be checked again.
     pub(crate) fn take_changed(&mut self, authorizer: &Authorizer) -> bool {
         let mut changed = false;
         for CreatorUsage { creator, checked, .. } in self.distinct.values_mut() {
             let permissions = creator.permissions(authorizer);
-            let denies = |action| has_deny(&permissions, action);
-            changed |= (denies(Action::Publish) || denies(Action::Consume))
+            let denies = |permissions: &Permissions| {
+                has_deny(permissions, Action::Publish) || has_deny(permissions, Action::Consume)
+            };
+            changed |= (denies(&permissions) || checked.as_deref().is_some_and(denies))
                 && checked.as_ref() != Some(&permissions);
             *checked = Some(permissions);
         }

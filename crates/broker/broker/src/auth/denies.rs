@@ -196,18 +196,25 @@ pub(crate) fn check_binding_key(
 
 /// Checks both ends of a binding.
 pub(crate) fn check_binding(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
-    match declared_name(&binding.source) {
-        Some(name) => check_name(permissions, (Action::Consume, ResourceKind::Exchange, name))?,
-        None => check_filter(permissions, Action::Consume, &binding.filter)?,
-    }
+    check_exchange(permissions, Action::Consume, &binding.source, &binding.filter)?;
     match &binding.target {
         BindTarget::Queue(name) => check_queue(permissions, Action::Publish, name),
-        BindTarget::Exchange(name) if exchange_named(name).is_shared() => {
-            check_filter(permissions, Action::Publish, &binding.filter)
-        }
         BindTarget::Exchange(name) => {
-            check_name(permissions, (Action::Publish, ResourceKind::Exchange, name))
+            check_exchange(permissions, Action::Publish, &exchange_named(name), &binding.filter)
         }
+    }
+}
+
+/// Checks an action on a declared exchange, or on the matching subjects of another one.
+pub(crate) fn check_exchange(
+    permissions: &Permissions,
+    action: Action,
+    exchange: &Exchange,
+    filter: &Filter,
+) -> Result<(), String> {
+    match declared_name(exchange) {
+        Some(name) => check_name(permissions, (action, ResourceKind::Exchange, name)),
+        None => check_filter(permissions, action, filter),
     }
 }
 

@@ -5,6 +5,7 @@
 //! [user][flags: built-in][client id, if a grant refers to it]
 //! then, for externally authenticated users: ["r" role name]* ["g" grant]*
 //! then, if a grant refers to it: ["a" address]
+//! then, for the creator of a route whose credential has a scope: ["S"] ["s" role name]*
 //! ```
 
 use std::net::IpAddr;
@@ -34,17 +35,17 @@ impl Principal {
     /// refers to it, so an anonymous client usually encodes as an empty row.
     pub(crate) fn encode(&self, permissions: &Permissions) -> Bytes {
         let client = if permissions.depends_on_client_id() { &self.client[..] } else { b"" };
-        self.encode_as(client, self.address.filter(|_| permissions.depends_on_address()))
+        // The credential's scope was checked when the message was published.
+        self.encode_as(client, self.address.filter(|_| permissions.depends_on_address()), None)
     }
 
-    /// Encodes the principal with its client id, to which a later grant can refer.
+    /// Encodes the principal with its client id, to which a later grant can refer, and its scope.
     pub(crate) fn encode_with_client(&self) -> Bytes {
-        self.encode_as(&self.client, self.address)
+        self.encode_as(&self.client, self.address, self.identity.scope.as_deref())
     }
 
-    fn encode_as(&self, client: &[u8], address: Option<IpAddr>) -> Bytes {
-        // The tenant is implied by where the row is stored. The credential's scope and validity
-        // were checked at publish time; later checks use only the user's permissions.
+    fn encode_as(&self, client: &[u8], address: Option<IpAddr>, scope: Option<&[String]>) -> Bytes {
+        // The tenant is implied by where the row is stored.
         let Identity { user, roles, grants, builtin, .. } = &*self.identity;
         if self.identity.is_anonymous() && client.is_empty() {
             return Bytes::new();
@@ -56,6 +57,10 @@ impl Principal {
             for text in roles.chain(grants).chain(address.map(|address| format!("a{address}"))) {
                 row = row.bytes(text.as_bytes());
             }
+        }
+        if let Some(scope) = scope {
+            let add = |row: Writer, role| row.bytes(format!("s{role}").as_bytes());
+            row = scope.iter().fold(row.bytes(b"S"), add);
         }
         row.finish()
     }
@@ -70,17 +75,21 @@ impl Principal {
             return Some(Self { identity: Identity::anonymous().into(), client, address: None });
         }
         let (mut roles, mut grants, mut address) = (Vec::new(), Vec::new(), None);
+        let mut scope: Option<Vec<String>> = None;
         while !row.is_done() {
             let text = String::from_utf8(row.bytes().ok()?.to_vec()).ok()?;
             match text.split_at_checked(1)? {
                 ("r", role) => roles.push(role.to_owned()),
                 ("g", grant) => grants.push(grant.parse().ok()?),
                 ("a", text) => address = Some(text.parse().ok()?),
+                ("S", "") => scope = Some(Vec::new()),
+                ("s", role) => scope.as_mut()?.push(role.to_owned()),
                 _ => return None,
             }
         }
         let (user, roles, grants) = (user.into(), roles.into(), grants.into());
-        let identity = Identity { user, roles, grants, builtin, ..Identity::anonymous() };
+        let scope = scope.map(Into::into);
+        let identity = Identity { user, roles, grants, builtin, scope, ..Identity::anonymous() };
         Some(Self { identity: identity.into(), client, address })
     }
 }
@@ -126,6 +135,16 @@ mod tests {
             if permissions.depends_on_client_id() {
                 assert_eq!(round_trip(&principal, &permissions), principal);
             }
+        }
+    }
+
+    #[test]
+    fn creator_keeps_the_scope_of_its_credential() {
+        for scope in [vec![], vec!["readers".to_owned()]] {
+            let identity = Identity { scope: Some(scope.into()), ..Identity::builtin("ada") };
+            let creator =
+                Principal { identity: identity.into(), client: "c".into(), address: None };
+            assert_eq!(Principal::decode(creator.encode_with_client()), Some(creator));
         }
     }
 

@@ -45,25 +45,33 @@ impl Origin {
         let mut next: Vec<&StreamSource> = sources_of(name).collect();
         let mut visited = hashbrown::HashSet::new();
         while let Some(StreamSource { stream, .. }) = next.pop() {
-            if Self::without_copies(catalog, stream) != Self::Subject || visited.len() > ORIGINS_MAX
-            {
+            if Self::declared(catalog, stream) != Self::Subject || visited.len() > ORIGINS_MAX {
                 return Self::Source;
             }
             if visited.insert(stream) {
                 next.extend(sources_of(stream));
             }
         }
-        Self::without_copies(catalog, name)
+        Self::declared(catalog, name)
     }
 
-    fn without_copies(catalog: &Catalog, name: &[u8]) -> Self {
+    /// Returns the origin that the definition of the stream itself shows.
+    fn declared(catalog: &Catalog, name: &[u8]) -> Self {
         match catalog.stream(name) {
             _ if security::is_service_stream(name) => Self::Service,
             Some(stream) if stream.internal && name != DEFAULT_STREAM => Self::Service,
             Some(stream) if is_queue_stream(stream) => Self::Binding,
+            Some(stream) if stream.options.sources.iter().any(|own| own.has_private_copies) => {
+                Self::Source
+            }
             Some(_) | None => Self::Subject,
         }
     }
+}
+
+/// Returns `true` if a stream can have records that no grant for subjects covers.
+pub(super) fn has_private_records(catalog: &Catalog, name: &[u8]) -> bool {
+    Origin::of(catalog, name) != Origin::Subject
 }
 
 /// What a client does with the records of a stream.
@@ -202,7 +210,7 @@ pub(crate) fn can_access_stream(
             let is_allowed = |subject: Subject| {
                 permissions.allows(Publish, ResourceKind::Subject, subject.as_bytes())
             };
-            Origin::without_copies(catalog, name) == Origin::Subject
+            matches!(Origin::declared(catalog, name), Origin::Subject | Origin::Source)
                 && stream.is_none_or(|stream| !stream.options.no_capture)
                 && subject_of_stream(name, stream).is_some_and(is_allowed)
         }

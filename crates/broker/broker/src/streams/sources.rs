@@ -44,6 +44,9 @@ pub(crate) fn resolve(
     check_limits(&own, new)?;
     check_repeated_origin(catalog, &own.sources)?;
     own.renamed_filters = before.map(|before| before.renamed_filters.clone()).unwrap_or_default();
+    let is_private = |name: &[u8]| super::gate::has_private_records(catalog, name);
+    own.has_private_copies = is_private(name)
+        || own.sources.iter().any(|source| source.is_local() && is_private(&source.stream));
     let (creator, mut steps) = (creator(), 0);
     for source in &mut own.sources {
         source.creator =

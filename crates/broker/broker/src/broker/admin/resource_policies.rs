@@ -14,7 +14,6 @@ use crate::auth::permissions::describe_permission;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize::check_permission;
-use crate::broker::handlers::queue::apply_policies::set_effective_exchange;
 use crate::context::Context;
 use crate::context::sink::NullSink;
 use crate::context::tables::{change_error, write_blocking};
@@ -147,8 +146,12 @@ impl Broker {
             after = last.name.clone();
             for declared in &slice {
                 let effective = new.exchange(protocols, declared);
-                if effective != old.exchange(protocols, declared) {
-                    set_effective_exchange(&self.lock().catalog, cx, declared, &effective);
+                // An unchanged policy can have a new author.
+                if effective != *declared || effective != old.exchange(protocols, declared) {
+                    let mut state = self.lock();
+                    if state.catalog.exchange(&declared.name) == Some(declared) {
+                        state.queue_handler().set_effective_exchange(cx, declared);
+                    }
                 }
             }
         }

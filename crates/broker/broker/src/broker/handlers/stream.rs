@@ -185,7 +185,13 @@ impl StreamHandler<'_> {
         let name = stream_name(self.catalog, stream);
         let allowed =
             |action| name.is_none_or(|name| cx.can_access_stream(self.catalog, action, name));
-        if !allowed(Action::Describe) && !allowed(Action::Create) {
+        let is_hidden = |name: &Bytes| {
+            cx.requester.is_some_and(|conn| {
+                let permissions = cx.shared.authorizer.permissions(conn);
+                permissions.denies(Action::Describe, ResourceKind::Stream, name)
+            })
+        };
+        if !allowed(Action::Describe) && (!allowed(Action::Create) || name.is_some_and(is_hidden)) {
             return Err(RequestError::PermissionDenied);
         }
         let can_create = create && allowed(Action::Create);

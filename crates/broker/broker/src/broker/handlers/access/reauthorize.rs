@@ -9,6 +9,7 @@
 //! protocol send queues            are filtered by the protocol session, which gets a notice
 //! subscriptions                   end if they are denied; others are left out of denied routes
 //! bindings, rules of streams      are deleted if their creator is denied
+//! options of exchanges            are suspended while their creator is denied
 //! ```
 
 use broker_api::{Binding, ConnId, Message, Notice, Scope, SessionAttached};
@@ -144,6 +145,12 @@ impl BrokerState {
         let denied: Vec<Binding> = self.catalog.bindings().filter(is_denied).cloned().collect();
         for ops in self.queue_handler().unbind(cx, &denied).chunks(SCAN_PAGE_ROWS) {
             cx.submit_detached(ops.to_vec(), WriteMode::Durable);
+        }
+        let exchanges = self.catalog.exchanges_after(b"").filter(|declared| {
+            self.policies.exchange(&cx.shared.protocols.0, declared).options.is_some()
+        });
+        for declared in exchanges.cloned().collect::<Vec<_>>() {
+            self.queue_handler().set_effective_exchange(cx, &declared);
         }
         for stream in without_denied_rules(&self.catalog, &self.creators, cx) {
             let (old, mut ops) = (self.catalog.stream(&stream.name).cloned(), Vec::new());

@@ -64,9 +64,8 @@ impl TopologyHandler<'_> {
                     let rest = Delete::Exchange { name, if_unused: false };
                     return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
                 }
-                let mut changes = Vec::new();
-                let bindings = self.queue_handler().take_exchange(cx, &name, &mut changes);
-                let mut ops = catalog_ops(changes);
+                let mut ops = Vec::new();
+                let bindings = self.queue_handler().take_exchange(cx, &name, &mut ops);
                 ops.extend(self.queue_handler().unbind(cx, &bindings));
                 cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
             }
@@ -123,8 +122,16 @@ impl QueueHandler<'_> {
             return cx.reject(reply_to, error);
         }
         detach_exchange(&mut exchange);
-        if is_new && let Err(error) = self.route_exchange(cx, &exchange) {
+        if is_new && let Err(error) = self.admit_exchange(cx, &exchange) {
             return cx.reject(reply_to, error);
+        }
+        let mut ops = Vec::new();
+        if is_new && self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
+            if exchange.options.is_some() {
+                let (key, conn) = (RouteKey::exchange(&exchange.name), reply_to.conn);
+                self.creators.record(&cx.shared.authorizer, conn, key, exchange.durable, &mut ops);
+            }
+            self.set_effective_exchange(cx, &exchange);
         }
         let mut changes = Vec::new();
         match existing {
@@ -133,12 +140,12 @@ impl QueueHandler<'_> {
             }
             existing => self.catalog.add_exchange(existing.unwrap_or(exchange), &mut changes),
         }
-        let ops = missing_rows(cx, is_new, changes);
+        ops.extend(missing_rows(cx, is_new, changes));
         cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
     }
 
-    /// Gives the router the options of a new exchange, within the limits on the work of matching.
-    fn route_exchange(
+    /// Checks the options of a new exchange against the limits on the work of matching.
+    fn admit_exchange(
         &self,
         cx: &RequestContext<'_>,
         exchange: &ExchangeDeclaration,
@@ -151,7 +158,6 @@ impl QueueHandler<'_> {
             let entry = CostEntry::routed(&binding.filter, EXCHANGE_STEPS);
             self.admission().admit_route(cx, &binding.source, entry, Some(&binding.target))?;
         }
-        cx.shared.router.update(|router| router.set_exchange_options(&id, options));
         Ok(())
     }
 
@@ -308,7 +314,7 @@ impl QueueHandler<'_> {
             };
             let auto = self.catalog.exchange(name.as_bytes()).is_some_and(|s| s.auto_delete);
             if auto && self.catalog.bindings_from(binding.source.clone()).next().is_none() {
-                let unused = self.take_exchange(cx, name.as_bytes(), &mut changes);
+                let unused = self.take_exchange(cx, name.as_bytes(), &mut ops);
                 removed.extend(self.catalog.unbind(&unused, &mut changes));
             }
         }
@@ -321,9 +327,12 @@ impl QueueHandler<'_> {
         &mut self,
         cx: &RequestContext<'_>,
         name: &[u8],
-        changes: &mut Vec<catalog::RowChange>,
+        ops: &mut Vec<Op>,
     ) -> Vec<Binding> {
-        self.catalog.remove_exchange(name, changes);
+        let mut changes = Vec::new();
+        self.catalog.remove_exchange(name, &mut changes);
+        ops.extend(catalog_ops(changes));
+        self.creators.remove(RouteKey::exchange(name), ops);
         // This also invalidates the cached routes, which record that the exchange exists.
         let (id, options) = (exchange_named(name), ExchangeOptions::default());
         cx.shared.router.update(|router| router.set_exchange_options(&id, &options));
