@@ -115,13 +115,23 @@ def test_console_dir_replaces_embedded_files(tmp_path):
         for path in ("/queues", "/../robust.toml", "/%2e%2e/robust.toml", f"/{server.config}"):
             assert fetch(server, path)[2] == b"page", path
         assert fetch(server, "/assets/../../robust.toml")[0] == 404
-        assert Api(server).get("login") == {"session": None, "setup_required": True, "anonymous": True}
+        assert Api(server).get("login") == {
+            "session": None,
+            "setup_required": True,
+            "anonymous": True,
+            "single_sign_on": False,
+        }
     finally:
         server.close()
 
 
 def test_login_sets_protected_cookie(secured, admin):
-    assert Api(secured).get("login") == {"session": None, "setup_required": False, "anonymous": False}
+    assert Api(secured).get("login") == {
+        "session": None,
+        "setup_required": False,
+        "anonymous": False,
+        "single_sign_on": False,
+    }
     login = {"user": "admin", "password": PASSWORD}
     _, headers, _ = fetch(secured, "/api/v1/login", "POST", login)
     assert headers["Set-Cookie"].split("; ")[1:] == ["Path=/api/v1", "HttpOnly", "SameSite=Strict"]

@@ -4,6 +4,7 @@
 //! copies the records.
 
 use bytes::Bytes;
+pub use model::fields::SOURCE_HEADER;
 use model::filter::Filter;
 use model::subject::Subject;
 use model::transform::SubjectTransform;
@@ -39,9 +40,6 @@ pub struct StreamSources {
     /// covers. The broker sets this field, and never clears it.
     pub has_private_copies: bool,
 }
-
-/// The header that names the origin of a sourced record.
-pub const SOURCE_HEADER: &str = "Nats-Stream-Source";
 
 /// One origin of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,6 +5,9 @@
 //! that a protocol cannot express is dropped according to the rule in its cell; it is never
 //! altered.
 
+/// The header that names the origin of a sourced record.
+pub const SOURCE_HEADER: &str = "Nats-Stream-Source";
+
 /// The protocol, and therefore the encoding, of a raw property block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]

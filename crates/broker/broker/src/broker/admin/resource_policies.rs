@@ -163,16 +163,14 @@ impl Broker {
         let name = |(number, id)| Some((number, queues.get(id)?.declaration.name.clone()));
         queues.consumers_of(conn).filter_map(name).collect()
     }
-}
 
-impl CallerInfo {
-    /// Checks that the caller could declare the routes of a policy on every queue or exchange that
+    /// Checks that the author could declare the routes of a policy on every queue or exchange that
     /// its pattern can match.
     ///
     /// # Errors
     ///
     /// Returns the missing permission, in the syntax of grants.
-    pub fn check_policy_routes(&self, policy: &ResourcePolicy) -> Result<(), String> {
+    pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), String> {
         let is_plain = |prefix: &&str| {
             prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
@@ -180,7 +178,7 @@ impl CallerInfo {
         let prefix = pattern.strip_prefix('^').filter(is_plain).unwrap_or_default();
         let check_all = |action, kind, prefix: &str| {
             let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
-            match self.permissions.coverage(action, kind, &names) {
+            match author.permissions.coverage(action, kind, &names) {
                 FilterCoverage::Full => Ok(()),
                 FilterCoverage::Partial | FilterCoverage::None => {
                     Err(describe_permission((action, kind, format!("{prefix}**").as_bytes())))
@@ -201,7 +199,7 @@ impl CallerInfo {
                 "" => check_all(Action::Publish, ResourceKind::Queue, "")?,
                 "amq.topic" => check_all(Action::Publish, ResourceKind::Subject, "")?,
                 name => check_permission(
-                    &self.permissions,
+                    &author.permissions,
                     (Action::Publish, ResourceKind::Exchange, name.as_bytes()),
                 )?,
             }

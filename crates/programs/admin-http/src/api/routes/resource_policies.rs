@@ -189,7 +189,9 @@ async fn change(
 ) -> ApiResult<()> {
     let (tenant, author) =
         (cx.broker().clone(), cx.with_handle(|handle, conn| handle.caller(conn)));
-    if let Some(Err(required)) = policy.as_ref().map(|policy| author.check_policy_routes(policy)) {
+    if let Some(Err(required)) =
+        policy.as_ref().map(|policy| broker::Broker::check_policy_routes(&author, policy))
+    {
         let hint = "a policy that routes messages needs the permissions of that route for \
                     every name that its pattern can match";
         return Err(denied(cx, &author, &required, hint.to_owned()));
