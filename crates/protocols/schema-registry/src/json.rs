@@ -30,6 +30,8 @@ const VISIT_STEPS: usize = 4;
 /// The library's errors can be far larger than the payload. A rejection is explained only up to this
 /// number of steps.
 const EXPLAINED_STEPS_MAX: usize = 10_000;
+/// The library always builds errors below `propertyNames`, so each step counts this much more.
+const ERROR_WEIGHT: usize = 12;
 /// Keywords whose values map names to schemas, and keywords whose values are data.
 const MAPS: [&str; 6] =
     ["properties", "patternProperties", "definitions", "$defs", "dependentSchemas", "dependencies"];
@@ -129,19 +131,29 @@ impl Rewriter<'_> {
             true => Some(self.own.0),
             false => self.imports.iter().position(|(import, _)| *import == name),
         };
-        // Data is not rewritten, so a pointer must not lead into it.
-        let tokens: Vec<&str> = pointer.split('/').collect();
-        let enters_data =
-            tokens.windows(2).any(|pair| DATA.contains(&pair[1]) && !MAPS.contains(&pair[0]));
-        let is_plain = tokens[0].is_empty() && !pointer.contains('%') && !enters_data;
-        index.filter(|_| is_plain).map(|index| format!("{BASE}{index}#{pointer}")).ok_or_else(
-            || {
-                format!(
-                    "$ref {target:?} is not a JSON pointer into the schema or one of its references"
-                )
-            },
-        )
+        let index = index.filter(|_| leads_to_subschema(pointer)).ok_or_else(|| {
+            format!(
+                "$ref {target:?} is not a JSON pointer to a part of the schema or of its references"
+            )
+        })?;
+        Ok(format!("{BASE}{index}#{pointer}"))
     }
+}
+
+/// Returns `true` if a pointer can only end where [`Rewriter::rewrite`] has seen a schema. Data and
+/// the maps of names have unchecked references and patterns.
+fn leads_to_subschema(pointer: &str) -> bool {
+    let mut tokens = pointer.split('/');
+    // The library decodes the pointer as a part of a URL, and the count of the work does not.
+    if tokens.next() != Some("") || pointer.contains(|it: char| it == '%' || it.is_control()) {
+        return false;
+    }
+    while let Some(keyword) = tokens.next() {
+        if DATA.contains(&keyword) || (MAPS.contains(&keyword) && tokens.next().is_none()) {
+            return false;
+        }
+    }
+    true
 }
 
 impl JsonSchema {
@@ -236,7 +248,11 @@ impl JsonSchema {
         depth: usize,
     ) -> Result<(), String> {
         if let Some(all) = schema.as_array() {
-            return all.iter().try_for_each(|one| self.count_work(one, value, steps, depth));
+            steps.take(1, depth)?;
+            let visit = |one: &Value| {
+                self.count_work(one, value, steps, depth + usize::from(one.is_array()))
+            };
+            return all.iter().try_for_each(visit);
         }
         let Some(keywords) = schema.as_object() else { return steps.take(VISIT_STEPS, depth) };
         let (items, members) = (value.as_array(), value.as_object());
@@ -290,9 +306,6 @@ impl JsonSchema {
                         .filter(|(name, _)| !is_named(name))
                         .try_for_each(|(_, member)| visit(child, member))?;
                 }
-                "propertyNames" => {
-                    members().try_for_each(|(name, _)| visit(child, &name.as_str().into()))?
-                }
                 // The checks of these formats take quadratic time.
                 "format"
                     if ["regex", "idn-hostname", "idn-email"]
@@ -311,6 +324,13 @@ impl JsonSchema {
                 }
                 _ => {}
             }
+        }
+        if let Some(child) = keywords.get("propertyNames") {
+            let before = steps.taken();
+            members().try_for_each(|(name, _)| {
+                self.count_work(child, &name.as_str().into(), steps, depth + 1)
+            })?;
+            extra += ERROR_WEIGHT * (steps.taken() - before);
         }
         steps.take(extra, depth)
     }
@@ -414,6 +434,28 @@ mod tests {
         let schema = JsonSchema::parse(r#"{"format":"regex"}"#, &[]).unwrap();
         let payload = format!("\"{}\"", r"\\d".repeat(100_000));
         assert!(schema.read(payload.as_bytes(), &mut steps()).unwrap_err().contains("complex"));
+    }
+
+    #[test]
+    fn json_reference_must_lead_to_a_checked_subschema() {
+        let parse = |target: &str| {
+            let properties = serde_json::json!({ "properties": { "default": {} }, "default": {} });
+            let schema =
+                serde_json::json!({ "$ref": target, "$defs": {}, "properties": properties });
+            JsonSchema::parse(&schema.to_string(), &[]).is_ok()
+        };
+        assert!(parse("#/properties/properties") && parse("#/properties/default"));
+        assert!(!parse("#/$defs") && !parse("#/properties/properties/default"));
+    }
+
+    #[test]
+    fn json_lists_and_property_names_count_as_work() {
+        let lists = serde_json::json!({ "unevaluatedItems": vec![[0; 0]; 5_000] });
+        let names = serde_json::json!({ "propertyNames": { "allOf": vec![false; 500] } });
+        for (schema, payload) in [(lists, "[0,0]"), (names, r#"{"a":0}"#)] {
+            let schema = JsonSchema::parse(&schema.to_string(), &[]).unwrap();
+            assert!(schema.read(payload.as_bytes(), &mut steps()).unwrap_err().contains("complex"));
+        }
     }
 
     fn steps() -> Steps {

@@ -65,8 +65,11 @@ pub(crate) fn automata_bytes(pattern: &str, limit: usize) -> Option<usize> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return None;
     }
+    // The validator spells out one escape at a time, and then parses the longer pattern again.
+    let escapes = pattern.matches('\\').count();
+    let translating = escapes * (pattern.len() + 24 * escapes);
     let pattern = with_ascii_escapes(pattern);
-    let parsing = parsing_cost(&pattern);
+    let parsing = parsing_cost(&pattern) + translating;
     let limit = limit.checked_sub(parsing)?;
     let compile = |is_reverse| {
         let config = Config::new().which_captures(WhichCaptures::None).reverse(is_reverse);
@@ -121,7 +124,13 @@ mod tests {
 
     #[test]
     fn pattern_with_large_or_no_automaton_is_refused() {
-        for pattern in ["a[ab]{2000}c", "[ab]{20}a[ab]*$", r"\p{L}{190}", "(?=a)b"] {
+        for pattern in [
+            "a[ab]{2000}c",
+            "[ab]{20}a[ab]*$",
+            r"\p{L}{190}",
+            "(?=a)b",
+            &format!("[{}]", r"\s".repeat(500)),
+        ] {
             assert_eq!(automata_bytes(pattern, 200_000), None, "{pattern}");
         }
     }
