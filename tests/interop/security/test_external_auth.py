@@ -101,6 +101,24 @@ def test_api_token_does_not_replace_external_password(tmp_path):
         client(server, "ada", "tr0ub4dor").disconnect()
         client(server, "ada", created["token"]).disconnect()
         assert_rejected(server, "ada", "wrong")
+        assert ada.request("PUT", "users/ada/password", {"password": "sesame"})[0] == 403
+        assert Api(server, "admin", password).request("PUT", "users/ada", {"roles": []})[0] == 200
+        assert ada.request("POST", "tokens", {"name": "without-the-role"})[0] == 403
+
+
+def test_user_that_is_created_after_an_external_login_restricts_it(tmp_path):
+    file = tmp_path / "passwords"
+    file.write_text(mosquitto_line("ada", "tr0ub4dor"))
+    password = init_admin(tmp_path)
+    with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
+        admin, ada = Api(server, "admin", password), client(server, "ada", "tr0ub4dor")
+        ada.subscribe("pay/#")
+        assert admin.request("PUT", "users/ada", {"grants": ["deny consume subject pay/secret"]})[0] == 200
+        for subject in ("pay/secret", "pay/open"):
+            admin.request("POST", "messages", {"subject": subject, "value": {"text": "x"}})
+        assert ada.next().topic == "pay/open"
+        assert admin.request("PUT", "users/ada", {"enabled": False})[0] == 200
+        ada.ended.get(timeout=TIMEOUT)
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import itertools
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -107,3 +108,15 @@ def test_guesses_at_home_are_slow_and_do_not_lock_out_the_user(secured, user, ho
         results = list(pool.map(lambda password: over_scram(secured, home, user, password), passwords))
     assert results == [REJECTED] * 45 + [ACCEPTED]
     assert time.monotonic() - start > 1.5, "20 guesses per second follow the first 11"
+
+
+def test_abandoned_guesses_do_not_lock_out_a_user_at_the_same_address(secured, user, home):
+    for guess in range(12):
+        over_http(secured, home, user, f"wrong {guess}")
+    for guess in range(300):
+        with socket.create_connection(secured.address("nats"), TIMEOUT, (home, 0)) as connection:
+            connection.recv(4096)
+            connection.sendall(b'CONNECT {"user":"%s","pass":"%d"}\r\n' % (user.encode(), guess))
+    started = time.monotonic()
+    assert over_http(secured, home, user, RIGHT) == ACCEPTED
+    assert time.monotonic() - started < 4, "the login has waited until the guesses timed out"

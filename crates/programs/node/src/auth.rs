@@ -29,8 +29,9 @@ mod pool;
 mod single_sign_on;
 mod throttle;
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{AuthRequest, AuthResult, Authenticator};
@@ -85,6 +86,8 @@ struct AuthAttempt {
     stage: Stage,
     /// The first stage sets the keys, unless the attempt has nothing to guess.
     throttle_keys: Option<ThrottleKeys>,
+    /// This reference is dead when the client has disconnected.
+    waiter: Weak<()>,
     done: Box<dyn FnOnce(AuthResult) + Send>,
 }
 
@@ -98,7 +101,18 @@ impl AuthAttempt {
     ) -> Self {
         let deadline = Instant::now() + AUTH_TIMEOUT;
         let (client, stage, throttle_keys) = (Bytes::new(), Stage::First, None);
-        Self { conn, origin, credentials, client, policy, deadline, stage, throttle_keys, done }
+        Self {
+            conn,
+            origin,
+            credentials,
+            client,
+            policy,
+            deadline,
+            stage,
+            throttle_keys,
+            waiter: Weak::new(),
+            done,
+        }
     }
 
     /// Returns `true` if the current pool may compute a slow hash.
@@ -173,6 +187,8 @@ struct AuthChain {
     throttle: Arc<LoginThrottle>,
     /// The pool of [`Stage::Paced`], which starts when it is first needed.
     paced_pool: OnceLock<Option<ThreadPool<AuthAttempt>>>,
+    /// The connections that wait for the result of an attempt.
+    waiters: Mutex<HashMap<ConnId, Arc<()>>>,
 }
 
 /// The server's authenticator.
@@ -217,6 +233,7 @@ impl AuthService {
             external: ExternalBackends::open(config)?,
             throttle,
             paced_pool: OnceLock::new(),
+            waiters: Mutex::default(),
         });
         let start = |name, threads, capacity| {
             let chain = chain.clone();
@@ -268,7 +285,9 @@ impl AuthService {
             // The caller may have disconnected.
             let _ = sender.send(outcome);
         });
-        submit(&self.pool, AuthAttempt::new(None, origin, credentials, policy, done));
+        let (attempt, waiter) =
+            (AuthAttempt::new(None, origin, credentials, policy, done), Arc::new(()));
+        submit(&self.pool, AuthAttempt { waiter: Arc::downgrade(&waiter), ..attempt });
         receiver.await.unwrap_or(AuthResult::Unavailable)
     }
 }
@@ -276,11 +295,18 @@ impl AuthService {
 impl Authenticator for AuthService {
     fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
         let AuthRequest { conn, request, policy } = attempt;
+        let chain = self.chain.clone();
+        let waiter = Arc::downgrade(chain.waiters().entry(conn).or_default());
+        let done = Box::new(move |result| {
+            chain.waiters().remove(&conn);
+            done(result);
+        });
         let attempt = AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done);
-        submit(&self.pool, AuthAttempt { client: request.client, ..attempt });
+        submit(&self.pool, AuthAttempt { client: request.client, waiter, ..attempt });
     }
 
     fn on_disconnect(&self, conn: ConnId) {
+        self.chain.waiters().remove(&conn);
         self.chain.builtin.on_disconnect(conn);
     }
 
@@ -300,6 +326,10 @@ fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
 }
 
 impl AuthChain {
+    fn waiters(&self) -> MutexGuard<'_, HashMap<ConnId, Arc<()>>> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn throttle_keys(&self, attempt: &AuthAttempt) -> Option<ThrottleKeys> {
         let address = attempt.origin.remote.map(|address| address.ip());
         if let Credentials::Sasl { .. } = attempt.credentials {
@@ -318,7 +348,9 @@ impl AuthChain {
         let (now, keys) = (Instant::now(), attempt.throttle_keys.as_ref());
         let decision =
             keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
-        if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
+        // Otherwise a client that does not wait for its results could fill the slow queue.
+        let is_abandoned = attempt.stage == Stage::Paced && attempt.waiter.strong_count() == 0;
+        if is_abandoned || attempt.deadline <= now || decision == ThrottleDecision::Refuse {
             return Ok(AuthResult::Unavailable);
         }
         if decision == ThrottleDecision::Pace && attempt.stage != Stage::Paced {

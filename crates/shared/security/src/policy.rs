@@ -358,7 +358,10 @@ impl AccessPolicy {
                     .as_deref()
                     .is_none_or(|digest_bytes| has(user, digest_bytes))
         };
-        !identity.builtin || self.users.get(&*identity.user).is_some_and(is_known)
+        match self.users.get(&*identity.user) {
+            user if identity.builtin => user.is_some_and(is_known),
+            user => user.is_none_or(|user| user.enabled),
+        }
     }
 
     /// Returns `true` if the identity's user, its roles and all quotas are unchanged since
@@ -416,26 +419,30 @@ impl AccessPolicy {
             rules.tenant = tenant;
         }
         rules.address = address;
-        if !self.is_active(identity) {
+        let is_active = self.is_active(identity);
+        if !is_active && identity.builtin {
             return rules.finish();
         }
-        let builtin = self.users.get(&*identity.user).filter(|_| identity.builtin);
-        let own = builtin.map_or(&[][..], |user| &user.roles);
-        for name in identity.roles.iter().chain(own) {
+        // A user that was created after an external login adds only its denies to that login.
+        let user = self.users.get(&*identity.user);
+        let own =
+            user.into_iter().flat_map(|user| &user.roles).map(|name| (name, identity.builtin));
+        for (name, allows) in identity.roles.iter().map(|name| (name, is_active)).chain(own) {
             if let Some(role) = self.role(name) {
                 rules.include_allow_rules =
-                    identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
+                    allows && identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
                 rules.add(&format!("role {name}"), &role.grants);
             }
         }
-        rules.include_allow_rules = identity.scope.is_none();
+        rules.include_allow_rules = is_active && identity.scope.is_none();
         if let Some(role) = self.roles.get(EVERYONE)
             && !crate::is_service_name(&identity.user)
         {
             rules.add("role *", &role.grants);
         }
         rules.add("the credentials", &identity.grants);
-        if let Some(user) = builtin {
+        if let Some(user) = user {
+            rules.include_allow_rules &= identity.builtin;
             rules.add(&format!("user {}", user.name), &user.grants);
         }
         rules.finish()

@@ -363,13 +363,15 @@ impl ApiContext {
         self.has_token
     }
 
-    /// Returns `true` if an external backend has given the caller grants, or a role with a deny. A
-    /// local credential would not have them, so it could escape a deny.
+    /// Returns `true` unless all grants of the caller come from its built-in user. A local
+    /// credential would not have the others, so it could escape a deny, also a later one.
     pub(super) fn has_external_grants(&self) -> bool {
-        let policy = self.broker().policy();
-        let mut roles = self.identity.roles.iter().filter_map(|name| policy.role(name));
-        !self.identity.grants.is_empty()
-            || roles.any(|role| role.grants.iter().any(|it| it.effect == security::Effect::Deny))
+        let (identity, policy) = (&self.identity, self.broker().policy());
+        let is_own =
+            |role| policy.user(&identity.user).is_some_and(|user| user.roles.contains(role));
+        let is_local =
+            identity.builtin && identity.grants.is_empty() && identity.roles.iter().all(is_own);
+        !is_local && !identity.is_anonymous()
     }
 
     /// Returns `true` if the caller can read this admin area. A denial is not audited.

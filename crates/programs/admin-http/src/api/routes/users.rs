@@ -156,8 +156,9 @@ async fn set_password(
     Path(name): Path<String>,
     Body(NewPassword { password }): Body<NewPassword>,
 ) -> ApiResult<StatusCode> {
-    // A user who authenticated with a password can change that password.
-    if cx.user() != name || cx.has_token() || cx.has_external_grants() {
+    // A user who authenticated with a local password can change that password.
+    let is_local = cx.broker().policy().user(&name).is_some_and(|user| user.has_local_credential());
+    if cx.user() != name || !is_local || cx.has_token() || cx.has_external_grants() {
         cx.require_alter(AREA)?;
     }
     let credentials = hash_password(password).await?;
@@ -260,9 +261,15 @@ async fn remove_access_key(
 }
 
 /// Derives the credentials of a password. Hashing is deliberately slow, so it runs on another
-/// thread.
+/// thread. It also needs much memory, so only one hash runs at a time.
 pub(super) async fn hash_password(password: String) -> ApiResult<Vec<Credential>> {
-    let hashed = tokio::task::spawn_blocking(move || auth::credentials_of(&password)).await;
+    static HASHING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let guard = HASHING.lock().await;
+    let hash = move || {
+        let _guard = guard;
+        auth::credentials_of(&password)
+    };
+    let hashed = tokio::task::spawn_blocking(hash).await;
     let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
     credentials.map_err(|error| HttpError::invalid(error.to_string()))
 }
