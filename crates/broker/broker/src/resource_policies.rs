@@ -101,19 +101,21 @@ impl ResourcePolicies {
         }
     }
 
-    /// Returns the client whose policy gives a queue its dead-letter route.
+    /// Returns the client whose policy gives a queue its dead-letter route or changes it, or else
+    /// the client that has declared the route.
     pub(crate) fn author_of(
         &self,
         protocols: &[Box<dyn Protocol>],
         creators: &Creators,
         declared: &QueueDeclaration,
     ) -> Option<Arc<Creator>> {
-        let options = declared.options();
-        if options.dead_letter.is_some() || options.is_stream {
-            return None;
-        }
-        let policy = self.apply(protocols, &Declare::Queue(declared.clone()))?.policy?;
-        creators.get(&RouteKey::policy(&policy)).cloned()
+        let author = || {
+            let applied = self.apply(protocols, &Declare::Queue(declared.clone()))?;
+            let Declare::Queue(effective) = &applied.effective else { return None };
+            let is_changed = effective.options().dead_letter != declared.options().dead_letter;
+            creators.get(&RouteKey::policy(&applied.policy.filter(|_| is_changed)?))
+        };
+        author().or_else(|| creators.get(&RouteKey::dead_letters(&declared.name))).cloned()
     }
 
     /// Returns the declaration of an exchange with the options that the policies give it.

@@ -189,3 +189,31 @@ def test_alternate_exchange_is_suspended_while_its_creator_is_denied(site, deny)
     assert not is_routed()
     site.grant("allow all exchange **")
     assert is_routed()
+
+
+@pytest.mark.parametrize("denied", ["author", "declarer"])
+def test_policy_that_changes_a_route_obeys_its_author_and_the_declarer(site, denied):
+    policy = {"pattern": "^jobs", "definition": {"dead-letter-routing-key": "door"}}
+    site.grant("allow alter admin policies", "allow consume queue **")
+    assert site.eve.request("PUT", "policies/user/p", policy)[0] == 403
+    grants = [f"allow all {kind} **" for kind in ("admin", "queue", "exchange", "subject")]
+    site.grant(*grants)
+    author, declarer = (site.eve, "admin") if denied == "author" else (site.admin, "eve")
+    site.channel(declarer).queue_declare("jobs", arguments={"x-dead-letter-exchange": "", "x-message-ttl": 0})
+    assert author.request("PUT", "policies/user/p", policy)[0] == 200
+    channel = site.channel("admin")
+    channel.queue_declare("door")
+    channel.basic_publish("", "jobs", b"allowed")
+    wait_until(lambda: channel.basic_get("door", auto_ack=True)[2], "a dead letter")
+    site.grant(*grants, "deny publish queue door")
+    channel.basic_publish("", "jobs", b"denied")
+    wait_until(lambda: "dropped a dead letter of queue jobs" in site.server.log(), "the denial")
+
+
+def test_deny_covers_a_stream_queue_and_all_its_copies(site):
+    site.channel("admin").queue_declare("jobs", durable=True, arguments={"x-queue-type": "stream"})
+    for name, origin in (("one", "jobs"), ("two", "one")):
+        site.jetstream("admin").ok(f"STREAM.CREATE.{name}", {"name": name, "mirror": {"name": origin}})
+    for queue, status in (("other", 200), ("jobs", 403)):
+        site.grant("allow consume stream **", f"deny consume queue {queue}")
+        assert {site.eve.request("GET", f"streams/{name}/records")[0] for name in ("jobs", "one", "two")} == {status}

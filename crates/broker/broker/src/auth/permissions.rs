@@ -50,6 +50,7 @@ impl PermissionChecks for Permissions {
     fn allows_all_streams(&self, action: Action) -> bool {
         self.allows_all(action, ResourceKind::Stream)
             && !self.has_deny(action, ResourceKind::Subject)
+            && !self.has_deny(action, ResourceKind::Queue)
     }
 }
 

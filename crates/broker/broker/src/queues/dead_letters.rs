@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use broker_api::DeadLetter;
 use bytes::Bytes;
 use catalog::Catalog;
+use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
@@ -357,7 +358,16 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         dead: &PendingDeadLetter,
     ) {
+        static THROTTLE: LogThrottle = LogThrottle::new(1);
         add(&cx.counters().dead_letters_lost, 1);
+        if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
+            tracing::warn!(
+                suppressed,
+                "dropped a dead letter of queue {}: its destination is missing, full or denied; a \
+                 quorum queue keeps it with x-dead-letter-strategy=at-least-once",
+                String::from_utf8_lossy(&dead.name)
+            );
+        }
         self.skip_dead_letter(cx, timers, dead);
     }
 

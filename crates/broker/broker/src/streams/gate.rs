@@ -38,21 +38,11 @@ enum Origin {
 
 impl Origin {
     fn of(catalog: &Catalog, name: &[u8]) -> Self {
-        let sources_of = |name: &[u8]| {
-            let own = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref());
-            own.into_iter().flat_map(|own| &own.sources).filter(|source| source.is_local())
-        };
-        let mut next: Vec<&StreamSource> = sources_of(name).collect();
-        let mut visited = hashbrown::HashSet::new();
-        while let Some(StreamSource { stream, .. }) = next.pop() {
-            if Self::declared(catalog, stream) != Self::Subject || visited.len() > ORIGINS_MAX {
-                return Self::Source;
-            }
-            if visited.insert(stream) {
-                next.extend(sources_of(stream));
-            }
+        match has_ancestor(catalog, name, |origin| Self::declared(catalog, origin) != Self::Subject)
+        {
+            true => Self::Source,
+            false => Self::declared(catalog, name),
         }
-        Self::declared(catalog, name)
     }
 
     /// Returns the origin that the definition of the stream itself shows.
@@ -67,6 +57,26 @@ impl Origin {
             Some(_) | None => Self::Subject,
         }
     }
+}
+
+/// Returns `true` if a stream copies from one that passes a test, directly or through others. Too
+/// many origins to examine also count.
+fn has_ancestor(catalog: &Catalog, name: &[u8], test: impl Fn(&[u8]) -> bool) -> bool {
+    let sources_of = |name: &[u8]| {
+        let own = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref());
+        own.into_iter().flat_map(|own| &own.sources).filter(|source| source.is_local())
+    };
+    let mut next: Vec<&StreamSource> = sources_of(name).collect();
+    let mut visited = hashbrown::HashSet::new();
+    while let Some(StreamSource { stream, .. }) = next.pop() {
+        if test(stream) || visited.len() > ORIGINS_MAX {
+            return true;
+        }
+        if visited.insert(stream) {
+            next.extend(sources_of(stream));
+        }
+    }
+    false
 }
 
 /// Returns `true` if a stream can have records that no grant for subjects covers.
@@ -298,7 +308,7 @@ pub(crate) fn is_copy(message: &Message) -> bool {
 }
 
 fn has_read_deny(permissions: &Permissions) -> bool {
-    let kinds = [ResourceKind::Subject, ResourceKind::Stream];
+    let kinds = [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue];
     kinds.into_iter().any(|kind| permissions.has_deny(Action::Consume, kind))
 }
 
@@ -364,7 +374,9 @@ pub(crate) fn is_denied_under_other_name(
     action: Action,
     name: &[u8],
 ) -> bool {
-    if action == Action::Consume && is_denied_as_copy(catalog, permissions, name) {
+    if is_denied_as_queue(catalog, permissions, action, name)
+        || (action == Action::Consume && is_denied_as_copy(catalog, permissions, name))
+    {
         return true;
     }
     if !permissions.denies(action, ResourceKind::Stream, DEFAULT_STREAM) {
@@ -377,6 +389,17 @@ pub(crate) fn is_denied_under_other_name(
         .is_some_and(|(log, default)| default.logs.contains(&log))
 }
 
+/// Returns `true` if a stream belongs to a stream queue on which a grant denies the action.
+fn is_denied_as_queue(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    action: Action,
+    name: &[u8],
+) -> bool {
+    permissions.denies(action, ResourceKind::Queue, name)
+        && catalog.stream(name).is_some_and(is_queue_stream)
+}
+
 /// Returns `true` if a grant denies consuming an origin of the named stream, or the original
 /// subject of a record that was copied under another one.
 fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
@@ -386,12 +409,12 @@ fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) 
     let Some(own) = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref()) else {
         return false;
     };
-    let is_denied = |source: &StreamSource| {
-        source.is_local()
-            && permissions.denies(Action::Consume, ResourceKind::Stream, &source.stream)
+    let is_denied = |origin: &[u8]| {
+        permissions.denies(Action::Consume, ResourceKind::Stream, origin)
+            || is_denied_as_queue(catalog, permissions, Action::Consume, origin)
     };
     let overlaps_deny = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
-    own.sources.iter().any(is_denied) || own.renamed_filters.iter().any(overlaps_deny)
+    has_ancestor(catalog, name, is_denied) || own.renamed_filters.iter().any(overlaps_deny)
 }
 
 /// Returns `true` if all subjects of a stream can be subscribed to. Without `whole`, denied subjects

@@ -193,6 +193,10 @@ impl Broker {
             };
             check_all(Action::Consume, source, prefix)?;
             let (true, PolicyValue::Text(exchange)) = (key.ends_with("exchange"), value) else {
+                // A queue's own exchange overrides that of the policy, so the key can lead anywhere.
+                for kind in [ResourceKind::Exchange, ResourceKind::Queue, ResourceKind::Subject] {
+                    check_all(Action::Publish, kind, "")?;
+                }
                 continue;
             };
             match exchange.as_str() {

@@ -334,9 +334,9 @@ impl TopologyHandler<'_> {
         if declaration.options().dead_letter.is_some() || is_stream {
             let key = RouteKey::dead_letters(&declaration.name);
             let durable = id.is_durable();
-            let creator = self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
-            self.queues.set_creator(id, creator);
-        } else if effective.options().dead_letter.is_some() {
+            self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
+        }
+        if effective.options().dead_letter.is_some() || is_stream {
             let author =
                 self.policies.author_of(&cx.shared.protocols.0, self.creators, &declaration);
             self.queues.set_creator(id, author);

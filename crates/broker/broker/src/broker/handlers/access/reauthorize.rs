@@ -111,11 +111,9 @@ impl BrokerState {
         cx.shared.authorizer.add_streams(self.catalog.streams().chain(self.catalog.filter_views()));
         self.creators = Creators::restore(&*cx.shared.engine)?;
         for queue in self.catalog.queues() {
-            let creator = self.creators.get(&RouteKey::dead_letters(&queue.declaration.name));
-            let author = || {
-                self.policies.author_of(&cx.shared.protocols.0, &self.creators, &queue.declaration)
-            };
-            self.queues.set_creator(QueueId(queue.log), creator.cloned().or_else(author));
+            let author =
+                self.policies.author_of(&cx.shared.protocols.0, &self.creators, &queue.declaration);
+            self.queues.set_creator(QueueId(queue.log), author);
         }
         self.remove_denied_routes(cx);
         Ok(())

@@ -28,7 +28,6 @@ impl TopologyHandler<'_> {
         let options = effective.options();
         if let Some(declared) = self.queues.get(id).map(|queue| queue.declared())
             && options.dead_letter.is_some()
-            && declared.options().dead_letter.is_none()
         {
             let author = self.policies.author_of(&cx.shared.protocols.0, self.creators, &declared);
             self.queues.set_creator(id, author);
