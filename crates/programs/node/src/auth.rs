@@ -29,9 +29,8 @@ mod pool;
 mod single_sign_on;
 mod throttle;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{AuthRequest, AuthResult, Authenticator};
@@ -86,8 +85,6 @@ struct AuthAttempt {
     stage: Stage,
     /// The first stage sets the keys, unless the attempt has nothing to guess.
     throttle_keys: Option<ThrottleKeys>,
-    /// This reference is dead when the client has disconnected.
-    waiter: Weak<()>,
     done: Box<dyn FnOnce(AuthResult) + Send>,
 }
 
@@ -101,18 +98,7 @@ impl AuthAttempt {
     ) -> Self {
         let deadline = Instant::now() + AUTH_TIMEOUT;
         let (client, stage, throttle_keys) = (Bytes::new(), Stage::First, None);
-        Self {
-            conn,
-            origin,
-            credentials,
-            client,
-            policy,
-            deadline,
-            stage,
-            throttle_keys,
-            waiter: Weak::new(),
-            done,
-        }
+        Self { conn, origin, credentials, client, policy, deadline, stage, throttle_keys, done }
     }
 
     /// Returns `true` if the current pool may compute a slow hash.
@@ -185,10 +171,9 @@ struct AuthChain {
     file: Option<PasswordFile>,
     external: Option<ExternalBackends>,
     throttle: Arc<LoginThrottle>,
-    /// The pool of [`Stage::Paced`], which starts when it is first needed.
-    paced_pool: OnceLock<Option<ThreadPool<AuthAttempt>>>,
-    /// The connections that wait for the result of an attempt.
-    waiters: Mutex<HashMap<ConnId, Arc<()>>>,
+    /// The pool of [`Stage::Paced`], and one for known secrets while the first is full. They start
+    /// when they are first needed.
+    paced_pools: [OnceLock<Option<ThreadPool<AuthAttempt>>>; 2],
 }
 
 /// The server's authenticator.
@@ -232,8 +217,7 @@ impl AuthService {
                 .map_err(|error| AuthConfigError::new("password_file.path", &error.to_string()))?,
             external: ExternalBackends::open(config)?,
             throttle,
-            paced_pool: OnceLock::new(),
-            waiters: Mutex::default(),
+            paced_pools: Default::default(),
         });
         let start = |name, threads, capacity| {
             let chain = chain.clone();
@@ -285,9 +269,7 @@ impl AuthService {
             // The caller may have disconnected.
             let _ = sender.send(outcome);
         });
-        let (attempt, waiter) =
-            (AuthAttempt::new(None, origin, credentials, policy, done), Arc::new(()));
-        submit(&self.pool, AuthAttempt { waiter: Arc::downgrade(&waiter), ..attempt });
+        submit(&self.pool, AuthAttempt::new(None, origin, credentials, policy, done));
         receiver.await.unwrap_or(AuthResult::Unavailable)
     }
 }
@@ -295,18 +277,11 @@ impl AuthService {
 impl Authenticator for AuthService {
     fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
         let AuthRequest { conn, request, policy } = attempt;
-        let chain = self.chain.clone();
-        let waiter = Arc::downgrade(chain.waiters().entry(conn).or_default());
-        let done = Box::new(move |result| {
-            chain.waiters().remove(&conn);
-            done(result);
-        });
         let attempt = AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done);
-        submit(&self.pool, AuthAttempt { client: request.client, waiter, ..attempt });
+        submit(&self.pool, AuthAttempt { client: request.client, ..attempt });
     }
 
     fn on_disconnect(&self, conn: ConnId) {
-        self.chain.waiters().remove(&conn);
         self.chain.builtin.on_disconnect(conn);
     }
 
@@ -326,10 +301,6 @@ fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
 }
 
 impl AuthChain {
-    fn waiters(&self) -> MutexGuard<'_, HashMap<ConnId, Arc<()>>> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn throttle_keys(&self, attempt: &AuthAttempt) -> Option<ThrottleKeys> {
         let address = attempt.origin.remote.map(|address| address.ip());
         if let Credentials::Sasl { .. } = attempt.credentials {
@@ -348,9 +319,7 @@ impl AuthChain {
         let (now, keys) = (Instant::now(), attempt.throttle_keys.as_ref());
         let decision =
             keys.map_or(ThrottleDecision::Verify, |keys| self.throttle.decide(keys, now));
-        // Otherwise a client that does not wait for its results could fill the slow queue.
-        let is_abandoned = attempt.stage == Stage::Paced && attempt.waiter.strong_count() == 0;
-        if is_abandoned || attempt.deadline <= now || decision == ThrottleDecision::Refuse {
+        if attempt.deadline <= now || decision == ThrottleDecision::Refuse {
             return Ok(AuthResult::Unavailable);
         }
         if decision == ThrottleDecision::Pace && attempt.stage != Stage::Paced {
@@ -369,14 +338,23 @@ impl AuthChain {
     }
 
     /// Completes an attempt that has left the first stage, unless it must now be paced.
-    fn finish(self: &Arc<Self>, attempt: AuthAttempt) {
+    fn finish(self: &Arc<Self>, mut attempt: AuthAttempt) {
         let started = Instant::now();
+        if attempt.stage == Stage::Paced && self.has_known_secret(&attempt) {
+            attempt.deadline = started + AUTH_TIMEOUT;
+        }
         let Ok(result) = self.run_stage(&attempt) else { return self.pace(attempt) };
         let pauses = attempt.stage == Stage::Paced && matches!(result, AuthResult::Failure(_));
         (attempt.done)(result);
         if pauses {
             std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
         }
+    }
+
+    /// Returns `true` if the secret has succeeded at this address. The guesses of a neighbor can
+    /// delay such an attempt, but cannot make it fail.
+    fn has_known_secret(&self, attempt: &AuthAttempt) -> bool {
+        attempt.throttle_keys.is_some_and(|keys| self.throttle.is_known(&keys, Instant::now()))
     }
 
     /// Queues an attempt for [`Stage::Paced`].
@@ -392,10 +370,13 @@ impl AuthChain {
                 .inspect_err(|error| tracing::error!(%error, "failed to start a login thread"))
                 .ok()
         };
-        match self.paced_pool.get_or_init(start) {
-            Some(pool) => submit(pool, AuthAttempt { stage: Stage::Paced, ..attempt }),
-            None => (attempt.done)(AuthResult::Unavailable),
+        let mut attempt = AuthAttempt { stage: Stage::Paced, ..attempt };
+        let pools = &self.paced_pools[..=usize::from(self.has_known_secret(&attempt))];
+        for pool in pools.iter().filter_map(|pool| pool.get_or_init(start).as_ref()) {
+            let Err(returned) = pool.try_submit(attempt) else { return };
+            attempt = returned;
         }
+        (attempt.done)(AuthResult::Unavailable);
     }
 
     /// Checks the local backends. Returns the next stage if they cannot decide in this pool.

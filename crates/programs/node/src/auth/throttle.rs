@@ -122,6 +122,8 @@ struct ThrottleState {
     /// Each failure extends the expiry of its counters by one interval.
     counters: ExpiringKeys,
     exemptions: ExpiringKeys,
+    /// The keyed hashes of the secrets that have succeeded, each with its user and address.
+    known_secrets: ExpiringKeys,
 }
 
 impl ThrottleState {
@@ -232,7 +234,17 @@ impl LoginThrottle {
 
     /// Makes the user exempt at the address. Earlier failures still count.
     pub fn on_success(&self, keys: &ThrottleKeys, now: Instant) {
-        self.lock().exemptions.set(keys.exemption, now + EXEMPTION_TIME);
+        let mut state = self.lock();
+        state.exemptions.set(keys.exemption, now + EXEMPTION_TIME);
+        if let Some(secret) = keys.same_secret {
+            state.known_secrets.set(secret.key, now + EXEMPTION_TIME);
+        }
+    }
+
+    /// Returns `true` if the secret of an attempt has succeeded before, at the same address.
+    pub(super) fn is_known(&self, keys: &ThrottleKeys, now: Instant) -> bool {
+        let remaining = |secret: Counter| self.lock().known_secrets.remaining(secret.key, now);
+        keys.same_secret.is_some_and(|secret| !remaining(secret).is_zero())
     }
 
     /// Counts a failure.
