@@ -36,8 +36,8 @@ impl ClockSteps {
     }
 }
 
-/// The clocks that have given the records of one group their timestamps.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The clocks that have given the records of one group their timestamps. Most groups need none.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupClock {
     /// The [`ClockSteps::last_from_ms`] for which the windows have started again.
     #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
@@ -50,14 +50,15 @@ pub(crate) struct GroupClock {
 impl GroupClock {
     /// Registers a record. Returns `true` if it is late because a clock has stepped back.
     pub(crate) fn observe(
-        &mut self,
+        clock: &mut Option<Box<Self>>,
         steps: ClockSteps,
         input: &InputRecord,
         is_late: bool,
     ) -> bool {
         let timestamp_ms = input.record.timestamp_ms;
         if let Some(site) = site_of(input) {
-            let previous = self.site.replace((site.to_owned(), timestamp_ms));
+            let previous =
+                clock.get_or_insert_default().site.replace((site.to_owned(), timestamp_ms));
             if previous.is_some_and(|(name, ms)| {
                 name == site && ms.saturating_sub(timestamp_ms) > JITTER_MS
             }) {
@@ -66,16 +67,12 @@ impl GroupClock {
         }
         let step =
             steps.last_from_ms.filter(|ms| is_late && timestamp_ms <= ms + CLOCK_SKEW_MS_MAX);
-        step.is_some_and(|ms| self.restarted_for.replace(ms) != Some(ms))
+        step.is_some_and(|ms| clock.get_or_insert_default().restarted_for.replace(ms) != Some(ms))
     }
 
-    pub(crate) fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns the heap memory in bytes.
+    /// Returns the memory in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.site.as_ref().map_or(0, |(name, _)| name.len())
+        size_of::<Self>() + self.site.as_ref().map_or(0, |(name, _)| name.len())
     }
 }
 

@@ -27,7 +27,7 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const GROUP_BYTES_MAX: usize = 1 << 10;
 const STORED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The estimated memory of a group or batch without its texts, including its timer.
-const ENTRY_BYTES: usize = 272;
+const ENTRY_BYTES: usize = 224;
 
 /// The records that a processor has produced since the last commit.
 #[derive(Debug, Default)]
@@ -79,8 +79,8 @@ struct Group {
     last: Option<(String, i64)>,
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     windows: Option<Windows>,
-    #[serde(rename = "c", default, skip_serializing_if = "GroupClock::is_unused")]
-    clock: GroupClock,
+    #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
+    clock: Option<Box<GroupClock>>,
     /// The time of the group's timer. It can be earlier than the group's deadline.
     #[serde(skip)]
     timer_ms: Option<i64>,
@@ -350,7 +350,7 @@ impl Processor {
         let group = self.group(name)?;
         let windows = group.windows.get_or_insert_default();
         let (is_late, mut closed) = (windows.is_late(plan.geometry, time), Vec::new());
-        if group.clock.observe(steps, input, is_late) {
+        if GroupClock::observe(&mut group.clock, steps, input, is_late) {
             let mut old = std::mem::take(windows);
             closed.extend(std::iter::from_fn(|| old.close_next(plan.geometry, &plan.functions)));
         } else if is_late {
@@ -374,7 +374,7 @@ impl Processor {
         let bytes = entry_bytes(name)
             + group.last.as_ref().map_or(0, |(value, _)| value.len())
             + group.windows.as_ref().map_or(0, Windows::memory)
-            + group.clock.memory();
+            + group.clock.as_deref().map_or(0, GroupClock::memory);
         self.state_bytes = self.state_bytes + bytes - std::mem::replace(&mut group.bytes, bytes);
         let deadline_ms = group.deadline_ms(&self.plan);
         if group.timer_ms.is_none_or(|timer_ms| deadline_ms < timer_ms) {
