@@ -51,16 +51,18 @@ struct State {
     held_bytes: usize,
     /// The subjects whose subscribers have replied.
     services: VecDeque<Responders>,
-    /// The last acknowledged message of each set of subscribers that has not replied in time.
-    unanswered: VecDeque<SentMessage>,
+    /// The first and the last acknowledged message of each set of subscribers that has not replied in
+    /// time. A late reply to one of them reveals a slow service.
+    unanswered: VecDeque<[SentMessage; 2]>,
 }
 
 impl State {
-    /// Removes the subscribers from `unanswered`, and returns `true` if they were listed.
-    fn take_unanswered(&mut self, responders: Responders) -> bool {
-        let before = self.unanswered.len();
-        self.unanswered.retain(|known| known.responders.subscribers != responders.subscribers);
-        self.unanswered.len() < before
+    /// Removes the subscribers from `unanswered`, and returns their first message.
+    fn take_unanswered(&mut self, responders: Responders) -> Option<SentMessage> {
+        let mut known = self.unanswered.iter();
+        let index =
+            known.position(|[first, _]| first.responders.subscribers == responders.subscribers)?;
+        self.unanswered.remove(index).map(|[first, _]| first)
     }
 
     fn on_answered(&mut self, responders: Responders) {
@@ -100,8 +102,8 @@ impl HeldAcks {
             state.on_answered(responders);
             return None;
         }
-        if state.take_unanswered(responders) {
-            remember(&mut state.unanswered, message);
+        if let Some(first) = state.take_unanswered(responders) {
+            remember(&mut state.unanswered, [first, message]);
             return Some(ack);
         }
         // The subject would keep the read buffer alive.
@@ -124,7 +126,8 @@ impl HeldAcks {
         }
         let Some(state) = &mut self.state else { return };
         for inbox in subjects.map(hash) {
-            let mut sent = state.held.iter().map(|ack| &ack.message).chain(&state.unanswered);
+            let mut sent =
+                state.held.iter().map(|ack| &ack.message).chain(state.unanswered.iter().flatten());
             if let Some(&message) = sent.find(|message| message.inbox == inbox) {
                 state.on_answered(message.responders);
             }
@@ -141,8 +144,8 @@ impl HeldAcks {
         self.deadline().filter(|due| *due <= now)?;
         let state = self.state.as_mut()?;
         let HeldAck { message, response, .. } = state.release_oldest()?;
-        state.take_unanswered(message.responders);
-        remember(&mut state.unanswered, message);
+        let first = state.take_unanswered(message.responders).unwrap_or(message);
+        remember(&mut state.unanswered, [first, message]);
         Some(response)
     }
 
@@ -153,7 +156,7 @@ impl HeldAcks {
                 + state.held_bytes
                 + state.held.capacity() * size_of::<HeldAck>()
                 + state.services.capacity() * size_of::<Responders>()
-                + state.unanswered.capacity() * size_of::<SentMessage>()
+                + state.unanswered.capacity() * size_of::<[SentMessage; 2]>()
         })
     }
 }

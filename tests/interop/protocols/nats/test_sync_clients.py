@@ -133,6 +133,22 @@ def test_request_gets_the_reply_of_its_service_and_a_publish_its_acknowledgement
     await_site(Api(hub), uploaded_records=54)
 
 
+def test_slow_service_is_recognized_by_its_late_reply(network):
+    async def scenario(client, service):
+        requests = await service.subscribe("store.report")
+        await flush_fully(service)
+        for _ in range(2):
+            assert b"sync-up" in (await client.request("store.report", b"", 10)).data
+        await (await requests.next_msg(10)).respond(b"late")
+        await requests.next_msg(10)
+        await flush_fully(service)
+        third = asyncio.create_task(client.request("store.report", b"", 10))
+        await (await requests.next_msg(10)).respond(b"report")
+        assert (await third).data == b"report"
+
+    with_nats(network.site().address("nats"), scenario)
+
+
 def test_request_from_a_leaf_node_of_the_site_gets_the_reply_of_its_service(network):
     address = f"{HOST}:{reserve_port()}"
     site = network.site(more=f'[leafnode]\nlisten = ["{address}"]\n')
