@@ -60,7 +60,11 @@ def run(server, count):
             writer.send(min(STEP, count - writer.sent))
             usage.append(shutil.disk_usage(server.data).used)
         writer.write(0)
-        wait_until(lambda: tier.metric(server, "storage_tier_backlog_bytes") == 0, "all uploads are complete", 300)
+        wait_until(
+            lambda: tier.metric(server, "storage_tier_backlog_bytes") <= tier.metric(server, "storage_wal_bytes"),
+            "only the WAL waits for its upload",
+            300,
+        )
 
     figures = {"data_gb": round(gigabytes, 2), "write": measure(server, gigabytes, write)}
     figures["peak_disk_mb"] = max(usage) // 10**6

@@ -35,6 +35,8 @@ use crate::streams::retention::max_age;
 /// The time after which expired records are scanned even if they are few, for a stream without a
 /// maximum pinned age.
 const SCAN_AGE_MS: u64 = 86_400_000;
+/// The same time while a scan reads little. The records that it unpins are then erased in time.
+const CHEAP_SCAN_AGE_MS: u64 = 600_000;
 /// The highest threshold of pinned bytes for a scan, for a stream without a pinned byte limit.
 const SCAN_BYTES_MAX: u64 = 64 << 20;
 /// Assumed record size when a log has no visible record to measure.
@@ -140,7 +142,8 @@ impl PinLimiter {
                 let is_relay_log = stream.shards.get(partition).is_some_and(|shard| *shard != home);
                 let relayed = is_relay_log.then(|| relay_log_retention(&stream.retention));
                 let retention = relayed.as_ref().unwrap_or(&stream.retention);
-                let Some(limit) = PinLimit::of(cx, log, retention, history) else {
+                let scan_age_ms = scan_age_ms(retention, self.scanner.needed_bytes(log));
+                let Some(limit) = PinLimit::of(cx, log, retention, scan_age_ms, history) else {
                     self.forget_log(log);
                     continue;
                 };
@@ -320,6 +323,15 @@ impl PinLimiter {
     }
 }
 
+/// Returns the time after which expired records are scanned. Each scan reads `needed_bytes` again.
+fn scan_age_ms(retention: &Retention, needed_bytes: u64) -> u64 {
+    if needed_bytes > SCAN_BYTES_MAX {
+        return SCAN_AGE_MS;
+    }
+    let limit_ms = retention.rules.as_ref().and_then(|rules| rules.erase_within_ms);
+    CHEAP_SCAN_AGE_MS.min(limit_ms.unwrap_or(u64::MAX) / 6)
+}
+
 /// Returns the pin limits of a relay log. Its records expire when they are forwarded, so the limits
 /// begin to count beyond the retention of the stream (ADR 92).
 fn relay_log_retention(stream: &Retention) -> Retention {
@@ -385,13 +397,14 @@ impl PinLimit {
         cx: &impl Context,
         log: LogId,
         retention: &Retention,
+        scan_age_ms: u64,
         history: &mut StartOffsetHistory,
     ) -> Option<Self> {
         let engine = cx.engine();
         let bounds = engine.bounds(log).filter(|bounds| bounds.pinned_bytes > 0)?;
         let Bounds { first, pinned_bytes, .. } = bounds;
         let now_ms = engine.clock_ms();
-        let age_ms = retention.max_pinned_age_ms.unwrap_or(SCAN_AGE_MS);
+        let age_ms = retention.max_pinned_age_ms.unwrap_or(scan_age_ms);
         let mut aged = history.record(now_ms, first, age_ms);
         // Records appended this long ago have exceeded the age limit, even if no sample shows it
         // because the server restarted.

@@ -18,6 +18,7 @@ pub(crate) fn write_rules(rules: Option<&RecordRules>) -> Bytes {
         .optional_number(rules.min_in_sync_replicas.map(u64::from))
         .bytes(rules.schema.as_deref().unwrap_or_default().as_bytes())
         .bytes(&rules.settings)
+        .optional_number(rules.erase_within_ms)
         .finish()
 }
 
@@ -42,6 +43,8 @@ pub(crate) fn read_rules(field: Bytes) -> Result<Option<Arc<RecordRules>>, Decod
         schema: Some(schema).filter(|schema| !schema.is_empty()),
         inherits_defaults,
         settings: row.bytes()?,
+        // Older rows end here.
+        erase_within_ms: if row.is_done() { None } else { row.optional_number()? },
     })))
 }
 
@@ -55,6 +58,7 @@ mod tests {
             compression: Some(Compression::Lz4),
             uses_append_time: true,
             max_past_ms: Some(1),
+            erase_within_ms: Some(3),
             max_future_ms: Some(0),
             min_in_sync_replicas: Some(2),
             schema: Some("orders-value".to_owned()),

@@ -343,6 +343,7 @@ impl LoadedConfig {
                 64 << 10..=1024 * mib,
             ),
             ("storage.checkpoint_rows", storage.checkpoint_rows.into(), 1_000..=100_000_000),
+            ("storage.erase_within", storage.erase_within.0, 1_000..=3_650 * 86_400_000),
             ("storage.sync_interval", storage.sync_interval.0, 1..=60_000),
             ("storage.ack_write_interval", storage.ack_write_interval.0, 1..=10_000),
             ("storage.ack_sync_interval", storage.ack_sync_interval.0, 1..=60_000),

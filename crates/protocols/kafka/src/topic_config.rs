@@ -23,6 +23,9 @@ use crate::settings::{
 /// The names of the codecs, in the order of [`Compression::ALL`].
 const CODECS: [&str; 5] = ["uncompressed", "gzip", "snappy", "lz4", "zstd"];
 
+/// The time for an erasure in addition to `segment.ms` and `file.delete.delay.ms`.
+const ERASURE_MARGIN_MS: u64 = 60_000;
+
 /// The settings of a stream, with the texts from which they came.
 #[derive(Debug, Default)]
 pub(crate) struct TopicConfig {
@@ -75,7 +78,15 @@ impl TopicConfig {
         self.texts.get("cleanup.policy").is_some_and(|(value, _)| value.is_empty())
     }
 
+    /// Returns the erasure limit, if the topic has a `segment.ms`.
+    fn erase_within_ms(&self) -> Option<u64> {
+        let segment_ms: u64 = self.texts.get("segment.ms")?.0.parse().ok()?;
+        let delay_ms = self.text(find_key("file.delete.delay.ms")?).parse().ok()?;
+        segment_ms.checked_add(delay_ms)?.checked_add(ERASURE_MARGIN_MS)
+    }
+
     pub(crate) fn into_retention(mut self) -> Retention {
+        self.rules.erase_within_ms = self.erase_within_ms();
         if self.keeps_everything() {
             (self.retention.max_age_ms, self.retention.max_bytes) = (None, None);
         }

@@ -19,6 +19,9 @@ pub struct RecordRules {
     /// The number of replicas that must be in sync for a client's batch to be accepted. A number
     /// above that of all replicas requires all of them.
     pub min_in_sync_replicas: Option<u32>,
+    /// The time within which a deleted or expired record leaves the disk, in milliseconds. The
+    /// node's limit applies too.
+    pub erase_within_ms: Option<u64>,
     /// The subject in the schema registry that every payload must conform to.
     pub schema: Option<String>,
     /// If `true`, [`crate::Coordinator::apply_stream_defaults`] completes the stream's settings

@@ -228,6 +228,7 @@ impl JournalEngine {
         let worked = lock_mutex(maintenance).step(&sync_barrier);
         let mut writer = lock_mutex(writer);
         writer.release_segments();
+        writer.seal_if_requested();
         writer.maintain_pool();
         worked
     }
@@ -444,6 +445,7 @@ impl Engine for JournalEngine {
         let metrics = &self.status.metrics;
         let mut all = self.read_state.metrics();
         all.extend(self.read_state.fault_metrics());
+        all.extend(self.read_state.erasure_metrics());
         all.extend(self.readers.metrics());
         all.extend(self.read_state.tier().into_iter().flat_map(|tier| tier.metrics()));
         all.extend(stats::writer_metrics(metrics, &queued, self.pool.len()));

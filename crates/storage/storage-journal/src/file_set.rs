@@ -82,6 +82,11 @@ impl FilePins {
         }
     }
 
+    /// Returns `true` if a set pins files.
+    pub(crate) fn has_sets(&self) -> bool {
+        !self.state().pinned.is_empty()
+    }
+
     /// Makes all sets unreadable, because their files are about to be replaced.
     pub(crate) fn invalidate(&self) {
         let mut state = self.state();

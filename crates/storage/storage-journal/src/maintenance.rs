@@ -16,9 +16,12 @@
 //! fit, only that file is discarded.
 
 mod adopt;
+pub(crate) mod deadlines;
+mod erasure;
 mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
+mod pass;
 mod throttle;
 
 use std::collections::BTreeMap;
@@ -35,6 +38,8 @@ use crate::files::data_file::{DataFileKind, WrittenFile};
 use crate::files::page_cache::PageCacheWindow;
 use crate::files::{FileId, data_file, state_table};
 use crate::fs::vfs::{self, Vfs};
+use crate::maintenance::deadlines::Deadlines;
+use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
 use crate::maintenance::merge::FileInfo;
 use crate::maintenance::throttle::CopyThrottle;
@@ -94,13 +99,17 @@ pub(crate) struct Maintenance {
     touched: HashSet<FileId>,
     page_cache: PageCacheWindow,
     evictor: Evictor,
+    deadlines: Deadlines,
+    finder: DeadRecordFinder,
+    /// `true` if the next checkpoint must merge all state tables.
+    merges_tables: bool,
     /// `true` if maintenance is disabled until the next restart.
     failed: bool,
     /// The earliest time for a retry after a failure.
     not_before: Option<Instant>,
     /// The earliest time for a size-tiered merge after the disk was full.
     no_tiers_before: Option<Instant>,
-    /// `true` if the current step only reduces the file count and must not use the reserve.
+    /// `true` if the current step frees little space and must not use the reserve.
     optional: bool,
     /// `true` once the data files have been compared with their lengths in the manifest.
     lengths_checked: bool,
@@ -160,6 +169,13 @@ impl Maintenance {
             pins.publish(manifest.content());
             update_file_metrics(manifest.content(), &read_state.counters);
         }
+        let (_, current) = segments.range().unwrap_or_default();
+        let wal_since_ms = segments.get(current - read_state.waiting_segments()).map_or(0, |it| {
+            if options.test_clock.is_some() { it.header.wall_ms } else { it.header.clock_ms }
+        });
+        let tier = read_state.tier().map(|tier| tier.options);
+        let deadlines =
+            Deadlines::load(&read_state.state(), wal_since_ms, options.erase_within_ms, tier);
         let maintenance = Self {
             vfs,
             read_state,
@@ -181,6 +197,9 @@ impl Maintenance {
             touched: HashSet::new(),
             page_cache: PageCacheWindow::default(),
             evictor: Evictor::default(),
+            deadlines,
+            finder: DeadRecordFinder::default(),
+            merges_tables: false,
             failed: false,
             not_before: None,
             no_tiers_before: None,
@@ -201,6 +220,7 @@ impl Maintenance {
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
         // A failure is reported by the next checkpoint, which requires the saved list.
         let _ = self.read_state.quarantine.save(self.vfs.as_ref());
+        self.update_deadlines();
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
         }
@@ -290,7 +310,10 @@ impl Maintenance {
         {
             let mut state = self.read_state.state_mut();
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
-            self.touched.extend(state.take_touched_files().into_iter().map(FileId));
+            for file in state.take_touched_files().into_iter().map(FileId) {
+                self.touched.insert(file);
+                self.finder.touch(file);
+            }
         }
         if !self.dead.is_empty()
             || self.checkpoint.is_damaged()
@@ -301,12 +324,15 @@ impl Maintenance {
         }
         if let Some(damaged) = self.damaged_file() {
             self.optional = true;
-            let merged = self.merge(&[damaged], sync_barrier);
+            let merged = self.merge(&[damaged], &HashSet::new(), sync_barrier);
             self.no_tiers_before = merged.is_err().then(|| Instant::now() + TIERS_RETRY);
             return merged.map(|()| true);
         }
+        if self.run_passes(sync_barrier)? {
+            return Ok(true);
+        }
         let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
-        self.merge(&data_files, sync_barrier)?;
+        self.merge(&data_files, &HashSet::new(), sync_barrier)?;
         Ok(true)
     }
 
@@ -327,7 +353,10 @@ impl Maintenance {
 
     /// Evicts extents that are in the object tier. Returns `true` if there were any.
     fn evict(&mut self) -> bool {
-        let (Some(tier), Some(manifest)) = (self.read_state.tier(), &self.manifest) else {
+        let Some(tier) = self.read_state.tier() else { return false };
+        let Some(manifest) = &self.manifest else {
+            let bytes = self.read_state.state().unflushed_bytes();
+            tier.set_backlog(Vec::new(), bytes);
             return false;
         };
         let is_full = self.status.health_state.health() == Health::Full;
@@ -400,14 +429,17 @@ impl Maintenance {
         if sealed <= allowed && !(full && sealed > 0) {
             return None;
         }
-        let applied = self.read_state.state().applied();
         // Flush a backlog in portions, so that the first segments are released early.
         let kept = if full { 0 } else { allowed / 2 };
         let count = (sealed - kept).min(allowed);
         let last = current - sealed + count - 1;
-        // All groups of the last segment must have been applied.
-        let next = self.segments.get(last + 1)?;
-        (next.header.first_lsn <= applied + 1).then_some(last)
+        self.is_applied_through(last).then_some(last)
+    }
+
+    /// Returns `true` if a segment is sealed and all its groups have been applied.
+    fn is_applied_through(&self, segment: u64) -> bool {
+        let applied = self.read_state.state().applied();
+        self.segments.get(segment + 1).is_some_and(|next| next.header.first_lsn <= applied + 1)
     }
 
     /// Flushes the segments up to `last` now. All their groups must have been applied.
@@ -471,11 +503,14 @@ impl Maintenance {
             if ranges.is_empty() {
                 continue;
             }
-            if !adopt::is_worthwhile(&ranges, &segment, &self.options) {
+            let end = self.segments.get(sequence + 1).map_or(0, |next| next.header.previous_end);
+            if !adopt::is_worthwhile(&ranges, &segment, &self.options)
+                || !adopt::has_only_live_batches(&ranges, &segment, end)
+            {
                 break;
             }
             let id = self.next_id()?;
-            match adopt::write(&self.vfs, &self.read_state, id, &segment, &ranges) {
+            match adopt::write(&self.vfs, &self.read_state, id, &segment, end, &ranges) {
                 Ok(data_file) => {
                     self.page_cache.add(self.vfs.as_ref(), &data_file);
                     self.install(vec![data_file])?;
@@ -536,8 +571,10 @@ impl Maintenance {
         wal_oldest: Option<u64>,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
+        let now_ms = self.now_ms();
         let (rows, lsn) = {
             let mut state = self.read_state.state_mut();
+            self.deadlines.store(&mut state, now_ms);
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
             if self.checkpoint.is_damaged() {
                 state.mark_all_dirty();
@@ -572,7 +609,9 @@ impl Maintenance {
             FileId::new(boot, *sequence)
         };
         let old: Vec<FileId> = self.checkpoint.files().iter().map(|file| file.id).collect();
-        let (checkpoint, spent) = self.checkpoint.with(self.vfs.as_ref(), rows, next_id)?;
+        let must_merge = std::mem::take(&mut self.merges_tables);
+        let (checkpoint, spent) =
+            self.checkpoint.with(self.vfs.as_ref(), rows, must_merge, next_id)?;
         let files = checkpoint.files();
         let kept = |id: &FileId| files.iter().any(|file| file.id == *id);
         let new = files.iter().map(|file| file.id).chain(spent.iter().copied());
@@ -637,6 +676,7 @@ impl Maintenance {
         let damaged = self.read_state.quarantine.data_files();
         for (id, kind) in data_files {
             self.logs.remove(id);
+            self.finder.forget(*id);
             self.read_state.data_files.remove(*id);
             if damaged.contains(id) {
                 data_file::names(*id, *kind)
@@ -713,9 +753,11 @@ impl Maintenance {
         merge::dedicated_tier(files)
     }
 
+    /// Copies the live records of data files to new ones. The logs in `erased` get files of their own.
     fn merge(
         &mut self,
         data_files: &[FileInfo],
+        erased: &HashSet<LogId>,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
         let sources = merge::sources(&self.read_state, data_files);
@@ -723,12 +765,7 @@ impl Maintenance {
             .iter()
             .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
             .collect();
-        let parts = flush::assign_files(
-            sources,
-            self.options.dedicated_min_bytes,
-            DEDICATED_FILES_MAX,
-            merge::measure,
-        );
+        let parts = merge::assign_files(sources, erased, self.options.dedicated_min_bytes);
         if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
             // Visible records between the extents keep them apart, so the merge would gain little.
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));

@@ -56,6 +56,8 @@ pub struct Options {
     pub max_downtime: Duration,
     /// The time after which an implausible system clock is accepted.
     pub clock_grace_period: Duration,
+    /// The time within which a deleted record or row leaves the disk.
+    pub erase_within: Duration,
     /// The seed for segment UUIDs. It must be random and differ between startups.
     pub seed: u128,
     /// Returns the Unix time in milliseconds. The clock may be stepped while the journal is open.
@@ -87,6 +89,7 @@ impl Default for Options {
             on_damage: OnDamage::Fail,
             max_downtime: Duration::from_secs(30 * 24 * 3600),
             clock_grace_period: Duration::from_secs(3600),
+            erase_within: Duration::from_secs(3600),
             seed: 0,
             wall_clock: || 0,
             tier: None,
@@ -109,6 +112,8 @@ impl Options {
             bytes_per_second: self.flush_bytes_per_second,
             changed_rows: self.checkpoint_rows,
             retry: self.full_retry_interval,
+            erase_within_ms: u64::try_from(self.erase_within.as_millis()).unwrap_or(u64::MAX),
+            test_clock: self.full_retry_interval.is_zero().then_some(self.wall_clock),
         }
     }
 }
@@ -128,4 +133,8 @@ pub(crate) struct MaintenanceOptions {
     pub(crate) changed_rows: usize,
     /// The delay before a failed step is retried.
     pub(crate) retry: Duration,
+    /// See [`Options::erase_within`].
+    pub(crate) erase_within_ms: u64,
+    /// The clock for the deadlines of an engine without threads, which must not depend on real time.
+    pub(crate) test_clock: Option<fn() -> i64>,
 }

@@ -46,6 +46,10 @@ pub(crate) struct ReadState {
     pub(crate) quarantine: Quarantine,
     /// The newest segment in which a read has found damage, or 0. It is flushed early.
     pub(crate) damaged_segment: AtomicU64,
+    /// `true` from a request for a new segment until the writer has started it.
+    pub(crate) wants_seal: AtomicBool,
+    /// The segments below this one must be erased, even if another replica needs them.
+    pub(crate) overdue_below: AtomicU64,
     /// `true` for a replica. It must not skip damage, because it would then differ from the others.
     is_replica: AtomicBool,
     /// The first damage that a replica has found.
@@ -118,6 +122,8 @@ pub(crate) struct Counters {
     pub(crate) flushes: AtomicU64,
     pub(crate) merges: AtomicU64,
     pub(crate) checkpoints: AtomicU64,
+    pub(crate) erasures: AtomicU64,
+    pub(crate) erasure_overdue_ms: AtomicU64,
     pub(crate) pending_bytes: AtomicU64,
     pub(crate) poisoned: AtomicBool,
 }
@@ -179,6 +185,8 @@ impl ReadState {
             clock,
             quarantine,
             damaged_segment: AtomicU64::new(0),
+            wants_seal: AtomicBool::new(false),
+            overdue_below: AtomicU64::new(0),
             is_replica: AtomicBool::new(false),
             fatal_damage: OnceLock::new(),
             tier: OnceLock::new(),
@@ -362,6 +370,23 @@ impl ReadState {
                 "Index lookups that read from disk.",
                 hits.misses as f64,
             ),
+        ]
+    }
+
+    /// Returns the metrics for the erasure of deleted data.
+    pub(crate) fn erasure_metrics(&self) -> [Metric; 2] {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
+        [
+            Metric {
+                name: "erasures_total",
+                help: "Completed passes that erase deleted data from the disk.",
+                value: read(&self.counters.erasures),
+            },
+            Metric {
+                name: "erasure_overdue_seconds",
+                help: "Time by which deleted data on the disk has exceeded its limit, or 0.",
+                value: read(&self.counters.erasure_overdue_ms) / 1000.0,
+            },
         ]
     }
 

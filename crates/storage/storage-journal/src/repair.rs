@@ -238,7 +238,8 @@ fn write_files(
     }
     content.data_files = used_files(&state, &content.data_files);
     state.mark_all_dirty();
-    let (checkpoint, _) = Checkpoint::default().with(vfs.as_ref(), &state.take_rows(), next_id)?;
+    let (checkpoint, _) =
+        Checkpoint::default().with(vfs.as_ref(), &state.take_rows(), false, next_id)?;
     content.state = checkpoint.files();
     vfs.fsync_dir("")?;
     Ok(content)

@@ -45,6 +45,10 @@ pub struct TierOptions {
     pub cache_bytes: u64,
     /// The time between the removal of an object's last reference and its deletion.
     pub delete_delay: Duration,
+    /// The time within which a record is uploaded, unless its local retention is shorter.
+    pub upload_within_ms: u64,
+    /// The time within which a deleted record leaves the store. `None` selects 25 deletion delays.
+    pub erase_within_ms: Option<u64>,
     /// The time after a failed request before it is repeated.
     pub retry_interval: Duration,
     /// The name of the directory in the store, if the data has none yet. It must be random.
@@ -61,6 +65,8 @@ impl Default for TierOptions {
             upload_concurrency: 4,
             cache_bytes: 64 << 20,
             delete_delay: Duration::from_secs(3_600),
+            upload_within_ms: 300_000,
+            erase_within_ms: None,
             retry_interval: Duration::from_secs(1),
             new_namespace: 0,
         }
@@ -157,7 +163,7 @@ impl ObjectTier {
         &self.cache.lost
     }
 
-    /// Returns the size of the batches in data files that are not uploaded yet.
+    /// Returns the size of the batches that are not uploaded yet.
     pub fn backlog_bytes(&self) -> u64 {
         self.backlog_bytes.load(Ordering::Relaxed)
     }
@@ -230,7 +236,7 @@ impl ObjectTier {
         [
             metric(
                 "tier_backlog_bytes",
-                "Size of the batches in data files that are not in the object tier yet.",
+                "Size of the batches that are not in the object tier yet.",
                 self.backlog_bytes(),
             ),
             metric(

@@ -401,6 +401,9 @@ impl Uploader {
         let (mut ops, mut due, mut has_changed) = (Vec::new(), Vec::new(), false);
         for (row, verdict) in verdicts {
             match verdict {
+                Verdict::MarkStale => {
+                    ops.push(ObjectRow { stale_since_ms: Some(now_ms), ..row }.put())
+                }
                 Verdict::Delete if self.tier.is_deletion_held() => continue,
                 Verdict::Delete => due.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),

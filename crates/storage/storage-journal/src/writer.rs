@@ -218,6 +218,7 @@ impl WalWriter {
     /// background, the callbacks are called after it returns.
     pub(crate) fn commit(&mut self, batch: WriteGroup) {
         self.release_segments();
+        self.seal_if_requested();
         if self.in_flight.as_ref().is_some_and(|(before, _)| before.pending_state.is_none()) {
             self.await_sync();
         }
@@ -437,6 +438,30 @@ impl WalWriter {
                 Ok(())
             }
             done => done,
+        }
+    }
+
+    /// Starts a new segment if maintenance must flush the current one. A full disk defers this.
+    pub(crate) fn seal_if_requested(&mut self) {
+        if !self.read_state.wants_seal.load(Ordering::Acquire)
+            || self.closed
+            || self.status.health_state.health() != Health::Good
+        {
+            return;
+        }
+        match self.roll(AllocPriority::Data) {
+            Ok(()) => {
+                // Commit markers are never applied. A replica settles its segments itself.
+                if !self.read_state.is_replica() {
+                    self.read_state.state_mut().begin(self.wal.written_lsn());
+                }
+                self.read_state.wants_seal.store(false, Ordering::Release);
+                self.read_state.maintenance_signal.notify();
+            }
+            Err(WriteError::NotWritten(error)) => {
+                tracing::debug!(%error, "failed to seal the current WAL segment");
+            }
+            Err(WriteError::TooLong(_) | WriteError::Poisoned) => self.poison(),
         }
     }
 
@@ -741,6 +766,7 @@ impl WalWriter {
         {
             self.status.health_state.clear_full(self.clocks().wall_ms);
         }
+        self.seal_if_requested();
         self.check_wall_clock();
         self.durable_mark.update_if_due(&self.wal, now);
     }

@@ -266,6 +266,9 @@ pub struct RetentionPolicy {
     /// The size beyond which the oldest records that are in the object tier leave the local disk.
     /// `None` selects the default of the tier.
     pub local_max_bytes: Option<u64>,
+    /// The time within which a record that is neither visible nor pinned leaves the disk, if that
+    /// is shorter than the engine's own limit.
+    pub erase_within_ms: Option<u64>,
 }
 
 impl RetentionPolicy {

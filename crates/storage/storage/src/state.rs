@@ -19,6 +19,7 @@
 //! flush            the operations for flushing and merging data files
 //! repair           the operations for removing lost records and rebuilding a damaged state
 //! tier             the operations for evicting extents that are in the object tier
+//! time_limits      the uploads and erasures that writes have made necessary
 //! memory_usage     an estimate of the state's memory
 //! query            reads and searches
 //! ```
@@ -49,7 +50,9 @@ use self::offset_set::block_of;
 use self::producers::ProducerState;
 use self::references::refs_block;
 pub use self::references::{References, StoredRef};
+pub use self::subjects::removed_subject;
 use self::table::TableRows;
+pub use self::time_limits::{TimeLimit, TimeLimits, TimedWork, is_engine_table};
 use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
     WriteMode,
@@ -82,6 +85,7 @@ mod subject_removal;
 mod subjects;
 mod table;
 mod tier;
+mod time_limits;
 mod transactions;
 mod wal_batches;
 
@@ -116,6 +120,9 @@ pub struct State<P> {
     cursors: Cursors,
     /// The batches written to each WAL segment, including those that were freed since.
     segments: BTreeMap<u32, Vec<(LogId, Offset)>>,
+    /// The size of those batches.
+    segment_bytes: BTreeMap<u32, u64>,
+    timed_work: TimedWork,
     /// The number of extents in each data file.
     files: HashMap<u64, u32>,
     /// Data files that no longer have extents.
@@ -150,6 +157,8 @@ impl<P: Location> State<P> {
             tables: BTreeMap::new(),
             cursors: Cursors::default(),
             segments: BTreeMap::new(),
+            segment_bytes: BTreeMap::new(),
+            timed_work: TimedWork::default(),
             files: HashMap::new(),
             dead_files: Vec::new(),
             touched_files: HashSet::new(),
@@ -224,7 +233,7 @@ impl<P: Location> State<P> {
 
     /// Applies an appended batch that is stored at the given location.
     pub fn apply_batch(&mut self, meta: &BatchMeta, location: P) {
-        let segment_id = location.segment_id();
+        let (segment_id, size) = (location.segment_id(), location.bytes());
         let log = self.log_mut(meta.log);
         let before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, false);
@@ -268,7 +277,7 @@ impl<P: Location> State<P> {
             self.apply_targets(meta, targets);
         }
         self.add_sizes(meta.log, &meta.sizes);
-        self.note_segment(segment_id, meta);
+        self.note_segment(segment_id, size, meta);
         let log = self.log_mut(meta.log);
         if log.row.dropped || meta.last < log.row.first {
             self.free(meta.log, meta.base, meta.last + 1);
@@ -277,13 +286,13 @@ impl<P: Location> State<P> {
 
     /// Restores the location of a WAL batch whose other effects the checkpoint already includes.
     pub fn restore_batch_location(&mut self, meta: &BatchMeta, location: P) {
-        let segment_id = location.segment_id();
+        let (segment_id, size) = (location.segment_id(), location.bytes());
         let Some(log) = self.logs.get_mut(meta.log) else { return };
         let before = log.subjects.heap_subjects();
         let inserted = log.insert(meta, location, true);
         self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
         if inserted {
-            self.note_segment(segment_id, meta);
+            self.note_segment(segment_id, size, meta);
             // The batch may have been freed before the checkpoint. Its bytes are already subtracted
             // then.
             let Some(log) = self.logs.get_mut(meta.log) else { return };
@@ -296,9 +305,12 @@ impl<P: Location> State<P> {
         }
     }
 
-    fn note_segment(&mut self, segment_id: u32, meta: &BatchMeta) {
+    fn note_segment(&mut self, segment_id: u32, bytes: u64, meta: &BatchMeta) {
         if segment_id > 0 {
             self.segments.entry(segment_id).or_default().push((meta.log, meta.base));
+            *self.segment_bytes.entry(segment_id).or_default() += bytes;
+            let policy = self.logs.get(meta.log).map(|log| &log.extra().policy);
+            self.timed_work.uploads.insert(policy.and_then(|policy| policy.local_max_age_ms));
         }
     }
 
@@ -408,8 +420,15 @@ impl<P: Location> State<P> {
             self.restart_counting(id);
         }
         let extra = self.log_mut(id).extra_mut();
-        extra.policy = policy.clone();
+        let old = std::mem::replace(&mut extra.policy, policy.clone());
         extra.readers = readers.unwrap_or_default();
+        // New time limits also apply to the existing records.
+        if old.erase_within_ms != policy.erase_within_ms {
+            self.free(id, 0, Offset::MAX);
+        }
+        if old.local_max_age_ms != policy.local_max_age_ms && self.log_bytes(id) > 0 {
+            self.timed_work.uploads.insert(policy.local_max_age_ms);
+        }
         if policy.max_bytes.is_none() {
             self.trim_sizes(id, Offset::MAX);
         }
@@ -620,6 +639,9 @@ impl<P: Location> State<P> {
         }
         if let Some(old) = &old {
             self.usage.remove_row(table, key, old.bytes);
+            if !is_engine_table(table) {
+                self.timed_work.erasures.insert(None);
+            }
         }
         if old.map_or(value.is_some(), |old| !old.was_dirty) {
             self.dirty.mark_row(table, key);
@@ -647,14 +669,20 @@ impl<P: Location> State<P> {
 
     /// Frees the batches and extents in a range that are neither visible nor pinned.
     fn free(&mut self, id: LogId, from: Offset, to: Offset) {
+        self.note_dead(id, from, to);
+        self.free_unneeded(id, from, to);
+    }
+
+    /// Like [`Self::free`], for a range in which no record has died.
+    fn free_unneeded(&mut self, id: LogId, from: Offset, to: Offset) {
         let Some(log) = self.logs.get_mut(id) else { return };
-        let touched = log.extent_from(from).filter(|extent| extent.base < to);
         let before = log.subjects.heap_subjects();
         let removed = log.free(from, to);
         log.subjects.sweep();
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
+        let touched = log.index.extents_from(from).take_while(|extent| extent.base < to);
+        self.touched_files.extend(touched.map(|extent| extent.file));
         if removed.is_empty() {
-            self.touched_files.extend(touched.map(|extent| extent.file));
             return;
         }
         self.changed(id);

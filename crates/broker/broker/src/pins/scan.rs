@@ -83,6 +83,11 @@ impl UnpinScanner {
         }
     }
 
+    /// Returns the bytes that sessions needed at the last scan of a log.
+    pub(super) fn needed_bytes(&self, log: LogId) -> u64 {
+        self.results.get(&log).map_or(0, |found| found.needed_bytes)
+    }
+
     /// Returns the next log, in round-robin order, that is due for a scan.
     fn next<'a>(&self, limits: &'a BTreeMap<LogId, PinLimit>) -> Option<(LogId, &'a PinLimit)> {
         let due = |(log, limit): &(&LogId, &PinLimit)| self.is_due(**log, limit);

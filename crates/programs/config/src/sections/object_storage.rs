@@ -33,6 +33,12 @@ section! {
         /// Time between the expiry of an object's last record and the deletion of the object. An
         /// object in which most records have expired is rewritten after the same time.
         pub delete_delay: ConfigDuration = ConfigDuration(3_600_000),
+        /// Time within which a record is uploaded. A shorter `local_max_age` of the tier or of the
+        /// stream applies instead, down to two seconds.
+        pub upload_within: ConfigDuration = ConfigDuration(300_000),
+        /// Time within which a deleted or expired record leaves the store, at least twice
+        /// `delete_delay`. `none` selects 25 times `delete_delay`.
+        pub erase_within: OptionalLimit<ConfigDuration> = OptionalLimit(None),
     }
 }
 
@@ -90,6 +96,13 @@ impl LoadedConfig {
             }
         }
         let ranges = [
+            ("tier.upload_within", tier.upload_within.0, 2_000..=u64::MAX, "at least 2s"),
+            (
+                "tier.erase_within",
+                tier.erase_within.0.map_or(u64::MAX, |span| span.0),
+                tier.delete_delay.0.saturating_mul(2)..=u64::MAX,
+                "at least twice tier.delete_delay",
+            ),
             ("tier.max_disk_percent", tier.max_disk_percent.into(), 1..=95, "1 to 95"),
             ("tier.upload_concurrency", tier.upload_concurrency.into(), 1..=64, "1 to 64"),
             ("tier.object_bytes", tier.object_bytes.0, 64 << 10..=256 << 20, "64KiB to 256MiB"),

@@ -44,6 +44,9 @@ section! {
         /// Maximum time until acknowledgements and cursors are synced, unless another write syncs
         /// them earlier. 5s reduces flash wear.
         pub ack_sync_interval: ConfigDuration = ConfigDuration(1_000),
+        /// Time within which a deleted or expired message leaves the files on the disk. A Kafka
+        /// topic can have a shorter limit. A shorter time causes more copying.
+        pub erase_within: ConfigDuration = ConfigDuration(3_600_000),
         /// Whether a startup that finds a corrupt, truncated or missing file quarantines the damage
         /// and continues, as `robust-server storage repair` does. Otherwise the server does not
         /// start. Damage that is found while reading is always quarantined.

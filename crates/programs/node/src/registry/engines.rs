@@ -206,6 +206,7 @@ fn options(config: &StorageConfig) -> Options {
         ack_write_interval: time(config.ack_write_interval),
         ack_sync_interval: time(config.ack_sync_interval),
         on_damage: if config.repair_at_startup { OnDamage::Quarantine } else { OnDamage::Fail },
+        erase_within: time(config.erase_within),
         max_downtime: time(config.max_downtime),
         clock_grace_period: time(config.clock_grace_period),
         ..Options::default()

@@ -216,6 +216,8 @@ fn tier_options(config: &TierConfig, new_namespace: u128) -> TierOptions {
         upload_concurrency: config.upload_concurrency as usize,
         cache_bytes: config.cache_bytes.0,
         delete_delay: Duration::from_millis(config.delete_delay.0),
+        upload_within_ms: config.upload_within.0,
+        erase_within_ms: config.erase_within.0.map(|span| span.0),
         new_namespace,
         ..TierOptions::default()
     }

@@ -317,6 +317,8 @@ pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
 
 /// The flag of a policy that is followed by `[local age: u64][local bytes: u64]`.
 const LOCAL_LIMITS: u8 = 2;
+/// The flag of a policy that ends with `[erasure limit: u64]`.
+const ERASURE_LIMIT: u8 = 4;
 
 pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
@@ -325,10 +327,16 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u8(u8::from(policy.discard == DiscardPolicy::New));
     let local = [policy.local_max_age_ms, policy.local_max_bytes];
     let has_local = local != [None, None];
-    out.put_u8(u8::from(policy.interest_based) | if has_local { LOCAL_LIMITS } else { 0 });
+    let erasure = policy.erase_within_ms.map_or(0, |_| ERASURE_LIMIT);
+    out.put_u8(
+        u8::from(policy.interest_based) | erasure | if has_local { LOCAL_LIMITS } else { 0 },
+    );
     out.put_u64_le(policy.dedup_window_ms);
     for limit in local.into_iter().filter(|_| has_local) {
         out.put_u64_le(limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1)));
+    }
+    if let Some(limit) = policy.erase_within_ms {
+        out.put_u64_le(limit);
     }
 }
 
@@ -350,6 +358,7 @@ pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryE
         dedup_window_ms: fields.u64()?,
         local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
         local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { some(fields.u64()?) },
+        erase_within_ms: if flags & ERASURE_LIMIT == 0 { None } else { Some(fields.u64()?) },
     })
 }
 
@@ -568,6 +577,7 @@ mod tests {
             dedup_window_ms: 9,
             local_max_age_ms: None,
             local_max_bytes: Some(0),
+            erase_within_ms: Some(7),
         };
         let released = RefState { queue_offset: 4, deliveries: 2, expires_ms: 8 };
         let written = [

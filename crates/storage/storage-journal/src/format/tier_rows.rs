@@ -5,7 +5,7 @@
 //! tier          "epoch"                [namespace: u128][epoch: u32]
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
 //! tier.objects  [object: u64]          [length: u64][delete at: i64][rewritten: u8]
-//!                                      [n: u32]([log: u64][last: u64])*
+//!                                      [n: u32]([log: u64][last: u64])*[stale since: i64, optional]
 //! tier.extents  [log: u64][last: u64]  [base: u64][object: u64][object length: u64]
 //!                                      [section: u64, u32][bytes: u32][max timestamp: i64]
 //!                                      [newest append: i64][oldest append: i64][live records: u64]
@@ -142,6 +142,8 @@ pub struct ObjectRow {
     pub length: u64,
     /// The engine time from which the object can be deleted, or `None` while extents refer to it.
     pub delete_at_ms: Option<i64>,
+    /// The engine time at which the object was first seen with deleted records.
+    pub(crate) stale_since_ms: Option<i64>,
     /// `true` if the object replaces one with expired records.
     pub(crate) is_rewritten: bool,
     /// The log and the last offset of each extent at the time of the upload. Merges move extents to
@@ -189,6 +191,7 @@ impl ObjectRow {
             delete_at_ms: Some(fields.i64()?).filter(|at| *at != i64::MAX),
             is_rewritten: fields.u8()? != 0,
             extents: fields.list(16, |fields| Ok((LogId(fields.u64()?), fields.u64()?)))?,
+            stale_since_ms: fields.i64().ok(),
         })
     }
 
@@ -201,6 +204,9 @@ impl ObjectRow {
         for (log, last) in &self.extents {
             value.put_u64_le(log.0);
             value.put_u64_le(*last);
+        }
+        if let Some(since_ms) = self.stale_since_ms {
+            value.put_i64_le(since_ms);
         }
         Op::Put { table: OBJECTS, key: self.key(), value: value.into() }
     }

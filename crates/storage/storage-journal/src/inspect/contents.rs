@@ -181,7 +181,9 @@ impl Contents {
 
     /// Returns the name and row count of each table.
     pub fn tables(&self) -> Vec<(String, usize)> {
-        self.read_state.state().tables()
+        let mut tables = self.read_state.state().tables();
+        tables.retain(|(name, _)| name != crate::maintenance::deadlines::TABLE);
+        tables
     }
 
     /// Returns up to `limit` rows of a table, starting at the key `from`.

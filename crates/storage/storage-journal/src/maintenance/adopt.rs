@@ -6,15 +6,20 @@
 use std::io;
 use std::sync::Arc;
 
+use storage::state::is_engine_table;
+use storage::state::mutation::Mutation;
+
 use crate::files::FileId;
 use crate::files::data_file::{BLOCK_BYTES, DataFileKind, DataFileWriter, Entry, WrittenFile};
 use crate::format::entry;
+use crate::format::frame::FrameKind;
 use crate::fs::vfs::Vfs;
 use crate::maintenance::flush::{self, FlushRange};
 use crate::options::MaintenanceOptions;
 use crate::read_state::ReadState;
 use crate::wal::BatchLocation;
-use crate::wal::segment::{self, Segment};
+use crate::wal::recovery::{self, GroupRead};
+use crate::wal::segment::{self, FIRST_GROUP, Segment};
 
 /// The minimum share of live batches in an adopted segment, in percent.
 const LIVE_PERCENT_MIN: u64 = 85;
@@ -35,20 +40,49 @@ pub(crate) fn is_worthwhile(
         && ranges.is_sorted_by(|one, next| one.log < next.log)
 }
 
+/// Returns `true` if a segment has no row and no batch outside `ranges`, up to the position `end`.
+/// The index of an adopted file would not list them, so no erasure would find them.
+pub(crate) fn has_only_live_batches(ranges: &[FlushRange], segment: &Segment, end: u64) -> bool {
+    let is_row =
+        |it: &Mutation| matches!(it, Mutation::Row { table, .. } if !is_engine_table(table));
+    let (mut position, mut lsn, mut batches) = (FIRST_GROUP, segment.header.first_lsn, 0);
+    while position < end {
+        let Ok(GroupRead::Group(header, frames, _)) = recovery::read_group(segment, position, lsn)
+        else {
+            return false;
+        };
+        let mut changes =
+            frames.iter().filter(|it| it.kind == FrameKind::Meta).map(entry::mutations);
+        if !changes.all(|all| all.is_ok_and(|all| !all.iter().any(is_row))) {
+            return false;
+        }
+        batches += frames.iter().filter(|frame| frame.kind == FrameKind::Data).count() as u64;
+        (position, lsn) = (position + header.padded(), lsn + 1);
+    }
+    batches == ranges.iter().map(|range| range.batches).sum::<u64>()
+}
+
 /// Links a segment as a data file and writes its index. On failure, nothing is left of the file.
 pub(crate) fn write(
     vfs: &Arc<dyn Vfs>,
     read_state: &ReadState,
     id: FileId,
     segment: &Segment,
+    end: u64,
     ranges: &[FlushRange],
 ) -> io::Result<WrittenFile> {
     let sequence = segment.header.sequence;
     let own = u32::try_from(sequence).map_err(io::Error::other)?;
+    // A recycled file has older records after the end.
+    if !segment.file().is_linked() {
+        segment.truncate(end)?;
+    }
+    let mut missing: u64 = ranges.iter().map(|range| range.batches).sum();
     let indexed =
         DataFileWriter::adopt(vfs, id, &segment::name(sequence)).and_then(|mut writer| {
             for range in ranges {
                 for batch in flush::batches(read_state, range, own) {
+                    missing -= 1;
                     let (position, length) = match batch.location {
                         BatchLocation::Disk { segment, position, length } if segment == own => {
                             (u64::from(position), length as usize)
@@ -71,7 +105,7 @@ pub(crate) fn write(
                         .push_in_place(entry, position + entry::payload_position(&frame) as u64)?;
                 }
             }
-            Ok(writer)
+            if missing == 0 { Ok(writer) } else { Err(io::Error::other("a batch was deleted")) }
         });
     flush::finish(vfs.as_ref(), id, DataFileKind::Adopted, indexed)
 }

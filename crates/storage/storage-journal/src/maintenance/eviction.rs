@@ -72,7 +72,8 @@ impl Evictor {
             examine(&read_state.state(), tier, clock_ms, log, &mut findings);
         }
         let Findings { mut expired, mut retained, backlog, backlog_bytes } = findings;
-        tier.set_backlog(backlog, backlog_bytes);
+        let unflushed_bytes = read_state.state().unflushed_bytes();
+        tier.set_backlog(backlog, backlog_bytes + unflushed_bytes);
         let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
         tier.lost().prune(|id| ObjectRow::in_use(id, row(id)).is_some());
         // A disk that is too full cannot wait for tests.

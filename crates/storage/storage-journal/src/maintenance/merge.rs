@@ -1,29 +1,34 @@
 //! Merges data files: files with mostly dead records, many small packs, and many small dedicated
 //! files of one log.
 //!
-//! A merge copies only live data. It skips batches without a live record, and rewrites a mostly
-//! dead batch without its dead records, keeping the offsets. A merge never changes visibility. Only
+//! A merge copies only live data. It skips batches without a live record, and rewrites the other
+//! batches without their dead records, keeping the offsets. A merge never changes visibility. Only
 //! trims and deletes do that, and a deleted offset stays in the log's deleted set for as long as it
 //! is within the log's bounds.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::state::Extent;
+use hashbrown::HashSet;
+use storage::batch::BatchHeader;
 use storage::state::query::FetchError;
-use storage::{LogId, Offset, batch};
+use storage::state::{Extent, removed_subject};
+use storage::{LogId, Offset, Subjects, batch};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, Entry, ExtentMeta, FlushedBatch, WrittenFile};
 use crate::fs::vfs::Vfs;
-use crate::maintenance::flush;
+use crate::maintenance::{DEDICATED_FILES_MAX, flush};
 use crate::read_state::{LogReader, ReadState};
 
 /// The number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
 /// The number of similarly sized files that are merged into one.
 const TIER: usize = 8;
+/// The number of parts into which an erasure splits a large extent. It is below [`TIER`].
+const ERASED_PARTS: u64 = 4;
 /// Files are in the same tier if their sizes differ by less than this factor.
 const RATIO: u64 = 8;
 /// Packs of this size or more are excluded from size-tiered merges.
@@ -113,12 +118,43 @@ pub(crate) struct MergeSource {
     pub(crate) log: LogId,
     /// In offset order, with no visible records between them.
     pub(crate) extents: Vec<Extent>,
+    /// The source has only the batches that begin in this range.
+    bases: Range<Offset>,
     bytes: u64,
 }
 
 /// Returns the log, base offset and size of a source, for [`flush::assign_files`].
-pub(crate) fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
-    (source.log, source.extents.first().map_or(0, |extent| extent.base), source.bytes)
+fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
+    let base = source.extents.first().map_or(0, |extent| extent.base);
+    (source.log, base.max(source.bases.start), source.bytes)
+}
+
+/// Assigns sources to files. The logs in `erased` are likely to have further deletions, so they are
+/// separated from the others and their large extents are split. The next erasure then copies less.
+pub(crate) fn assign_files(
+    sources: Vec<MergeSource>,
+    erased: &HashSet<LogId>,
+    dedicated_min_bytes: u64,
+) -> Vec<(DataFileKind, Vec<MergeSource>)> {
+    let (erased, others): (Vec<_>, _) =
+        sources.into_iter().partition(|it| erased.contains(&it.log));
+    let erased = erased.into_iter().flat_map(|it| split(it, dedicated_min_bytes)).collect();
+    let assign = |all| flush::assign_files(all, dedicated_min_bytes, DEDICATED_FILES_MAX, measure);
+    [erased, others].into_iter().flat_map(assign).collect()
+}
+
+/// Splits a source by offset, unless the parts would have less than `min_bytes`.
+fn split(source: MergeSource, min_bytes: u64) -> Vec<MergeSource> {
+    let (log, bytes) = (source.log, source.bytes / ERASED_PARTS);
+    match source.extents[..] {
+        [extent] if bytes >= min_bytes => {
+            let start =
+                |part| extent.base + part * ((extent.last - extent.base) / ERASED_PARTS + 1);
+            let parts = (0..ERASED_PARTS).map(|part| start(part)..start(part + 1));
+            parts.map(|bases| MergeSource { log, extents: vec![extent], bases, bytes }).collect()
+        }
+        _ => vec![source],
+    }
 }
 
 /// Returns the extents of these files that are still in the index, joining adjacent ones.
@@ -155,9 +191,12 @@ pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<Me
                 source.bytes += u64::from(extent.bytes);
                 source.extents.push(extent);
             }
-            None => {
-                sources.push(MergeSource { log, extents: vec![extent], bytes: extent.bytes.into() })
-            }
+            None => sources.push(MergeSource {
+                log,
+                extents: vec![extent],
+                bases: 0..Offset::MAX,
+                bytes: extent.bytes.into(),
+            }),
         }
     }
     sources
@@ -179,7 +218,7 @@ pub(crate) fn write(
     let result = sources.iter().try_for_each(|source| {
         let reader = read_state.reader(source.log);
         let copied = source.extents.iter().try_for_each(|extent| {
-            copy(read_state, &reader, source.log, extent, &mut |batch, bytes| {
+            copy(read_state, &reader, source, extent, &mut |batch, bytes| {
                 on_progress(bytes.len());
                 pushed = true;
                 writer.push(Entry {
@@ -188,7 +227,7 @@ pub(crate) fn write(
                     last: batch.last,
                     max_timestamp_ms: batch.max_timestamp_ms,
                     appended_ms: batch.appended_ms,
-                    subjects: &batch.subjects,
+                    subjects: &live_subjects(read_state, source.log, batch),
                     bytes,
                 })
             })
@@ -208,49 +247,80 @@ pub(crate) fn write(
 fn copy(
     read_state: &ReadState,
     reader: &LogReader<'_>,
-    log: LogId,
+    source: &MergeSource,
     extent: &Extent,
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut from = extent.base;
-    loop {
-        let batches = match reader.extents().read_batches(extent, from, READ_BYTES) {
-            Ok(batches) => batches,
-            Err(FetchError::Failed(error)) => return Err(io::Error::other(error)),
-            Err(FetchError::Moved | FetchError::Lost) => {
-                return Err(io::Error::other("the data file was removed during the merge"));
+    for read in batches(reader, extent, extent.base.max(source.bases.start)) {
+        for batch in read?.iter().filter(|batch| batch.base >= source.bases.start) {
+            if batch.base >= source.bases.end {
+                return Ok(());
             }
-        };
-        let Some(last) = batches.last() else { return Ok(()) };
-        from = last.last + 1;
-        for batch in &batches {
-            if let Some(bytes) = live_part(read_state, log, batch) {
+            if let Some(bytes) = live_part(read_state, source.log, batch) {
                 take(batch, &bytes)?;
             }
         }
-        if from > extent.last {
-            return Ok(());
-        }
     }
+    Ok(())
 }
 
-/// Returns the bytes that a copy of a batch stores, or `None` if it has no live record.
+/// Reads the batches of an extent in portions, from the one that contains `from`.
+pub(crate) fn batches(
+    reader: &LogReader<'_>,
+    extent: &Extent,
+    mut from: Offset,
+) -> impl Iterator<Item = io::Result<Vec<FlushedBatch>>> {
+    std::iter::from_fn(move || {
+        if from > extent.last {
+            return None;
+        }
+        Some(match reader.extents().read_batches(extent, from, READ_BYTES) {
+            Ok(batches) => {
+                from = batches.last()?.last + 1;
+                Ok(batches)
+            }
+            Err(FetchError::Failed(error)) => Err(io::Error::other(error)),
+            Err(FetchError::Moved | FetchError::Lost) => {
+                Err(io::Error::other("the data file was removed while it was read"))
+            }
+        })
+    })
+}
+
+/// Returns a batch without its dead records, or `None` if it has no live record.
 pub(crate) fn live_part(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Option<Bytes> {
     let needed = needed(read_state, log, batch);
-    let count = needed.iter().filter(|needed| **needed).count();
-    if count == 0 {
+    if !needed.contains(&true) {
         return None;
+    }
+    if !needed.contains(&false) {
+        return Some(batch.bytes.clone());
     }
     let is_gone = |offset: Offset| {
         let at = usize::try_from(offset.wrapping_sub(batch.base)).unwrap_or(usize::MAX);
         !needed.get(at).copied().unwrap_or(false)
     };
-    // A batch that cannot be decoded is copied unchanged.
-    let thinned = match 2 * count >= needed.len() {
-        true => None,
-        false => batch::without(&batch.bytes, is_gone).ok().flatten(),
-    };
-    Some(thinned.unwrap_or_else(|| batch.bytes.clone()))
+    let codec = BatchHeader::decode(&batch.bytes).ok().and_then(|header| header.codec().ok());
+    match (batch::without(&batch.bytes, is_gone), codec) {
+        (Ok(thinned), Some(codec)) => thinned.map(|thinned| batch::with_codec(thinned, codec)),
+        // A batch that cannot be decoded is copied unchanged.
+        (_, _) => Some(batch.bytes.clone()),
+    }
+}
+
+/// Returns the subjects of a batch without those of its dead records, which can be keys.
+pub(crate) fn live_subjects(read_state: &ReadState, log: LogId, batch: &FlushedBatch) -> Subjects {
+    let has_dead = || read_state.state().dead_in(log, batch.base, batch.last) > 0;
+    match &batch.subjects {
+        Subjects::Each(each) if has_dead() => {
+            let all = each.iter().zip(needed(read_state, log, batch));
+            Subjects::Each(
+                all.map(|(own, is_live)| if is_live { own.clone() } else { removed_subject() })
+                    .collect(),
+            )
+        }
+        Subjects::Each(_) | Subjects::One(_) => batch.subjects.clone(),
+    }
 }
 
 /// Returns, for each offset of a batch, whether its record is live.

@@ -79,7 +79,8 @@ impl Checkpoint {
         self.tables.iter().map(file).collect()
     }
 
-    /// Writes `rows` as a new delta, and merges all tables into a new base if there are too many.
+    /// Writes `rows` as a new delta, and merges all tables into a new base if there are too many
+    /// or `must_merge` is set.
     ///
     /// Returns the new checkpoint and the tables that it supersedes. The caller deletes those
     /// tables after the manifest references the new checkpoint. Until then `self` remains valid.
@@ -87,6 +88,7 @@ impl Checkpoint {
         &self,
         vfs: &dyn Vfs,
         rows: &Rows,
+        must_merge: bool,
         mut next_id: impl FnMut() -> FileId,
     ) -> io::Result<(Self, Vec<FileId>)> {
         // The first table needs no tombstones, because there are no older rows to hide.
@@ -103,7 +105,7 @@ impl Checkpoint {
         state_table::write(vfs, delta, entries)?;
         let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
         tables.push(Arc::new(opened));
-        if !should_merge(&tables) {
+        if first || !(must_merge || should_merge(&tables)) {
             return Ok((Self { tables, damage: Vec::new() }, Vec::new()));
         }
         let base = next_id();

@@ -28,6 +28,11 @@ const METADATA: &str = "metadata";
 const PURGED: &str = "purged";
 const SPANS: &str = "spans/";
 
+/// Returns `true` for the tables that are not replicated.
+pub(crate) fn is_local(table: &str) -> bool {
+    table.starts_with('.')
+}
+
 fn set(state: &mut State<BatchLocation>, key: impl Into<Bytes>, value: Option<Vec<u8>>) {
     let (key, value) = (key.into(), value.map(Bytes::from));
     state.apply(&Mutation::Row { table: TABLE.into(), key, value });

@@ -27,7 +27,8 @@ pub(super) fn digest(read_state: &ReadState) -> Result<(Option<u64>, u64), Strin
 
 fn hash_state(read_state: &ReadState, hasher: &mut DefaultHasher) -> Result<(), String> {
     let state = read_state.state();
-    for (table, _) in state.tables().iter().filter(|(name, rows)| name != rows::TABLE && *rows > 0)
+    for (table, _) in
+        state.tables().iter().filter(|(name, rows)| !rows::is_local(name) && *rows > 0)
     {
         (table, state.scan(table, &[], usize::MAX)).hash(hasher);
     }

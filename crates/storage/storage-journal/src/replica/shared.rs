@@ -214,10 +214,13 @@ impl Shared {
         let limit = if is_full { 0 } else { self.options.retained_wal_bytes };
         let segments = front.retained_segments();
         let mut total: u64 = segments.iter().map(|(_, bytes)| bytes).sum();
+        let overdue_below = front.parts.read_state.overdue_below.load(Ordering::Relaxed);
+        let overdue =
+            front.view.spans.segment_ends().take_while(|it| it.segment < overdue_below).count();
         let mut purgeable = None;
         for (position, (last, bytes)) in segments.iter().enumerate() {
             let is_excess = total > limit || segments.len() - position > RETAINED_SEGMENTS_MAX;
-            if *last >= needed_from && !is_excess {
+            if *last >= needed_from && !is_excess && position >= overdue {
                 break;
             }
             (purgeable, total) = (Some(*last), total - bytes);

@@ -116,8 +116,11 @@ impl Store {
         Ok((store, spans))
     }
 
-    /// Starts the threads for maintenance and preallocation.
-    pub(super) fn start_threads(&mut self) -> Result<(), OpenError> {
+    /// Starts the threads for maintenance and preallocation. `wake` wakes the worker.
+    pub(super) fn start_threads(
+        &mut self,
+        wake: impl Fn() + Send + 'static,
+    ) -> Result<(), OpenError> {
         let Some(mut maintenance) = self.maintenance.take() else { return Ok(()) };
         let preallocator = SegmentPreallocator::start(self.writer.pool());
         let preallocator = preallocator.map_err(OpenError::Thread)?;
@@ -125,7 +128,10 @@ impl Store {
         let maintain = move || {
             let signal = &parts.read_state.maintenance_signal;
             while signal.wait(MAINTENANCE_INTERVAL) {
-                while !signal.is_stopped() && step(&mut maintenance, &progress, &parts) {}
+                while !signal.is_stopped() && step(&mut maintenance, &progress, &parts) {
+                    // The worker seals and releases segments.
+                    wake();
+                }
             }
         };
         let thread = thread::Builder::new().name("maintenance".into());
@@ -142,7 +148,7 @@ impl Store {
     /// Returns `true` if the state contains any log, row or cursor.
     pub(super) fn has_data(&self) -> bool {
         let state: &State<BatchLocation> = &self.parts.read_state.state();
-        let has_rows = |(table, rows): &(String, usize)| *rows > 0 && table != rows::TABLE;
+        let has_rows = |(table, rows): &(String, usize)| *rows > 0 && !rows::is_local(table);
         state.tables().iter().any(has_rows) || !state.logs().is_empty()
     }
 

@@ -157,7 +157,8 @@ impl Worker {
         }
         let shared = self.shared.clone();
         self.store.writer.set_syncer(Syncer::threaded(Arc::new(move || shared.wake())));
-        self.store.start_threads()
+        let shared = self.shared.clone();
+        self.store.start_threads(move || shared.wake())
     }
 
     pub(super) fn shared(&self) -> Arc<Shared> {
@@ -241,6 +242,8 @@ impl Worker {
 
     fn execute_all(&mut self) -> Result<(), String> {
         self.store.writer.poll_sync();
+        self.store.writer.release_segments();
+        self.store.writer.seal_if_requested();
         while let Some(operation) = self.backlog.pop_front() {
             if !self.execute(operation)? {
                 break;
@@ -415,6 +418,9 @@ impl Worker {
         if !segments.is_empty() {
             let spans = self.shared.lock().view.spans.in_segments(segments);
             self.store.settle(&spans);
+            // No purge releases a segment that was sealed without entries.
+            let first = self.shared.lock().view.spans.iter().next().map(|span| span.segment);
+            self.store.writer.retain_from(first.unwrap_or(self.store.first_unapplied_segment()));
         }
     }
 

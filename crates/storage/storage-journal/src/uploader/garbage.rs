@@ -3,7 +3,6 @@
 //! An object without live records is released at once. One with few is rewritten, but only after a
 //! delay, because the rest of its records often expires soon too.
 
-use hashbrown::HashMap;
 use storage::Engine;
 
 use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError};
@@ -14,8 +13,8 @@ const PAGE_OBJECTS: usize = 1_000;
 const PAGE_EXTENTS: usize = 50_000;
 /// The time between two pages, unless the deletion delay is shorter.
 const PAGE_INTERVAL_MS: i64 = 1_000;
-/// An object that is mostly live is rewritten after this multiple of the deletion delay.
-const MOSTLY_LIVE_DELAYS: i64 = 24;
+/// The default limit for the erasure of a record, in deletion delays.
+const ERASURE_DELAYS: i64 = 25;
 
 /// What must be done with an object.
 #[derive(Debug)]
@@ -24,6 +23,8 @@ pub(super) enum Verdict {
     Release,
     /// The live records of these extents are copied to a new object.
     Rewrite(Vec<ObjectExtent>),
+    /// The object has its first deleted record. Its row stores the time, for later uploaders too.
+    MarkStale,
     /// The delay after the release has passed.
     Delete,
 }
@@ -33,8 +34,6 @@ pub(super) struct GarbageScan {
     /// The id at which the next page starts.
     from: u64,
     last_page_ms: Option<i64>,
-    /// The time at which each object was first seen with expired records.
-    stale_since_ms: HashMap<u64, i64>,
 }
 
 impl GarbageScan {
@@ -59,7 +58,7 @@ impl GarbageScan {
             };
             self.from = row.id + 1;
             extents += row.extents.len();
-            let verdict = self.examine(read_state, &row, now_ms, delay_ms)?;
+            let verdict = Self::examine(read_state, &row, now_ms, delay_ms)?;
             let is_rewrite = matches!(verdict, Some(Verdict::Rewrite(_)));
             verdicts.extend(verdict.map(|verdict| (row, verdict)));
             if is_rewrite {
@@ -73,7 +72,6 @@ impl GarbageScan {
     }
 
     fn examine(
-        &mut self,
         read_state: &ReadState,
         row: &ObjectRow,
         now_ms: i64,
@@ -99,16 +97,20 @@ impl GarbageScan {
         if live_bytes == bytes {
             return Ok(None);
         }
-        let since_ms = *self.stale_since_ms.entry(row.id).or_insert(now_ms);
-        let delays = if live_bytes * 2 < bytes { 1 } else { MOSTLY_LIVE_DELAYS };
+        let limit_ms = read_state.tier().and_then(|tier| tier.options.erase_within_ms);
+        let limit_ms = limit_ms.map_or(delay_ms.saturating_mul(ERASURE_DELAYS), |limit| {
+            i64::try_from(limit).unwrap_or(i64::MAX)
+        });
+        // The deletion delay follows the rewrite, and a quarter of the rest is left for the work.
+        let latest_ms = (limit_ms - delay_ms) / 4 * 3;
+        let wait_ms = if live_bytes * 2 < bytes { delay_ms.min(latest_ms) } else { latest_ms };
         let verdict = if live_extents.is_empty() {
             Verdict::Release
-        } else if now_ms - since_ms >= delay_ms.saturating_mul(delays) {
+        } else if now_ms - row.stale_since_ms.unwrap_or(now_ms) >= wait_ms {
             Verdict::Rewrite(live_extents)
         } else {
-            return Ok(None);
+            return Ok(row.stale_since_ms.is_none().then_some(Verdict::MarkStale));
         };
-        self.stale_since_ms.remove(&row.id);
         Ok(Some(verdict))
     }
 }

@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use hashbrown::HashMap;
+use storage::batch::BatchHeader;
 use storage::state::query::FetchError;
 use storage::{LogId, Offset, Op};
 
@@ -84,6 +86,8 @@ pub(super) struct ObjectBuilder {
     id: FileId,
     file: Arc<MemoryFile>,
     writer: DataFileWriter,
+    /// The number of copied records of each log. Some can be deleted before the object is complete.
+    copied: HashMap<LogId, u64>,
 }
 
 fn failed(error: FetchError) -> io::Error {
@@ -129,7 +133,7 @@ impl ObjectBuilder {
     pub(super) fn new(read_state: Arc<ReadState>, id: u64) -> Self {
         let (id, file) = (FileId(id), Arc::<MemoryFile>::default());
         let writer = DataFileWriter::on_files(id, DataFileKind::Pack, file.clone(), None);
-        Self { read_state, id, file, writer }
+        Self { read_state, id, file, writer, copied: HashMap::new() }
     }
 
     /// Copies records from data files and advances `range`, until the object has `max_bytes`.
@@ -239,20 +243,22 @@ impl ObjectBuilder {
 
     fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
         let Some(bytes) = merge::live_part(&self.read_state, log, batch) else { return Ok(()) };
+        let header = BatchHeader::decode(&bytes).map_err(io::Error::other)?;
+        *self.copied.entry(log).or_default() += u64::from(header.count);
         self.writer.push(Entry {
             log,
             base: batch.base,
             last: batch.last,
             max_timestamp_ms: batch.max_timestamp_ms,
             appended_ms: batch.appended_ms,
-            subjects: &batch.subjects,
+            subjects: &merge::live_subjects(&self.read_state, log, batch),
             bytes: &bytes,
         })
     }
 
     /// Completes the object. Returns `None` if it has no records.
     pub(super) fn finish(self, is_rewritten: bool) -> io::Result<Option<BuiltObject>> {
-        let Self { read_state, id, file, writer } = self;
+        let Self { read_state, id, file, writer, copied } = self;
         let directory = writer.finish()?;
         if directory.is_empty() {
             return Ok(None);
@@ -264,10 +270,20 @@ impl ObjectBuilder {
             extent: flush::extent_of(id, meta),
             object_length: length,
             oldest_appended_ms: meta.oldest_appended_ms,
-            live_records: read_state.state().live_in(meta.log, meta.base, meta.last),
+            live_records: read_state
+                .state()
+                .live_in(meta.log, meta.base, meta.last)
+                .max(copied[&meta.log]),
         });
         let keys = directory.iter().map(|meta| (meta.log, meta.last)).collect();
-        let row = ObjectRow { id: id.0, length, delete_at_ms: None, is_rewritten, extents: keys };
+        let row = ObjectRow {
+            id: id.0,
+            length,
+            delete_at_ms: None,
+            stale_since_ms: None,
+            is_rewritten,
+            extents: keys,
+        };
         Ok(Some(BuiltObject { content, row, extents: extents.collect() }))
     }
 }

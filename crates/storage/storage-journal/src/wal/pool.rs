@@ -60,6 +60,8 @@ pub(crate) struct FreeSegment {
     pub(crate) length: u64,
     /// The length of the prefix that has been written at least once.
     pub(crate) filled: u64,
+    /// `true` if the file can contain the records of a former segment.
+    is_recycled: bool,
 }
 
 /// The result of one pool step.
@@ -80,6 +82,9 @@ pub(crate) struct SegmentPool {
     options: PoolOptions,
     state: Mutex<PoolState>,
     wake: Condvar,
+    /// The segments below this one are not recycled. Each step holds the lock, so that an erasure
+    /// misses no file.
+    erased_below: Mutex<u64>,
     /// The disk space that is reserved for maintenance.
     pub(crate) reserve: Reserve,
     /// The number of groups written. Zero-filling slows down while it increases.
@@ -124,7 +129,7 @@ impl SegmentPool {
                 {
                     // A file left by a crash may have holes, which only makes fsyncs slower.
                     let filled = length;
-                    state.free.push(FreeSegment { name, file, length, filled });
+                    state.free.push(FreeSegment { name, file, length, filled, is_recycled: true });
                 }
                 Ok(_) | Err(_) => useless.push(name),
             }
@@ -136,6 +141,7 @@ impl SegmentPool {
             options,
             state: Mutex::new(state),
             wake: Condvar::new(),
+            erased_below: Mutex::new(0),
             groups: AtomicU64::new(0),
             zeroing: AtomicBool::new(false),
         };
@@ -259,11 +265,35 @@ impl SegmentPool {
         Ok(())
     }
 
+    fn lock_files(&self) -> MutexGuard<'_, u64> {
+        self.erased_below.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes the recycled files, and recycles no segment below `end` from now on.
+    pub(crate) fn erase_below(&self, end: u64) {
+        let mut erased_below = self.lock_files();
+        *erased_below = end;
+        let recycled: Vec<_> = self.state().free.extract_if(.., |free| free.is_recycled).collect();
+        recycled.into_iter().for_each(|free| self.discard(free));
+        if let Err(error) = self.restore_reserve() {
+            tracing::debug!(%error, "failed to replace a reserved WAL segment");
+            self.notify(&mut self.state());
+        }
+    }
+
+    /// Recycles or removes all released segments on the calling thread.
+    pub(crate) fn drain_released(&self) {
+        let erased_below = self.lock_files();
+        let released = std::mem::take(&mut self.state().released);
+        released.into_iter().for_each(|segment| self.recycle(segment, *erased_below));
+    }
+
     /// Recycles, removes, creates or partly zero-fills one file.
     pub(crate) fn step(&self) -> PoolStep {
+        let erased_below = self.lock_files();
         let released = self.state().released.pop();
         if let Some(segment) = released {
-            self.recycle(segment);
+            self.recycle(segment, *erased_below);
             return PoolStep::Done;
         }
         let surplus = {
@@ -327,7 +357,7 @@ impl SegmentPool {
             remove(self.vfs.as_ref(), &name);
             return Err(error);
         }
-        self.state().free.push(FreeSegment { name, file, length, filled: 0 });
+        self.state().free.push(FreeSegment { name, file, length, filled: 0, is_recycled: false });
         Ok(())
     }
 
@@ -365,13 +395,15 @@ impl SegmentPool {
     }
 
     /// Turns a released segment into a free file, or removes it.
-    fn recycle(&self, segment: Arc<Segment>) {
+    fn recycle(&self, segment: Arc<Segment>, erased_below: u64) {
         let name = segment::name(segment.header.sequence);
         let (length, filled) = (segment.length(), segment.filled());
         let has_capacity = self.len() < self.capacity();
         // A second name means that the segment has become a data file.
-        let useful =
-            self.options.rewrites && self.options.fits(length) && !segment.file().is_linked();
+        let useful = self.options.rewrites
+            && self.options.fits(length)
+            && !segment.file().is_linked()
+            && segment.header.sequence >= erased_below;
         // A file that is still being read must not be overwritten, so it is removed instead.
         let unshared = Arc::into_inner(segment);
         let Some(segment) = unshared.filter(|_| has_capacity && useful) else {
@@ -384,7 +416,13 @@ impl SegmentPool {
         match renamed {
             Ok(()) => {
                 let file = segment.share_file();
-                self.state().free.push(FreeSegment { name: free, file, length, filled });
+                self.state().free.push(FreeSegment {
+                    name: free,
+                    file,
+                    length,
+                    filled,
+                    is_recycled: true,
+                });
             }
             Err(error) => tracing::warn!(%error, name, "failed to recycle WAL segment"),
         }

@@ -4,6 +4,7 @@ mod adoption;
 mod conformance;
 mod data_files;
 mod dedicated_files;
+mod erasure;
 mod manifest;
 mod non_blocking;
 mod pool;

@@ -69,7 +69,7 @@ fn damaged_entry_fails_its_read_and_the_replica() {
     let node = Node::new(1);
     node.fill(100);
     node.maintain();
-    assert!(node.disk.flip_bit(&node.files(".seg")[1], 8192 + 100, 0));
+    assert!(node.disk.flip_bit(&node.files(".seg")[0], 8192 + 100, 0));
     wait(|done| node.replica.read(0..10, usize::MAX, done)).expect_err("damaged");
     assert!(has_failed(&node));
 }

@@ -175,7 +175,7 @@ impl<P: Location> State<P> {
             }
             RowKey::Row(table, key) => self.tables.get(table.as_ref())?.get(key).map(RowValue::Row),
             RowKey::Subject(log, subject) => {
-                let subjects = &persistent(log)?.subjects;
+                let subjects = &persistent(log).filter(|log| !log.row.dropped)?.subjects;
                 let index = subjects.find(subject)?;
                 let slot = subjects.get(index)?;
                 let newest = subjects.histories().map(|all| all.newest(index)).unwrap_or_default();

@@ -39,6 +39,12 @@ impl<P: Location> State<P> {
     /// Discards the batch lists of the segments up to `segment_id`.
     pub fn forget_segments(&mut self, segment_id: u32) {
         self.segments = self.segments.split_off(&(segment_id + 1));
+        self.segment_bytes = self.segment_bytes.split_off(&(segment_id + 1));
+    }
+
+    /// Returns the size of the batches in the unflushed segments, including freed ones.
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.segment_bytes.values().sum()
     }
 
     /// Returns up to `limit` live batches in `range` that are in the segments up to `segment_id`.
@@ -91,7 +97,7 @@ impl<P: Location> State<P> {
         log.add_extent(extent);
         self.count_extent(&extent);
         self.changed(id);
-        self.free(id, extent.base, extent.last + 1);
+        self.free_unneeded(id, extent.base, extent.last + 1);
         self.remove_if_dropped(id);
     }
 

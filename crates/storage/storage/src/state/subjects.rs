@@ -35,9 +35,10 @@ mod order;
 /// The slot in a column of a deleted record whose subject has been released.
 pub(super) const REMOVED_SLOT: u32 = u32::MAX;
 
-/// Returns the subject that stands for [`REMOVED_SLOT`]. It is private, so that the wildcards of
-/// sessions do not match it.
-fn removed_subject() -> Subject {
+/// Returns the subject that replaces that of a dead record. It is private, so that the wildcards
+/// of sessions do not match it.
+#[expect(clippy::missing_panics_doc, reason = "the name is a constant")]
+pub fn removed_subject() -> Subject {
     Subject::from_canonical(Bytes::from_static(b"$removed")).expect("the name is a valid subject")
 }
 

@@ -48,16 +48,18 @@ impl<P: Location> State<P> {
         if range.is_empty() { 0 } else { log.live_in(&range) }
     }
 
-    /// Estimates the visible or pinned records in `base..=last`, which need not be the range of an
+    /// Counts the visible or pinned records in `base..=last`, which need not be the range of an
     /// extent. The result is 0 only if there are none.
     pub fn live_in(&self, id: LogId, base: Offset, last: Offset) -> u64 {
         let Some(log) = self.logs.get(id) else { return 0 };
         if !log.is_needed(base, last) {
             return 0;
         }
-        let referenced = log.referenced_offsets(base, last).take(100_000).count() as u64;
-        let visible = self.visible_in(id, base..last.saturating_add(1));
-        visible.max(log.pinned_by_cursors_in(base, last)).max(referenced)
+        let end = last.saturating_add(1);
+        let first = if log.row.dropped { end } else { log.row.first.clamp(base, end) };
+        let deleted = if first < end { log.extra().deleted.count(first, last) } else { 0 };
+        let pinned = first - base + deleted - log.dead_in(base, end);
+        self.visible_in(id, base..end) + pinned
     }
 
     /// Returns the size of all batches of a log, in any tier.

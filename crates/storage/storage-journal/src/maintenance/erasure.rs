@@ -1,0 +1,103 @@
+//! Finds the data files that still store dead records.
+
+use std::io;
+
+use hashbrown::{HashMap, HashSet};
+use storage::state::query::FetchError;
+use storage::{LogId, batch};
+
+use crate::files::FileId;
+use crate::files::data_file::{ExtentMeta, FlushedBatch};
+use crate::maintenance::merge;
+use crate::read_state::ReadState;
+
+/// Remembers the results of its searches, so that a file is examined only after a change.
+#[derive(Debug, Default)]
+pub(super) struct DeadRecordFinder {
+    /// The erasure limit up to which the logs of each file have no dead record in it.
+    clean_up_to_ms: HashMap<FileId, u64>,
+    /// The number of dead offsets in each extent that is known to store none of them.
+    erased: HashMap<FileId, HashMap<LogId, u64>>,
+}
+
+impl DeadRecordFinder {
+    /// Notes that records in a file may have died.
+    pub(super) fn touch(&mut self, file: FileId) {
+        self.clean_up_to_ms.remove(&file);
+    }
+
+    pub(super) fn forget(&mut self, file: FileId) {
+        self.touch(file);
+        self.erased.remove(&file);
+    }
+
+    pub(super) fn is_clean(&self, file: FileId, limit_ms: u64) -> bool {
+        self.clean_up_to_ms.get(&file).is_some_and(|clean| *clean >= limit_ms)
+    }
+
+    /// Returns the logs with an erasure limit up to `limit_ms` that have dead records in a file.
+    pub(super) fn search(
+        &mut self,
+        read_state: &ReadState,
+        file: FileId,
+        limit_ms: u64,
+    ) -> io::Result<HashSet<LogId>> {
+        let directory = merge::directory(read_state, file).map_err(|error| match error {
+            FetchError::Failed(error) => io::Error::other(error),
+            FetchError::Moved | FetchError::Lost => {
+                io::Error::other(format!("data file {file} is unreadable"))
+            }
+        })?;
+        let mut logs = HashSet::new();
+        for meta in directory {
+            let own = read_state.state().erasure_limit(meta.log);
+            if own.is_none_or(|own| own.as_millis() <= limit_ms)
+                && self.has_dead_records(read_state, file, &meta)?
+            {
+                logs.insert(meta.log);
+            }
+        }
+        if logs.is_empty() {
+            self.clean_up_to_ms.insert(file, limit_ms);
+        }
+        Ok(logs)
+    }
+
+    fn has_dead_records(
+        &mut self,
+        read_state: &ReadState,
+        file: FileId,
+        meta: &ExtentMeta,
+    ) -> io::Result<bool> {
+        let (log, state) = (meta.log, read_state.state());
+        // An evicted extent counts too, because its deletions no longer touch the file.
+        let Some(extent) = state.extent_in(log, file.0, meta.base) else { return Ok(true) };
+        let dead = state.dead_in(log, meta.base, meta.last);
+        drop(state);
+        if dead == 0 || self.erased.get(&file).and_then(|logs| logs.get(&log)) == Some(&dead) {
+            return Ok(false);
+        }
+        // The directory does not say which offsets an earlier copy has left out.
+        let reader = read_state.reader(log);
+        for batches in merge::batches(&reader, &extent, extent.base) {
+            if batches?.iter().any(|batch| stores_dead_record(read_state, log, batch)) {
+                return Ok(true);
+            }
+        }
+        self.erased.entry(file).or_default().insert(log, dead);
+        Ok(false)
+    }
+}
+
+fn stores_dead_record(read_state: &ReadState, log: LogId, stored: &FlushedBatch) -> bool {
+    if read_state.state().dead_in(log, stored.base, stored.last) == 0 {
+        return false;
+    }
+    let records = batch::records(&stored.bytes);
+    let state = read_state.state();
+    match records {
+        Ok(records) => records.iter().any(|record| !state.is_needed(log, record.offset)),
+        // A batch that cannot be decoded is removed only as a whole.
+        Err(_) => state.live_in(log, stored.base, stored.last) == 0,
+    }
+}

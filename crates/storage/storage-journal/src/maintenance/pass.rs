@@ -1,0 +1,162 @@
+//! Runs the passes that [`deadlines`](super::deadlines) starts.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use storage::Health;
+
+use super::deadlines::{Stage, Task};
+use super::merge::FileInfo;
+use super::{Maintenance, MaintenanceError, SyncBarrier};
+use crate::files::FileId;
+use crate::read_state::Counters;
+
+/// The pause of a pass after a failure, in retry intervals. Other maintenance runs meanwhile.
+const RETRY_INTERVALS: u32 = 10;
+
+impl Maintenance {
+    /// Returns the time for deadlines.
+    pub(super) fn now_ms(&self) -> i64 {
+        self.options.test_clock.map_or_else(|| self.read_state.clocks().engine_ms, |now| now())
+    }
+
+    /// Sets the deadlines of new work, and reports an erasure that is late.
+    pub(super) fn update_deadlines(&mut self) {
+        let now_ms = self.now_ms();
+        self.deadlines.collect(&mut self.read_state.state_mut(), now_ms);
+        let overdue_ms = self.deadlines.overdue_ms(now_ms);
+        self.read_state.counters.erasure_overdue_ms.store(overdue_ms, Ordering::Relaxed);
+    }
+
+    /// Runs one step of the most urgent pass that does not wait. Returns `true` if there is one.
+    pub(super) fn run_passes(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
+        for task in self.deadlines.due(self.now_ms()) {
+            let Some(pass) = self.deadlines.passes.get(&task) else { continue };
+            if pass.not_before.is_some_and(|time| Instant::now() < time) {
+                continue;
+            }
+            let mut stage = pass.stage.clone();
+            let result = self.advance(task, &mut stage, sync);
+            if let Some(pass) = self.deadlines.passes.get_mut(&task) {
+                pass.stage = stage;
+                let pause = self.options.retry * RETRY_INTERVALS;
+                pass.not_before = result.is_err().then(|| Instant::now() + pause);
+            }
+            self.optional = result.is_err();
+            if result? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Runs one step of a pass. Returns `false` if the pass waits for the writer or for replicas.
+    fn advance(
+        &mut self,
+        task: Task,
+        stage: &mut Stage,
+        sync: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        let (oldest, _) = self.segments.range().unwrap_or_default();
+        match *stage {
+            Stage::Start | Stage::Seal if self.read_state.wants_seal.load(Ordering::Acquire) => {
+                return Ok(false);
+            }
+            // A full disk needs the free segments for the writes that free space.
+            Stage::Start if self.status.health_state.health() != Health::Good => return Ok(false),
+            Stage::Start => {
+                if task.is_erasure {
+                    // The new segment must not use a recycled file, and its number is unknown.
+                    self.pool.erase_below(u64::MAX);
+                }
+                self.read_state.wants_seal.store(true, Ordering::Release);
+                *stage = Stage::Seal;
+                // The barrier wakes the writer.
+                sync();
+            }
+            Stage::Seal => {
+                let (_, end) = self.segments.range().unwrap_or_default();
+                if task.is_erasure {
+                    self.pool.erase_below(end);
+                }
+                *stage = Stage::Flush { end };
+            }
+            Stage::Flush { end } if self.read_state.needed_from.load(Ordering::Acquire) < end => {
+                if !self.is_applied_through(end - 1) {
+                    return Ok(false);
+                }
+                self.flush(end - 1, sync)?;
+            }
+            Stage::Flush { .. } if !task.is_erasure => drop(self.deadlines.passes.remove(&task)),
+            Stage::Flush { end } => {
+                // A failed step can have left files that the manifest does not list.
+                if !self.unlisted.is_empty() {
+                    self.save(None, sync)?;
+                }
+                let listed = self.manifest.iter().flat_map(|it| it.content().data_files.keys());
+                *stage = Stage::Rewrite { end, files: listed.copied().collect() };
+            }
+            Stage::Rewrite { end, ref mut files } => {
+                // The server's limit also covers the logs that have a longer one.
+                let is_general = task.limit_ms == self.options.erase_within_ms;
+                let limit_ms = if is_general { u64::MAX } else { task.limit_ms };
+                files.retain(|file| !self.finder.is_clean(*file, limit_ms));
+                if let Some(file) = files.pop() {
+                    // A file that fails must not delay the others.
+                    self.erase_in(file, limit_ms, sync).inspect_err(|_| files.insert(0, file))?;
+                } else {
+                    *stage = Stage::Release { end, since_ms: self.now_ms() };
+                    sync();
+                }
+            }
+            // A backup or a snapshot keeps its files, and its receiver needs the later entries.
+            Stage::Release { ref mut since_ms, .. } if self.pins.has_sets() => {
+                *since_ms = self.now_ms();
+                return Ok(false);
+            }
+            Stage::Release { end, since_ms } if oldest < end => {
+                if self.now_ms().abs_diff(since_ms) >= task.limit_ms / 4 {
+                    self.read_state.overdue_below.fetch_max(end, Ordering::Relaxed);
+                }
+                return Ok(false);
+            }
+            Stage::Release { .. } => self.finish_erasure(task, sync)?,
+        }
+        Ok(true)
+    }
+
+    /// Rewrites a data file if it has dead records of logs with a limit up to `limit_ms`. A file
+    /// that a merge has replaced needs nothing, because merges copy no dead record.
+    fn erase_in(
+        &mut self,
+        id: FileId,
+        limit_ms: u64,
+        sync: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
+        let listed = self.manifest.as_ref().and_then(|it| it.content().data_files.get(&id));
+        let Some(meta) = listed else { return Ok(()) };
+        let file = FileInfo { id, kind: meta.kind, bytes: meta.bytes };
+        let logs = self.finder.search(&self.read_state, id, limit_ms)?;
+        if logs.is_empty() { Ok(()) } else { self.merge(&[file], &logs, sync) }
+    }
+
+    /// Writes the checkpoint that ends an erasure. For the server's limit, it has no old rows.
+    fn finish_erasure(
+        &mut self,
+        task: Task,
+        sync: SyncBarrier<'_>,
+    ) -> Result<(), MaintenanceError> {
+        self.pool.drain_released();
+        if task.limit_ms == self.options.erase_within_ms {
+            self.merges_tables = true;
+            self.save(None, sync)?;
+            if self.checkpoint.files().len() > 1 {
+                return Err(io::Error::other("the state tables still have deleted rows").into());
+            }
+        }
+        self.deadlines.passes.remove(&task);
+        Counters::add(&self.read_state.counters.erasures, 1);
+        self.save(None, sync)
+    }
+}

@@ -1,0 +1,118 @@
+//! Tells a disk engine which uploads and erasures the applied writes have made necessary (ADR 114).
+//!
+//! A record is *dead* if it is neither visible nor pinned. Every cause of that ends in
+//! `State::free`, so no feature has to request an erasure.
+
+use super::log::Log;
+use super::{Location, State};
+use crate::engine::{LogId, Offset, WriteMode};
+
+/// A time limit, rounded down to a minute times a power of two, so that few different ones exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TimeLimit(u32);
+
+impl TimeLimit {
+    /// The shortest limit in milliseconds. Lower ones are raised to it.
+    pub const MIN_MS: u64 = 60_000 / 32;
+    /// A limit of decades, so that the engine's own applies.
+    const NONE: Self = Self(u32::BITS - 1);
+
+    /// Rounds the limit of a log.
+    pub fn of(limit_ms: Option<u64>) -> Self {
+        limit_ms.map_or(Self::NONE, |ms| Self((ms / Self::MIN_MS).max(1).ilog2()).min(Self::NONE))
+    }
+
+    /// Returns the limit in milliseconds.
+    pub fn as_millis(self) -> u64 {
+        Self::MIN_MS << self.0
+    }
+}
+
+/// A set of time limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimeLimits(u32);
+
+impl TimeLimits {
+    pub(super) fn insert(&mut self, limit_ms: Option<u64>) {
+        self.0 |= 1 << TimeLimit::of(limit_ms).0;
+    }
+
+    fn contains(self, limit: TimeLimit) -> bool {
+        self.0 & (1 << limit.0) != 0
+    }
+
+    /// Iterates over the limits in milliseconds. `None` stands for the logs without a limit.
+    pub fn millis(self) -> impl Iterator<Item = Option<u64>> {
+        let limits = (0..u32::BITS).map(TimeLimit).filter(move |limit| self.contains(*limit));
+        limits.map(|limit| (limit != TimeLimit::NONE).then(|| limit.as_millis()))
+    }
+}
+
+/// The work that writes have caused, by the time limits of their logs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimedWork {
+    /// The local retention of the logs that have new batches.
+    pub uploads: TimeLimits,
+    /// The erasure limits of the logs that have new dead records, and of the replaced rows.
+    pub erasures: TimeLimits,
+}
+
+/// Returns `true` if a table belongs to the engine, so that its rows contain nothing to erase.
+pub fn is_engine_table(table: &str) -> bool {
+    matches!(table.split('.').next(), Some("" | "tier"))
+}
+
+impl<P: Location> Log<P> {
+    /// Counts the offsets in `base..end` that are expired and not pinned.
+    pub(super) fn dead_in(&self, base: Offset, end: Offset) -> u64 {
+        if end <= base {
+            return 0;
+        }
+        let (deleted, unpinned) = (&self.extra().deleted, &self.extra().unpinned);
+        let first = if self.row.dropped { end } else { self.row.first.clamp(base, end) };
+        let floor = self.floor().map_or(end, |floor| floor.clamp(base, end));
+        let (low, high) = (first.min(floor), first.max(floor));
+        let between = if first < floor { deleted } else { unpinned };
+        let above = std::iter::successors(unpinned.next(high), |at| unpinned.next(at + 1));
+        let unread = (low - base)
+            + if low < high { between.count(low, high - 1) } else { 0 }
+            + above.take_while(|at| *at < end).filter(|at| deleted.contains(*at)).count() as u64;
+        if unread == 0 {
+            return 0;
+        }
+        let is_unread = |at: &Offset| {
+            (*at < first || deleted.contains(*at)) && (*at < floor || unpinned.contains(*at))
+        };
+        unread - self.referenced_offsets(base, end - 1).filter(is_unread).count() as u64
+    }
+}
+
+impl<P: Location> State<P> {
+    /// Returns the work that has arisen since the last call.
+    pub fn take_timed_work(&mut self) -> TimedWork {
+        std::mem::take(&mut self.timed_work)
+    }
+
+    /// Returns the exact number of dead offsets in `base..=last`, with or without a stored record.
+    pub fn dead_in(&self, id: LogId, base: Offset, last: Offset) -> u64 {
+        self.logs.get(id).map_or(last - base + 1, |log| log.dead_in(base, last + 1))
+    }
+
+    /// Returns the erasure limit of a log, or `None` if nothing is left of the log.
+    pub fn erasure_limit(&self, id: LogId) -> Option<TimeLimit> {
+        self.logs.get(id).map(|log| TimeLimit::of(log.extra().policy.erase_within_ms))
+    }
+
+    /// Requests an erasure if `from..to` has a dead offset.
+    pub(super) fn note_dead(&mut self, id: LogId, from: Offset, to: Offset) {
+        let Some(log) = self.logs.get(id) else { return };
+        let (erasures, limit_ms) =
+            (&mut self.timed_work.erasures, log.extra().policy.erase_within_ms);
+        if log.row.mode != WriteMode::Memory
+            && !erasures.contains(TimeLimit::of(limit_ms))
+            && log.dead_in(from, to.min(log.row.next)) > 0
+        {
+            erasures.insert(limit_ms);
+        }
+    }
+}

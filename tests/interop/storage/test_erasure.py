@@ -1,0 +1,48 @@
+"""A quiet server uploads records and erases deleted ones within its time limits (ADR 114)."""
+
+import pytest
+
+from harness.erasure import KEPT, payloads_in, write_and_delete, write_topic
+from harness.populated import uses_other_engine
+from harness.s3 import to_toml
+from harness.waiting import let_time_pass, wait_until
+
+pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has these limits")
+
+
+@pytest.fixture
+def tiered(configured, tmp_path_factory):
+    store = tmp_path_factory.mktemp("store")
+    limits = {"storage.erase_within": "2s", "tier.upload_within": "2s", "tier.erase_within": "2s"}
+    tier = {"tier.url": f"file://{store}", "tier.delete_delay": "500ms", "tier.max_disk_percent": 95}
+    server = configured(to_toml(limits | tier))
+    write_and_delete(server)
+    return server.directory / "data", store
+
+
+def test_deleted_payloads_leave_the_disk_and_the_store(tiered):
+    for directory in tiered:
+        wait_until(lambda at=directory: payloads_in(at) == KEPT, f"{directory} has only the live payloads", 40)
+
+
+@pytest.mark.performance
+def test_idle_server_writes_nothing_after_an_erasure(tiered):
+    def files():
+        return {path: path.stat().st_mtime_ns for directory in tiered for path in directory.rglob("*")}
+
+    let_time_pass(25, "all records expire and are erased")
+    before = files()
+    let_time_pass(10, "the server is idle for five times its limits")
+    assert files() == before
+
+
+@pytest.mark.performance
+def test_limit_of_a_topic_holds_across_restarts(configured):
+    server = configured("")
+    admin = write_topic(server, "quick", {"segment.ms": "1000", "file.delete.delay.ms": "0"}, ["dropped"])
+    admin.delete_topics(["quick"])["quick"].result()
+    assert payloads_in(server.directory / "data") == {"dropped"}
+    for _ in range(8):
+        server.kill_and_restart()
+        let_time_pass(5, "the server restarts more often than the limit")
+    assert payloads_in(server.directory / "data") == set()
