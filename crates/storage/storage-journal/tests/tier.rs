@@ -300,6 +300,23 @@ fn small_extents_are_merged_around_a_lost_object() {
 }
 
 #[test]
+fn merge_copies_from_the_disk_while_it_has_the_records() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store));
+    let disk = disk.crash(CrashModel::Kill);
+    drop(Node::with_local_age(&disk, &store, 2, None).fill());
+    for (name, content) in store.objects().iter().filter(|(name, _)| name.ends_with(".pack")) {
+        store.set(name, Some(vec![0; content.len()].into()));
+    }
+    let disk = disk.crash(CrashModel::Kill);
+    Node::with_object_bytes(&disk, &store, 3, None, 16 << 20).settle();
+    let mut node = Node::open(&disk.crash(CrashModel::Kill), &store, 4);
+    node.settle();
+    assert!(node.journal.stored_bytes()[&0].local < 200_000);
+    assert!(node.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+}
+
+#[test]
 fn full_disk_is_emptied_after_an_outage() {
     let (disk, store) = (SimFs::new(1), SimStore::default());
     disk.set_capacity(Some(6 << 20));

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use storage::batch::BatchHeader;
+use storage::state::Extent;
 use storage::state::query::FetchError;
 use storage::{LogId, Offset, Op};
 
@@ -216,10 +217,13 @@ impl ObjectBuilder {
         Ok(())
     }
 
-    /// Downloads the indexes of extents, and starts to download up to `max_bytes` of each.
+    /// Downloads the indexes of evicted extents, and starts to download up to `max_bytes` of each.
     fn download(&self, extents: &[ObjectExtent], max_bytes: usize) -> Result<(), FetchError> {
         let evicted = |found: &ObjectExtent| self.read_state.reader(found.log).evicted;
-        for found in extents {
+        let extents = extents
+            .iter()
+            .filter(|found| self.local_extent(found.log, found.extent.base).is_none());
+        for found in extents.clone() {
             evicted(found).prefetch_extent(found, 0, max_bytes, Prefetch::Rewrite);
         }
         for found in extents {
@@ -229,16 +233,36 @@ impl ObjectBuilder {
         Ok(())
     }
 
+    /// Returns the extent in a data file that contains an offset.
+    fn local_extent(&self, log: LogId, offset: Offset) -> Option<Extent> {
+        let extent = self.read_state.state().extent_from(log, offset);
+        extent.filter(|extent| !extent.is_evicted() && extent.base <= offset)
+    }
+
+    /// Reads the next batches of an object's extent from the disk, if it has an intact copy.
+    fn read_local(&self, found: &ObjectExtent, from: Offset) -> Option<Vec<FlushedBatch>> {
+        let (extent, reader) =
+            (self.local_extent(found.log, from)?, self.read_state.strict_reader());
+        let max_bytes = READ_BYTES.min(found.extent.bytes as usize);
+        let mut batches = reader.extents().read_batches(&extent, from, max_bytes).ok()?;
+        batches.retain(|batch| batch.last <= found.extent.last);
+        Some(batches).filter(|batches| !batches.is_empty())
+    }
+
     fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
         let read_state = self.read_state.clone();
         let queries = read_state.reader(found.log).evicted.open(found).map_err(failed)?;
         let mut from = found.extent.base;
-        loop {
-            let batches = queries.read_batches(&found.extent, from, READ_BYTES).map_err(failed)?;
-            let Some(last) = batches.last() else { return Ok(()) };
+        while from <= found.extent.last {
+            let batches = match self.read_local(found, from) {
+                Some(batches) => batches,
+                None => queries.read_batches(&found.extent, from, READ_BYTES).map_err(failed)?,
+            };
+            let Some(last) = batches.last() else { break };
             from = last.last + 1;
             batches.iter().try_for_each(|batch| self.push(found.log, batch))?;
         }
+        Ok(())
     }
 
     fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
