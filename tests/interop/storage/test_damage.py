@@ -145,7 +145,7 @@ def test_server_starts_after_loss_of_checkpoint(start):
     publish(server, 120, 30_000)
     wait_until(lambda: "robust_storage_flushes_total 1" in server.http("/metrics")[1], "the WAL is flushed")
     server.stop()
-    for path in server.data.glob("*.state"):
+    for path in server.data.glob("*.state*"):
         path.unlink()
     server.start()
     assert wait_until(lambda: alarm(Api(server), "storage_damage"), "the alarm is raised")

@@ -22,6 +22,7 @@ mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
 mod pass;
+mod table_copies;
 mod throttle;
 
 use std::collections::BTreeMap;
@@ -42,6 +43,7 @@ use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
 use crate::maintenance::merge::FileInfo;
+use crate::maintenance::table_copies::TableCopies;
 use crate::maintenance::throttle::CopyThrottle;
 use crate::manifest::checkpoint::Checkpoint;
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
@@ -81,6 +83,7 @@ pub(crate) struct Maintenance {
     manifest: Option<Manifest>,
     dir_id: [u8; 16],
     checkpoint: Checkpoint,
+    copies: TableCopies,
     /// The boot counter for new file ids, or 0 until it has been recorded in the manifest.
     boot: u32,
     sequence: u32,
@@ -187,6 +190,7 @@ impl Maintenance {
             manifest: recovered.manifest,
             dir_id,
             checkpoint: recovered.checkpoint,
+            copies: TableCopies::default(),
             boot: 0,
             sequence: 0,
             unlisted: BTreeMap::new(),
@@ -234,6 +238,9 @@ impl Maintenance {
         }
         if let Ok(false) = done {
             done = self.maintain_reserve().map(|()| false);
+        }
+        if !self.pool.reserve.is_released() {
+            self.copies.update(self.vfs.as_ref(), &self.read_state, &self.checkpoint.files());
         }
         self.failure_logged &= done.is_err();
         done.unwrap_or_else(|error| {
@@ -685,6 +692,7 @@ impl Maintenance {
                 data_file::names(*id, *kind).for_each(|name| self.pins.remove(name));
             }
         }
+        tables.iter().for_each(|id| self.copies.remove(self.vfs.as_ref(), *id));
         self.remove_tables(tables);
     }
 
@@ -883,12 +891,12 @@ pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
     let Ok(names) = vfs.list("") else { return };
     for name in names {
         let data_file = data_file::parse_name(&name).map(|(id, _)| id);
-        let is_table = name.ends_with(".state");
+        let is_table = name.ends_with(".state") || state_table::is_copy(&name);
         let named = match (data_file, content) {
             (Some(id), Some(content)) => content.data_files.contains_key(&id),
-            (None, Some(content)) => {
-                content.state.iter().any(|file| state_table::name(file.id) == name)
-            }
+            (None, Some(content)) => content.state.iter().any(|file| {
+                state_table::name(file.id) == name || state_table::copy_name(file.id) == name
+            }),
             (_, None) => false,
         };
         if (data_file.is_some() || is_table)

@@ -12,14 +12,14 @@ use crate::fs::vfs::{self, Lock, Vfs};
 use crate::maintenance::{self, Maintenance, RecoveredFiles};
 use crate::manifest::checkpoint::Checkpoint;
 pub use crate::manifest::checkpoint::LoadError;
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, Manifest, ManifestState};
 use crate::options::{OnDamage, Options};
 use crate::quarantine::Quarantine;
 use crate::random::Random;
 use crate::read_state::ReadState;
 use crate::repair::{self, RepairError};
-use crate::wal::recovery;
 use crate::wal::segment::HeaderError;
+use crate::wal::{BatchLocation, recovery};
 use crate::writer::WalWriter;
 use crate::writer::replay::{self, RecoverWal};
 
@@ -158,17 +158,30 @@ pub(crate) fn recover(
 ) -> Result<(WalWriter, Arc<ReadState>, Maintenance), OpenError> {
     let opening = Manifest::begin(vfs.clone()).map_err(OpenError::Manifest)?;
     let content = opening.as_ref().map(|opening| opening.content().clone());
+    let quarantine = Quarantine::load(vfs.as_ref(), (options.wall_clock)()).map_err(|source| {
+        from_recovery_error(recovery::OpenError::Io {
+            what: "reading the list of damage".into(),
+            source,
+        })
+    })?;
     let mut state = State::new();
     let mut checkpoint = Checkpoint::default();
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
     if let Some(content) = &content {
-        let missing = maintenance::first_missing_file(vfs.as_ref(), content, options.on_damage);
-        if let Some(name) = missing.map_err(OpenError::NotWritable)? {
-            return Err(OpenError::Missing(name));
-        }
-        checkpoint =
-            Checkpoint::load(vfs.as_ref(), &content.state, &mut state).map_err(OpenError::State)?;
-        state.loaded(content.lsn);
+        let load = || load_checkpoint(vfs.as_ref(), content, options.on_damage);
+        (checkpoint, state) = load().or_else(|error| {
+            if !error.is_corruption() {
+                return Err(error);
+            }
+            for file in &content.state {
+                let damage = state_table::restore_from_copy(vfs.as_ref(), file.id);
+                if let Some(reason) = damage.map_err(OpenError::NotWritable)? {
+                    let name = state_table::name(file.id);
+                    quarantine.record(&name, &reason, None, (options.wall_clock)());
+                }
+            }
+            load()
+        })?;
         for (id, data_file) in &content.data_files {
             data_files.add(*id, data_file.kind);
         }
@@ -178,12 +191,6 @@ pub(crate) fn recover(
             return Err(OpenError::Missing("the manifest".to_owned()));
         }
     }
-    let quarantine = Quarantine::load(vfs.as_ref(), (options.wall_clock)()).map_err(|source| {
-        from_recovery_error(recovery::OpenError::Io {
-            what: "reading the list of damage".into(),
-            source,
-        })
-    })?;
     let (oldest, checkpoint_lsn) =
         content.as_ref().map_or((0, 0), |content| (content.wal_oldest, content.lsn));
     let (writer, read_state) = WalWriter::open(
@@ -219,6 +226,21 @@ pub(crate) fn recover(
         dir_id,
     );
     Ok((writer, read_state, maintenance))
+}
+
+fn load_checkpoint(
+    vfs: &dyn Vfs,
+    content: &ManifestState,
+    on_damage: OnDamage,
+) -> Result<(Checkpoint, State<BatchLocation>), OpenError> {
+    let missing = maintenance::first_missing_file(vfs, content, on_damage);
+    if let Some(name) = missing.map_err(OpenError::NotWritable)? {
+        return Err(OpenError::Missing(name));
+    }
+    let mut state = State::new();
+    let checkpoint = Checkpoint::load(vfs, &content.state, &mut state).map_err(OpenError::State)?;
+    state.loaded(content.lsn);
+    Ok((checkpoint, state))
 }
 
 fn from_recovery_error(error: recovery::OpenError) -> OpenError {

@@ -33,12 +33,14 @@
 //! truncated to 128 bytes. This keeps the index below 1% of the file size for any key length. A
 //! lookup may have to read several blocks whose fences were truncated to the same bytes.
 
+mod copy;
 mod layout;
 mod merge;
 mod read;
 mod salvage;
 mod write;
 
+pub(crate) use copy::{copy_damage, copy_name, ensure_copy, is_copy, restore_from_copy};
 pub use layout::{KEY_BYTES_MAX, ReadError, TableCorruption, VALUE_BYTES_MAX, name};
 pub use merge::{Merged, merge, merged};
 pub use read::{Entries, Table, verify};

@@ -206,6 +206,7 @@ pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Ve
         let data_files = content.data_files.iter();
         needed.extend(data_files.flat_map(|(id, file)| data_file::names(*id, file.kind)));
         needed.extend(content.state.iter().map(|file| state_table::name(file.id)));
+        needed.extend(content.state.iter().map(|file| state_table::copy_name(file.id)));
     }
     let kept = |name: &&String| {
         needed.contains(name)

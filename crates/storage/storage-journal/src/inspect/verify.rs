@@ -107,6 +107,10 @@ impl DataDir {
             let found = state_table::verify(self.vfs.as_ref(), file.id);
             let good = found.is_empty();
             report.corruptions.extend(found.iter().map(table_corruption));
+            if let Some(error) = state_table::copy_damage(self.vfs.as_ref(), file.id) {
+                let file = state_table::copy_name(file.id);
+                report.corruptions.push(Corruption { file, ..table_corruption(&error) });
+            }
             if good {
                 self.verify_length(
                     &[state_table::name(file.id)],

@@ -47,6 +47,11 @@ pub(super) fn load(
     }
     let mut entries = BTreeMap::new();
     for file in &content.state {
+        if let Some(reason) = state_table::restore_from_copy(vfs.as_ref(), file.id)? {
+            findings.note(&state_table::name(file.id), reason);
+        } else if let Some(error) = state_table::copy_damage(vfs.as_ref(), file.id) {
+            findings.note(&state_table::copy_name(file.id), error.to_string());
+        }
         let (name, salvaged) =
             (state_table::name(file.id), state_table::salvage(vfs.as_ref(), file.id)?);
         entries.extend(salvaged.entries);

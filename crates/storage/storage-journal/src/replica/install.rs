@@ -165,12 +165,12 @@ fn first_group(
     Ok(group)
 }
 
-/// Returns `true` for the name of a file that a snapshot can contain.
+/// Returns `true` for the name of a file that a snapshot can contain or replaces.
 fn is_content(name: &str) -> bool {
     let is_numbered = |suffix: &&str| name.strip_suffix(*suffix).and_then(FileId::parse).is_some();
     name == "CURRENT"
         || data_file::parse_name(name).is_some()
-        || [".seg", ".state", ".manifest"].iter().any(is_numbered)
+        || [".seg", ".state", ".state.copy", ".manifest"].iter().any(is_numbered)
 }
 
 /// Completes a committed installation, and removes the staged files of all others.

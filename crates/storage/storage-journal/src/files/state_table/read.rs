@@ -38,7 +38,7 @@ impl Table {
         Self::load(file, id)
     }
 
-    fn load(file: Arc<dyn VfsFile>, id: FileId) -> Result<Self, ReadError> {
+    pub(super) fn load(file: Arc<dyn VfsFile>, id: FileId) -> Result<Self, ReadError> {
         let corrupt = |position, reason| ReadError::Corrupt { id, position, reason };
         let bytes = file.length().map_err(|source| ReadError::Io { id, source })?;
         let footer_at = bytes
