@@ -588,6 +588,9 @@ pub enum PurgeSelector {
     },
     /// Individual offsets, at most [`OFFSETS_MAX`].
     Offsets(Vec<u64>),
+    /// The records in lost objects of the object tier, optionally only those below an offset.
+    /// Queues and sessions lose them too (ADR 113).
+    Lost(Option<u64>),
 }
 
 /// Maximum number of individual offsets in one purge.

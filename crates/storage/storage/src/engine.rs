@@ -918,6 +918,22 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Returns the offsets whose only copy is in an object that is known to be missing or
+    /// unreadable, in order. Reads of them fail, because the object can come back (ADR 113).
+    fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        Vec::new()
+    }
+
+    /// Durably deletes the [`Engine::lost_offsets`] of a log below an offset, even if they are
+    /// pinned, so that all readers skip them. Returns their number. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the write.
+    fn purge_lost(&self, _log: LogId, _below: Offset) -> Result<u64, SubmitError> {
+        Ok(0)
+    }
+
     /// Returns the retention policy of `log`, or `None` if it does not exist.
     fn retention(&self, log: LogId) -> Option<RetentionPolicy>;
 

@@ -45,7 +45,7 @@ pub use downloads::{DownloadGuard, Downloads};
 pub use engine::*;
 pub use format::{batch, compression, record};
 pub use measure::measure;
-pub use namespace::tenant_of_log;
+pub use namespace::{row_in_tenant, tenant_of_log};
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

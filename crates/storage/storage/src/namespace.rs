@@ -16,3 +16,12 @@ pub fn tenant_of_log(LogId(log): LogId) -> u32 {
 pub(crate) fn tenant_of_row(table: &str, key: &[u8]) -> u32 {
     key.first_chunk().filter(|_| table == ROWS).map_or(0, |number| u32::from_be_bytes(*number))
 }
+
+/// Returns the table and the key under which its tenant knows a row of the shared engine.
+pub fn row_in_tenant<'a>(table: &'a str, key: &'a [u8]) -> (&'a str, &'a [u8]) {
+    let split = |rest: &'a [u8]| {
+        let end = rest.iter().position(|byte| *byte == 0)?;
+        Some((str::from_utf8(&rest[..end]).ok()?, &rest[end + 1..]))
+    };
+    key.get(size_of::<u32>()..).filter(|_| table == ROWS).and_then(split).unwrap_or((table, key))
+}

@@ -21,7 +21,7 @@ use crate::engine::{
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
     SubjectSpan, SubmitError, Table, WriteBatch,
 };
-use crate::namespace::{LOG_BITS, ROWS};
+use crate::namespace::{LOG_BITS, ROWS, tenant_of_log};
 use crate::transaction::{Isolation, ProducerStatus};
 
 /// The first byte of a tenant's cursor names.
@@ -257,6 +257,16 @@ impl Engine for TenantEngine {
             is_own
         });
         all
+    }
+
+    fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        let all = self.engine.lost_offsets().into_iter();
+        let own = all.filter(|(log, _)| tenant_of_log(*log) == self.number);
+        own.map(|(log, offsets)| (Self::own_log(log), offsets)).collect()
+    }
+
+    fn purge_lost(&self, log: LogId, below: Offset) -> Result<u64, SubmitError> {
+        self.engine.purge_lost(self.log(log), below)
     }
 
     fn shared_log(&self, log: LogId) -> LogId {

@@ -1,6 +1,9 @@
 //! The table rows of users, roles and quotas.
 
-use security::{AccessPolicy, Grantee, Quota, Role, User};
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use security::{AccessPolicy, Credential, Grantee, Quota, Role, User};
 use storage::{Engine, Op};
 
 use crate::context::tables::{OpenError, each_row, table, write_blocking};
@@ -83,7 +86,7 @@ fn quota_owner(kind: u8, name: &str) -> Option<Grantee> {
 pub(crate) fn refresh_policy<'a>(
     engine: &dyn Engine,
     mut policy: AccessPolicy,
-    keys: impl Iterator<Item = &'a bytes::Bytes>,
+    keys: impl Iterator<Item = &'a Bytes>,
 ) -> Option<AccessPolicy> {
     for key in keys {
         let (kind, name) = key.split_first()?;
@@ -115,6 +118,50 @@ pub fn put_first_user(engine: &dyn Engine, user: &User) -> Result<bool, OpenErro
     if restore_policy(engine)?.has_users() {
         return Ok(false);
     }
-    write_blocking(engine, vec![policy_row(USER, &user.name, Some(user.encode()))])?;
-    Ok(true)
+    put_user(engine, user).map(|()| true)
+}
+
+/// Stores or replaces a user while no server is using the engine.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the write fails.
+pub fn put_user(engine: &dyn Engine, user: &User) -> Result<(), OpenError> {
+    let row = policy_row(USER, &user.name, Some(user.encode()));
+    write_blocking(engine, vec![row, policy_row(DELETED_USER, &user.name, None)])
+}
+
+/// Returns a policy row without secrets, and describes the removed credentials in `omitted`.
+pub(crate) fn redact_policy_row(
+    key: &[u8],
+    value: Bytes,
+    omitted: &mut BTreeSet<String>,
+) -> Option<Bytes> {
+    let user = match key.first() {
+        Some(&(ROLE | QUOTA | ROLE_QUOTA | TENANT_QUOTA)) => return Some(value),
+        Some(&(USER | DELETED_USER)) => User::decode(&value).ok(),
+        _ => None,
+    };
+    let Some(user) = user else {
+        omitted.insert(format!("the security row {}", key.escape_ascii()));
+        return None;
+    };
+    let was_local = user.has_local_credential();
+    // The pattern has all fields, so that a new one needs a decision here.
+    let User { name, tenant, roles, grants, mut credentials, enabled } = user;
+    credentials.retain(|credential| {
+        let secret = match credential {
+            Credential::Nkey { key: _ } => return true,
+            Credential::Password { .. } | Credential::Scram { .. } => "password".to_owned(),
+            Credential::Token { name, .. } => format!("token {name:?}"),
+            Credential::AccessKey { key, .. } => format!("access key {key}"),
+        };
+        omitted.extend(key.starts_with(&[USER]).then(|| format!("user {name}: {secret}")));
+        false
+    });
+    if was_local && credentials.is_empty() {
+        // No password matches this hash. Without it, an external login could take over the user.
+        credentials.push(Credential::Password { hash: "!".to_owned() });
+    }
+    Some(User { name, tenant, roles, grants, credentials, enabled }.encode().into())
 }

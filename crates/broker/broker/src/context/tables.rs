@@ -17,64 +17,90 @@ pub(crate) const DEFAULT_STREAM: &[u8] = b"_default";
 /// The name of the spool, which stores records that only queues reference.
 pub(crate) const SPOOL: &[u8] = b"_spool";
 
-/// The names of the engine's tables. They are part of the stored format.
-pub(crate) mod table {
-    use storage::Table;
+/// The secrets in a table. They reach the object tier only encrypted (ADR 113).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Secrets {
+    /// No row has a password, a hash of one, a token or a private key.
+    None,
+    /// The rows of users have credentials.
+    Credentials,
+    /// Every row is secret unless its key is listed as public.
+    ByKey,
+}
 
+/// Declares the tables, each with its name and its [`Secrets`].
+macro_rules! tables {
+    ($($(#[$doc:meta])* $table:ident = $name:literal, $secrets:ident;)*) => {
+        /// The names of the engine's tables. They are part of the stored format.
+        pub(crate) mod table {
+            $($(#[$doc])* pub(crate) const $table: storage::Table = $name;)*
+        }
+
+        /// Returns the secrets in a table, or `None` if it is not declared.
+        pub(crate) fn secrets_of(name: &str) -> Option<Secrets> {
+            match name {
+                $($name => Some(Secrets::$secrets),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+tables! {
     /// The catalog of streams, views, exchanges, queues and bindings.
-    pub(crate) const CATALOG: Table = "catalogue";
+    CATALOG = "catalogue", None;
     /// Retained messages: key = exchange, 0, subject.
-    pub(crate) const RETAINED: Table = "last";
+    RETAINED = "last", None;
     /// Durable sessions: key = session id.
-    pub(crate) const SESSIONS: Table = "sessions";
+    SESSIONS = "sessions", None;
     /// Durable subscriptions: key = session id, subscription number.
-    pub(crate) const SUBSCRIPTIONS: Table = "subscriptions";
+    SUBSCRIPTIONS = "subscriptions", None;
     /// Session state: key = session id, a key chosen by the protocol.
-    pub(crate) const SESSION_STATE: Table = "memory";
+    SESSION_STATE = "memory", None;
     /// The claims of connections that can survive a failover: key = session name.
-    pub(crate) const CLAIMS: Table = "claims";
+    CLAIMS = "claims", None;
     /// Durable timers: key = time, kind, object id.
-    pub(crate) const DEADLINES: Table = "deadlines";
+    DEADLINES = "deadlines", None;
     /// Wills, and the delayed messages of earlier versions: key = session id.
-    pub(crate) const WILLS: Table = "wills";
+    WILLS = "wills", None;
     /// The configurations of shared consumers: key = log id, name.
-    pub(crate) const CONSUMERS: Table = "consumers";
+    CONSUMERS = "consumers", None;
     /// Their positions and unsettled records: key = log id, consumer id, optional page.
-    pub(crate) const CONSUMER_STATE: Table = "consumer_state";
+    CONSUMER_STATE = "consumer_state", None;
     /// The checkpoints of writers: key = log id, a key chosen by the writer.
-    pub(crate) const CHECKPOINTS: Table = "checkpoints";
+    CHECKPOINTS = "checkpoints", None;
     /// The offset after each checkpoint value that is on disk: key = that of the checkpoint.
-    pub(crate) const CHECKPOINT_ENDS: Table = "checkpoint_ends";
+    CHECKPOINT_ENDS = "checkpoint_ends", None;
     /// Compaction checkpoints: key = log id.
-    pub(crate) const COMPACTION: Table = "compaction";
+    COMPACTION = "compaction", None;
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
-    pub(crate) const RELAY: Table = "relay";
+    RELAY = "relay", None;
     /// The pages of archived transactional ids: key = kind, the last id of the page.
-    pub(crate) const ID_ARCHIVE: Table = "id_archive";
+    ID_ARCHIVE = "id_archive", None;
     /// Users, roles and quotas: key = kind, name.
-    pub(crate) const SECURITY: Table = "security";
+    SECURITY = "security", Credentials;
     /// Resource owners: key = kind, name.
-    pub(crate) const OWNERS: Table = "makers";
+    OWNERS = "makers", None;
     /// The creators of bindings and dead-letter routes: key = kind, identity of the route.
-    pub(crate) const CREATORS: Table = "creators";
+    CREATORS = "creators", None;
     /// Bans: key = the banned user, client id or network.
-    pub(crate) const BANS: Table = "bans";
+    BANS = "bans", None;
     /// The audit log: key = sequence number.
-    pub(crate) const AUDIT: Table = "audit";
+    AUDIT = "audit", None;
     /// The policies of queues and exchanges: key = kind, name.
-    pub(crate) const POLICIES: Table = "policies";
+    POLICIES = "policies", None;
     /// The earlier message TTLs of queues: key = queue id.
-    pub(crate) const QUEUE_TTLS: Table = "queue_ttls";
+    QUEUE_TTLS = "queue_ttls", None;
     /// Tenants: key = name, value = tenant id, and the home shard unless it is 0.
-    pub(crate) const TENANTS: Table = "tenants";
+    TENANTS = "tenants", None;
     /// The tombstones of deleted tenants in a cluster: key = tenant id.
-    pub(crate) const REMOVED_TENANTS: Table = "removed_tenants";
+    REMOVED_TENANTS = "removed_tenants", None;
     /// A data shard's copy of the table of tenants on shard 0.
-    pub(crate) const META_TENANTS: Table = "meta_tenants";
+    META_TENANTS = "meta_tenants", None;
     /// The tombstones of spread streams and their views: key = catalog key, id; value = catalog row.
-    pub(crate) const REMOVED_STREAMS: Table = "removed_streams";
+    REMOVED_STREAMS = "removed_streams", None;
     /// Single values of the node, such as the cluster id.
-    pub(crate) const NODE: Table = "node";
+    NODE = "node", ByKey;
 }
 
 /// An error that prevents the broker from opening.

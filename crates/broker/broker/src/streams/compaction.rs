@@ -177,6 +177,7 @@ impl Compactor {
             tombstones_upto: due.tombstones_upto,
             older: older.map(|(older, subject)| (LogId(older.log), older.end_offset, subject)),
             has_tombstones: false,
+            has_skipped: false,
             done: false,
         }));
         timers.schedule(cx, cx.now().instant, StreamTimer::Compact);
@@ -341,6 +342,8 @@ pub(crate) struct CompactionRun {
     at: u64,
     /// At least one tombstone remains.
     has_tombstones: bool,
+    /// The run has skipped the records of a lost object.
+    has_skipped: bool,
     done: bool,
 }
 
@@ -359,6 +362,7 @@ impl CompactionRun {
             (self.stage, self.at) = (CompactionStage::Clean, 0);
         }
         self.at = self.at.max(bounds.first);
+        self.skip_lost(engine);
         let mut deleted = Vec::new();
         if self.at < self.upper {
             let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: false };
@@ -408,6 +412,18 @@ impl CompactionRun {
         Ok(StepResult { log: self.log, deleted, done })
     }
 
+    /// Continues after the records of a lost object. All later tombstones stay, because the object
+    /// can come back with older values of their keys.
+    fn skip_lost(&mut self, engine: &dyn Engine) {
+        for (log, offsets) in engine.lost_offsets() {
+            if log == self.log && offsets.contains(&self.at) {
+                self.at = offsets.end;
+                self.has_skipped = true;
+                self.has_tombstones = true;
+            }
+        }
+    }
+
     /// Cleans the next records in the predecessor log. Returns `None` if none are left.
     fn clean_older(&mut self, engine: &dyn Engine) -> Result<Option<StepResult>, ReadError> {
         let Some((log, until, subject)) = &self.older else { return Ok(None) };
@@ -450,7 +466,7 @@ impl CompactionRun {
                 CompactionStage::CleanOlder | CompactionStage::Clean => {
                     let tombstone = record.value.is_none();
                     if self.keys.is_superseded(key, record.offset)
-                        || (tombstone && record.offset < self.tombstones_upto)
+                        || (tombstone && !self.has_skipped && record.offset < self.tombstones_upto)
                     {
                         deleted.push(record.offset);
                     } else {

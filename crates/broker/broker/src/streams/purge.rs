@@ -107,6 +107,10 @@ impl PendingPurge {
                     let removed = bounds.records.saturating_sub(kept.map_err(failed)?);
                     return Ok(Some((Op::Trim { log, first }, removed)));
                 }
+                PurgeStep::Lost { log, below } => {
+                    let purged = engine.purge_lost(log, below);
+                    self.removed += purged.map_err(|error| write_error(&error))?;
+                }
                 PurgeStep::Offsets { log, offsets } => {
                     let mut removed = 0;
                     let ranges = ranges::of(offsets);
@@ -259,6 +263,8 @@ enum PurgeStep {
     Offsets { log: LogId, offsets: Vec<u64> },
     /// All records of a log below an offset.
     Below { log: LogId, first: u64 },
+    /// The records of a log below an offset that are in lost objects.
+    Lost { log: LogId, below: u64 },
 }
 
 /// A stream or view whose records were purged and that is now to be deleted.
@@ -294,6 +300,13 @@ fn plan_purge(
                 }
             })
         }
+        PurgeSelector::Lost(offset) => Ok(match source {
+            PartitionSource::Log(log) | PartitionSource::Promoted { log, .. } => {
+                [PurgeStep::Lost { log: *log, below: below(offset)? }].into()
+            }
+            // The log belongs to another stream, and the subjects of its lost records are unknown.
+            PartitionSource::View { .. } | PartitionSource::Filtered(..) => VecDeque::new(),
+        }),
         PurgeSelector::Matching { filter, below: offset, keep } => {
             let upto = below(offset)?;
             matching(engine, source, &filter, first..upto, keep)

@@ -290,7 +290,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             };
             match result {
                 Err(FetchError::Moved) if attempts < ATTEMPTS => attempts += 1,
-                Err(FetchError::Failed(ReadError::NotResident)) if !page.batches.is_empty() => {
+                // The next read reports the failure, so the records before it stay readable.
+                Err(FetchError::Failed(_)) if !page.batches.is_empty() => {
                     return Ok(page.batches);
                 }
                 Err(error) => return Err(failed(error)),

@@ -126,6 +126,10 @@ pub(super) fn check_removal(
     found: &StreamOrView,
     selector: &PurgeSelector,
 ) -> Result<(), RequestError> {
+    // Lost records would otherwise block the readers of a protected stream forever.
+    if matches!(selector, PurgeSelector::Lost(_)) {
+        return Ok(());
+    }
     let violation = |stream: &Stream| {
         let is_delete = matches!(selector, PurgeSelector::Offsets(_));
         match &*stream.options {
